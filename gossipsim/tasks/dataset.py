@@ -128,23 +128,18 @@ class DatasetTask:
         tokenizer: Any = None,
         max_length: int | None = None,
     ) -> None:
-        if max_length is not None and tokenizer is None:
-            raise ValueError("max_length has no effect without a tokenizer; pass one, or remove max_length")
-        if max_length is not None and (not isinstance(max_length, int) or max_length < 2):
-            raise ValueError(f"max_length must be an integer of at least 2, got {max_length!r}")
-        if class_dim not in (None, 1, -1):
-            raise ValueError(f"class_dim must be 1, -1 or None, got {class_dim}")
-        if loss is not None and training_step is not None:
-            raise ValueError("loss has no effect with training_step, which computes the loss; remove one of them")
-        loss, metrics = _instantiate(loss), {name: _instantiate(metric) for name, metric in (metrics or {}).items()}
-        self.own_loss, self.training_step, self.class_dim, self._groups = loss, training_step, class_dim, groups
+        _check_arguments(loss, training_step, class_dim, tokenizer, max_length)
+        loss = _instantiate(loss)
+        metrics = {name: _instantiate(metric) for name, metric in (metrics or {}).items()}
+        self.own_loss = loss
+        self.training_step = training_step
+        self.class_dim = class_dim
+        self._groups = groups
+        # Metrics with `update` accumulate over batches, as in torchmetrics. The others are functions of one batch.
         self.metrics = {name: metric for name, metric in metrics.items() if hasattr(metric, "update")}
         functions = {name: Call(metric) for name, metric in metrics.items() if name not in self.metrics}
-        is_task = Problem(train).loss_fn is not None
-        base = Problem(train if is_task else None)
-        data = {"train": None if is_task else train, "val": val, "test": test}
-        data = {role: base.datasets.get(role) if value is None else value for role, value in data.items()}
-        data = {role: value for role, value in data.items() if value is not None}
+
+        base, data = _collect_data(train, val, test)
         self._sets = Sets(data, target, collate, nodes, of_texts=tokenizer is not None)
         self._names: tuple[str | None, Any] = input, self._sets.target
         if tokenizer is None:
@@ -156,6 +151,7 @@ class DatasetTask:
             contents = read_texts(self._sets, self._names, groups, self.tokenizer, max_length, collate, **options)
         vars(self).update(contents)
         self._read_layout(base, test is None)
+
         self.num_classes: int = num_classes or base.num_classes or self._count_outputs()
         default_metric: DefaultMetric = "accuracy" if self.classifies else "rmse"
         self.conventions = Conventions(None if loss is None else Call(loss), functions, default_metric)
@@ -425,6 +421,33 @@ class DatasetTask:
         if count < 1:
             raise ValueError(f"all targets are negative; classes are numbered from 0, and {IGNORE_INDEX} is ignored")
         return count
+
+
+def _check_arguments(
+    loss: object, training_step: object, class_dim: int | None, tokenizer: object, max_length: int | None
+) -> None:
+    if max_length is not None and tokenizer is None:
+        raise ValueError("max_length has no effect without a tokenizer; pass one, or remove max_length")
+    if max_length is not None and (not isinstance(max_length, int) or max_length < 2):
+        raise ValueError(f"max_length must be an integer of at least 2, got {max_length!r}")
+    if class_dim not in (None, 1, -1):
+        raise ValueError(f"class_dim must be 1, -1 or None, got {class_dim}")
+    if loss is not None and training_step is not None:
+        raise ValueError("loss has no effect with training_step, which computes the loss; remove one of them")
+
+
+def _collect_data(train: Any, val: Any, test: Any) -> tuple[Problem, dict[str, Any]]:
+    """The task that was passed as `train`, or an empty one, and the data by role. The task fills in missing sets."""
+    base = Problem(None)
+    if Problem(train).loss_fn is not None:
+        base = Problem(train)
+        train = None
+    data = {}
+    for role, given in {"train": train, "val": val, "test": test}.items():
+        dataset = base.datasets.get(role) if given is None else given
+        if dataset is not None:
+            data[role] = dataset
+    return base, data
 
 
 def _instantiate(function: Any) -> Any:

@@ -53,30 +53,26 @@ class Sets:
         of_texts: bool = False,
     ) -> None:
         if of_texts:
-            data, collate = {role: _expand_node_path(value, nodes) for role, value in data.items()}, list
+            data = {role: _expand_node_path(value, nodes) for role, value in data.items()}
+            collate = list
         shares = select_held_out_shares({role: data.get(role) for role in ("test", "val")})
+        # A share, such as test=0.2, is cut from the training data, so it is per node if that data is.
         self.per_node = {role for role in data if isinstance(data["train" if role in shares else role], PerNode)}
-        self.hosting = hosting = _choose_hosting(data, shares, nodes)
-        entries = {
-            role: _name_entries(role, data[role], nodes, hosting if role == "train" else Hosting(1))
-            for role in data
-            if role not in shares
-        }
-        named = {name: entry for by_name in entries.values() for name, entry in by_name.items()}
-        named = read_text_sets(named, target) if of_texts else named
-        has_columns = any(is_frame(entry) or isinstance(entry, str | PathLike) for entry in named.values())
+        self.hosting = _choose_hosting(data, shares, nodes)
+
+        given = {role: value for role, value in data.items() if role not in shares}
+        datasets, has_columns = _load_datasets(given, target, nodes, self.hosting, of_texts=of_texts)
         self.target = None if has_columns else target
-        datasets = to_datasets(_read_files(named, target, hosting), target, hosting)
-        by_role = {role: [datasets[name] for name in names] for role, names in entries.items()}
         if shares:
-            parts = [split_held_out(dataset, shares) for dataset in by_role["train"]]
-            by_role |= {role: [part[role] for part in parts] for role in parts[0]}
+            splits = [split_held_out(dataset, shares) for dataset in datasets["train"]]
+            for role in splits[0]:
+                datasets[role] = [split[role] for split in splits]
         self.sources = {
-            role: [Source(dataset, collate, shared=role not in self.per_node) for dataset in by_role[role]]
+            role: [Source(dataset, collate, shared=role not in self.per_node) for dataset in datasets[role]]
             for role in ROLES
-            if role in by_role
+            if role in datasets
         }
-        if hosting.size > 1:
+        if self.hosting.size > 1:
             self._add_remote_sources()
 
     def _add_remote_sources(self) -> None:
@@ -213,6 +209,26 @@ def _restore_random_state(state: list[Any]) -> None:
     torch.set_rng_state(torch.frombuffer(bytearray.fromhex(of_torch), dtype=torch.uint8))
     np.random.set_state(tuple(of_numpy))
     random.setstate((version, tuple(words), gauss))
+
+
+def _load_datasets(
+    data: Mapping[str, Any], target: Key, nodes: int | None, hosting: Hosting, *, of_texts: bool
+) -> tuple[dict[str, list[Any]], bool]:
+    """The data sets of each role, and whether any of them was a table."""
+    entries: dict[str, Any] = {}
+    names_by_role = {}
+    for role, value in data.items():
+        # Only the training data is divided among the ranks.
+        named = _name_entries(role, value, nodes, hosting if role == "train" else Hosting(1))
+        entries.update(named)
+        names_by_role[role] = list(named)
+    # All roles are read together, so they agree on columns and classes.
+    if of_texts:
+        entries = read_text_sets(entries, target)
+    has_columns = any(is_frame(entry) or isinstance(entry, str | PathLike) for entry in entries.values())
+    datasets = to_datasets(_read_files(entries, target, hosting), target, hosting)
+    by_role = {role: [datasets[name] for name in names] for role, names in names_by_role.items()}
+    return by_role, has_columns
 
 
 def _name_entries(role: str, data: Any, nodes: int | None, hosting: Hosting) -> dict[str, Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence, Sized
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
@@ -110,7 +110,9 @@ class TextTask(LanguageModeling):
     ) -> None:
         is_per_node = is_per_node_path(path)
         hosting = get_hosting(nodes) if is_per_node else Hosting(1)
-        held_out = {"val": val, "test": (0.0 if is_per_node else 0.1) if test is None else test}
+        if test is None:
+            test = 0.0 if is_per_node else 0.1
+        held_out = {"val": val, "test": test}  # each is a share of the training text, or a file
         check_held_out(path, held_out, hosting)
         val, test = (0.0 if isinstance(value, str) else value for value in held_out.values())
         if test + val >= 1:
@@ -123,14 +125,13 @@ class TextTask(LanguageModeling):
             paths, list(files.values()), tokens, groups, num_tokens, hosting
         )
         self.input_shape = (context,)
-        splits = [_split_sequences(parts, context, test, val) for parts in corpora[: len(paths)]]
-        pieces = {role: [split[role] for split in splits] for role in ("train", "val", "test")}
-        for role, parts in zip(files, corpora[len(paths) :], strict=True):
-            pieces[role] = [_split_sequences(parts, context, 0, 0)["train"]]
-        if not all(map(len, pieces["train"])):
-            raise ValueError("test and val leave no text for training; reduce them")
+
+        training_texts = corpora[: len(paths)]
+        held_out_texts = dict(zip(files, corpora[len(paths) :], strict=True))
+        pieces = _split_texts(training_texts, held_out_texts, context, test, val)
         self.train, self.val, self.test = map(_build_dataset, pieces.values())
-        self.groups, self.test_groups = (None if is_per_node else pieces[role][0].groups for role in ("train", "test"))
+        self.groups = None if is_per_node else pieces["train"][0].groups
+        self.test_groups = None if is_per_node else pieces["test"][0].groups
         if is_per_node:
             self.train, self.shards = join_node_datasets(self.train, list(map(len, pieces["train"])), hosting)
         if is_per_node and test:
@@ -145,6 +146,19 @@ class TextTask(LanguageModeling):
         unnamed = [source for source in sources if source is None or Path(resolve_spelling(source)).is_dir()]
         texts = {source or HELP_TOPICS: digest for source in unnamed if (digest := hash_texts(source)) is not None}
         return texts if tokens in ("bytes", "characters") else texts | hash_tokenizer_files(tokens)
+
+
+def _split_texts(
+    training: Sequence[dict[str, Tokens]], held_out: dict[str, dict[str, Tokens]], context: int, test: float, val: float
+) -> dict[str, list[_Pieces]]:
+    """The sequences of each role: a share of each training text, or the whole text that `held_out` has for it."""
+    splits = [_split_sequences(text, context, test, val) for text in training]
+    pieces = {role: [split[role] for split in splits] for role in ("train", "val", "test")}
+    for role, text in held_out.items():
+        pieces[role] = [_split_sequences(text, context, test=0, val=0)["train"]]
+    if not all(map(len, pieces["train"])):
+        raise ValueError("test and val leave no text for training; reduce them")
+    return pieces
 
 
 def _split_sequences(parts: dict[str, Tokens], context: int, test: float, val: float) -> dict[str, _Pieces]:
@@ -197,21 +211,43 @@ def _load_tokens(
         held_out: The texts that follow them in the result.
     """
     sources = [*paths, *held_out]
-    if any(are_tokens := [path is not None and Path(path).suffix.lower() in (".bin", ".npy") for path in sources]):
+    are_tokens = [path is not None and Path(path).suffix.lower() in (".bin", ".npy") for path in sources]
+    if any(are_tokens):
         if not all(are_tokens):
             raise ValueError("path, test and val must all be texts, or all be files of tokens")
-        stored = [{Path(path).name: _map_token_file(path)} for path in sources]
-        vocab_size = num_tokens or 1 + max(int(values.max()) for parts in stored for values in parts.values())
-        return stored, max(hosting.gather_ranks("vocabulary", vocab_size)), None
+        stored, vocab_size = _map_token_files(sources, num_tokens, hosting)
+        return stored, vocab_size, None
     corpora = [_group_texts(read_texts(path), groups) for path in sources]
     if tokens == "bytes":
         return [{name: np.frombuffer(text, np.uint8) for name, text in texts.items()} for texts in corpora], 256, 1.0
+    encoded, vocab_size = _encode_corpora(corpora, tokens, hosting)
+    # Only training texts count: every rank has the held-out texts, so their weight would depend on the layout.
+    lengths = [_sum_lengths(corpora[: len(paths)]), _sum_lengths(encoded[: len(paths)])]
+    total_bytes, total_tokens = map(sum, zip(*hosting.gather_ranks("lengths", lengths), strict=True))
+    return encoded, vocab_size, total_bytes / max(total_tokens, 1)
+
+
+def _map_token_files(
+    paths: Sequence[Any], num_tokens: int | None, hosting: Hosting
+) -> tuple[list[dict[str, Tokens]], int]:
+    """The tokens of each file as one group, and the vocabulary size over all ranks."""
+    stored = [{Path(path).name: _map_token_file(path)} for path in paths]
+    vocab_size = num_tokens or 1 + max(int(values.max()) for groups in stored for values in groups.values())
+    return stored, max(hosting.gather_ranks("vocabulary", vocab_size))
+
+
+def _encode_corpora(
+    corpora: Sequence[Mapping[str, bytes]], tokens: str, hosting: Hosting
+) -> tuple[list[dict[str, Tokens]], int]:
+    """The tokens of each group of each text, and the size of the one vocabulary that they share."""
     decoded = {(k, name): _decode_utf8(name, text) for k, texts in enumerate(corpora) for name, text in texts.items()}
     codes, vocab_size = _tokenize_texts(decoded, tokens, hosting)
     encoded = [{name: codes[k, name] for name in texts} for k, texts in enumerate(corpora)]
-    lengths = [sum(len(part) for parts in form[: len(paths)] for part in parts.values()) for form in (corpora, encoded)]
-    total_bytes, total_tokens = map(sum, zip(*hosting.gather_ranks("lengths", lengths), strict=True))
-    return encoded, vocab_size, total_bytes / max(total_tokens, 1)
+    return encoded, vocab_size
+
+
+def _sum_lengths(corpora: Sequence[Mapping[str, Sized]]) -> int:
+    return sum(len(group) for groups in corpora for group in groups.values())
 
 
 def _group_texts(texts: dict[str, bytes], groups: str | None) -> dict[str, bytes]:

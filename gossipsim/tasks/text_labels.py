@@ -180,35 +180,47 @@ def _interpret_numbers(
     as_numbers: bool,
     as_written: bool,
 ) -> Labels:
+    """Labels that are numbers: quantities for a regression, or classes."""
     values: dict[Any, float] = {number: number for number in seen.numbers}
     values.update(parsed)
     present = {number for number in values.values() if not math.isnan(number)}
     kind = decide_label_kind(present - {IGNORE_INDEX} or {0}, len(present), may_be_indices=True)
     has_decimals = seen.floats or any("." in cell for cell in parsed)
     is_unclear = kind == "classes or numbers"
-    if as_numbers or kind == "numbers" or (as_written and seen.floats) or (is_unclear and has_decimals):
+    is_requested = as_numbers or (as_written and seen.floats)
+    # Large whole numbers may be class indices or prices, but an index is rarely written as 1200.0.
+    if is_requested or kind == "numbers" or (is_unclear and has_decimals):
         quantities = {label: float(number) for label, number in values.items()}
         return Labels(1, values=quantities, has_unclear_type=is_unclear and not seen.floats)
+    labels = _index_classes(values, present, name, declared, as_written=as_written)
+    note = ""
+    if labels.is_renumbered and labels.names[:2] == ("-1", "0"):  # unlike -1 and 1, which are usual for two classes
+        note = f"{name} has the value -1, which is taken as a class; if it marks samples without a label, remove them"
+    elif is_unclear or has_decimals:
+        note = f"{name} has whole numbers, which are taken as classes; for a regression, pass num_classes=1"
+    return replace(labels, has_unclear_type=seen.floats, note=note)
+
+
+def _index_classes(
+    values: Mapping[Any, float], present: set[float], name: str, declared: tuple[str, ...], *, as_written: bool
+) -> Labels:
+    """Whole numbers as classes. `values` has the number of each label, and `present` the numbers other than NaN."""
     classes = sorted(map(int, present - {IGNORE_INDEX}))
-    names, indices = declared, {number: int(number) for number in present}
-    if classes and classes[0] < 0 and not as_written:
+    names = declared
+    indices = {number: int(number) for number in present}
+    # Cross-entropy takes no negative classes. The user's own loss may need them, as a hinge loss does.
+    is_renumbered = min(classes, default=0) < 0 and not as_written
+    if is_renumbered:
         if declared:
             raise ValueError(f"{name} has the value {classes[0]}, which marks samples without a label; remove them")
         names = tuple(map(str, classes))
         indices |= {number: index for index, number in enumerate(classes)}
-    note = f"{name} has whole numbers, which are taken as classes; for a regression, pass num_classes=1"
-    if not (is_unclear or has_decimals):
-        note = ""
-    if names != declared and classes[:2] == [-1, 0]:
-        note = f"{name} has the value -1, which is taken as a class; if it marks samples without a label, remove them"
     return Labels(
-        len(names) or max(2, 1 + max(classes, default=0)),
+        len(names) or max(2, 1 + max(classes, default=0)),  # one output would mean a regression
         names,
         values={label: indices.get(number, math.nan) for label, number in values.items()},
         may_be_numbers=True,
-        is_renumbered=names != declared,
-        has_unclear_type=seen.floats,
-        note=note,
+        is_renumbered=is_renumbered,
     )
 
 
