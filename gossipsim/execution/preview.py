@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
@@ -153,21 +153,10 @@ def print_cells(console: Console, experiment: Experiment, survey: dict[str, Any]
     """
     rows = [row | row["cost"] | {"optimizer": row["method"]} for row in survey["cells"]]
     labels = [name for name in LABELS if name == "optimizer" or len({row[name] for row in rows}) > 1]
-    table = Table(*labels, "done", *_COLUMNS)
-    for names, members in group_by(rows, lambda row: tuple(row[name] for name in labels)).items():
-        figures = []
-        for name, to_text in _COLUMNS.values():
-            known = [row[name] for row in members if row[name] is not None]
-            figures.append(to_text(max(known)) if known else "-")
-        complete = sum(row["complete"] for row in members)
-        table.add_row(*map(escape, names), f"{complete}/{complete + sum(row['missing'] for row in members)}", *figures)
-    console.print(table)
+    console.print(_build_cost_table(rows, labels))
     _print_claims(console, experiment)
     _print_engines(console, rows, labels)
-    for model, text in dict.fromkeys((row["model"], text) for row in rows for text in row.get("roles", ())):
-        print_plain(console, f"roles in {model}: {text}")
-    for text in dict.fromkeys(format_phases(row["phases"]) for row in rows if "phases" in row):
-        print_plain(console, f"phases: {text}")
+    _print_roles_and_phases(console, rows)
     if any(count > 1 for count in survey["candidates"].values()):
         candidates = ", ".join(f"{name} {count}" for name, count in survey["candidates"].items())
         print_plain(console, f"candidates: {candidates}")
@@ -177,6 +166,27 @@ def print_cells(console: Console, experiment: Experiment, survey: dict[str, Any]
     if survey["seconds"] is not None:
         extrapolated = f" ({survey['untimed']} cells extrapolated)" if survey["untimed"] else ""
         print_plain(console, f"estimated time: {_format_duration(survey['seconds'])}, plus the report{extrapolated}")
+
+
+def _build_cost_table(rows: list[dict[str, Any]], labels: Sequence[str]) -> Table:
+    table = Table(*labels, "done", *_COLUMNS)
+    for names, members in group_by(rows, lambda row: tuple(row[name] for name in labels)).items():
+        figures = []
+        for name, to_text in _COLUMNS.values():
+            known = [row[name] for row in members if row[name] is not None]
+            figures.append(to_text(max(known)) if known else "-")
+        complete = sum(row["complete"] for row in members)
+        missing = sum(row["missing"] for row in members)
+        table.add_row(*map(escape, names), f"{complete}/{complete + missing}", *figures)
+    return table
+
+
+def _print_roles_and_phases(console: Console, rows: list[dict[str, Any]]) -> None:
+    """Prints each distinct line once, since most cells share them."""
+    for model, text in dict.fromkeys((row["model"], text) for row in rows for text in row.get("roles", ())):
+        print_plain(console, f"roles in {model}: {text}")
+    for text in dict.fromkeys(format_phases(row["phases"]) for row in rows if "phases" in row):
+        print_plain(console, f"phases: {text}")
 
 
 def _print_engines(console: Console, rows: list[dict[str, Any]], labels: list[str]) -> None:
