@@ -97,10 +97,7 @@ class Pretrained(nn.Module):
         source = find_source(str(name), revision)
         if _is_timm_model(source):
             model, head, trained = _build_timm_model(source, head, num_classes, config, input_shape)
-            # peft does not know which layers of timm to adapt: linear ones and ordinary convolutions
-            layers = {path: m for path, m in model.named_modules() if isinstance(m, nn.Linear | nn.Conv2d)}
-            adapted = [path for path, m in layers.items() if path not in trained and getattr(m, "groups", 1) == 1]
-            defaults: dict[str, Any] = {"target_modules": adapted}
+            defaults: dict[str, Any] = {"target_modules": _list_adaptable_layers(model, trained)}
         else:
             request = _Request(source, json.dumps(config or {}, sort_keys=True), trust_remote_code)
             head = head or _choose_head(request, num_classes, labels_per)
@@ -112,13 +109,7 @@ class Pretrained(nn.Module):
             if freeze_a:
                 freeze_random_factors(model)
         elif freeze_base:
-            if num_classes is not None and not trained:
-                raise ValueError(
-                    'freeze_base leaves nothing to train without a classification head; use "lora" instead'
-                )
-            model.requires_grad_(False)
-            for path in trained:
-                model.get_submodule(path).requires_grad_(True)
+            _freeze_base(model, trained, num_classes)
         _start_training(model)
         if num_classes is None:
             _open_models[model] = copy.deepcopy(arguments | {"name": str(name)}), _read_state(model)
@@ -155,6 +146,14 @@ def _start_training(model: nn.Module) -> None:
     for module in model.train().modules():
         if is_batch_norm(module) and any(not p.requires_grad for p in module.parameters()):
             module.eval()
+
+
+def _freeze_base(model: nn.Module, head_modules: Sequence[str], num_classes: int | None) -> None:
+    if num_classes is not None and not head_modules:
+        raise ValueError('freeze_base leaves nothing to train without a classification head; use "lora" instead')
+    model.requires_grad_(False)
+    for path in head_modules:
+        model.get_submodule(path).requires_grad_(True)
 
 
 def _add_adapters(model: nn.Module, options: Mapping[str, Any], trained: Sequence[str], revision: str | None) -> Any:
@@ -308,6 +307,16 @@ def _build_timm_model(
 
 
 # transformers
+
+
+def _list_adaptable_layers(model: nn.Module, head_modules: Sequence[str]) -> list[str]:
+    """The linear layers and ungrouped convolutions outside of the head. peft has no default for models of timm."""
+    paths = []
+    for path, module in model.named_modules():
+        is_adaptable = isinstance(module, nn.Linear | nn.Conv2d) and getattr(module, "groups", 1) == 1
+        if is_adaptable and path not in head_modules:
+            paths.append(path)
+    return paths
 
 
 class Head(NamedTuple):
