@@ -102,25 +102,21 @@ class Problem:
         self.has_gradient = True
         data = arguments["data"].data if isinstance(arguments["data"], PerNode) else arguments["data"]
         listed_starts = x0.data if isinstance(x0, PerNode) else None
-        lists = [values for values in (functions, data, grad, listed_starts) if isinstance(values, list | tuple)]
-        self.nodes = len(lists[0]) if lists else nodes or 1
-        if not self.nodes or nodes not in (None, self.nodes):
-            raise ConfigError([f"functions: expected one per node, got {self.nodes} for {nodes or 'at least 1'} nodes"])
+        self.nodes = _count_nodes(nodes, [functions, data, grad, listed_starts])
+
         starts = self._list_starts(x0)
         self.starts = _stack_starts(starts)
         self.x0 = self.starts[0].clone()
+        # An array as x0, together with an explicit gradient, suggests functions that are written for numpy.
         self._prefers_numpy = isinstance(starts[0], np.ndarray) and grad is not None
         self._changes_device = any(str(device) != str(self.x0.device) for device in devices)
+
         if callable(data):
             data = [data(node) for node in range(self.nodes)]
         elif not isinstance(data, list | tuple | None):
             raise ConfigError([f"data: expected a list with the samples of each node, got a {type(data).__name__}"])
         self.params: dict[str, Any] = {} if arguments["optimum"] is None else {"optimum": arguments["optimum"]}
-        known = read_optimum(arguments["optimum"])
-        if known is not None and known.x is not None and known.x.numel() != self.x0.numel():
-            raise ConfigError(
-                [f"optimum: expected the shape of x0, {tuple(self.x0.shape)}, got {len(known.x)} numbers"]
-            )
+        _check_optimum(arguments["optimum"], self.x0)
         if data is not None:
             self.params["data"] = [map_arrays(self._to_tensor, own) for own in self._list_by_node("data", data)]
         with seeded(0, None, "trial"):
@@ -323,6 +319,21 @@ def _try_function(name: str, trial: Callable[..., object], candidates: list[Any]
     reason = ("" if isinstance(cause, ValueError) else f"{type(cause).__name__}: ") + format_error_line(cause)
     is_numpy = len(candidates) == 1 and ("numpy" in reason or "ndarray" in reason)
     raise ConfigError([f"{name}: {reason}" + "; a function written in numpy needs grad" * is_numpy]) from cause
+
+
+def _count_nodes(nodes: int | None, arguments: Iterable[Any]) -> int:
+    """The length of the first argument that is a list, which must agree with `nodes`. Without one: `nodes`, or 1."""
+    lists = [values for values in arguments if isinstance(values, list | tuple)]
+    count = len(lists[0]) if lists else nodes or 1
+    if not count or nodes not in (None, count):
+        raise ConfigError([f"functions: expected one per node, got {count} for {nodes or 'at least 1'} nodes"])
+    return count
+
+
+def _check_optimum(optimum: Any, x0: Tensor) -> None:
+    known = read_optimum(optimum)
+    if known is not None and known.x is not None and known.x.numel() != x0.numel():
+        raise ConfigError([f"optimum: expected the shape of x0, {tuple(x0.shape)}, got {len(known.x)} numbers"])
 
 
 def _stack_starts(starts: list[Any]) -> Tensor:
