@@ -12,7 +12,7 @@ import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from gossipsim.config.models import TUNING_ADAPTER, find_shape_errors
 from gossipsim.config.names import format_candidate_name, format_spec, number_duplicates
@@ -47,25 +47,32 @@ class Component:
 
     Attributes:
         display_spec: Source of the display name, without swept and tuned values, which have labels of their own.
-        written: (path in a run, place) of each value; later ones override earlier ones.
+        anchor: Where the spec is listed.
+        assigned: Path in a run and place of each value that an override, a sweep or tuning has set. Later ones win.
         tuned: Tuned values of a candidate.
     """
 
     kind: str
     spec: Any
     display_spec: Any
-    written: tuple[tuple[Path, Anchor], ...]
+    anchor: Anchor
+    assigned: tuple[tuple[Path, Anchor], ...] = ()
     tuned: dict[str, Any] = field(default_factory=dict)
 
     @classmethod
     def as_listed(cls, kind: str, spec: Any, anchor: Anchor) -> Component:
         """A part that is written in one place, before any assignment."""
-        return cls(kind, spec, spec, (((kind,), anchor),))
+        return cls(kind, spec, spec, anchor)
+
+    @property
+    def path(self) -> Path:
+        """The path of the spec in a run."""
+        return (self.kind,)
 
     @property
     def origins(self) -> Origins:
-        origins = Origins({(self.kind,): self.written[0][1]})
-        for path, anchor in self.written[1:]:
+        origins = Origins({self.path: self.anchor})
+        for path, anchor in self.assigned:
             origins = origins.replaced(path, anchor)
         return origins
 
@@ -107,12 +114,12 @@ def apply_assignments(
 def _build_component(part: Component, assignments: Sequence[Assignment], errors: ErrorCollector) -> Component:
     kind = part.kind
     root = {kind: copy.deepcopy(part.spec)}
-    written = list(part.written)
+    assigned = list(part.assigned)
     for assignment in assignments:
         if error := set_at_path(root, assignment.parts, assignment.value):
             errors.add(assignment.anchor, error)
         else:
-            written.append((assignment.parts, assignment.anchor))
+            assigned.append((assignment.parts, assignment.anchor))
     root[kind] = expand_short_name(kind, root[kind])
     display_spec = root[kind]
     nested = [assignment for assignment in assignments if len(assignment.parts) > 1]
@@ -120,7 +127,7 @@ def _build_component(part: Component, assignments: Sequence[Assignment], errors:
         if assignment.swept and assignment.parts[1] not in ("class", "name"):
             display_spec = _drop_path(display_spec, assignment.parts[1:])
     display_spec = _drop_stale_name(display_spec, [assignment.parts[-1] for assignment in nested])
-    return Component(kind, root[kind], display_spec, tuple(written))
+    return Component(kind, root[kind], display_spec, part.anchor, tuple(assigned))
 
 
 def _drop_path(value: Any, path: Sequence[str]) -> Any:
@@ -166,6 +173,13 @@ class Budget:
         return expanded
 
 
+class _TunedValue(NamedTuple):
+    """One of the values that `tune` lists for a parameter, and its place."""
+
+    value: Any
+    anchor: Anchor
+
+
 def _find_tuning(spec: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
     """The `tune` of a spec and of all specs in its params, each with the path of its spec."""
     if not isinstance(spec, Mapping):
@@ -179,7 +193,7 @@ def _find_tuning(spec: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[
 
 def _list_candidates(part: Component, errors: ErrorCollector) -> list[Component]:
     """One part per combination of the values of `tune`; none if there are errors."""
-    options: dict[str, list[tuple[Any, Anchor]]] = {}  # by the dotted path below the part's params
+    options: dict[str, list[_TunedValue]] = {}  # by the dotted path below the part's params
     untuned = part
     for path, tune in _find_tuning(part.spec):
         place = (*path, "tune")
@@ -194,7 +208,7 @@ def _list_candidates(part: Component, errors: ErrorCollector) -> list[Component]
             anchors = [part.origins.anchor((part.kind, *place, name, i)) for i in range(len(values))]
             key = ".".join((*path, "params", name)[1:])
             if not _is_overridden(part, key):
-                options[key] = list(zip(values, anchors, strict=True))
+                options[key] = list(map(_TunedValue, values, anchors))
     if not all(_is_tunable(part, key, values, errors) for key, values in options.items()):
         return []
     count = math.prod(map(len, options.values()))
@@ -208,15 +222,16 @@ def _list_candidates(part: Component, errors: ErrorCollector) -> list[Component]
     ]
 
 
-def _build_candidate(part: Component, choice: Mapping[str, tuple[Any, Anchor]], errors: ErrorCollector) -> Component:
-    root, written = {part.kind: copy.deepcopy(part.spec)}, list(part.written)
+def _build_candidate(part: Component, choice: Mapping[str, _TunedValue], errors: ErrorCollector) -> Component:
+    root = {part.kind: copy.deepcopy(part.spec)}
+    assigned = list(part.assigned)
     for key, (value, anchor) in choice.items():
         if error := set_at_path(root, _get_param_path(part, key), value):
             errors.add(anchor, error)
-        written.append((_get_param_path(part, key), anchor))
+        assigned.append((_get_param_path(part, key), anchor))
     prefix = TUNED_STRATEGY if part.kind == "strategy" else ""
-    tuned = {prefix + key: value for key, (value, _) in choice.items()}
-    return replace(part, spec=root[part.kind], written=tuple(written), tuned=tuned)
+    tuned = {prefix + key: option.value for key, option in choice.items()}
+    return replace(part, spec=root[part.kind], assigned=tuple(assigned), tuned=tuned)
 
 
 def _get_param_path(part: Component, key: str) -> tuple[str, ...]:
@@ -225,10 +240,10 @@ def _get_param_path(part: Component, key: str) -> tuple[str, ...]:
 
 def _is_overridden(part: Component, key: str) -> bool:
     """Whether an override sets a single value for a tuned parameter."""
-    return any(path == _get_param_path(part, key) and anchor.is_atomic for path, anchor in part.written)
+    return any(path == _get_param_path(part, key) and anchor.is_atomic for path, anchor in part.assigned)
 
 
-def _is_tunable(part: Component, key: str, options: list[tuple[Any, Anchor]], errors: ErrorCollector) -> bool:
+def _is_tunable(part: Component, key: str, options: list[_TunedValue], errors: ErrorCollector) -> bool:
     path = _get_param_path(part, key)
     fixed_value: Any = part.spec
     for segment in path[1:]:
@@ -255,6 +270,18 @@ class Combination:
     tuned: dict[str, Any] | None
 
 
+class _Method(NamedTuple):
+    """An optimizer with a strategy. `family` is the optimizer's name without tuned values."""
+
+    optimizer: Component
+    strategy: Component
+    family: str
+
+    @property
+    def tuned(self) -> dict[str, Any]:
+        return self.optimizer.tuned | self.strategy.tuned
+
+
 def list_combinations(groups: list[TaskGroup], strategies: list[Component]) -> list[Combination]:
     """All combinations of task, model, optimizer and candidate of the strategy, in order, if there are no errors."""
     combinations = []
@@ -262,29 +289,34 @@ def list_combinations(groups: list[TaskGroup], strategies: list[Component]) -> l
     for group, task_name in zip(groups, task_names, strict=True):
         model_names = number_duplicates([format_spec(part.display_spec) for part in group.models])
         methods = [
-            (optimizer, strategy, family, optimizer.tuned | strategy.tuned)
+            _Method(optimizer, strategy, family)
             for optimizer, family in zip(group.optimizers, _name_optimizers(group.optimizers), strict=True)
             for strategy in strategies
         ]
-        names = number_duplicates([format_candidate_name(family, tuned) for _, _, family, tuned in methods])
+        method_names = number_duplicates([format_candidate_name(method.family, method.tuned) for method in methods])
         for model, model_name in zip(group.models, model_names, strict=True):
-            for (optimizer, strategy, family, tuned), name in zip(methods, names, strict=True):
-                parts = [group.tasks[0], model, optimizer, strategy]
-                combinations.append(
-                    Combination(
-                        {part.kind: finalize_spec(part.spec) for part in parts},
-                        {"task": task_name, "model": model_name, "optimizer": name},
-                        [origin for part in parts for origin in part.written],
-                        {"optimizer": family, "params": tuned} if tuned else None,
-                    )
-                )
+            for method, method_name in zip(methods, method_names, strict=True):
+                names = {"task": task_name, "model": model_name, "optimizer": method_name}
+                combinations.append(_build_combination(group.tasks[0], model, method, names))
     return combinations
+
+
+def _build_combination(task: Component, model: Component, method: _Method, names: dict[str, str]) -> Combination:
+    specs = {}
+    written = []
+    for component in (task, model, method.optimizer, method.strategy):
+        specs[component.kind] = finalize_spec(component.spec)
+        written.append((component.path, component.anchor))
+        written.extend(component.assigned)
+    tuned = {"optimizer": method.family, "params": method.tuned} if method.tuned else None
+    return Combination(specs, names, written, tuned)
 
 
 def _name_optimizers(parts: list[Component]) -> list[str]:
     """The name of each optimizer, without its tuned values."""
+    # The candidates of one listed optimizer share a name. Other optimizers with equal names are numbered.
     family_keys = [
-        to_canonical_json([part.display_spec, part.written[0][1].path]) if part.tuned else str(i)
+        to_canonical_json([part.display_spec, part.anchor.path]) if part.tuned else str(i)
         for i, part in enumerate(parts)
     ]
     display_names = {key: format_spec(part.display_spec) for key, part in zip(family_keys, parts, strict=True)}

@@ -147,10 +147,9 @@ class Origins:
         remaining = {key: place for key, place in self._anchors.items() if key[: len(path)] != path}
         return Origins(remaining | {path: anchor})
 
-    def list_written(self, key: str) -> tuple[tuple[Path, Anchor], ...]:
-        """The place of a section, followed by those of the values in it that were written elsewhere."""
-        inner = [(path, anchor) for path, anchor in self._anchors.items() if path[:1] == (key,) and path[1:]]
-        return (((key,), self.anchor((key,))), *inner)
+    def list_assigned(self, key: str) -> tuple[tuple[Path, Anchor], ...]:
+        """The path and place of each value in a section that was written outside of that section."""
+        return tuple((path, anchor) for path, anchor in self._anchors.items() if len(path) > 1 and path[0] == key)
 
     def anchor(self, path: Path) -> Anchor:
         key = _path_to_key(path)

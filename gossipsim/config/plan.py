@@ -392,7 +392,7 @@ class _Planner(_SectionPlanner):
         """The tasks, models and optimizers of a cell. Cells that do not sweep them share one list."""
         if cache_key not in self.group_cache:
             untuned = apply_assignments(self.task_entries, assignments, self.errors)
-            for part in (part for group in untuned for part in group.parts if len(part.written) > 1):
+            for part in (part for group in untuned for part in group.parts if part.assigned):
                 self.check_keys(part.kind, part.spec, part.origins)
             budget = Budget(self.errors)
             groups = [replace(group, optimizers=budget.expand(group.optimizers)) for group in untuned]
@@ -413,10 +413,10 @@ class _Planner(_SectionPlanner):
             if not is_checkable(part.spec):
                 continue
             key = format_spec(part.spec), canonicalize_spec(part.spec)
-            anchor = part.written[0][1]
+            anchor = part.anchor
             if key in seen:
                 first = seen[key]
-                overridden = [format_dotted_path(path) for path, _ in part.written[1:]]
+                overridden = [format_dotted_path(path) for path, _ in part.assigned]
                 reason = f" but for {', '.join(overridden)}, which is set for both" if overridden else ""
                 self.errors.add(anchor, f"the same as {first.to_origin(first.path)}{reason}; remove one or change it")
             seen.setdefault(key, anchor)
@@ -489,7 +489,8 @@ class _Planner(_SectionPlanner):
             sections, origins = self.build_sections(
                 [assignment for assignment in assignments if assignment.parts[0] in SECTION_ADAPTERS]
             )
-            listed = Component("strategy", sections["strategy"], sections["strategy"], origins.list_written("strategy"))
+            listed = Component.as_listed("strategy", sections["strategy"], origins.anchor(("strategy",)))
+            listed = replace(listed, assigned=origins.list_assigned("strategy"))
             strategies = self.strategy_budget.expand([listed])
             self.check_sections({name: value for name, value in sections.items() if name != "strategy"}, origins)
             self.check_keys("strategy", sections["strategy"], origins)
