@@ -279,26 +279,36 @@ def to_json(value: Any, path: Path, problems: list[tuple[Path, str]]) -> Any:  #
     if path[-2:-1] == ("params",) and path[-1] in _PYTHON_OBJECT_PARAMS and _has_objects(value):
         return constant_to_spec(value)
     if isinstance(value, Mapping):
-        if callable(value.get("class")):
-            value = _replace_class_by_path(value)
-        value = _shorten_spec_name(value)
-        for key in value:
-            if not isinstance(key, str) or _has_surrogate(key):
-                problems.append((path, f"keys are strings, got {describe_value(key)}"))
-        return {key: to_json(item, (*path, key), problems) for key, item in value.items() if isinstance(key, str)}
+        return _mapping_to_json(value, path, problems)
     if not isinstance(value, type) and callable(as_list := getattr(value, "tolist", None)):
         return to_json(as_list(), path, problems)
     if isinstance(value, list | tuple | range):
         return [to_json(item, (*path, i), problems) for i, item in enumerate(value)]
     if isinstance(value, PathLike):
         value = fspath(value)
-    if (getattr(value, "__module__", None) or type(value).__module__) != "builtins":
+    if not _is_builtin(value):
         is_param = any("params" in str(part) or part == "tune" for part in path)
         return to_json(object_to_spec(value, inside=is_param), path, problems)
     if problem := _find_json_problem(value):
         problems.append((path, problem))
         return None
     return value
+
+
+def _mapping_to_json(value: Mapping[Any, Any], path: Path, problems: list[tuple[Path, str]]) -> dict[str, Any]:
+    if callable(value.get("class")):
+        value = _replace_class_by_path(value)
+    value = _shorten_spec_name(value)
+    for key in value:
+        if not isinstance(key, str) or _has_surrogate(key):
+            problems.append((path, f"keys are strings, got {describe_value(key)}"))
+    return {key: to_json(item, (*path, key), problems) for key, item in value.items() if isinstance(key, str)}
+
+
+def _is_builtin(value: object) -> bool:
+    # Functions and classes have built-in types, so their own module decides.
+    module = getattr(value, "__module__", None) or type(value).__module__
+    return module == "builtins"
 
 
 def _shorten_spec_name(value: Mapping[Any, Any]) -> Mapping[Any, Any]:
