@@ -126,11 +126,8 @@ def _draw_metrics(
     main_axis = choose_x_axis(run for cell in cells for run in cell.plotted)
     frames: dict[tuple[object, ...], Frame] = {}  # by their cells: not every cell has every metric
     for section, metric, x, records in _plan_figures(cells, main_axis):
-        lines = [(cell, build_curve(cell, x, metric, records=records)) for cell in visible]
-        cell_curves = [(cell, line) for cell, line in lines if line is not None and line.advances]
-        if not cell_curves or (
-            report_metrics.is_never_negative(metric) and not any((line.mean > 0).any() for _, line in cell_curves)
-        ):
+        cell_curves = _build_drawable_curves(visible, metric, x, records)
+        if not cell_curves:
             continue
         guided = metric == "consensus" and x in _GUIDE_AXES and any(has_guide(*pair) for pair in cell_curves)
         notes = [*_list_run_notes(cells), *not_shown, *format_axis_notes(visible, x)]
@@ -141,13 +138,33 @@ def _draw_metrics(
             )
         figure_frame = frames[present]
         _draw_curves(figure_frame, cell_curves, metric, x)
-        suffix = "" if x == main_axis or section == "steps" else f"_vs_{x}"
-        folder = directory / "steps" if section == "steps" else directory
         title = f"{label_metric(metric, visible)} against {report_metrics.format_label(x)}"
-        png = folder / f"{safe_name(metric)}{suffix}.png"
+        png = directory / _name_curve_file(section, metric, x, main_axis)
         plot = Plot(labels["task"], labels["model"], section, title, x, png, " ".join(notes))
         save_plot(figure_frame.figure, plot, provenance)
         yield plot
+
+
+def _build_drawable_curves(cells: Sequence[Cell], metric: str, x: str, records: str) -> list[tuple[Cell, Curve]]:
+    """The curves that advance along `x`, with their cells; empty if the figure would show nothing."""
+    cell_curves = []
+    for cell in cells:
+        curve = build_curve(cell, x, metric, records=records)
+        if curve is not None and curve.advances:
+            cell_curves.append((cell, curve))
+    # A metric that is always zero, such as the consensus distance of a single node, needs no figure.
+    if report_metrics.is_never_negative(metric) and not any((curve.mean > 0).any() for _, curve in cell_curves):
+        return []
+    return cell_curves
+
+
+def _name_curve_file(section: str, metric: str, x: str, main_axis: str) -> str:
+    name = safe_name(metric)
+    if section == "steps":
+        return f"steps/{name}.png"
+    if x == main_axis:
+        return f"{name}.png"
+    return f"{name}_vs_{x}.png"
 
 
 def _plan_figures(cells: Sequence[Cell], main_axis: str) -> Iterator[tuple[str, str, str, str]]:

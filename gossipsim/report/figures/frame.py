@@ -127,28 +127,21 @@ def build_frame(
         handles: legend entries; default: the meaning of colors, dashes and markers.
         width: width of the figure in inches; default: one or two columns of a paper, as the panels need.
     """
-    if panel_width and not width:
-        _, columns = facets.arrange(cells)
-        needed = _LEFT + columns * (panel_width + _COLUMN_GAP) - _COLUMN_GAP + _RIGHT
-        width = WIDTH if needed <= WIDTH else 2 * WIDTH
-    names, columns = _arrange_panels(cells, facets, width, panel_width or _MIN_PANEL_WIDTH)
-    width = width or (WIDTH if columns <= 2 else 2 * WIDTH)
-    handle_groups = build_legend_handles(cells, facets) if handles is None else [handles]
-    blocks = [_LegendBlock(entries, width) for entries in handle_groups if entries]
-    if guide:
-        guide_handle = Line2D([], [], color=MUTED, linestyle=GUIDE_DASH, linewidth=0.9, label=guide)
-        blocks.append(_LegendBlock([guide_handle], width))
+    names, columns, width = _choose_layout(cells, facets, width, panel_width)
+    blocks = _build_legend_blocks(cells, facets, handles, guide, width)
     lines = textwrap.wrap(note, int(_NOTE_LETTERS * width / WIDTH))
+
+    # Heights in inches, from the bottom: note, legend and axis, then the panels, then the title.
     below = _BOTTOM + sum(block.height + 0.04 for block in blocks) + _NOTE * len(lines) + (0.08 if lines else 0.02)
     rows = -(-len(names) // columns)
-    row_height = _ROW_HEIGHT if columns > 1 and rows > 1 else _WIDE_ROW_HEIGHT
-    plot_height = _PLOT_HEIGHT if len(names) == 1 else row_height
+    plot_height = _choose_plot_height(len(names), rows, columns)
     above = _PANEL_TITLE if any(names) else 0.0
     panels_height = rows * (plot_height + above)
     margin = 0.0 if above else _UNTITLED
     if title:
         margin = _TOP
     height = margin + panels_height + below
+
     figure = Figure(figsize=(width, height))
     FigureCanvasAgg(figure)
     panels = _add_panels(figure, names, columns, top=below + panels_height, plot_height=plot_height, above=above)
@@ -166,6 +159,39 @@ def build_frame(
     if lines:
         figure.text(0.07 / width, 0.05 / height, "\n".join(lines), fontsize=6, color=MUTED, va="bottom")
     return Frame(figure, panels, x_label, y_label, facets, bool(guide))
+
+
+def _choose_layout(
+    cells: Sequence[Cell], facets: Facets, width: float | None, panel_width: float | None
+) -> tuple[list[str], int, float]:
+    """The titles of the panels, their number per row, and the width of the figure."""
+    if panel_width and not width:
+        _, columns = facets.arrange(cells)
+        needed = _LEFT + columns * (panel_width + _COLUMN_GAP) - _COLUMN_GAP + _RIGHT
+        width = WIDTH if needed <= WIDTH else 2 * WIDTH
+    names, columns = _arrange_panels(cells, facets, width, panel_width or _MIN_PANEL_WIDTH)
+    width = width or (WIDTH if columns <= 2 else 2 * WIDTH)
+    return names, columns, width
+
+
+def _build_legend_blocks(
+    cells: Sequence[Cell], facets: Facets, handles: list[Line2D] | None, guide: str, width: float
+) -> list["_LegendBlock"]:
+    handle_groups = build_legend_handles(cells, facets) if handles is None else [handles]
+    blocks = [_LegendBlock(entries, width) for entries in handle_groups if entries]
+    if guide:
+        guide_handle = Line2D([], [], color=MUTED, linestyle=GUIDE_DASH, linewidth=0.9, label=guide)
+        blocks.append(_LegendBlock([guide_handle], width))
+    return blocks
+
+
+def _choose_plot_height(panels: int, rows: int, columns: int) -> float:
+    """The height of a panel. Panels in a grid are the lowest, so that the figure fits on a page."""
+    if panels == 1:
+        return _PLOT_HEIGHT
+    if columns > 1 and rows > 1:
+        return _ROW_HEIGHT
+    return _WIDE_ROW_HEIGHT
 
 
 def _arrange_panels(

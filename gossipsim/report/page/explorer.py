@@ -102,15 +102,14 @@ class Explorer:
 def build_explorer(cells: Sequence[Cell], facets: Facets, swept: Sequence[str], *, max_numbers: int) -> Explorer | None:
     """The curves of the cells of one task and model, in about `max_numbers` numbers at most; None if there are none."""
     plotted_cells = [cell for cell in cells if cell.plotted]
-    points = max(
-        MIN_POINTS, min(MAX_POINTS, max_numbers // (2 * report_metrics.MAX_MAIN_METRICS * max(len(plotted_cells), 1)))
-    )
+    points = _choose_point_count(len(plotted_cells), max_numbers)
     pool = _ArrayPool()
     choices: list[Choice] = []
     payload: list[dict[str, Any]] = []
     left_out: list[str] = []
     positions = [_map_step_positions(cell) for cell in plotted_cells]
     for records, metric in _iter_metrics(plotted_cells):
+        # The main metrics come first, and are included even if they exceed the budget.
         if len(choices) >= report_metrics.MAX_MAIN_METRICS and pool.size > max_numbers:
             left_out.append(label_metric(metric, plotted_cells))
             continue
@@ -122,11 +121,8 @@ def build_explorer(cells: Sequence[Cell], facets: Facets, swept: Sequence[str], 
             payload.append({"scale": scale, "lines": lines})
     if not choices:
         return None
-    main_axis = choose_x_axis([run for cell in plotted_cells for run in cell.plotted])
-    available = {axis for metric_data in payload for axis in metric_data["lines"]}
-    if any(run.own_loop for cell in plotted_cells for run in cell.plotted):  # whose seconds include more than training
-        available.discard("train_seconds")
-    axes = sorted((axis for axis in CURVE_AXES if axis in available), key=lambda axis: axis != main_axis)
+
+    axes = _list_axes(plotted_cells, payload)
     cell_styles = [facets.styles.of(cell) for cell in plotted_cells]
     filters, groups = _build_legend(plotted_cells, cell_styles, swept, facets)
     panels, columns = facets.arrange(plotted_cells)
@@ -136,6 +132,23 @@ def build_explorer(cells: Sequence[Cell], facets: Facets, swept: Sequence[str], 
     ]
     data = format_script_json(arrays=pool.arrays, metrics=payload, curves=looks)
     return Explorer(choices, axes, filters, groups, left_out, data, panels, columns, count_incomplete_plotted(cells))
+
+
+def _choose_point_count(cell_count: int, max_numbers: int) -> int:
+    """The points per curve with which the main metrics of all cells fit the budget, at two numbers per point."""
+    curve_count = report_metrics.MAX_MAIN_METRICS * max(cell_count, 1)
+    affordable = max_numbers // (2 * curve_count)
+    return max(MIN_POINTS, min(MAX_POINTS, affordable))
+
+
+def _list_axes(cells: Sequence[Cell], payload: Sequence[Mapping[str, Any]]) -> list[str]:
+    """The x axes for which any metric has lines, with the main axis first."""
+    runs = [run for cell in cells for run in cell.plotted]
+    main_axis = choose_x_axis(runs)
+    available = {axis for metric_data in payload for axis in metric_data["lines"]}
+    if any(run.own_loop for run in runs):  # whose seconds include more than training
+        available.discard("train_seconds")
+    return sorted((axis for axis in CURVE_AXES if axis in available), key=lambda axis: axis != main_axis)
 
 
 def format_script_json(**values: object) -> Markup:
