@@ -26,48 +26,75 @@ def describe_protocol(results: Results) -> str:
     selections = results.selections
     if not selections:
         return ""
-    names = _name_methods(results)
     is_brief = len(selections) > MAX_LISTED_METHODS
-    rules = []
-    winners = []
-    for selection in selections:
-        name = names[_identify(selection.standing)]
-        if selection.chosen and selection.metric:
-            cell = selection.chosen.cell
-            extreme = "highest" if cell.mode(selection.metric) == "max" else "lowest"
-            label = label_metric(selection.metric, [cell]).replace("val ", "validation ")
-            rules.append(f"the {extreme} {label if is_summary(selection.metric) else f'final {label}'}")
-            edges = [f"the {side} {key.rpartition('.')[2]}" for key, side in selection.at_edge.items()]
-            remark = f" ({join_words(edges)} tried)" if edges else ""
-            if edges or not is_brief:
-                winners.append(f"{_format_winner(cell)} for {name}{remark}")
-    tried = [grid for part in METHODS for grid in _list_grids(results, part, as_ranges=is_brief)]
-    scope = "Over all settings, we" if is_brief else "We"
-    counts = sorted({len(selection.candidates) for selection in selections})
-    budget = f"{counts[0]} to " * (len(counts) > 1) + format_count(counts[-1], "candidate")
     candidates = [candidate for selection in selections for candidate in selection.candidates]
     tuning = sorted({run.seed for candidate in candidates for run in candidate.cell.runs if run.stage != "final"})
-    text = (
-        f"Each tuned method had {budget} with {format_count(len(tuning), 'seed')} each "
-        f"({_list_seeds(tuning)}). {scope} tried {'; '.join(tried)}."
-    )
-    if widen := results.selection.get("widen"):
-        text += f" If a best value was at the edge, we extended its grid by up to {format_count(widen, 'value')}."
     final = sorted({run.seed for run in results.winners.runs if run.tuned})
-    if not rules or not final:
+
+    text = _describe_search(results, tuning, is_brief=is_brief)
+    choice = _describe_choice(results, is_brief=is_brief)
+    if not choice or not final:
         return f"{text} No winner has a result yet."
     if any(candidate.diverged for candidate in candidates):
         text += " Candidates that diverged were ranked last."
+    # A single shared seed already biases the reported values.
     overlap = "which overlap with those of" if {*tuning} & {*final} else "which had no part in"
-    lead = ":"
-    if is_brief:
-        lead = ". These winners are at an edge:" if winners else ". No winner is at an edge of its grid"
-    choice = f"{' or '.join(dict.fromkeys(rules))}{lead} {'; '.join(winners)}".strip()
     return (
         f"{text} We selected the candidate with {choice}. "
         f"We report {'all winners' if is_brief else 'these'} with {_list_seeds(final)}, {overlap} the selection."
         f"{_describe_losses(results)}"
     )
+
+
+def _describe_search(results: Results, seeds: list[int], *, is_brief: bool) -> str:
+    """The sentences on the budget and the values tried."""
+    counts = {len(selection.candidates) for selection in results.selections}
+    budget = format_count(max(counts), "candidate")
+    if len(counts) > 1:
+        budget = f"{min(counts)} to {budget}"
+    tried = [grid for part in METHODS for grid in _list_grids(results, part, as_ranges=is_brief)]
+    scope = "Over all settings, we" if is_brief else "We"
+    text = (
+        f"Each tuned method had {budget} with {format_count(len(seeds), 'seed')} each "
+        f"({_list_seeds(seeds)}). {scope} tried {'; '.join(tried)}."
+    )
+    if widen := results.selection.get("widen"):
+        text += f" If a best value was at the edge, we extended its grid by up to {format_count(widen, 'value')}."
+    return text
+
+
+def _describe_choice(results: Results, *, is_brief: bool) -> str:
+    """The selection rule, followed by the winners; "" if there is no winner yet."""
+    names = _name_methods(results)
+    rules = []
+    winners = []
+    for selection in results.selections:
+        if not (selection.chosen and selection.metric):
+            continue
+        cell = selection.chosen.cell
+        rules.append(_describe_rule(cell, selection.metric))
+        winner = f"{_format_winner(cell)} for {names[_identify(selection.standing)]}"
+        edges = [f"the {side} {key.rpartition('.')[2]}" for key, side in selection.at_edge.items()]
+        if edges:  # listed even in a brief text, since a better value may lie outside of the grid
+            winners.append(f"{winner} ({join_words(edges)} tried)")
+        elif not is_brief:
+            winners.append(winner)
+    if not rules:
+        return ""
+    rule = " or ".join(dict.fromkeys(rules))
+    if not winners:
+        return f"{rule}. No winner is at an edge of its grid"
+    lead = ". These winners are at an edge:" if is_brief else ":"
+    return f"{rule}{lead} {'; '.join(winners)}".strip()
+
+
+def _describe_rule(cell: Cell, metric: str) -> str:
+    """A phrase such as "the lowest final validation loss"."""
+    extreme = "highest" if cell.mode(metric) == "max" else "lowest"
+    label = label_metric(metric, [cell]).replace("val ", "validation ")
+    if not is_summary(metric):
+        label = f"final {label}"
+    return f"the {extreme} {label}"
 
 
 def _describe_losses(results: Results) -> str:
