@@ -6,6 +6,7 @@ In this package:
     corrections      the table of fixes that have changed results
     detectors        which of them affect a run, judged by its parts and its first steps; the trial steps of revision 0
     keys             the keys that runs had: with fewer files, without the user's code, or with digests of parts
+    claims           the form of the claims in the digest of a user's strategy
     placeholders     the released names of the parts that `gs.Decentralized` records
 
 `corrections` and `detectors` are imported only if a stored run has an earlier revision.

@@ -19,6 +19,7 @@ import sys
 import types
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 from gossipsim.introspection.bytecode import walk_code
@@ -32,6 +33,7 @@ from gossipsim.introspection.references import (
 )
 from gossipsim.spec.signature import RECORDED_ARGUMENTS
 from gossipsim.utils.aliases import find_stored_path
+from gossipsim.utils.hooks import get_hook
 
 _IGNORED_CLASS_ATTRIBUTES = {
     *("__module__", "__dict__", "__weakref__", "__doc__", "__firstlineno__", "__static_attributes__", "__slotnames__"),
@@ -118,7 +120,8 @@ class ObjectHasher:
         if id(value) not in self._finished:
             self._in_progress[id(value)] = len(self._in_progress)
             try:
-                parts = [type(value).__qualname__.encode(), *self._split_value(value, path)]
+                stored = _find_stored_form(value)
+                parts = [type(stored).__qualname__.encode(), *self._split_value(stored, path)]
                 self._finished[id(value)] = value, _hash_parts(parts)
             finally:
                 del self._in_progress[id(value)]
@@ -199,6 +202,14 @@ class ObjectHasher:
         except Exception:  # a lock, a generator, an open file: anything may be raised
             self.unknown.append(f"{path}.{cls.__name__}".lstrip("."))
             return [f"{cls.__module__}.{cls.__qualname__}".encode()]
+
+
+def _find_stored_form(value: object) -> object:
+    """The value itself, unless :mod:`gossipsim.compat.claims` replaces it."""
+    function = value.func if type(value) is partial else value
+    if type(function) is types.FunctionType and str(function.__module__).startswith("gossipsim.strategies."):
+        return get_hook("find_stored_function")(value)
+    return value
 
 
 def _is_misnamed(definition: Any) -> bool:

@@ -40,6 +40,10 @@ Event = tuple[int, int]
 """The node that finishes and the one that it averages with: itself, if it has no neighbor."""
 
 
+def _count_messages(nodes: int, edges: float) -> float:
+    return 2 * nodes if edges else 0
+
+
 class ADPSGD:
     """One event per node: `G_i = G(read_i)`; average with a neighbor; `apply(G_i)`; `read_i = X_i`."""
 
@@ -47,7 +51,7 @@ class ADPSGD:
         exact=False,
         exact_lmo=False,
         needs=frozenset({"connected", "symmetric"}),
-        messages=lambda nodes, edges: 2 * nodes if edges else 0,
+        messages=_count_messages,
         random_traffic=True,
         incompressible=True,
         full_participation=False,

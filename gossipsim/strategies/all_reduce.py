@@ -24,6 +24,10 @@ from gossipsim.strategies.strategy import Claims
 from gossipsim.strategies.uplink import compress_uplink
 
 
+def _characteristic(w: float, a: float) -> tuple[float, ...]:
+    return 1, -(1 - a)
+
+
 @checked
 class AllReduce:
     """`apply(mean over nodes of G(X))`.
@@ -42,7 +46,7 @@ class AllReduce:
         exact=True,
         exact_lmo=True,
         needs=frozenset(),
-        characteristic=lambda w, a: (1, -(1 - a)),
+        characteristic=_characteristic,
         over="complete",
         compresses_uplink=True,
         keeps_feasible=True,

@@ -16,6 +16,10 @@ from gossipsim.strategies.exact_diffusion import take_corrected_half_step
 from gossipsim.strategies.strategy import Claims
 
 
+def _characteristic(w: float, a: float) -> tuple[float, ...]:
+    return 1, -w * (2 - a), w * (1 - a)
+
+
 class D2:
     """`phi = psi + X - psi_old; X = W phi`."""
 
@@ -24,7 +28,7 @@ class D2:
         exact_lmo=False,
         needs=frozenset({"connected", "doubly_stochastic", "symmetric"}),
         lambda_min=-1 / 3,
-        characteristic=lambda w, a: (1, -w * (2 - a), w * (1 - a)),
+        characteristic=_characteristic,
         closure=True,
         keeps_feasible=False,
         exact_prox=False,

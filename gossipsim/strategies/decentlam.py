@@ -13,12 +13,18 @@ Source: Yuan, Chen, Huang, Zhang, Pan, Xu and Yin, "DecentLaM: Decentralized Mom
 Training", ICCV 2021, algorithm 2.
 """
 
+from functools import partial
+
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Momentum
 from gossipsim.strategies.dmsgd import HeavyBall
 from gossipsim.strategies.strategy import Claims
+
+
+def _characteristic(w: float, a: float, momentum: float) -> tuple[float, ...]:
+    return 1, -(w * (1 - a) + momentum), momentum
 
 
 @keeps_arguments
@@ -37,7 +43,7 @@ class DecentLaM:
             exact_lmo=None,
             needs=frozenset({"connected", "doubly_stochastic", "symmetric"}),
             single_node_update=self._average,
-            characteristic=lambda w, a: (1, -(w * (1 - a) + momentum), momentum),
+            characteristic=partial(_characteristic, momentum=momentum),
             keeps_feasible=True,
         )
 

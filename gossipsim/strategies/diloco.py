@@ -37,6 +37,7 @@ their code, github.com/gensyn-ai/noloco.
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Literal
 
 from gossipsim.mixing import Mix
@@ -62,6 +63,22 @@ def check_over(over: Over, client_weights: ClientWeights) -> None:
     """Raises ValueError for nodes weighted by samples over a graph."""
     if over == "graph" and client_weights != "equal":
         raise ValueError('client_weights must be "equal" over a graph, whose W defines the weights of the neighbors')
+
+
+def _count_messages(nodes: int, edges: float, participation: float) -> float:
+    return 2 * count_clients(nodes, participation)
+
+
+def _characteristic_at_server(
+    w: float, a: float, polynomial: Callable[[float, float], Sequence[float]]
+) -> Sequence[float]:
+    return polynomial(a, 1.0)
+
+
+def _characteristic_on_graph(
+    w: float, a: float, polynomial: Callable[[float, float], Sequence[float]]
+) -> Sequence[float]:
+    return polynomial(a, w)
 
 
 @keeps_arguments
@@ -129,7 +146,7 @@ class DiLoCo:
         if participation < 1 or local_epochs is not None:
             self.claims = replace(self.claims, exact=False, characteristic=None, full_participation=False)
         if participation < 1:
-            self.claims = replace(self.claims, messages=lambda nodes, edges: 2 * count_clients(nodes, participation))
+            self.claims = replace(self.claims, messages=partial(_count_messages, participation=participation))
 
     def _build_claims(self, polynomial: Callable[[float, float], Sequence[float]] | None) -> Claims:
         """Claims; `polynomial` is the characteristic polynomial of momentum SGD, (a, w) -> coefficients."""
@@ -138,7 +155,7 @@ class DiLoCo:
                 exact=False,
                 exact_lmo=False,
                 outer=self._outer,
-                characteristic=None if polynomial is None else lambda w, a: polynomial(a, w),
+                characteristic=None if polynomial is None else partial(_characteristic_on_graph, polynomial=polynomial),
                 closure=True,
                 keeps_feasible=self._outer.interpolates,
             )
@@ -151,7 +168,7 @@ class DiLoCo:
             by_samples=by_samples,
             over="server",
             outer=self._outer,
-            characteristic=None if polynomial is None else lambda w, a: polynomial(a, 1.0),
+            characteristic=None if polynomial is None else partial(_characteristic_at_server, polynomial=polynomial),
             closure=True,
             compresses_uplink=True,
             keeps_feasible=self._outer.interpolates,

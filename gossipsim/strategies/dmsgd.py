@@ -11,6 +11,8 @@ Source: Yu, Jin and Yang, ICML 2019; Assran et al., "Stochastic Gradient Push fo
 the bias: Yuan et al., "DecentLaM: Decentralized Momentum SGD for Large-batch Deep Training", ICCV 2021, proposition 2.
 """
 
+from functools import partial
+
 import torch
 
 from gossipsim.mixing import Mix
@@ -31,6 +33,10 @@ class HeavyBall:
         return m, m
 
 
+def _characteristic(w: float, a: float, momentum: float) -> tuple[float, ...]:
+    return 1, -(w * (1 - a) + momentum), w * momentum
+
+
 @keeps_arguments
 @checked
 class DmSGD:
@@ -46,7 +52,7 @@ class DmSGD:
             exact=False,
             exact_lmo=False,
             single_node_update=self._average,
-            characteristic=lambda w, a: (1, -(w * (1 - a) + momentum), w * momentum),
+            characteristic=partial(_characteristic, momentum=momentum),
             keeps_feasible=True,
         )
 

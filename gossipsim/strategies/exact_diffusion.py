@@ -28,6 +28,10 @@ def take_corrected_half_step(nodes: Nodes) -> torch.Tensor:
     return phi
 
 
+def _characteristic(w: float, a: float) -> tuple[float, ...]:
+    return 1, -(1 + w) / 2 * (2 - a), (1 + w) / 2 * (1 - a)
+
+
 class ExactDiffusion:
     """`phi = psi + X - psi_old; X = (phi + W phi)/2`."""
 
@@ -35,7 +39,7 @@ class ExactDiffusion:
         exact=True,
         exact_lmo=False,
         needs=frozenset({"connected", "doubly_stochastic", "symmetric"}),
-        characteristic=lambda w, a: (1, -(1 + w) / 2 * (2 - a), (1 + w) / 2 * (1 - a)),
+        characteristic=_characteristic,
         closure=True,
         keeps_feasible=False,
         exact_prox=False,

@@ -19,6 +19,10 @@ from gossipsim.nodes import Nodes
 from gossipsim.strategies.strategy import Claims
 
 
+def _characteristic(w: float, a: float) -> tuple[float, ...]:
+    return 1, -(1 + w - a), (1 + w) / 2 - a
+
+
 class EXTRA:
     """`X = psi + (W X - psi_old) + (X_old - W X_old)/2`."""
 
@@ -26,7 +30,7 @@ class EXTRA:
         exact=True,
         exact_lmo=False,
         needs=frozenset({"connected", "doubly_stochastic", "symmetric"}),
-        characteristic=lambda w, a: (1, -(1 + w - a), (1 + w) / 2 - a),
+        characteristic=_characteristic,
         closure=True,
         keeps_feasible=False,
         exact_prox=False,

@@ -105,6 +105,14 @@ def train_clients(
     return x + mix.to_server(updates, participants, weights, combine, extra_bytes=extra_bytes)
 
 
+def _count_messages(nodes: int, edges: float, participation: float) -> float:
+    return 2 * count_clients(nodes, participation)
+
+
+def _characteristic(w: float, a: float, local_steps: int) -> tuple[float, ...]:
+    return 1, -((1 - a) ** local_steps)
+
+
 @checked
 class FedAvg:
     """`x` to some nodes, `apply(G(X))` `local_steps` times there, `x` = their mean.
@@ -165,8 +173,8 @@ class FedAvg:
             needs=frozenset(),
             by_samples=by_samples,
             over="server",
-            messages=lambda nodes, edges: 2 * count_clients(nodes, participation),
-            characteristic=(lambda w, a: (1, -((1 - a) ** local_steps)))
+            messages=partial(_count_messages, participation=participation),
+            characteristic=partial(_characteristic, local_steps=local_steps)
             if all_take_every_step and isinstance(local_steps, int) and not is_robust
             else None,
             full_participation=all_take_every_step,

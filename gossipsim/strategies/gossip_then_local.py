@@ -14,13 +14,17 @@ from gossipsim.nodes import Nodes
 from gossipsim.strategies.strategy import Claims
 
 
+def _characteristic(w: float, a: float) -> tuple[float, ...]:
+    return 1, -w * (1 - a)
+
+
 class GossipThenLocal:
     """`X = W X; apply(G(X))`."""
 
     claims = Claims(
         exact=False,
         exact_lmo=False,
-        characteristic=lambda w, a: (1, -w * (1 - a)),
+        characteristic=_characteristic,
         closure=True,
         keeps_feasible=True,
     )

@@ -128,8 +128,6 @@ class GradientTracking:
         X_old[:] = nodes.X
         return estimate
 
-    # The claims refer to the next two methods, so their names are part of stored keys.
-
     def _average(self, M: torch.Tensor, G: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """The next moving average, twice: as the direction and as the state of `Claims.single_node_update`."""
         M = self.momentum * M + (1 - self.momentum) * G

@@ -14,13 +14,17 @@ from gossipsim.nodes import Nodes
 from gossipsim.strategies.strategy import Claims
 
 
+def _characteristic(w: float, a: float) -> tuple[float, ...]:
+    return 1, -(w - a)
+
+
 class LocalAndGossip:
     """`G = G(X); X = W X; apply(G)`. The rows are sent while gradients are computed."""
 
     claims = Claims(
         exact=False,
         exact_lmo=False,
-        characteristic=lambda w, a: (1, -(w - a)),
+        characteristic=_characteristic,
         keeps_feasible=True,
         tolerates_delays=True,
     )

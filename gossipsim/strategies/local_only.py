@@ -12,6 +12,10 @@ from gossipsim.nodes import Nodes
 from gossipsim.strategies.strategy import Claims
 
 
+def _characteristic(w: float, a: float) -> tuple[float, ...]:
+    return 1, -(1 - a)
+
+
 class LocalOnly:
     """`apply(G(X))`, without any exchange."""
 
@@ -20,7 +24,7 @@ class LocalOnly:
         needs=frozenset(),
         sends=0,
         over="none",
-        characteristic=lambda w, a: (1, -(1 - a)),
+        characteristic=_characteristic,
         closure=True,
         keeps_feasible=True,
     )

@@ -10,6 +10,8 @@ Source: Lian et al., "Can Decentralized Algorithms Outperform Centralized Algori
 Chen and Sayed, IEEE TSP 2012; local steps: Stich, ICLR 2019.
 """
 
+from functools import partial
+
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
@@ -32,9 +34,7 @@ class LocalThenGossip:
 
     def __init__(self, local_steps: Steps = 1) -> None:
         self.local_steps = local_steps
-        # A round multiplies the error by w (1 - a)^local_steps in the eigenspace of W's eigenvalue w, with a = eta h.
-        # The code of this lambda, with its names, is part of the digest of this object, and so of stored keys.
-        characteristic = (lambda w, a: (1, -w * (1 - a) ** local_steps)) if isinstance(local_steps, int) else None
+        characteristic = partial(_characteristic, local_steps=local_steps) if isinstance(local_steps, int) else None
         self.claims = Claims(
             exact=False,
             exact_lmo=False,
@@ -53,3 +53,8 @@ class LocalThenGossip:
         # copy of them in every step.
         nodes.repeat(nodes.descend, steps)
         mix.update(nodes.X)
+
+
+def _characteristic(w: float, a: float, local_steps: int) -> tuple[float, ...]:
+    """A round multiplies the error by w (1 - a)^local_steps in the eigenspace of W's eigenvalue w, with a = eta h."""
+    return 1, -w * (1 - a) ** local_steps

@@ -11,6 +11,8 @@ Source: Auzinger, Iterative Solution of Large Linear Systems, 2011 (the recurren
 Bubeck, Lee and Massoulie, "Optimal algorithms for smooth and strongly convex distributed optimization", ICML 2017.
 """
 
+from functools import partial
+
 import torch
 
 from gossipsim.mixing import Mix
@@ -21,6 +23,10 @@ from gossipsim.spec.ranges import PositiveInt
 from gossipsim.strategies.strategy import Claims
 
 _STATIC = "Chebyshev gossip requires one symmetric W that does not change"
+
+
+def _characteristic(w: float, a: float, exchanges: int) -> tuple[float, ...]:
+    return 1, -(w**exchanges) * (1 - a)
 
 
 @checked
@@ -40,7 +46,7 @@ class MultiGossip:
             exact_lmo=False,
             needs=frozenset(needs),
             sends=exchanges,
-            characteristic=None if chebyshev else (lambda w, a: (1, -(w**exchanges) * (1 - a))),
+            characteristic=None if chebyshev else partial(_characteristic, exchanges=exchanges),
             closure=True,
             keeps_feasible=not chebyshev,
         )

@@ -73,6 +73,10 @@ class _Chebyshev(NamedTuple):
         return H - now
 
 
+def _count_sends(network: Network) -> int:
+    return _Chebyshev.for_network(network).degree
+
+
 @checked
 class OPAPC:
     """An accelerated primal-dual step, with Chebyshev gossip for the dual variable.
@@ -91,7 +95,7 @@ class OPAPC:
         needs=frozenset({"connected", "doubly_stochastic", "symmetric", "static", "reliable"}),
         incompressible=True,
         oracle="gradient",
-        count_sends=lambda network: _Chebyshev.for_network(network).degree,
+        count_sends=_count_sends,
     )
 
     def __init__(self, L: Positive | None = None, mu: Positive | None = None) -> None:

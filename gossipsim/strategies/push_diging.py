@@ -16,6 +16,10 @@ from gossipsim.strategies.push_sum import NEEDS, init_push_sum, push_sum_step
 from gossipsim.strategies.strategy import Claims
 
 
+def _characteristic(w: float, a: float) -> tuple[float, ...]:
+    return 1, -w * (2 - a), w * (w - a)
+
+
 class PushDIGing:
     """`Y = P Y - G_old + G; apply(Y); X = P X; w = P w; Z = X / w`."""
 
@@ -25,7 +29,7 @@ class PushDIGing:
         needs=NEEDS,
         sends=2,
         numbers=1,
-        characteristic=lambda w, a: (1, -w * (2 - a), w * (w - a)),
+        characteristic=_characteristic,
         keeps_feasible=False,
     )
 

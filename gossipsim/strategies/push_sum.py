@@ -37,6 +37,10 @@ def push_sum_step(nodes: Nodes, mix: Mix, before: torch.Tensor) -> None:
     X /= w
 
 
+def _characteristic(w: float, a: float) -> tuple[float, ...]:
+    return 1, -w * (1 - a)
+
+
 class PushSum:
     """`apply(G(Z)); X = P X; w = P w; Z = X / w`."""
 
@@ -45,7 +49,7 @@ class PushSum:
         exact_lmo=False,
         needs=NEEDS,
         numbers=1,
-        characteristic=lambda w, a: (1, -w * (1 - a)),
+        characteristic=_characteristic,
         closure=True,
         keeps_feasible=False,
     )

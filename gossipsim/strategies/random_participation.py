@@ -14,12 +14,22 @@ at random); Rizk, Yuan and Sayed, "Asynchronous Diffusion Learning with Agent Su
 2024.
 """
 
+from functools import partial
+
 from gossipsim.mixing import Mix, row_bytes
 from gossipsim.network import Mask, among, messages
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Fraction
 from gossipsim.strategies.strategy import Claims
+
+
+def _count_messages(nodes: int, edges: float, probability: float) -> float:
+    return probability**2 * edges
+
+
+def _characteristic(w: float, a: float) -> tuple[float, ...]:
+    return 1, -w * (1 - a)
 
 
 @checked
@@ -36,11 +46,11 @@ class RandomParticipation:
             exact=False,
             exact_lmo=False,
             needs=frozenset({"connected", "doubly_stochastic", "symmetric"}),
-            messages=lambda nodes, edges: probability**2 * edges,
+            messages=partial(_count_messages, probability=probability),
             random_traffic=probability < 1,
             incompressible=True,
             full_participation=probability == 1,
-            characteristic=(lambda w, a: (1, -w * (1 - a))) if probability == 1 else None,
+            characteristic=_characteristic if probability == 1 else None,
             closure=True,
             keeps_feasible=True,
         )

@@ -24,6 +24,7 @@ Source: Karimireddy, Kale, Mohri, Reddi, Stich and Suresh, "SCAFFOLD: Stochastic
 Learning", ICML 2020, algorithm 1.
 """
 
+from collections.abc import Sequence
 from functools import partial
 
 import torch
@@ -53,6 +54,10 @@ def take_corrected_steps(
 
     counts = train_locally(nodes, step, steps, epochs, reset_optimizer=reset_optimizer)
     return total / (counts if isinstance(counts, int) else counts.clamp(min=1))
+
+
+def _count_messages(nodes: int, edges: float, participation: float) -> float:
+    return 2 * count_clients(nodes, participation)
 
 
 @keeps_arguments
@@ -98,6 +103,10 @@ class SCAFFOLD:
         all_take_every_step = participation == 1 and local_epochs is None
         known = all_take_every_step and isinstance(local_steps, int)
         self._outer = OuterSGD(local_steps, server_lr)
+
+        def characteristic(w: float, a: float) -> Sequence[float]:
+            return self._outer.characteristic(a)
+
         self.claims = Claims(
             exact=None if by_samples else True,
             exact_lmo=None if by_samples else True,
@@ -105,10 +114,10 @@ class SCAFFOLD:
             by_samples=by_samples,
             sends=2,
             over="server",
-            messages=lambda nodes, edges: 2 * count_clients(nodes, participation),
+            messages=partial(_count_messages, participation=participation),
             outer=self._outer,
             full_participation=all_take_every_step,
-            characteristic=(lambda w, a: self._outer.characteristic(a)) if known else None,
+            characteristic=characteristic if known else None,
             compresses_uplink=True,
             keeps_feasible=self._outer.interpolates,
         )

@@ -26,29 +26,14 @@ from gossipsim.network import Collective, Network, rows_sent
 from gossipsim.nodes import MakeOptimizer, Nodes
 from gossipsim.spec.formulas import is_formula
 from gossipsim.strategies.local_steps import Steps, rounds_of, steps_of
-from gossipsim.utils.aliases import find_stored_fields, forward_members, translate_keywords
+from gossipsim.utils.aliases import forward_members, translate_keywords
+from gossipsim.utils.hooks import get_hook
 
 if TYPE_CHECKING:
     from gossipsim.optim.constraints import ConstraintSet
 
 SingleNodeUpdate = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
 Characteristic = Callable[[float, float], Sequence[float]]
-
-
-# The claims of a user's strategy enter the keys of its runs. These were added after format 1, and stay out so that
-# stored runs keep their keys. A new claim belongs here.
-_NOT_IN_KEYS = (
-    "compresses_uplink",
-    "keeps_feasible",
-    "exact_prox",
-    "oracle",
-    "sends_atoms",
-    "count_sends",
-    "single_node_start",
-    "attackable_uplink",
-    "tolerates_delays",
-    "server_model",
-)
 
 
 class Strategy(Protocol):
@@ -76,6 +61,7 @@ class Claims:
     """The properties and requirements of a strategy. Runs are checked against them, and tests measure them.
 
     They are optional. Set them as the attribute `claims` of a strategy; most need only `exact`, `needs` and `sends`.
+    The defaults describe plain gossip: in each round, every node sends one row to each of its neighbors.
 
     Attributes:
         exact: Whether it reaches the optimum of the mean objective under heterogeneous data, with a constant step size
@@ -160,18 +146,13 @@ class Claims:
     tolerates_delays: bool = False
     server_model: str | None = None
 
-    def __key_state__(self) -> dict[str, Any]:
-        """The fields that enter the keys of runs with a user's strategy: those of format 1, by their first names."""
-        stored_names = find_stored_fields(self)
-        return {stored_names.get(name, name): value for name, value in vars(self).items() if name not in _NOT_IN_KEYS}
-
     def count_message_bytes(
         self, shapes: Sequence[Size], itemsize: int, compressor: Compressor | None
     ) -> tuple[int, int]:
-        """The size of a node's message with these parameters, and that of a server's answer.
+        """The size of a node's message with these parameters, and of a server's answer.
 
         Args:
-            compressor: That of the network. The strategy's own takes precedence.
+            compressor: The network's compressor. The strategy's own takes precedence.
         """
         numbers = sum(shape.numel() for shape in shapes)
         dense_bytes = numbers * itemsize
@@ -221,6 +202,10 @@ class Claims:
         if self.fragments is None:
             return [shapes]
         return [shapes[fragment.start : fragment.stop] for fragment in self.fragments.of(shapes)]
+
+    def __key_state__(self) -> dict[str, Any]:
+        """The fields that enter the keys of runs; see :mod:`gossipsim.compat.claims`."""
+        return dict(get_hook("select_stored_claims")(self))
 
 
 def claims_of(strategy: Any) -> Claims:

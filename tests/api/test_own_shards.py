@@ -116,7 +116,7 @@ Path("errors.json").write_text(json.dumps(errors))
 """
 
 TRIMS = """
-import gossipsim.builder.build
+import gossipsim.builder.trimming
 gossipsim.builder.trimming.MIN_TRIMMED_BYTES = 0
 
 def note_size(run):

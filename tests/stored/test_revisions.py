@@ -17,7 +17,7 @@ from gossipsim.caller import ExperimentWarning
 from gossipsim.compat import corrections, detectors, revisions
 from gossipsim.compat.corrections import CORRECTIONS, Correction
 from gossipsim.config import plan
-from gossipsim.execution import experiment
+from gossipsim.execution import run_entry
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.launch import launch
 from gossipsim.execution.options import Options
@@ -175,7 +175,7 @@ def test_next_revision_refuses_only_the_runs_of_its_condition(monkeypatch: pytes
     revision = revisions.REVISION + 1
     added = Correction("next", revision, "three nodes are right", lambda run: run.spec.network["nodes"] == 3)
     monkeypatch.setattr(corrections, "CORRECTIONS", (*CORRECTIONS, added))
-    for module in (revisions, experiment):
+    for module in (revisions, run_entry):
         monkeypatch.setattr(module, "REVISION", revision)
     assert Experiment.find_finished(plan(make_config(nodes=2))) == FIRST
     assert Experiment.find_finished(plan(make_config(nodes=3))) is None
