@@ -75,6 +75,7 @@ os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 sys.meta_path.insert(0, DeprecatedModules())  # first: a leftover __pycache__ would import as an empty package
 keep_imported_texts()
 
+register_hook("DatasetTask.for_model", "gossipsim.tasks.fitting.fit_to_model")
 register_hook("Run.model", "gossipsim.builder.trained.load_trained_model")
 register_hook("Run.export", "gossipsim.builder.trained.export_model")
 register_hook("Results.compare", "gossipsim.report.requested.list_differences")

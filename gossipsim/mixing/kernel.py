@@ -83,8 +83,18 @@ def combine_rows(plan: MixingPlan, X: torch.Tensor, arriving: IncomingRows | Non
         scratch = 0
         if copies_rows:
             scratch = _get_scratch_address(X.dtype, n * width)
-        # The rows are passed twice: as a number from which to reach the received ones, and as an array.
-        kernel(*prepared, source, source, X.stride(0), remote, target, out.stride(0), scratch)
+
+        # Machine code takes no keywords. These are the names in `native.row_sums.sums`, which documents them.
+        kernel(
+            *prepared,  # the terms and weights of all sums
+            source,  # base: the address of X as a number, from which it reaches the received rows
+            source,  # rows: X as an array
+            X.stride(0),  # stride
+            remote,
+            target,  # out
+            out.stride(0),  # out_stride
+            scratch,
+        )
 
     if arriving is not None:
         arriving.release()  # the senders may now overwrite their messages

@@ -33,7 +33,6 @@ from gossipsim.spec.built import is_built_by_user, notes_state
 from gossipsim.tasks.batches import convert_batch, parse_step_results
 from gossipsim.tasks.closed_form import ClosedForm, Criterion, identify_criterion
 from gossipsim.tasks.conventions import Call, Conventions, DefaultMetric, compute_default_metric
-from gossipsim.tasks.fitting import fit_to_batches, fit_to_tensors
 from gossipsim.tasks.model_loss import LABELS, LabelUse
 from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits, move_classes_last, reshape_as_target
 from gossipsim.tasks.reductions import SAMPLE_MEAN, Reduction
@@ -44,6 +43,7 @@ from gossipsim.tasks.text import compute_perplexity
 from gossipsim.tasks.text_batches import TextCollator, pad_samples
 from gossipsim.tasks.text_samples import TextReading
 from gossipsim.tasks.tokenizers import hash_tokenizer_files, load_tokenizer
+from gossipsim.utils.hooks import get_hook
 from gossipsim.utils.streams import seed_non_torch_rngs, seeded
 from gossipsim.utils.torch_private import get_forward_hooks
 
@@ -333,9 +333,8 @@ class DatasetTask:
         Raises:
             Exception: from the user's code.
         """
-        if self.batches is None:
-            return fit_to_tensors(self, model, samples)
-        return fit_to_batches(self, model, samples[0], measured=measured)
+        fitted: DatasetTask = get_hook("DatasetTask.for_model")(self, model, samples, measured=measured)
+        return fitted
 
     def with_changes(self, **attributes: Any) -> DatasetTask:
         """A copy of the task with other attributes."""

@@ -9,7 +9,7 @@ import itertools
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -18,6 +18,7 @@ from torch.utils.data import TensorDataset
 from gossipsim.data.sources import Sources
 from gossipsim.tasks.batches import Unpacking
 from gossipsim.tasks.conventions import fit_conventions
+from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.model_loss import LabelUse, find_label_use, has_logits, has_token_labels
 from gossipsim.tasks.outputs import IGNORE_INDEX
 from gossipsim.tasks.reductions import Reduction, find_reduction
@@ -26,8 +27,12 @@ from gossipsim.tasks.signatures import find_objective, find_transformer
 from gossipsim.tasks.text_samples import TextReading
 from gossipsim.utils.torch_private import may_be_modified
 
-if TYPE_CHECKING:
-    from gossipsim.tasks.dataset import DatasetTask
+
+def fit_to_model(task: DatasetTask, model: nn.Module, samples: tuple[Tensor, Tensor], *, measured: bool) -> DatasetTask:
+    """See :meth:`DatasetTask.for_model`."""
+    if task.batches is None:
+        return fit_to_tensors(task, model, samples)
+    return fit_to_batches(task, model, samples[0], measured=measured)
 
 
 def fit_to_tensors(task: DatasetTask, model: nn.Module, samples: tuple[Tensor, Tensor]) -> DatasetTask:

@@ -131,7 +131,8 @@ AUTORELOAD = """
 import os, sys, time
 from pathlib import Path
 from IPython.core.interactiveshell import InteractiveShell
-from gossipsim.introspection.own_code import OwnCode, describe_edited_modules, read_running_texts
+from gossipsim.introspection.loaded_code import read_running_texts
+from gossipsim.introspection.own_code import OwnCode, describe_edited_modules
 
 shell = InteractiveShell.instance()
 shell.run_cell("%load_ext autoreload\\n%autoreload 2")
