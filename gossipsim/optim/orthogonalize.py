@@ -100,7 +100,12 @@ def orthogonalize_all(
         # Zero and non-finite matrices pass as zeros, since decompositions refuse NaN. Adding 0 largest restores it.
         return torch.add(find_factor((G / largest).nan_to_num_()).nan_to_num_(), largest, alpha=0, out=factors)
     for k, entry in enumerate(largest.flatten().tolist()):
-        factors[k] = find_factor(_rescale_exactly(G[k], entry)) if 0 < entry < math.inf else 0 * entry
+        if entry == 0:
+            factors[k] = 0
+        elif math.isfinite(entry):
+            factors[k] = find_factor(_rescale_exactly(G[k], entry))
+        else:
+            factors[k] = math.nan
     return factors
 
 

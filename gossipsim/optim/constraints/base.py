@@ -289,6 +289,15 @@ def replace_zeros(norm: Tensor) -> Tensor:
     return norm.masked_fill(norm == 0, 1)
 
 
+def propagate_nan(values: Tensor, g: Tensor) -> Tensor:
+    """Sets `values` to NaN where `g` is not finite, in place, and returns them.
+
+    Signs, comparisons and sorting turn even a NaN gradient into a finite vertex, which would hide that a node has
+    diverged. Adding zero times `g` takes one pass, and a GPU need not wait for the result of a test.
+    """
+    return values.add_(g, alpha=0)
+
+
 def max_excess(*amounts: Tensor) -> float:
     """The largest entry of all tensors, but at least 0; NaN if there is one."""
     worst = float(torch.stack([amount.amax() for amount in amounts]).amax())

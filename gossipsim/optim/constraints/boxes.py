@@ -17,6 +17,7 @@ from gossipsim.optim.constraints.base import (
     entries_like,
     freeze_entries,
     max_excess,
+    propagate_nan,
     replace_zeros,
     stable_norm,
 )
@@ -73,7 +74,7 @@ class Box(ConstraintSet):
         if not self.has_lmo:
             raise ValueError("an unbounded Box has no lmo; use a projected method such as ProjectedSGD")
         vertex = torch.where(g > 0, lower, torch.where(g < 0, upper, lower / 2 + upper / 2))
-        return vertex.add_(g, alpha=0)  # adding 0 g restores NaN
+        return propagate_nan(vertex, g)
 
     def support(self, g: Tensor) -> Tensor:
         lower, upper = self._get_bounds(g)
@@ -193,7 +194,7 @@ class Unconstrained(ConstraintSet):
 
     def violation(self, x: Tensor) -> float:
         """0, or NaN if `x` has one."""
-        return max_excess(0 * x.detach().double())
+        return max_excess(propagate_nan(torch.zeros_like(x), x.detach()))
 
     def diameter(self, shape: Sequence[int]) -> float:
         return math.inf

@@ -10,7 +10,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from gossipsim.optim.constraints.base import NormBall, VectorSet, as_vectors, replace_zeros, stable_norm
+from gossipsim.optim.constraints.base import NormBall, VectorSet, as_vectors, propagate_nan, replace_zeros, stable_norm
 from gossipsim.optim.constraints.projection import (
     ProjectedInFloat64,
     clip_to_sum,
@@ -57,8 +57,8 @@ class L1(VectorSet, ProjectedInFloat64, NormBall):
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         index = find_largest(g)
         largest = g.gather(1, index)
-        entry = torch.full_like(largest, self.r).copysign_(-largest).add_(largest, alpha=0)  # adding 0 g restores NaN
-        return torch.zeros_like(g).scatter_(1, index, entry)
+        entry = torch.full_like(largest, self.r).copysign_(-largest)
+        return torch.zeros_like(g).scatter_(1, index, propagate_nan(entry, largest))
 
     def support(self, g: Tensor) -> Tensor:
         return self.r * g.abs().amax()
@@ -121,7 +121,7 @@ class Linf(VectorSet, NormBall):
         return x.abs().amax()
 
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
-        return g.sign().mul_(-self.r).add_(g, alpha=0)  # sign(NaN) is 0; adding 0 g restores NaN
+        return propagate_nan(g.sign().mul_(-self.r), g)
 
     def support(self, g: Tensor) -> Tensor:
         return self.r * g.abs().sum()

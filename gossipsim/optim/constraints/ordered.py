@@ -21,7 +21,14 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gossipsim.optim.constraints.base import NormBall, VectorSet, entries_like, freeze_entries, max_excess
+from gossipsim.optim.constraints.base import (
+    NormBall,
+    VectorSet,
+    entries_like,
+    freeze_entries,
+    max_excess,
+    propagate_nan,
+)
 from gossipsim.optim.constraints.norms import L1
 from gossipsim.optim.constraints.projection import ProjectedInFloat64, project_with
 from gossipsim.optim.constraints.simplices import check_count, resolve_count
@@ -92,7 +99,7 @@ class KNormBall(VectorSet, _OrderedBall):
         magnitude = g.abs()
         l1_is_better = k * magnitude.amax(1, keepdim=True) >= magnitude.sum(1, keepdim=True)
         l1_vertex = L1(self.r)._find_vertex(-g, shape)
-        return -torch.where(l1_is_better, l1_vertex, g.sign() * (self.r / k)).add_(g, alpha=0)
+        return -propagate_nan(torch.where(l1_is_better, l1_vertex, g.sign() * (self.r / k)), g)
 
     def support(self, g: Tensor) -> Tensor:
         magnitude = g.abs()
@@ -150,7 +157,7 @@ class OrderedWeightedL1(VectorSet, _OrderedBall):
         best = averages.argmax(-1, keepdim=True)
         magnitudes = self.r * scales[best] * (torch.arange(g.shape[-1], device=g.device) <= best).to(g.dtype)
         sorted_g = g.gather(-1, order)
-        return torch.empty_like(g).scatter_(-1, order, -magnitudes * sorted_g.sign() + 0 * sorted_g)
+        return torch.empty_like(g).scatter_(-1, order, propagate_nan(-magnitudes * sorted_g.sign(), sorted_g))
 
     def support(self, g: Tensor) -> Tensor:
         return self.r * self._average_prefixes(g.reshape(1, -1))[0].amax()
@@ -191,7 +198,7 @@ class Permutahedron(VectorSet):
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         order = g.sort(dim=-1, stable=True).indices
         weights = self._sort_weights(g[0]).expand_as(g)
-        return torch.empty_like(g).scatter_(-1, order, weights).add_(g, alpha=0)
+        return propagate_nan(torch.empty_like(g).scatter_(-1, order, weights), g)
 
     def support(self, g: Tensor) -> Tensor:
         return self._sort_weights(g) @ g.reshape(-1).sort(descending=True).values

@@ -11,7 +11,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from gossipsim.optim.constraints.base import Radius, Scaled, VectorSet, as_vectors, max_excess
+from gossipsim.optim.constraints.base import Radius, Scaled, VectorSet, as_vectors, max_excess, propagate_nan
 from gossipsim.optim.constraints.norms import find_largest
 from gossipsim.optim.constraints.projection import (
     ProjectedInFloat64,
@@ -69,7 +69,9 @@ class ProbabilitySimplex(_Simplex):
 
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         k = g.argmin(-1, keepdim=True)
-        return torch.zeros_like(g).scatter_(-1, k, self.r + 0 * g.gather(-1, k))
+        smallest = g.gather(-1, k)
+        entry = torch.full_like(smallest, self.r)
+        return torch.zeros_like(g).scatter_(-1, k, propagate_nan(entry, smallest))
 
     def support(self, g: Tensor) -> Tensor:
         return self.r * g.amax()
@@ -88,7 +90,8 @@ class UnitSimplex(_Simplex):
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         k = g.argmin(-1, keepdim=True)
         smallest = g.gather(-1, k)
-        return torch.zeros_like(g).scatter_(-1, k, self.r * (smallest < 0).to(g.dtype) + 0 * smallest)
+        entry = self.r * (smallest < 0).to(g.dtype)
+        return torch.zeros_like(g).scatter_(-1, k, propagate_nan(entry, smallest))
 
     def support(self, g: Tensor) -> Tensor:
         return self.r * g.amax().clamp(min=0)
@@ -134,7 +137,7 @@ class Hypersimplex(VectorSet, Scaled):
 
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         smallest = g.topk(self._resolve_k(shape), largest=False, sorted=False).indices
-        return torch.zeros_like(g).scatter_(-1, smallest, self.r).add_(g, alpha=0)
+        return propagate_nan(torch.zeros_like(g).scatter_(-1, smallest, self.r), g)
 
     def support(self, g: Tensor) -> Tensor:
         return self.r * g.reshape(-1).topk(self._resolve_k(g.shape)).values.sum()
@@ -192,7 +195,7 @@ class KSparsePolytope(VectorSet, Scaled):
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         largest = find_largest(g, self._resolve_k(shape))
         entries = g.gather(-1, largest)
-        return torch.zeros_like(g).scatter_(-1, largest, -self.r * entries.sign() + 0 * entries)
+        return torch.zeros_like(g).scatter_(-1, largest, propagate_nan(-self.r * entries.sign(), entries))
 
     def support(self, g: Tensor) -> Tensor:
         return self.r * g.abs().reshape(-1).topk(self._resolve_k(g.shape)).values.sum()
