@@ -54,7 +54,7 @@ def train(nodes, before_round=lambda _: None):
     return [nodes.X, nodes.losses(), nodes.gradient_evals, nodes.engine.sample_gradients, nodes.state_bytes()]
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_shared_model_has_the_bits_of_a_model_per_node(name):
     build = partial(build_clients, model=lambda: mlp(nn.Dropout(0.1)), optimizer=OPTIMIZERS[name])
@@ -68,14 +68,12 @@ def test_a_shared_model_has_the_bits_of_a_model_per_node(name):
     torch.testing.assert_close(results, train(build("loop")))
 
 
-@pytest.mark.slow
 def test_nodes_with_a_shared_model_start_from_their_own_parameters():
     shared, loop = (build_clients(engine, init="independent") for engine in ("auto", "loop"))
     assert len({id(node.model) for node in shared.engine}) == 1
     assert torch.equal(shared.X, loop.X)
 
 
-@pytest.mark.slow
 def test_a_checkpoint_keeps_the_learning_rate_of_each_node():
     stored, resumed = (build_clients("auto") for _ in range(2))
     list(stored)[1].optimizer.param_groups[0]["lr"] = 0.3

@@ -32,7 +32,6 @@ def test_frank_wolfe_reaches_the_known_optimum_on_the_l2_ball():
     assert L2(2.0).contains(x, tol=1e-12)
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize("ball", [L1(2.0), L2(2.0), Linf(2.0)], ids=repr)
 @pytest.mark.parametrize("rule", ["2/(t+2)", "1/(t+1)", "1/sqrt(t+1)"])
 def test_first_step_reaches_a_vertex_and_iterates_stay_feasible(ball, rule):
@@ -48,7 +47,6 @@ def test_first_step_reaches_a_vertex_and_iterates_stay_feasible(ball, rule):
         assert ball.contains(x, tol=1e-12)
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("ball", [L1(1.5), L2(1.5), Linf(1.5)], ids=repr)
 def test_rate_of_the_agnostic_step(ball):
     """f - f* <= 2 L D^2 / (t + 2) (Jaggi 2013, theorem 1), here with L = 1."""
@@ -81,7 +79,6 @@ def test_simplex_with_the_agnostic_step(n):
         assert x.square().sum().item() == pytest.approx(2 * (2 * steps + 1) / (3 * steps * (steps + 1)), rel=1e-12)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["1/(t+2)", ShortStep(L=2.0), LineSearch()], ids=repr)
 def test_simplex_with_the_best_step(rule):
     """min ||x||^2 from a vertex: f(x_t) = 1/(t+1)."""
@@ -135,7 +132,6 @@ def test_a_group_is_one_block():
     assert (x - before - d * min(1.0, -(gx @ d) / (30 * d @ d))).abs().max() < 1e-15
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ball", [L1(1.5), L2(1.5), Linf(1.5), ProbabilitySimplex()], ids=repr)
 def test_the_gap_bounds_the_suboptimality(ball):
     b = torch.randn(20, dtype=torch.float64, generator=torch.Generator().manual_seed(1))

@@ -37,7 +37,6 @@ def reference_sfw(x, b, ball, steps, lr, momentum, rescale):
     return x
 
 
-@pytest.mark.sampled(6)
 @pytest.mark.parametrize("rescale", ["diameter", "gradient", None])
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize("ball", [L1(1.0), L2(1.0), Linf(1.0)], ids=repr)
@@ -108,7 +107,6 @@ class Noisy:
         return 0.0
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize("momentum", [0.8, DECREASING])
 @pytest.mark.parametrize("estimator", ["momentum", "nesterov", "storm"])
 @pytest.mark.parametrize("in_place", [False, True])
@@ -248,7 +246,6 @@ def adagrad_reference(gradient, ball, x, steps, lr, momentum, inner_steps, eps):
     return x
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize("ball", BALLS, ids=repr)
 @pytest.mark.parametrize(("lr", "inner_steps", "steps"), [(0.05, 1, 20), (0.05, 2, 20), (0.05, 5, 20), (5.0, 2, 2)])
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
@@ -266,7 +263,6 @@ def test_adagrad_against_a_reference(ball, lr, inner_steps, steps, momentum):
     assert ball.violation(x) < 1e-12
 
 
-@pytest.mark.slow
 def test_adagrad_with_many_inner_steps_solves_the_subproblem():
     """The minimizer of Q over a box is the clipped AdaGrad step."""
     x, g = vector(0.4, -0.2, 0.1), torch.tensor([-5.0, 0.3, 2.0], dtype=torch.float64)
@@ -326,7 +322,6 @@ MAKERS = {
 }
 
 
-@pytest.mark.sampled(4)
 @pytest.mark.parametrize("name", MAKERS)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_resuming_gives_the_same_bits(name, dtype):

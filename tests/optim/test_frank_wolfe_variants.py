@@ -65,7 +65,7 @@ def line(xs, ys):
     return slope.item(), (1 - (y - slope * x).square().sum() / y.square().sum()).item()
 
 
-@pytest.mark.sampled(1, slow=6)
+@pytest.mark.sampled(3, slow=3)
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize(("kind", "where"), CASES)
 def test_variants_converge_linearly(variant, kind, where):
@@ -99,7 +99,7 @@ def test_variants_converge_with_other_closed_loop_rules(variant, rule, kind, whe
     assert problem.ball.contains(problem.x.detach(), tol=1e-14)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("variant", ["vanilla", *ACTIVE])
 @pytest.mark.parametrize(("kind", "where"), CASES)
 def test_lazy_variants_need_fewer_oracle_calls(variant, kind, where):
@@ -116,7 +116,6 @@ def test_lazy_variants_need_fewer_oracle_calls(variant, kind, where):
     assert calls[1] <= 0.6 * calls[0]
 
 
-@pytest.mark.slow
 def test_lazy_variants_call_the_oracle_after_the_gradient_changes():
     problem = Quadratic("box", "face", variant="blended_pairwise", lazy=True)
     problem.run(300)
@@ -125,7 +124,6 @@ def test_lazy_variants_call_the_oracle_after_the_gradient_changes():
     assert abs(problem.run(500)[-1]) < 1e-7
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("lazy", [False, True])
 @pytest.mark.parametrize("variant", ["vanilla", *ACTIVE])
 def test_the_gap_bounds_the_suboptimality(variant, lazy):
@@ -144,7 +142,7 @@ def test_the_gap_bounds_the_suboptimality(variant, lazy):
         before = error
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize("rule", ["2/(t+2)", 0.3], ids=repr)
 def test_open_loop_steps_stay_feasible(variant, rule):
@@ -199,7 +197,7 @@ def test_variants_accept_a_start_that_is_not_a_vertex(variant):
     assert (atoms.sort(1).values == torch.eye(N, dtype=torch.float64)[-1]).all()  # the start has left
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("variant", ACTIVE)
 def test_external_change_of_x_resets_the_active_set(variant):
     """If x is changed, as by gossip, the active set is reset, x stays feasible, and the method converges."""
@@ -220,7 +218,7 @@ def test_external_change_of_x_resets_the_active_set(variant):
     assert abs(problem.run(200)[-1]) < 1e-13
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("variant", ["vanilla", *ACTIVE])
 def test_a_product_of_sets_is_one_polytope(variant):
     """Two simplices of different shapes: the same iterates as with explicit vertices of the product."""

@@ -41,7 +41,6 @@ def value(G, D):
     return float((G.double() * D.double()).sum() / torch.linalg.svdvals(G.double()).sum())
 
 
-@pytest.mark.sampled(11)
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 @pytest.mark.parametrize("spectrum", ["Gaussian", *SPECTRA])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
@@ -67,7 +66,6 @@ def test_exact_methods_on_well_conditioned_matrices(shape):
         assert (orthogonalize(G.float(), method) - U @ Vh).abs().max() < 2e-6
 
 
-@pytest.mark.slow
 def test_exact_fast_skips_the_svd_if_accurate_enough(monkeypatch):
     for spectrum in ("Gaussian", "power 1/2", "condition 1e3", "condition 1e6", "rank 3"):
         G = matrix((100, 100), spectrum, torch.float32)
@@ -118,7 +116,6 @@ def test_more_polar_express_steps_come_back_to_the_ball(dtype):
     assert (D - orthogonalize(G)).abs().max() < 1e-5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("shape", [(30, 20), (70, 90)], ids=str)
 def test_orthogonalize_is_scale_invariant(method, shape):

@@ -56,7 +56,7 @@ def reference_run(model, start, steps, gamma, alpha, constrained, **radii):
     return weights
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("kind", [Scion, UnconstrainedScion])
 @pytest.mark.parametrize("method", ["svd", "exact_fast"])
 @pytest.mark.parametrize("architecture", ["mlp", "cnn"])
@@ -194,7 +194,6 @@ def test_scion_sets_handle_transformers_and_tied_weights():
     ]
 
 
-@pytest.mark.sampled(7)
 @pytest.mark.parametrize("shape", [(5, 8), (8, 5), (4, 3, 3, 3)], ids=str)
 @pytest.mark.parametrize("norm", ["Spectral", "SpectralMax", "Sign", "ColNorm", "RowNorm", "Embedding", "BiasRMS"])
 def test_radii_are_the_published_scales(norm, shape):
@@ -250,7 +249,6 @@ def test_unconstrained_parameters_take_gradient_steps():
     assert optimizer.lmo_calls == 1
 
 
-@pytest.mark.slow
 def test_scion_resumes_with_its_scheduled_lr():
     torch.manual_seed(0)
     model = CNN((1, 8, 8), 4, channels=[2, 3], hidden=8).double()

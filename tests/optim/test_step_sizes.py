@@ -126,7 +126,6 @@ def test_short_step_against_its_formula():
         assert (problem.x - x).norm() < 1e-13
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("f", [quadratic()[0], logistic()], ids=["quadratic", "logistic"])
 @pytest.mark.parametrize("ball", [L1(2.0), L2(2.0), Linf(0.5)], ids=repr)
 def test_line_search_finds_the_minimizer_on_the_segment(f, ball):
@@ -182,7 +181,6 @@ def test_backtracking_against_a_reference(ball):
     assert max(changes) > 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("f", [quadratic()[0], logistic()], ids=["quadratic", "logistic"])
 @pytest.mark.parametrize("rule", [Backtracking(), LineSearch()], ids=repr)
 def test_closure_rules_never_increase_the_objective(f, rule):
@@ -194,7 +192,6 @@ def test_closure_rules_never_increase_the_objective(f, rule):
     assert Linf(0.7).contains(problem.x.detach(), tol=1e-14)
 
 
-@pytest.mark.slow
 def test_backtracking_keeps_its_constant_where_rounding_hides_the_objective():
     problem = Problem(lambda x: 1e9 + 0.5 * (x - 0.2).square().sum(), torch.zeros(4, dtype=torch.float32))
     optimizer = FrankWolfe([problem.x], L2(1.0), step_size=Backtracking())
@@ -325,7 +322,6 @@ def test_rules_hold_no_state():
     assert optimizers[0].state[problems[0].x]["L"] < optimizers[1].state[problems[1].x]["L"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["harmonic", ShortStep(20.0), Backtracking(), LineSearch()], ids=repr)
 def test_resuming_gives_the_same_bits(rule):
     f, _, _ = quadratic()

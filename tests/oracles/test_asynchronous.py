@@ -214,7 +214,7 @@ def test_ad_psgd_trajectory(parts: Parts) -> None:
     assert (nodes.step, nodes.gradient_evals) == (101, 101 * N)
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(1)
 @on_every_graph
 def test_ad_psgd_trajectory_by_the_clock(parts: Parts) -> None:
     seconds, latency, times = np.array([1.0, 1.13, 0.87, 10.0, 1.01, 0.92]), 0.3, []
@@ -248,7 +248,6 @@ def test_events_that_do_not_wait_for_each_other_commute(parts: Parts, monkeypatc
     assert mix.exchanges < serial.exchanges or _graph(parts) is GRAPHS["star"]  # there the hub is in all of them
 
 
-@pytest.mark.slow
 @on_every_graph
 def test_an_event_is_two_messages(parts: Parts) -> None:
     _, mix = _rounds(parts, ADPSGD(), 7)
@@ -256,7 +255,7 @@ def test_an_event_is_two_messages(parts: Parts) -> None:
     assert mix.traffic.bytes_sent == mix.traffic.messages * D * 8
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(0, slow=1)
 @on_every_graph
 def test_averaging_in_pairs_keeps_the_mean(parts: Parts) -> None:
     nodes, _ = _rounds(parts, ADPSGD(), 50, lr=0.0)

@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import gossipsim as gs
 from gossipsim.data.batches import Batches
-from gossipsim.strategies import SCAFFOLD, DiLoCo, FedAvg
+from gossipsim.strategies import SCAFFOLD, DiLoCo, FedAvg, Scaffnew, StreamingDiLoCo
 from gossipsim.utils.streams import draws
 
 SIZES = (6, 13, 8, 19)
@@ -92,19 +92,18 @@ def train(model, data, strategy, optimizer=MOMENTUM_SGD, **settings):
     return gs.train(model, gs.per_node(data), strategy=strategy, optimizer=optimizer, **settings)
 
 
-@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("strategy", "plain", "rows"),
     [
-        (FedAvg(**AS_IN_PAPERS), {}, 1),
-        (DiLoCo(outer_optimizer=ADAM, **AS_IN_PAPERS), {"outer": ADAM}, 1),
-        (SCAFFOLD(**AS_IN_PAPERS), {"scaffold": True}, 2),
+        (FedAvg, {}, 1),
+        (partial(DiLoCo, outer_optimizer=ADAM), {"outer": ADAM}, 1),
+        (SCAFFOLD, {"scaffold": True}, 2),
     ],
     ids=["FedAvg", "FedAdam", "SCAFFOLD"],
 )
 def test_server_model_equals_a_plain_loop(strategy, plain, rows):
     model, data = make_problem()
-    results = train(model, data, strategy)
+    results = train(model, data, strategy(**AS_IN_PAPERS))
     torch.testing.assert_close(results.model().state_dict(), run_plain_loop(model, data, **plain))
     message = rows * sum(p.nbytes for p in model.parameters()) + sum(b.nbytes for b in model.buffers())
     assert results.runs[0].last["bytes_sent"] == ROUNDS * 2 * 2 * message
@@ -173,22 +172,11 @@ def test_constant_buffers_are_not_sent():
     assert last["bytes_sent"] == ROUNDS * 2 * len(data) * sum(p.nbytes for p in model.parameters())
 
 
-@pytest.mark.sampled(0, slow=3)
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    "optimizer",
-    [
-        torch.optim.Adam,
-        "Adam",
-        {"class": "Adam", "params": {"lr": 0.001}},
-        lambda params: torch.optim.Adam(params, lr=0.001),
-        lambda model: torch.optim.Adam(model.parameters()),
-        lambda net: torch.optim.Adam(net.parameters()),
-        torch.optim.Adam([torch.zeros(1)], lr=0.001),
-    ],
-    ids=["class", "name", "spec", "parameters", "model", "model by another name", "object"],
+    ("strategy", "models"), [(Scaffnew(1.0, over="server"), 2), (StreamingDiLoCo(1, 2, delay=0), 1)]
 )
-def test_outer_optimizer_takes_every_form(optimizer):
-    model, data = make_problem(nn.Identity)
-    results = train(model, data, DiLoCo(outer_optimizer=optimizer, **AS_IN_PAPERS))
-    torch.testing.assert_close(results.model().state_dict(), run_plain_loop(model, data, outer=torch.optim.Adam))
+def test_buffers_are_sent_once_per_whole_model(strategy, models):
+    model, data = make_problem()
+    results = train(model, data, strategy, steps=2)
+    message = models * sum(entry.nbytes for entry in model.state_dict().values())
+    assert results.runs[0].last["bytes_sent"] == 2 * len(data) * message

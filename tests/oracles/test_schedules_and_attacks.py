@@ -106,7 +106,6 @@ def top_2(X: np.ndarray) -> np.ndarray:
     return X * (abs(X) >= np.sort(abs(X))[:, [-2]])
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("name", "weight"), [("MoTEF", 0.1), ("BEER", 1.0)])
 def test_motef_and_beer_match_their_recursions(name: str, weight: float) -> None:
     X = H = G = 0 * C

@@ -79,7 +79,7 @@ def play(folder: Path, steps: int, links: dict[str, Any] | None = None, **params
     return run
 
 
-@pytest.mark.sampled(1, slow=2)
+@pytest.mark.sampled(5, slow=1)
 @pytest.mark.parametrize("steps", [9, 62])
 @pytest.mark.parametrize(
     ("params", "expected"),
@@ -125,7 +125,6 @@ def test_all_fragments_together_are_the_model() -> None:
     assert Fragments(4, 0, 0.0).of([torch.Size([5])]) == [range(1)]
 
 
-@pytest.mark.slow
 def test_traffic_is_that_of_the_fragments(tmp_path: Path) -> None:
     """Up and down; a fragment on its way when the run ends is not counted, and fewer bits are."""
     whole = play(tmp_path / "a", 4 * 4 + 3, local_steps=4, delay=1).history[-1]

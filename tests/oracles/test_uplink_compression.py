@@ -66,7 +66,6 @@ CASES = {
 }
 
 
-@pytest.mark.sampled(3, slow=3)
 @pytest.mark.parametrize("feedback", [False, True], ids=["plain", "error feedback"])
 @pytest.mark.parametrize("case", CASES)
 def test_compressed_trajectory_and_bytes_match_the_recursion(case, feedback, tmp_path):

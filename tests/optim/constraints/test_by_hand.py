@@ -95,7 +95,6 @@ def test_contains_accepts_only_feasible_points():
     assert KSparsePolytope(1.0, 2).violation(torch.tensor([1.0, -1.0, 0.5])) == 0.5
 
 
-@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("general", "special"),
     [
@@ -175,7 +174,6 @@ def test_iterations_leave_the_spectral_ball_as_documented():
         assert 0.02 < exact.violation(SpectralBall(1.0, method).lmo(g)) < 0.25
 
 
-@pytest.mark.sampled(2)
 @pytest.mark.parametrize("spread", [1e-3, 1.0, 1e3, 1e12])
 def test_clip_to_sum_satisfies_the_optimality_conditions(spread):
     """The projection is feasible, and x - y is constant except where y is at a bound."""

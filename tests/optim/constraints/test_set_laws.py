@@ -26,7 +26,7 @@ def chosen(subject, where):
     return subject.shapes[where % len(subject.shapes)]
 
 
-@pytest.mark.sampled(1, slow=8)
+@pytest.mark.sampled(1, slow=4)
 @settings(max_examples=20, deadline=None)
 @given(**CASES)
 def test_oracle_is_tight_and_feasible(subject, draw, kind, where, dtype, radius, seed):
@@ -44,7 +44,7 @@ def test_oracle_is_tight_and_feasible(subject, draw, kind, where, dtype, radius,
         assert best == pytest.approx(float(one.support(g)), rel=4 * eps(dtype))
 
 
-@pytest.mark.sampled(1, slow=9)
+@pytest.mark.sampled(1, slow=4)
 @settings(max_examples=8, deadline=None)
 @given(**CASES)
 def test_oracle_beats_other_points(subject, draw, kind, where, dtype, radius, seed):
@@ -58,7 +58,7 @@ def test_oracle_beats_other_points(subject, draw, kind, where, dtype, radius, se
         assert value >= best - (1e-12 + subject.loss) * max(size, abs(value))
 
 
-@pytest.mark.sampled(1, slow=10)
+@pytest.mark.sampled(1, slow=5)
 @settings(max_examples=20, deadline=None)
 @given(**CASES)
 def test_projection_returns_the_nearest_feasible_point(subject, draw, kind, where, dtype, radius, seed):
@@ -105,7 +105,6 @@ def test_sets_propagate_nan(subject, draw):
             assert subject.constraint.project(g).isnan().any()
 
 
-@pytest.mark.sampled(1, slow=12)
 def test_diameter_is_attained_and_not_exceeded(subject, draw):
     for shape in subject.shapes:
         if math.prod(shape) > 100:
@@ -124,7 +123,6 @@ def test_diameter_is_attained_and_not_exceeded(subject, draw):
         assert largest == pytest.approx(one.diameter(shape), rel=1e-9, abs=1e-15)
 
 
-@pytest.mark.sampled(2)
 def test_sets_accept_non_contiguous_tensors(subject, draw):
     """Transposed and expanded gradients have no single stride."""
     for shape in subject.shapes:
@@ -134,7 +132,6 @@ def test_sets_accept_non_contiguous_tensors(subject, draw):
         assert torch.allclose(subject.constraint.project(3 * apart), subject.constraint.project(3 * g), atol=1e-13)
 
 
-@pytest.mark.sampled(12)
 def test_sets_are_deterministic_and_draw_no_random_numbers(subject, draw):
     g = draw("normal", subject.shapes[-1], torch.float32, 5)
     stream = torch.get_rng_state()
@@ -143,7 +140,6 @@ def test_sets_are_deterministic_and_draw_no_random_numbers(subject, draw):
     assert torch.get_rng_state().equal(stream)
 
 
-@pytest.mark.sampled(12)
 def test_copied_and_pickled_sets_are_equal(subject):
     one = subject.constraint
     one.lmo(torch.ones(subject.shapes[-1]))  # what it keeps for later does not count
