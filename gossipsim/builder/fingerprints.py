@@ -50,7 +50,7 @@ from gossipsim.spec import format_error_line
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.outputs import get_logits
 from gossipsim.trainers.components import Samples
-from gossipsim.trainers.evaluation import Evaluator
+from gossipsim.trainers.evaluation import EvaluationPlan, Evaluator
 from gossipsim.trainers.metrics import MetricValues, list_tensors
 from gossipsim.trainers.supervised import SupervisedTrainer
 from gossipsim.utils.containers import group_by
@@ -384,7 +384,7 @@ def _evaluate_trial_samples(nodes: Nodes, shards: list[Tensor], samples: Samples
     subsets = {name: (inputs[:TRIAL_SAMPLES], targets[:TRIAL_SAMPLES]) for name, (inputs, targets) in held_out.items()}
     hosted = [shard.to(nodes.world.device) for shard in shards[: len(nodes)]]
     with suppress(Exception):
-        return Evaluator(nodes, hosted, train, subsets, None, False).held_out_metrics(nodes.X[0])
+        return Evaluator(nodes, EvaluationPlan(hosted, train, subsets, local_eval=False)).held_out_metrics(nodes.X[0])
     return None
 
 

@@ -40,7 +40,7 @@ from gossipsim.optim.roles import record_assignments
 from gossipsim.results import LABELS
 from gossipsim.strategies import rounds_within, stability_limit, steps_after_rounds
 from gossipsim.trainers import SupervisedTrainer
-from gossipsim.trainers.evaluation import ConsensusState, Evaluator, select_evaluated_nodes
+from gossipsim.trainers.evaluation import ConsensusState, EvaluationPlan, Evaluator, select_evaluated_nodes
 from gossipsim.trainers.merging import COLLECTIVE
 from gossipsim.utils.containers import group_by
 from gossipsim.world import read_synced_clock, select_gpu, single_thread_mode
@@ -406,7 +406,8 @@ def _time_evaluations(
     per_shard = math.ceil(EVALUATED_SAMPLES / nodes.world.nodes)
     shards = [shard[:per_shard].to(nodes.world.device) for shard in objects.data.shards]
     subsets = {name: (x[:EVALUATED_SAMPLES], y[:EVALUATED_SAMPLES]) for name, (x, y) in held_out.items()}
-    evaluator = Evaluator(nodes, shards, train, subsets, find_optimum(objects), objects.trainer.local_eval)
+    plan = EvaluationPlan(shards, train, subsets, optimum=find_optimum(objects), local_eval=objects.trainer.local_eval)
+    evaluator = Evaluator(nodes, plan)
     models = 1 + len(select_evaluated_nodes(nodes.world.nodes, objects.trainer.local_eval))
     timed_samples, samples = sum(map(len, shards)), sum(map(len, objects.data.shards))
     record = _measure_seconds(lambda: evaluator.optimality(nodes.world.mean(nodes.X)), clock) * samples / timed_samples

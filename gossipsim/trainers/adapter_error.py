@@ -33,7 +33,7 @@ class AdapterError(Callback):
 
     def metrics(self, run: Training) -> Mapping[str, Any]:
         rows = run.nodes.world.gather(run.nodes.X)
-        errors = [] if rows is None else [_compute_error(run.nodes, run.evaluator.select_honest(rows.cpu()))]
+        errors = [] if rows is None else [_compute_error(run.nodes, run.evaluator.select_reported(rows.cpu()))]
         return {"lora_error": all_gather_json(run.nodes.world, errors)[0]}
 
 

@@ -26,8 +26,9 @@ from gossipsim.trainers.checkpoints import (
     scatter_state,
 )
 from gossipsim.trainers.recorder import Recorder
+from gossipsim.trainers.timing import RunTimer
 from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable
-from gossipsim.world import PeerLost, is_stop_requested, read_synced_clock
+from gossipsim.world import PeerLost, is_stop_requested
 from gossipsim.world.launcher import Emit
 
 POLL_SECONDS = 0.2
@@ -47,20 +48,12 @@ DISK_BYTES_PER_SECOND = 100e6
 
 
 class Resumable(Protocol):
-    """A run that can be saved between two rounds.
-
-    Attributes:
-        evaluated_at: Time since which training is measured.
-    """
+    """A run that can be saved between two rounds."""
 
     nodes: Nodes
     mix: Mix
     recorder: Recorder
-    evaluated_at: float
-
-    @property
-    def total(self) -> int:
-        """Steps of the run."""
+    timer: RunTimer
 
     def state_dict(self) -> Tree:
         """The state that is identical on all processes, and the recorder's files on rank 0. Collective."""
@@ -89,10 +82,20 @@ class Checkpointing:
         light: bool = False,
         keeps_last: bool = True,
     ) -> None:
-        self._folder, self._emit, self._light, self._keeps_last = folder, emit, light, keeps_last and not light
+        self._folder = folder
+        self._emit = emit
+        self._light = light
         self._frequency = None if every is None else CheckpointFrequency.of(every)
-        self._polled_round, self._polled_at, self._next_poll_round = 0, time.monotonic(), 0
-        self._started_at, self._step, self._longest_round, self._nears_end = time.monotonic(), 0, 0, False
+
+        self._polled_round = 0
+        self._polled_at = time.monotonic()
+        self._next_poll_round = 0
+
+        # For the state before the last round
+        self._awaits_last_round = keeps_last and not light
+        self._started_at = time.monotonic()
+        self._step = 0
+        self._longest_round = 0
 
     def resume(self, run: Resumable) -> bool:
         """Restores the newest checkpoint. Returns False if there is none."""
@@ -126,21 +129,21 @@ class Checkpointing:
 
     def after_round(self, run: Resumable) -> bool:
         """Saves the run if a checkpoint is due. Returns whether the run stops here, the same on every rank."""
-        step, frequency = run.nodes.step, self._frequency
-        due, stops = frequency is not None and frequency.is_due_by_step(step), False
-        keeps_last = frequency is not None and self._keeps_last and self._should_keep_last_state(run)
+        step = run.nodes.step_clock.step
+        stops = due_by_clock = 0
         if run.mix.round >= self._next_poll_round:
-            *answer, rounds = run.nodes.world.agree(*self._poll(run.mix.round))
-            stops, due_by_clock = map(bool, answer)
+            stops, due_by_clock, rounds = run.nodes.world.agree(*self._poll(run.mix.round))
             self._next_poll_round = run.mix.round + rounds
-            due = due or due_by_clock or stops
         if stops:
             self._emit({"stopping": True})
-        if (due or keeps_last) and frequency is not None and step > frequency.saved:
-            started = read_synced_clock(run.nodes.world.device)
-            self._save(run, frequency, due=due)
-            run.evaluated_at += read_synced_clock(run.nodes.world.device) - started
-        return stops
+        frequency = self._frequency
+        if frequency is not None:
+            due = frequency.is_due_by_step(step) or bool(due_by_clock or stops)
+            keeps_last = self._awaits_last_round and self._should_keep_last_state(run.nodes)
+            if (due or keeps_last) and step > frequency.saved:
+                with run.timer.pause():
+                    self._save(run, frequency, due=due)
+        return bool(stops)
 
     def _poll(self, round_: int) -> tuple[int, int, int]:
         """Whether to stop, whether a checkpoint is due by time, and the rounds until the next poll.
@@ -156,16 +159,17 @@ class Checkpointing:
             rounds = max(rounds, min(LIGHT_POLL_ROUNDS, rounds_per_second * LIGHT_POLL_SECONDS))
         return is_stop_requested(), due, max(1, int(rounds))
 
-    def _should_keep_last_state(self, run: Resumable) -> bool:
+    def _should_keep_last_state(self, nodes: Nodes) -> bool:
         """Whether to save this state for longer runs, because the next round is probably the last one.
 
         True at most once: when a round as long as the longest one so far would end the run.
         """
-        step, nodes = run.nodes.step, run.nodes
-        self._longest_round, self._step = max(self._longest_round, step - self._step), step
-        if self._nears_end or step + self._longest_round < run.total:
+        clock = nodes.step_clock
+        self._longest_round = max(self._longest_round, clock.step - self._step)
+        self._step = clock.step
+        if clock.step + self._longest_round < clock.total:
             return False
-        self._nears_end = True
+        self._awaits_last_round = False
         size = 3 * nodes.world.nodes * nodes.layout.d * nodes.X.element_size()  # rows, momentum, a row of the strategy
         if size <= SMALL_STATE_BYTES:
             return True

@@ -64,10 +64,8 @@ class DriftMeter:
     def after_update(self) -> None:
         step = self._nodes.step + 1
         if step % self._every == 0 or step >= self._total:
-            meter = self._nodes.world.transport.meter
-            account, meter.account = meter.account, "monitoring"
-            self._measured = step, self._measure(self._nodes.X - self._start)
-            meter.account = account
+            with self._nodes.world.transport.meter.charge("monitoring"):
+                self._measured = step, self._measure(self._nodes.X - self._start)
 
     def _measure(self, U: torch.Tensor) -> dict[str, float]:
         """The values for the updates U (n, d) of the hosted nodes. Collective."""

@@ -18,7 +18,6 @@ from gossipsim.spec import did_you_mean
 from gossipsim.trainers.buffers import (
     BEST_NODES_PREFIX,
     BEST_PREFIX,
-    BUFFER_PREFIX,
     Arrays,
     gather_buffer_arrays,
     model_to_arrays,
@@ -26,13 +25,6 @@ from gossipsim.trainers.buffers import (
 from gossipsim.trainers.callbacks import Callback, Training
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.utils.trees import Tree
-
-
-def gather_mean_model(evaluator: Evaluator) -> dict[str, Tensor]:
-    """Copies of the tensors of the mean model or the `server_model`, by their names in parameters.npz. Collective."""
-    model = {"params": evaluator.select_model(evaluator.mean(evaluator.nodes.X)).to("cpu", copy=True)}
-    model |= {f"{BUFFER_PREFIX}{name}": buffer for name, buffer in evaluator.mean_buffers().items()}
-    return model | {name: values[0] for name, values in evaluator.changed_attributes().items()}
 
 
 def gather_node_models(evaluator: Evaluator) -> dict[str, Tensor]:
@@ -76,8 +68,10 @@ class MetricWatcher(Callback):
         self, metric: str, modes: Modes, patience: int | None, *, keeps_model: bool, keeps_nodes: bool
     ) -> None:
         self._keeps_nodes = keeps_nodes
-        self._patience, self._keeps_model = patience, keeps_model
-        self.metric, self._sign = metric, -1 if mode_of(metric, modes) == "max" else 1
+        self._keeps_model = keeps_model
+        self._patience = patience
+        self.metric = metric
+        self._sign = -1 if mode_of(metric, modes) == "max" else 1
         self.best: dict[str, float] = {}
         self.model: dict[str, Tensor] = {}
         self.node_models: dict[str, Tensor] = {}
@@ -88,17 +82,27 @@ class MetricWatcher(Callback):
         decides_result = self._patience is not None or self._keeps_model
         if not run.step or (decides_result and WITHIN_ROUND in record):
             return
-        self.stale += 1
-        if self._sign * value < (self._sign * self.best["value"] if self.best else math.inf):
+        if self._is_better(value):
             self.best = {"step": run.step, "value": value}
             self.stale = 0
-            if self._keeps_model:
-                evaluator = run.evaluator
-                self.model = gather_mean_model(evaluator)
-                if self._keeps_nodes and (evaluator.has_personal_models or evaluator.server_model is not None):
-                    self.node_models = gather_node_models(evaluator)
+            self._keep_models(run.evaluator)
+        else:
+            self.stale += 1
         if self.stale == self._patience:
             run.stop()
+
+    def _is_better(self, value: float) -> bool:
+        """Whether a value beats the best one so far. A tie or NaN does not."""
+        to_beat = self._sign * self.best["value"] if self.best else math.inf
+        return self._sign * value < to_beat
+
+    def _keep_models(self, evaluator: Evaluator) -> None:
+        """Copies the reported model, and the nodes' own models if it does not stand for them."""
+        if not self._keeps_model:
+            return
+        self.model = evaluator.gather_model()
+        if self._keeps_nodes and (evaluator.has_personal_models or not evaluator.is_model_mean_of_nodes):
+            self.node_models = gather_node_models(evaluator)
 
     def to_arrays(self) -> Arrays:
         """The arrays of the best evaluation for parameters.npz."""
@@ -121,7 +125,9 @@ class MetricWatcher(Callback):
         return {"best": self.best, "model": self.model, "node_models": self.node_models, "stale": self.stale}
 
     def load_state_dict(self, state: Tree) -> None:
-        self.best, self.model, self.stale = state["best"], state["model"], state["stale"]
+        self.best = state["best"]
+        self.model = state["model"]
+        self.stale = state["stale"]
         self.node_models = state.get("node_models", {})
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
@@ -43,7 +44,7 @@ from gossipsim.tasks.signatures import choose_eval_batch_size
 from gossipsim.tasks.task import Optimum
 from gossipsim.tasks.text import LanguageModeling
 from gossipsim.trainers.batch_metrics import BatchMetrics
-from gossipsim.trainers.buffers import ATTRIBUTE_PREFIX, read_hosted_attributes
+from gossipsim.trainers.buffers import ATTRIBUTE_PREFIX, BUFFER_PREFIX, read_hosted_attributes
 from gossipsim.trainers.drift import DriftMeter
 from gossipsim.trainers.metrics import (
     EvaluationModel,
@@ -97,10 +98,11 @@ def _add_prefix(prefix: str, metrics: MetricValues) -> MetricValues:
     return {f"{prefix}_{name}": value for name, value in metrics.items()}
 
 
-class Evaluator:
-    """Evaluates the rows of `nodes`. Its methods are collective.
+@dataclass(frozen=True, eq=False)
+class EvaluationPlan:
+    """What to evaluate: on which data, with which metrics, and whose models.
 
-    Args:
+    Attributes:
         shards: Index tensors into the training set for the hosted nodes.
         train: (inputs, targets) of the training set.
         held_out: The "val" and "test" sets of the task, if it has them.
@@ -108,14 +110,44 @@ class Evaluator:
         local_eval: Which nodes' own models to evaluate; see :func:`select_evaluated_nodes`.
         metrics: Settings of the experiment's metrics: name -> "class", "params" and "mode".
         test_shards: Index tensors into the test set for all nodes, if they have test data of their own.
-        samples: Size of the subsets of the data; see :meth:`use_subsets`.
+        samples: Size of the subsets of the data; see :meth:`Evaluator.use_subsets`.
         honest: Mask (N,) of the nodes that metrics cover. None: all.
         batch_size: Maximum number of samples per forward pass. None: the default.
         logged: The fields in `log`. Evaluations include those of :mod:`~gossipsim.trainers.model_metrics`.
         measures_optimality: Whether evaluations without `fw_gap` have `grad_norm` or `grad_mapping`.
         personal: Its parameters count in `personal_spread`, and not in `consensus` and the nodes' distances.
         is_isolated: Whether the nodes never communicate. Without `personal`, `personal_spread` then is `consensus`.
-        server_model: The strategy's claim; see :meth:`select_model`.
+        server_model: The strategy's claim; see :meth:`Evaluator.select_model`.
+    """
+
+    # Data
+    shards: list[torch.Tensor]
+    train: Pair
+    held_out: Mapping[str, Pair]
+    _: KW_ONLY
+    test_shards: Sequence[torch.Tensor] = ()
+    samples: int | None = None
+    batch_size: int | None = None
+
+    # Metrics
+    metrics: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    logged: Sequence[str] = ()
+    optimum: Optimum | None = None
+    measures_optimality: bool = False
+
+    # Models
+    local_eval: bool | int = True
+    honest: Mask | None = None
+    personal: Personal | None = None
+    is_isolated: bool = False
+    server_model: str | None = None
+
+
+class Evaluator:
+    """Evaluates the rows of `nodes`. Its methods are collective.
+
+    The *reported model* is the model that metrics such as `test_loss` describe: the mean of the :attr:`reported_nodes`,
+    or the server's model. Callbacks, records and the result all get it from here.
 
     Attributes:
         modes: "max" or "min" for metrics whose name does not imply the direction.
@@ -126,65 +158,57 @@ class Evaluator:
     drift: DriftMeter | None = None
     _strategy_metrics: tuple[int, MetricValues] | None = None  # with their step, which may be evaluated twice
 
-    def __init__(
-        self,
-        nodes: Nodes,
-        shards: list[torch.Tensor],
-        train: Pair,
-        held_out: Mapping[str, Pair],
-        optimum: Optimum | None,
-        local_eval: bool | int,
-        metrics: Mapping[str, Mapping[str, Any]] | None = None,
-        test_shards: Sequence[torch.Tensor] | None = None,
-        samples: int | None = None,
-        honest: Mask | None = None,
-        batch_size: int | None = None,
-        logged: Sequence[str] = (),
-        measures_optimality: bool = False,
-        personal: Personal | None = None,
-        is_isolated: bool = False,
-        server_model: str | None = None,
-    ) -> None:
-        self.nodes, self.world = nodes, nodes.world
-        self.measures_optimality = measures_optimality
-        self._personal = personal
-        self.server_model = server_model
-        self.has_personal_models = self.world.nodes > 1 and (is_isolated or bool(personal))
-        self._shards = shards
-        self._held_out = {name: Split(*pair) for name, pair in held_out.items()}
-        train_split = Split(*train)
-        self._honest = honest
-        honest_ids = self.select_honest(torch.arange(self.world.nodes))
-        self._evaluated_ids: list[int] = honest_ids[select_evaluated_nodes(len(honest_ids), local_eval)].tolist()
+    def __init__(self, nodes: Nodes, plan: EvaluationPlan) -> None:
+        self.nodes = nodes
+        self.world = nodes.world
+        self.plan = plan
+        self._oracles = nodes.oracles
+
+        # Models
+        self.has_personal_models = self.world.nodes > 1 and (plan.is_isolated or bool(plan.personal))
+        honest_ids = self._select_honest(torch.arange(self.world.nodes))
+        self._evaluated_ids: list[int] = honest_ids[select_evaluated_nodes(len(honest_ids), plan.local_eval)].tolist()
         self._evaluated_rows = [node - nodes.ids.start for node in self._evaluated_ids if node in nodes.ids]
-        self._oracles, self._start_moved = nodes.oracles, float(getattr(nodes.template_optimizer, "start_moved", 0.0))
-        self._model, self.task = EvaluationModel(nodes, honest), Problem(nodes.task).bind_task(nodes.template)
-        objects = build_metrics(self.task, metrics or {})
-        self.modes = resolve_metric_modes(self.task, metrics or {}, objects)
-        chunk: int | None = batch_size or Problem(self.task).eval_batch_size
-        chunk = chunk or choose_eval_batch_size(nodes.template, nodes.recipe.batch_size)
-        self._metrics: SetMetrics
-        self._objective: Callable[..., float]
-        if Problem(self.task).loads_batches:
-            self._metrics = BatchMetrics(self._model, self.task, objects, batch_size)
-            self._objective = self._metrics.objective
-        else:
-            self._metrics = SetMetrics(self._model, self.task, objects, chunk)
-            self._objective = Objective(self._model, self.task, train_split, self._metrics)
-        for data in (train_split, *self._held_out.values()):
-            self._metrics.find_chunk_sizes(data)  # runs the model before it has the state of any node
-        self._chunk = self._metrics.find_chunk_sizes(train_split)[0]
-        self._node_test_sets = self._select_node_test_sets(test_shards or [])
-        self._optimum = optimum if optimum is not None and self._belongs_to_problem(optimum) else None
+        self._start_moved = float(getattr(nodes.template_optimizer, "start_moved", 0.0))
+        self._model = EvaluationModel(nodes)
+
+        # Metrics
+        self.task = Problem(nodes.task).bind_task(nodes.template)
+        objects = build_metrics(self.task, plan.metrics)
+        self.modes = resolve_metric_modes(self.task, plan.metrics, objects)
+        train = Split(*plan.train)
+        self._metrics, self._objective = self._build_measures(objects, train)
+        declared = [name for name, spec in plan.metrics.items() if not spec["class"]]
+        self._model_metrics = select_model_metrics([*plan.logged, *declared], plan.held_out)
+        self._optimum = plan.optimum if plan.optimum is not None and self._belongs_to_problem(plan.optimum) else None
+
+        # Findings of earlier evaluations
         self._never_logged: list[str] = []
-        declared = [name for name, spec in (metrics or {}).items() if not spec["class"]]
-        self._model_metrics, self._logged = select_model_metrics([*logged, *declared], held_out), logged
         self._undefined: list[str] = []
         self._measured_mean: tuple[torch.Tensor, MetricValues] | None = None  # see `local_metrics`
         self._stacks_objectives: bool | None = None  # whether the engine evaluates all objectives at once, same bits
-        self._full_sets = shards, self._held_out
-        self._subsets = self._full_sets if samples is None else self._draw_subsets(samples)
+
+        # Data
+        self._shards = plan.shards
+        self._held_out = {name: Split(*pair) for name, pair in plan.held_out.items()}
+        for data in (train, *self._held_out.values()):
+            self._metrics.find_chunk_sizes(data)  # runs the model before it has the state of any node
+        self._chunk = self._metrics.find_chunk_sizes(train)[0]
+        self._node_test_sets = self._select_node_test_sets(plan.test_shards)
+        self._full_sets = plan.shards, self._held_out
+        self._subsets = self._full_sets if plan.samples is None else self._draw_subsets(plan.samples)
         self.use_subsets(True)
+
+    def _build_measures(self, objects: Mapping[str, Any], train: Split) -> tuple[SetMetrics, Callable[..., float]]:
+        """The metrics of a held-out set, and the objective on a shard."""
+        problem = Problem(self.task)
+        if problem.loads_batches:
+            in_batches = BatchMetrics(self._model, self.task, objects, self.plan.batch_size)
+            return in_batches, in_batches.objective
+        chunk: int | None = self.plan.batch_size or problem.eval_batch_size
+        chunk = chunk or choose_eval_batch_size(self.nodes.template, self.nodes.recipe.batch_size)
+        metrics = SetMetrics(self._model, self.task, objects, chunk)
+        return metrics, Objective(self._model, self.task, train, metrics)
 
     def _draw_subsets(self, samples: int) -> tuple[list[torch.Tensor], dict[str, Split]]:
         """Random parts of the shards and of the held-out sets, with about `samples` samples per set."""
@@ -235,7 +259,7 @@ class Evaluator:
                 "metrics with update and compute, such as those of torchmetrics, still cover the whole set"
             )
         if self.has_personal_models and not (self._evaluated_ids and self._held_out):
-            cause = "personal" if self._personal else "the nodes never communicate"
+            cause = "personal" if self.plan.personal else "the nodes never communicate"
             warnings.append(
                 f"{cause}: all metrics are those of the mean model, which no node has; to evaluate the nodes' own "
                 "models, pass a validation or test set and leave local_eval on"
@@ -249,9 +273,9 @@ class Evaluator:
     def describe_models(self) -> dict[str, Any]:
         """The fields of summary.json that say which models the metrics cover, if not the usual ones."""
         description: dict[str, Any] = {}
-        if self.server_model is not None:
-            description["server_model"] = self.server_model
-        honest = self.world.nodes if self._honest is None else int(self._honest.sum())
+        if self.plan.server_model is not None:
+            description["server_model"] = self.plan.server_model
+        honest = self.world.nodes if self.plan.honest is None else int(self.plan.honest.sum())
         if 0 < len(self._evaluated_ids) < honest:
             description["evaluated_nodes"] = {"local": len(self._evaluated_ids), "own": honest}
         return description
@@ -261,7 +285,7 @@ class Evaluator:
     def all_metrics(self, state: ConsensusState, local_metrics: LocalMetrics) -> MetricValues:
         """All metrics of a record in history.jsonl, in its order."""
         model = state.model
-        needs_gradient = self._oracles.has_gap or self.measures_optimality
+        needs_gradient = self._oracles.has_gap or self.plan.measures_optimality
         loss, gradient = self.train_loss(model, gradient=needs_gradient and Problem(self.task).has_gradient)
         metrics = (
             {"train_loss": loss}
@@ -270,13 +294,13 @@ class Evaluator:
             | self.summarize_local_metrics(local_metrics)
         )
         metrics["consensus"] = state.consensus
-        if self._personal:
-            spread = self.select_honest(self._measure_part(state.mean, self._personal, shared=False))
+        if self.plan.personal:
+            spread = self.select_reported(self._measure_part(state.mean, self.plan.personal, shared=False))
             metrics[PERSONAL_SPREAD] = _compute_mean(np.square(spread.numpy()))
         elif self.has_personal_models:
             metrics[PERSONAL_SPREAD] = state.consensus
         metrics |= self.optimality(model, loss)
-        if self.server_model is not None and self.knows_optimum:  # it does not follow from the server's distance
+        if self.plan.server_model is not None and self.knows_optimum:  # it does not follow from the server's distance
             metrics[MEAN_SQUARE_DISTANCE] = state.consensus + self.optimality(state.mean, loss)["distance"] ** 2
         if gradient is not None:
             metrics |= self._measure_stationarity(model, gradient)
@@ -313,7 +337,7 @@ class Evaluator:
             hosted = [(name, nodes.ids[k], value) for name, k, value in nodes.records.take()]
             by_name: dict[str, list[float]] = {}
             for name, node, value in all_gather_json(self.world, hosted):
-                if self._honest is None or self._honest[node]:
+                if self.plan.honest is None or self.plan.honest[node]:
                     by_name.setdefault(name, []).append(value)
             nodes.records.check_names(by_name)
             means: MetricValues = {name: _compute_mean(np.array(by_name[name])) for name in sorted(by_name)}
@@ -322,7 +346,8 @@ class Evaluator:
 
     def _measure_missing(self, mean: torch.Tensor, metrics: MetricValues) -> MetricValues:
         """The requested metrics of the model that the task has not measured."""
-        taken = {get_base_metric(name) for name in metrics}.difference(self._logged)  # `metrics` gave their direction
+        # If the task has a metric of that name, its entry in `metrics` only gave the direction.
+        taken = {get_base_metric(name) for name in metrics}.difference(self.plan.logged)
         names = [name for name in self._model_metrics if name not in metrics and name not in taken]
         values = self._measure_model(mean, names)
         self._undefined = [name for name in names if name not in values]
@@ -353,13 +378,13 @@ class Evaluator:
             return {}
         by_node = all_gather_json(self.world, [self._metrics.shard_metrics[id(shard)] for shard in self._shards])
         means = average_parts(
-            [PartMetrics(1, by_node[node]) for node in self.select_honest(torch.arange(len(by_node))).tolist()]
+            [PartMetrics(1, by_node[node]) for node in self._select_honest(torch.arange(len(by_node))).tolist()]
         )
         return {f"train_{name}": value for name, value in means.items()}
 
     def mean_buffers(self) -> dict[str, torch.Tensor]:
         """Copies of the mean model's buffers, and of those frozen parameters that training has changed."""
-        self._model.load_mean_buffers()
+        self._model.load_mean_buffers(self.reported_nodes)
         layout = self.nodes.layout
         initial = layout.buffers_of(self.nodes.recipe.initial_model(0, self.world.device)) if layout.frozen else {}
         buffers = layout.buffers_of(self._model.module)
@@ -380,19 +405,7 @@ class Evaluator:
 
     def selected_metrics(self, names: list[str], state: ConsensusState) -> MetricValues:
         """The requested EXTRA_STEP_FIELDS that apply to this run, in the order of `names`."""
-        values: MetricValues = {}
-        if "train_loss" in names:
-            values["train_loss"] = self.train_loss(state.model)[0]
-        if "grad_norm" in names:
-            _, gradient = self.train_loss(state.model, gradient=True)
-            assert gradient is not None
-            values["grad_norm"] = float(torch.linalg.vector_norm(gradient.double()))
-        if "feasibility" in names and self._oracles.has_violation:
-            values["feasibility"] = self._oracles.compute_violation(state.model)
-        if "fw_gap" in names and self._oracles.has_gap:
-            _, gradient = self.train_loss(state.model, gradient=True)
-            assert gradient is not None
-            values["fw_gap"] = self._oracles.compute_gap(state.model, gradient)
+        values = self._measure_objective(names, state)
         if any(name.startswith(("val_", "test_")) for name in names):
             values |= self.held_out_metrics(state.model)
         if of_model := [name for name in select_model_metrics(names, ()) if name not in values]:
@@ -403,6 +416,24 @@ class Evaluator:
         self._never_logged = [name for name in names if name not in values and name.partition("_")[0] in self._held_out]
         drift = {} if self.drift is None or "drift" not in names else self.drift.current_values()
         return {name: values[name] for name in names if name in values} | drift
+
+    def _measure_objective(self, names: list[str], state: ConsensusState) -> MetricValues:
+        """The requested fields that describe the reported model on the training problem."""
+        values: MetricValues = {}
+        if "train_loss" in names:
+            values["train_loss"], _ = self.train_loss(state.model)
+        if "grad_norm" in names:
+            values["grad_norm"] = float(torch.linalg.vector_norm(self._compute_gradient(state.model).double()))
+        if "feasibility" in names and self._oracles.has_violation:
+            values["feasibility"] = self._oracles.compute_violation(state.model)
+        if "fw_gap" in names and self._oracles.has_gap:
+            values["fw_gap"] = self._oracles.compute_gap(state.model, self._compute_gradient(state.model))
+        return values
+
+    def _compute_gradient(self, row: torch.Tensor) -> torch.Tensor:
+        _, gradient = self.train_loss(row, gradient=True)
+        assert gradient is not None
+        return gradient
 
     def count_oracle_calls(self) -> dict[str, int]:
         """Gradients and calls of oracles, summed over all nodes.
@@ -421,11 +452,36 @@ class Evaluator:
             counts = dict(zip(counts, map(int, totals.sum(0).tolist()), strict=True))
         return {name: count for name, count in counts.items() if count or name not in COUNTED_ORACLES.values()}
 
-    # The mean model
+    # The reported model
+
+    @property
+    def reported_nodes(self) -> Mask | None:
+        """Mask (N,) of the nodes that make the mean model and count in `consensus`. None: all."""
+        return self.plan.honest
+
+    @property
+    def is_model_mean_of_nodes(self) -> bool:
+        """Whether the reported model is the mean of all honest nodes, and so follows from their stored rows."""
+        return self.plan.server_model is None
+
+    def select_reported(self, values: torch.Tensor) -> torch.Tensor:
+        """Selects the reported nodes from the values of all N nodes. Not collective."""
+        mask = self.reported_nodes
+        return values if mask is None else values[torch.from_numpy(mask)]
+
+    def mean(self, X: torch.Tensor) -> torch.Tensor:
+        """The mean of the reported nodes' rows: (n, d) -> (d,)."""
+        return average_masked(self.world, X, self.reported_nodes)
+
+    def gather_model(self) -> dict[str, torch.Tensor]:
+        """Copies of the reported model's tensors, by their names in parameters.npz."""
+        model = {"params": self.select_model(self.mean(self.nodes.X)).to("cpu", copy=True)}
+        model |= {f"{BUFFER_PREFIX}{name}": buffer for name, buffer in self.mean_buffers().items()}
+        return model | {name: values[0] for name, values in self.changed_attributes().items()}
 
     def select_model(self, X: torch.Tensor) -> torch.Tensor:
         """A row (d,) or rows (n, d) of the nodes, or the server's model in their place if the strategy names one."""
-        return insert_server_model(X, self.nodes, self.server_model, self._personal)
+        return insert_server_model(X, self.nodes, self.plan.server_model, self.plan.personal)
 
     def train_loss(self, row: torch.Tensor, *, gradient: bool = False) -> tuple[float, torch.Tensor | None]:
         """The objective f(row) + r(row), with f the mean over nodes of f_i, and on request the gradient of f (d,)."""
@@ -441,7 +497,7 @@ class Evaluator:
         if may_disagree:
             self.model_at(row)
         if at_once and (objectives := engine.compute_objectives(row, self._shards, self._chunk, G)) is not None:
-            return self._average_over_nodes(objectives), None if G is None else self.mean(G)
+            return self._average_over_nodes(objectives), None if G is None else self._average_gradients(G)
         if not may_disagree:
             self.model_at(row)
         if G is None:
@@ -450,7 +506,7 @@ class Evaluator:
         with self._model.differentiating():
             for k, shard in enumerate(self._shards):
                 losses[k] = self._objective(shard, G[k])
-        return self._average_over_nodes(losses), self.mean(G)
+        return self._average_over_nodes(losses), self._average_gradients(G)
 
     def _evaluate_objectives(self, row: torch.Tensor) -> torch.Tensor:
         """f_i(row) on the shards of the hosted nodes, (n,) float64. The evaluation model must be at `row`."""
@@ -484,7 +540,7 @@ class Evaluator:
     def model_at(self, row: torch.Tensor) -> nn.Module:
         """The model for evaluations, with these parameters and the mean of the nodes' buffers."""
         self._model.move_to(row)
-        self._model.load_mean_buffers()
+        self._model.load_mean_buffers(self.reported_nodes)
         return self._model.module
 
     def held_out_metrics(self, row: torch.Tensor) -> MetricValues:
@@ -528,20 +584,20 @@ class Evaluator:
 
     # The nodes
 
-    def mean(self, X: torch.Tensor) -> torch.Tensor:
-        """The mean of the honest nodes' rows: (n, d) -> (d,)."""
-        return average_masked(self.world, X, self._honest)
+    def _average_gradients(self, G: torch.Tensor) -> torch.Tensor:
+        """The gradient of the objective, which is the mean over the honest nodes: (n, d) -> (d,)."""
+        return average_masked(self.world, G, self.plan.honest)
 
-    def select_honest(self, values: torch.Tensor) -> torch.Tensor:
+    def _select_honest(self, values: torch.Tensor) -> torch.Tensor:
         """The values of the honest nodes, from those of all N nodes. Not collective."""
-        return values if self._honest is None else values[torch.from_numpy(self._honest)]
+        return values if self.plan.honest is None else values[torch.from_numpy(self.plan.honest)]
 
     def distances(self, mean: torch.Tensor) -> torch.Tensor:
         """||x_i - mean|| of all N nodes, (N,) float64; zero for a single node."""
         if self.world.nodes == 1:
             return torch.zeros(1, dtype=torch.float64)
-        if self._personal:
-            return self._measure_part(mean, self._personal, shared=True)
+        if self.plan.personal:
+            return self._measure_part(mean, self.plan.personal, shared=True)
         max_rows = max(1, MAX_DIFFERENCES // max(len(mean), 1))
         if len(self.nodes.X) <= max_rows:
             return self._gather_per_node(torch.linalg.vector_norm(self.nodes.X - mean, dim=1))
@@ -560,7 +616,7 @@ class Evaluator:
         losses = self.nodes.losses()
         if self.world.size > 1:
             losses = self.world.all_gather(losses, self.world.nodes)
-        total, count, non_finite = np.add.reduce(self.select_honest(losses).numpy()).tolist()
+        total, count, non_finite = np.add.reduce(self._select_honest(losses).numpy()).tolist()
         return total / count if count else 0.0, non_finite > 0
 
     def find_first_non_finite(self) -> NonFiniteNode | None:
@@ -651,7 +707,7 @@ class Evaluator:
         test = self._held_out["test"]
         test_sets = {}
         for k, node in enumerate(self.nodes.ids):
-            if len(test_shards[node]) and (self._honest is None or self._honest[node]):
+            if len(test_shards[node]) and (self.plan.honest is None or self.plan.honest[node]):
                 indices = test_shards[node].to(test.device)
                 test_sets[k] = Split(test.inputs[indices], test.labels[indices])
         return test_sets
@@ -672,7 +728,7 @@ class Evaluator:
     def _find_worst_violation(self) -> float:
         """The largest violation of the feasible set by an honest node."""
         violations = torch.tensor([self._oracles.compute_violation(row) for row in self.nodes.X], dtype=torch.float64)
-        return float(self.select_honest(self._gather_per_node(violations)).max())
+        return float(self._select_honest(self._gather_per_node(violations)).max())
 
     def _belongs_to_problem(self, optimum: Optimum) -> bool:
         """Whether the task's optimum is also that over the optimizer's set."""
@@ -682,7 +738,7 @@ class Evaluator:
 
     def _average_over_nodes(self, values: torch.Tensor) -> float:
         """The mean over the honest nodes of one float64 number per hosted node."""
-        return _compute_mean(self.select_honest(self._gather_per_node(values)).numpy())
+        return _compute_mean(self._select_honest(self._gather_per_node(values)).numpy())
 
     def _gather_per_node(self, values: torch.Tensor) -> torch.Tensor:
         """Gathers one number per hosted node, (n,), into one per node, (N,) float64."""
@@ -698,7 +754,7 @@ class ConsensusState:
 
     @cached_property
     def mean(self) -> torch.Tensor:
-        """The mean of the honest nodes' rows, (d,)."""
+        """The mean of the reported nodes' rows, (d,)."""
         nodes = self._evaluator.nodes
         return nodes.X[0] if nodes.world.nodes == nodes.world.size == 1 else self._evaluator.mean(nodes.X)
 
@@ -709,8 +765,8 @@ class ConsensusState:
 
     @cached_property
     def consensus(self) -> float:
-        """The mean of ||x_i - mean||^2 over the honest nodes."""
-        return _compute_mean(np.square(self._evaluator.select_honest(self.distances).numpy()))
+        """The mean of ||x_i - mean||^2 over the reported nodes."""
+        return _compute_mean(np.square(self._evaluator.select_reported(self.distances).numpy()))
 
     @cached_property
     def batch_loss(self) -> tuple[float, bool]:

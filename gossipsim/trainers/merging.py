@@ -40,10 +40,8 @@ class FinalMerge(Callback):
     def on_step(self, run: Training) -> None:
         if run.step >= run.total:
             self._mix.catch_up()
-            meter = self._mix.world.transport.meter
-            meter.account = "algorithm"
-            merge_nodes(run.nodes, self._mix, self._inputs, self._shards)
-            meter.account = "monitoring"
+            with self._mix.world.transport.meter.charge("algorithm"):
+                merge_nodes(run.nodes, self._mix, self._inputs, self._shards)
 
 
 def merge_nodes(nodes: Nodes, mix: Mix, inputs: Values, shards: Sequence[torch.Tensor]) -> None:

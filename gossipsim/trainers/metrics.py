@@ -356,8 +356,9 @@ class EvaluationModel:
         has_no_buffers: Whether it has neither buffers nor frozen parameters.
     """
 
-    def __init__(self, nodes: Nodes, honest: Mask | None = None) -> None:
-        self.nodes, self.world, self._honest = nodes, nodes.world, honest
+    def __init__(self, nodes: Nodes) -> None:
+        self.nodes = nodes
+        self.world = nodes.world
         self.module = nodes.template.eval()
         self.parameters = list_trainable_parameters(self.module)
         self._row: torch.Tensor | None = None
@@ -450,11 +451,14 @@ class EvaluationModel:
         self._note_differences(self.nodes.layout.buffers_of(self.module), [buffers])
         restore_buffers(self.module, buffers)
 
-    def load_mean_buffers(self) -> None:
+    def load_mean_buffers(self, mask: Mask | None = None) -> None:
         """Takes the mean of the nodes' buffers and frozen parameters; integers are those of node 0. Collective.
 
         Where all nodes have the same value, the mean is bitwise identical to it. Numeric attributes of modules
         are those of node 0.
+
+        Args:
+            mask: The nodes (N,) to average. None: all.
         """
         if self.nodes.recipe.user_code:
             restore_attributes(self.module, all_gather_json(self.world, read_hosted_attributes(self.nodes)[:1])[0])
@@ -469,7 +473,7 @@ class EvaluationModel:
         rows = torch.zeros(len(by_node), width, dtype=torch.float64, device=self.world.device)
         for row, node_buffers in zip(rows, by_node, strict=True):
             row.copy_(flatten_buffers(node_buffers, names))
-        restore_mean(buffers, names, *compute_first_and_mean(self.world, rows, self._honest))
+        restore_mean(buffers, names, *compute_first_and_mean(self.world, rows, mask))
 
     @contextmanager
     def drawing(self, piece: int) -> Iterator[None]:
@@ -629,7 +633,7 @@ def gather_outputs(world: World, parts: Sequence[Any]) -> list[Any]:
     if world.size == 1:
         return list(parts)
     local_tensors = [[tensor.contiguous() for tensor in list_tensors(part)] for part in parts]
-    layouts = [[[str(t.dtype)[6:], list(t.shape)] for t in tensors] for tensors in local_tensors]
+    layouts = [[[str(t.dtype).removeprefix("torch."), list(t.shape)] for t in tensors] for tensors in local_tensors]
     layouts_by_rank = world.all_gather_text(json.dumps(layouts))
     if world.rank != 0:
         for tensor in (tensor for tensors in local_tensors for tensor in tensors):
@@ -638,16 +642,23 @@ def gather_outputs(world: World, parts: Sequence[Any]) -> list[Any]:
         return []
     gathered = list(parts)
     for rank, text in enumerate(layouts_by_rank[1:], 1):
-        for tensors in json.loads(text):
-            received = [
-                torch.empty(shape, dtype=getattr(torch, dtype), device=like.device)
-                for (dtype, shape), like in zip(tensors, local_tensors[0], strict=True)
-            ]
-            for tensor in received:
-                for message in _split_into_messages(tensor):
-                    world.transport.begin([], [(rank, message)]).wait()
+        for layout in json.loads(text):
+            received = _receive_tensors(world, rank, layout, local_tensors[0])
             gathered.append(replace_tensors(parts[0], received))
     return gathered
+
+
+def _receive_tensors(
+    world: World, rank: int, layout: Sequence[tuple[str, list[int]]], own: Sequence[torch.Tensor]
+) -> list[torch.Tensor]:
+    """Receives one output with these dtypes and shapes, on the devices of this rank's `own` output."""
+    received = []
+    for (dtype, shape), like in zip(layout, own, strict=True):
+        tensor = torch.empty(shape, dtype=getattr(torch, dtype), device=like.device)
+        for message in _split_into_messages(tensor):
+            world.transport.begin([], [(rank, message)]).wait()
+        received.append(tensor)
+    return received
 
 
 def _split_into_messages(tensor: torch.Tensor) -> Sequence[torch.Tensor]:

@@ -6,7 +6,8 @@ the layout: nodes of one process exchange nothing, and records cost bytes too.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 
 import torch
 
@@ -32,7 +33,7 @@ class RealTraffic:
         advises: Whether :meth:`advise` may suggest light monitoring.
 
     Attributes:
-        record_bytes: This process's RECORD_BYTES, to which the run adds.
+        record_bytes: This process's RECORD_BYTES.
     """
 
     def __init__(self, world: World, *, advises: bool) -> None:
@@ -45,6 +46,13 @@ class RealTraffic:
         """This process's FIELDS and RECORD_BYTES."""
         sent, network = self._meter.sent, self._meter.over_network
         return [sent["algorithm"], sent["monitoring"], network["algorithm"], network["monitoring"], self.record_bytes]
+
+    @contextmanager
+    def count_record_bytes(self) -> Iterator[None]:
+        """A context whose monitoring traffic is caused by records."""
+        before = self._meter.over_network.get("monitoring", 0)
+        yield
+        self.record_bytes += self._meter.over_network.get("monitoring", 0) - before
 
     def sum_over_ranks(self) -> dict[str, int]:
         """FIELDS and RECORD_BYTES so far; empty if the run has only had one process. Collective."""

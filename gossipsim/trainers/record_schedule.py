@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from gossipsim.trainers.model_metrics import parse_pruned_metric
 
@@ -215,6 +215,103 @@ class Snapshots:
 
 def _next_power_of_two(minimum: int) -> int:
     return 1 << max(0, minimum - 1).bit_length()
+
+
+class Due(NamedTuple):
+    """The records of one step.
+
+    Attributes:
+        fields: The fields of its record in steps.jsonl; empty if it has none.
+        evaluation: Whether it has a record in history.jsonl.
+        snapshot: Whether it has a record in nodes.jsonl.
+        is_last: Whether it is the last step of the run.
+    """
+
+    fields: frozenset[str]
+    evaluation: bool
+    snapshot: bool
+    is_last: bool
+
+    @property
+    def needs_rows(self) -> bool:
+        """Whether the records read the nodes' parameters, which costs traffic between processes."""
+        return self.evaluation or self.snapshot or not self.fields <= SCALAR_FIELDS
+
+
+class RecordSchedule:
+    """Decides which records a step has, from numbers alone. The last step has all of them.
+
+    The methods take the `total` steps of the run, because early stopping lowers it.
+
+    Args:
+        frequencies: Steps between records, for each field of steps.jsonl.
+        evaluation: Steps between evaluations, or LOG_SPACED; None without any between start and end.
+        snapshots: A resumed run replaces them before its first step.
+        evaluation_fields: The fields that are written only at steps with an evaluation.
+
+    >>> schedule = RecordSchedule({"batch_loss": 4}, 6, Snapshots(0, 0))
+    >>> [step for step in range(1, 11) if schedule.find_due(step, total=10)]
+    [4, 6, 8, 10]
+    """
+
+    def __init__(
+        self,
+        frequencies: Mapping[str, int],
+        evaluation: int | None,
+        snapshots: Snapshots,
+        evaluation_fields: frozenset[str] = frozenset(),
+    ) -> None:
+        self.fields = frozenset(frequencies)
+        self.extra_fields = select_extra_fields(frequencies)
+        self.snapshots = snapshots
+        self._frequencies = frequencies
+        self._evaluation_fields = evaluation_fields
+        self._evaluation_period = evaluation or 0
+        self._log_periods = {frequencies[name] for name in self.fields - evaluation_fields}
+        self._quiet_steps = range(0)  # known to have no periodic record, so that most steps cost one comparison
+
+    def find_due(self, step: int, total: float, *, repeats_evaluation: bool = False) -> Due | None:
+        """The records of a step; None if it has none. `repeats_evaluation` adds an evaluation out of turn."""
+        is_last = step >= total
+        if step in self._quiet_steps and not (is_last or repeats_evaluation):
+            return None
+        periods = {*self._log_periods, self._evaluation_period, self.snapshots.every, self.snapshots.evaluations}
+        self._quiet_steps = range(step + 1, min([find_next_due(step, period) for period in periods]))
+
+        fields = self._select_fields(step, total)
+        evaluation = repeats_evaluation or self.evaluates(step, total)
+        snapshot = self.has_snapshot(step, is_last=is_last)
+        if fields or evaluation or snapshot:
+            return Due(fields, evaluation, snapshot, is_last)
+        return None
+
+    def _select_fields(self, step: int, total: float) -> frozenset[str]:
+        if step >= total:
+            return self.fields
+        fields = frozenset([name for name, period in self._frequencies.items() if step % period == 0])
+        # Evaluation fields join a record of other fields, but do not cause one.
+        others = fields - self._evaluation_fields
+        if others and self.evaluates(step, total):
+            return fields
+        return others
+
+    def logs(self, step: int, total: float) -> bool:
+        """Whether a step has a record in steps.jsonl."""
+        return step >= total or any(step % period == 0 for period in self._log_periods)
+
+    def evaluates(self, step: int, total: float) -> bool:
+        """Whether a step has a record in history.jsonl."""
+        return step >= total or is_due(step, self._evaluation_period)
+
+    def has_snapshot(self, step: int, *, is_last: bool) -> bool:
+        """Whether a step has a record in nodes.jsonl."""
+        return bool(self.snapshots) if is_last else self.snapshots.due(step)
+
+    def needs_loss(self, step: int, total: float) -> bool:
+        """Whether the records of a step read the loss of its batch."""
+        if step in self._quiet_steps and step < total:
+            return False
+        return self.logs(step, total) or self.evaluates(step, total)
 
 
 def make_snapshot(

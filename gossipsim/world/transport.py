@@ -142,7 +142,11 @@ class Meter:
     def __init__(self) -> None:
         self.sent: Counter[Account] = Counter()
         self.over_network: Counter[Account] = Counter()
-        self.account: Account = "monitoring"  # the trainer switches it while the strategy runs
+        self.account: Account = "monitoring"
+
+    def charge(self, account: Account) -> _Charge:
+        """A context whose messages count on this account."""
+        return _Charge(self, account)
 
     def add(self, nbytes: int, *, over_network: bool, account: Account | None = None) -> None:
         """Counts sent bytes, by default on the current account."""
@@ -150,6 +154,21 @@ class Meter:
         self.sent[account] += nbytes
         if over_network:
             self.over_network[account] += nbytes
+
+
+class _Charge:
+    """See :meth:`Meter.charge`. Every round enters one, and a class is cheaper than `contextmanager`."""
+
+    def __init__(self, meter: Meter, account: Account) -> None:
+        self._meter = meter
+        self._account = account
+
+    def __enter__(self) -> None:
+        self._previous = self._meter.account
+        self._meter.account = self._account
+
+    def __exit__(self, *_: object) -> None:
+        self._meter.account = self._previous
 
 
 class SingleProcessTransport:

@@ -8,7 +8,7 @@ from torch import nn
 
 import gossipsim as gs
 from gossipsim.engines.layout import find_unequal
-from gossipsim.trainers import supervised
+from gossipsim.trainers.record_writer import RecordWriter
 
 
 def test_buffers_are_compared_with_one_wait(gpu):
@@ -29,7 +29,7 @@ def test_buffers_are_compared_with_one_wait(gpu):
 @pytest.mark.slow
 def test_an_evaluation_does_not_wait_per_buffer(gpu, monkeypatch, tmp_path):
     """16 nodes with 9 buffers each. One wait for each of them would exceed the limit."""
-    evaluate = supervised._Run._evaluate
+    evaluate = RecordWriter._write_evaluation
     waits = []
 
     def count_waits(*args, **kwargs):
@@ -41,7 +41,7 @@ def test_an_evaluation_does_not_wait_per_buffer(gpu, monkeypatch, tmp_path):
         return nn.Sequential(nn.Linear(5, 10), *(nn.BatchNorm1d(10) for _ in range(3)))
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(supervised._Run, "_evaluate", count_waits)
+    monkeypatch.setattr(RecordWriter, "_write_evaluation", count_waits)
     inputs = torch.randn(72, 5, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     labels = torch.arange(72) % 10
     options = {"test": (inputs[64:], labels[64:]), "nodes": 16, "steps": 1, "batch_size": 4}

@@ -17,7 +17,7 @@ from gossipsim.config import plan
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.results.metrics import MAX_LOCAL_EVAL_NODES
-from gossipsim.trainers.evaluation import ConsensusState, Evaluator, select_evaluated_nodes
+from gossipsim.trainers.evaluation import ConsensusState, EvaluationPlan, Evaluator, select_evaluated_nodes
 from gossipsim.world import World
 from tests import helpers
 
@@ -137,7 +137,7 @@ class TestBuffers:
         for _ in range(3):
             parts.strategy.round(nodes, mix)
             mix.round += 1
-        return parts, nodes, Evaluator(nodes, parts.shards, train, held_out, None, True)
+        return parts, nodes, Evaluator(nodes, EvaluationPlan(parts.shards, train, held_out))
 
     def test_the_mean_model_has_the_mean_buffers(self) -> None:
         parts, nodes, evaluator = self._played()

@@ -17,7 +17,7 @@ from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.models import MLP, LoRA
 from gossipsim.nodes import Nodes
-from gossipsim.trainers.evaluation import Evaluator
+from gossipsim.trainers.evaluation import EvaluationPlan, Evaluator
 from gossipsim.world import World
 from tests.helpers import DIGITS, SGD, config, spec
 
@@ -116,7 +116,7 @@ def test_frozen_parameters_stay_shared(model):
     parts, nodes = nodes_of(small(model))
     nodes.descend()
     Evaluator(
-        nodes, parts.shards, parts.task.train.tensors, {"val": parts.task.val.tensors}, None, True
+        nodes, EvaluationPlan(parts.shards, parts.task.train.tensors, {"val": parts.task.val.tensors})
     ).local_metrics()
     nodes.load_state_dict(nodes.state_dict(), nodes.node_states())
     models = [nodes.template, *(node.model for node in nodes)]

@@ -17,7 +17,7 @@ from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.nodes import Nodes
 from gossipsim.trainers import metrics
-from gossipsim.trainers.evaluation import Evaluator
+from gossipsim.trainers.evaluation import EvaluationPlan, Evaluator
 from gossipsim.trainers.metrics import join_outputs
 from gossipsim.world import World
 from tests import helpers
@@ -80,7 +80,7 @@ def evaluator(config: dict[str, Any]) -> tuple[Parts, Evaluator, nn.Module, torc
     nodes = Nodes(World(2), parts.task, parts.recipe(), parts.shards, train)
     model = parts.recipe().initial_model(0).eval()
     row = nn.utils.parameters_to_vector(model.parameters()).detach()
-    return parts, Evaluator(nodes, parts.shards, train, held_out, None, True, parts.run.metrics), model, row
+    return parts, Evaluator(nodes, EvaluationPlan(parts.shards, train, held_out, metrics=parts.run.metrics)), model, row
 
 
 @torch.no_grad()

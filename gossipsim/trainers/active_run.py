@@ -1,0 +1,173 @@
+"""One run in progress: builds what the training loop works with, and collects its state for checkpoints."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import astuple
+from functools import partial
+from typing import TYPE_CHECKING
+
+from gossipsim.nodes import Nodes
+from gossipsim.nodes.personal import select_personal
+from gossipsim.strategies import steps_per_round
+from gossipsim.tasks.functions import FunctionTask
+from gossipsim.trainers.checkpointing import Checkpointing
+from gossipsim.trainers.components import Components
+from gossipsim.trainers.divergence import Diverged, DivergenceCheck
+from gossipsim.trainers.evaluation import EvaluationPlan, Evaluator
+from gossipsim.trainers.loop import TrainingLoop
+from gossipsim.trainers.real_traffic import RealTraffic
+from gossipsim.trainers.record_schedule import EvaluationCost, RecordSchedule, Snapshots
+from gossipsim.trainers.record_writer import RecordWriter
+from gossipsim.trainers.recorder import Recorder
+from gossipsim.trainers.round_ends import RoundEnds
+from gossipsim.trainers.run_callbacks import RunCallbacks
+from gossipsim.trainers.timing import RunTimer
+from gossipsim.utils.trees import Tree
+from gossipsim.world import World, release_freed_memory
+from gossipsim.world.launcher import Emit
+
+if TYPE_CHECKING:
+    from gossipsim.trainers.supervised import SupervisedTrainer
+
+MANY_RANKS = 32
+"""With at least this many ranks, each returns the memory freed after start-up: 1 to 3 MB in 1 ms."""
+
+
+class ActiveRun:
+    """This process's share of a run. Its methods are collective."""
+
+    loop: TrainingLoop  # `train` starts the strategy, because that may read batches
+
+    def __init__(
+        self, trainer: SupervisedTrainer, components: Components, world: World, recorder: Recorder, emit: Emit
+    ) -> None:
+        self.trainer = trainer
+        self.components = components
+        self.recorder = recorder
+        traffic = RealTraffic(world, advises=not trainer.is_light)  # first, so that it counts the start-up
+
+        algorithm = components.algorithm
+        train, held_out = components.samples.to(world.device, trainer.dtype)
+        shards = [components.shards[i].to(world.device) for i in world.hosted]
+        self.nodes = Nodes(world, components.task, components.node_config, shards, train)
+        self.nodes.step_clock.closing_steps = steps_per_round(algorithm.strategy)  # until a round has shown them
+        self.mix = algorithm.connect(self.nodes)
+        # Mixed state, drift and injected faults use the rows without a call to `catch_up`.
+        reads_rows = trainer.mixes_state or "drift" in trainer.frequencies or components.run.faults
+        self.mix.defers = trainer.is_light and not reads_rows
+
+        plan = EvaluationPlan(
+            shards,
+            train,
+            held_out,
+            test_shards=components.test_shards or (),
+            samples=trainer.eval_samples,
+            batch_size=trainer.eval_batch_size,
+            metrics=components.run.metrics or {},
+            logged=trainer.requested,
+            optimum=components.optimum,
+            measures_optimality=isinstance(components.task, FunctionTask) or trainer.tol is not None,
+            local_eval=trainer.local_eval,
+            honest=None if algorithm.byzantine is None else algorithm.byzantine.honest,
+            personal=select_personal(self.nodes.template, trainer.personal),
+            is_isolated=algorithm.is_isolated and not trainer.merge,
+            server_model=algorithm.claims.server_model,
+        )
+        self.evaluator = Evaluator(self.nodes, plan)
+        self.callbacks = RunCallbacks(trainer, components, self.evaluator, self.mix)
+        self.evaluator.watch_drift(self.mix, trainer.frequencies.get("drift"), int(self.nodes.step_clock.total))
+        self.divergence = DivergenceCheck(self.evaluator, emit, stops_run=trainer.on_divergence == "stop")
+        self.timer = RunTimer(self.nodes, self.mix, traffic, EvaluationCost(trainer.evaluation_rule), emit)
+        self._writer = self._build_writer(emit)
+
+    def _build_writer(self, emit: Emit) -> RecordWriter:
+        trainer = self.trainer
+        epoch_length = self.components.epoch_length
+        assert epoch_length is not None
+        schedule = RecordSchedule(
+            trainer.frequencies,
+            trainer.evaluation_length(epoch_length),
+            trainer.snapshots(self.nodes.world.nodes, epoch_length),
+            trainer.list_evaluation_fields(),
+        )
+        # These options ignore an evaluation within a round, so it is repeated at the round's end.
+        has_targets = self.components.run.has_targets or self.callbacks.targets.has_targets
+        repeats = has_targets or trainer.patience is not None or trainer.keep_best
+        return RecordWriter(
+            nodes=self.nodes,
+            mix=self.mix,
+            evaluator=self.evaluator,
+            callbacks=self.callbacks,
+            schedule=schedule,
+            divergence=self.divergence,
+            timer=self.timer,
+            recorder=self.recorder,
+            round_ends=RoundEnds(self.nodes, self.recorder, repeats=repeats),
+            emit=emit,
+            epoch_length=epoch_length,
+        )
+
+    def train(self, checkpoints: Checkpointing) -> str:
+        """Trains from the start, or from the newest checkpoint, to the end. Returns the run's status."""
+        world = self.nodes.world
+        with world.transport.meter.charge("algorithm"):
+            runner = self.components.algorithm.start(
+                self.nodes, self.evaluator.plan.personal, mixes_state=self.trainer.mixes_state, mix=self.mix
+            )
+        self.loop = TrainingLoop(runner, self.callbacks, self._writer.schedule, self._writer)
+        try:
+            if not checkpoints.resume(self):
+                self.loop.start()
+            if world.size >= MANY_RANKS:
+                release_freed_memory()
+            if not self.loop.train(partial(checkpoints.after_round, self)):
+                return "interrupted"
+        except Diverged:
+            return "diverged"
+        return "diverged" if self.divergence.is_diverged else "complete"
+
+    def state_dict(self) -> Tree:
+        """The state between two rounds that is identical on every process, and the recorder's files on rank 0."""
+        self.mix.catch_up()
+        runner = self.loop.runner
+        clock = self.nodes.step_clock
+        used = runner.list_used_operations()
+        return {
+            "real_traffic": self.timer.traffic.sum_over_ranks(),
+            "nodes": self.nodes.state_dict(),
+            "mix": self.mix.state_dict(),
+            "recorder": self.recorder.state_dict(),
+            "strategy": runner.state.state_dict(self.nodes.world),
+            "used": None if used is None else sorted(used),
+            "observer": clock.read_stepping(),
+            "closing_steps": clock.closing_steps,
+            "frames": astuple(self._writer.schedule.snapshots),
+            "recorded": self.loop.finished_step,
+            "diverged": self.divergence.origin,
+            "start_loss": self.divergence.start_loss,
+            **self.callbacks.state_dict(),
+            **self.timer.state_dict(),
+        }
+
+    def load_state_dict(self, shared: Tree, nodes: list[Tree]) -> None:
+        """Restores :meth:`state_dict` and the hosted nodes. Checkpoints of earlier releases lack some entries."""
+        runner = self.loop.runner
+        clock = self.nodes.step_clock
+        self.nodes.load_state_dict(shared["nodes"], nodes)
+        self.mix.load_state_dict(shared["mix"])
+        runner.state.load_state_dict(shared.get("strategy", {}))
+        runner.used_earlier = shared.get("used")
+        clock.load_stepping(shared.get("observer", {}))
+        clock.closing_steps = shared.get("closing_steps", clock.closing_steps)
+        if "frames" in shared:
+            snapshots = Snapshots(*shared["frames"])
+        else:
+            snapshots = self.trainer.snapshots(self.nodes.world.nodes, self._writer.epoch_length, doubling=False)
+        self._writer.schedule.snapshots = snapshots
+        self.loop.finished_step = shared["recorded"]
+        self.divergence.origin = shared["diverged"]
+        self.divergence.start_loss = shared.get("start_loss", math.inf)
+        self.callbacks.load_state_dict(shared)
+        self.timer.traffic.resume(shared.get("real_traffic", {}))
+        self.timer.load_state_dict(shared)

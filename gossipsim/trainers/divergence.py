@@ -1,0 +1,79 @@
+"""Decides whether a run has diverged, and finds the node and the step at which that began."""
+
+from __future__ import annotations
+
+import math
+
+from gossipsim.trainers.evaluation import ConsensusState, Evaluator
+from gossipsim.world.launcher import Emit
+
+MAX_LOSS_RATIO = 1e6
+"""Largest loss of a run that has not diverged, in multiples of the initial loss (at least 1)."""
+
+MAX_DISTANCE_RATIO = 1e6
+"""Largest distance of the nodes from their mean, in multiples of its norm (at least 1)."""
+
+
+class Diverged(Exception):
+    """Ends a diverged run."""
+
+
+class DivergenceCheck:
+    """Follows the evaluations of one run. Its methods are collective.
+
+    Attributes:
+        stops_run: Whether divergence ends the run.
+        is_diverged: Whether the last evaluation showed divergence.
+        origin: The "node" that diverged first (None if it was no single node) and the "step"; None while all is finite.
+        start_loss: Training loss of the initial mean model.
+    """
+
+    def __init__(self, evaluator: Evaluator, emit: Emit, *, stops_run: bool) -> None:
+        self._evaluator = evaluator
+        self._emit = emit
+        self.stops_run = stops_run
+        self.is_diverged = False
+        self.origin: dict[str, int | None] | None = None
+        self.start_loss = math.inf
+
+    def judge(self, train_loss: float, state: ConsensusState) -> bool:
+        """Checks an evaluation. Returns whether the run must stop."""
+        if self._evaluator.nodes.step == 0:
+            self.start_loss = train_loss
+        self.is_diverged = has_diverged(train_loss, state, self.start_loss)
+        return self.is_diverged and self.stops_run
+
+    def report(self, state: ConsensusState) -> None:
+        """Reports the first sign of divergence, once."""
+        if self.origin is None:
+            nodes = self._evaluator.nodes
+            self.origin, message = find_divergence_origin(self._evaluator, state, nodes.step)
+            if nodes.world.rank == 0:
+                self._emit({"note": message})
+
+
+def has_diverged(train_loss: float, state: ConsensusState, start_loss: float) -> bool:
+    """Whether a value is not finite, a loss has exploded, or the nodes have drifted apart. Collective.
+
+    Parameters can grow long before they overflow, and the nodes' mean can converge while the nodes themselves diverge,
+    as with exact methods on a graph that mixes too slowly.
+
+    Args:
+        train_loss: Loss of the mean model.
+        start_loss: Loss of the initial mean model.
+    """
+    loss = max(train_loss, state.batch_loss[0])
+    distance = math.sqrt(state.consensus)
+    if not (math.isfinite(train_loss) and math.isfinite(distance) and loss <= MAX_LOSS_RATIO * max(1.0, start_loss)):
+        return True
+    return distance > MAX_DISTANCE_RATIO and distance > MAX_DISTANCE_RATIO * float(state.mean.double().norm())
+
+
+def find_divergence_origin(evaluator: Evaluator, state: ConsensusState, step: int) -> tuple[dict[str, int | None], str]:
+    """The first non-finite "node" (None if it was no single node) and its "step", and a message. Collective."""
+    first = evaluator.find_first_non_finite()
+    if first is not None:
+        return {"node": first.node, "step": first.step}, f"node {first.node} is not finite from step {first.step} on"
+    distance = math.sqrt(state.consensus)
+    distance_note = f"; nodes are {distance:.1g} from their mean" if distance > 1 else ""
+    return {"node": None, "step": step}, f"losses have exploded by step {step}{distance_note}"

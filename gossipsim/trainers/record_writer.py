@@ -1,0 +1,200 @@
+"""Measures and writes the records that the schedule asks for.
+
+    steps.jsonl     a few cheap fields
+    history.jsonl   evaluations, each with a line in timing.jsonl
+    nodes.jsonl     snapshots of all nodes
+
+A record can end the run, by divergence or early stopping. Its step then gets all records, like any last step.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from typing import Any
+
+from gossipsim.mixing import Mix
+from gossipsim.nodes import Nodes
+from gossipsim.results.metrics import WITHIN_ROUND
+from gossipsim.trainers.divergence import Diverged, DivergenceCheck
+from gossipsim.trainers.evaluation import ConsensusState, Evaluator, LocalMetrics
+from gossipsim.trainers.record_schedule import Due, RecordSchedule, make_snapshot
+from gossipsim.trainers.recorder import Recorder
+from gossipsim.trainers.round_ends import RoundEnds
+from gossipsim.trainers.run_callbacks import RunCallbacks
+from gossipsim.trainers.timing import RunTimer
+from gossipsim.world.launcher import Emit
+
+
+@dataclass(kw_only=True, eq=False)
+class RecordWriter:
+    """Writes the records of one run. Its methods are collective, and raise `Diverged` to end a diverged run."""
+
+    nodes: Nodes
+    mix: Mix
+    evaluator: Evaluator
+    callbacks: RunCallbacks
+    schedule: RecordSchedule
+    divergence: DivergenceCheck
+    timer: RunTimer
+    recorder: Recorder
+    round_ends: RoundEnds
+    emit: Emit
+    epoch_length: int
+    _scheduled_step: int = field(default=0, init=False)  # of the last evaluation that was not a repetition
+    _kept_batch_loss: tuple[float, bool] | None = field(default=None, init=False)
+
+    def write_start(self) -> None:
+        """Writes the records of step 0, which has had no batch."""
+        state = ConsensusState(self.evaluator)
+        if not self._write_step(self.schedule.fields - {"batch_loss"}, state):
+            self._handle_non_finite(state)
+        self._write_evaluation(state, is_last=False)
+
+    def write(self, due: Due) -> None:
+        """Writes the records of the current step."""
+        self.evaluator.use_subsets(not due.is_last)
+        state = ConsensusState(self.evaluator)
+        if self._kept_batch_loss is not None:
+            state.batch_loss = self._kept_batch_loss
+        if due.fields:
+            self.mix.conservation.check()
+
+        if due.needs_rows:
+            with self.timer.traffic.count_record_bytes(), self._read_rows():
+                self._write_with_rows(due, state)
+        elif not self._write_step(due.fields, state):
+            with self.timer.traffic.count_record_bytes(), self._read_rows():
+                self._handle_non_finite(state)
+
+    def _write_with_rows(self, due: Due, state: ConsensusState) -> None:
+        if due.fields and not self._write_step(due.fields, state):
+            self._handle_non_finite(state)
+        if due.evaluation:
+            self._write_evaluation(state, is_last=due.is_last)
+        elif due.snapshot:
+            self._write_snapshot(state, {})
+
+    def write_round_end(self) -> None:
+        """Settles the records of a step that was written before its round ended; see :class:`RoundEnds`."""
+        self.round_ends.end_round()
+        if self.round_ends.owes_evaluation:
+            self.evaluator.use_subsets(True)
+            with self._read_rows():
+                self._write_evaluation(ConsensusState(self.evaluator), is_last=False)
+
+    def keep_batch_loss(self) -> None:
+        """Keeps the loss of the last step for its record, because a further gradient will overwrite it."""
+        self._kept_batch_loss = self.evaluator.batch_loss()
+
+    def _read_rows(self) -> AbstractContextManager[None]:
+        """A context in which the rows are the models to evaluate."""
+        self.mix.catch_up()  # idle nodes may still hold an old model
+        return self.nodes.at_averages()
+
+    # steps.jsonl
+
+    def _write_step(self, fields: Collection[str], state: ConsensusState) -> bool:
+        """Appends these fields to steps.jsonl. Returns False if a node or a value is not finite."""
+        clock = self.nodes.step_clock
+        loss, has_non_finite_node = state.batch_loss
+        values = self._measure_fields(fields, state)
+        self.recorder.write("steps", {"step": clock.step} | values)
+        self.emit({"step": clock.step, "total": clock.total, "loss": loss if clock.step else None})
+        numbers = [value for value in (loss, *values.values()) if value is not None]
+        return not has_non_finite_node and all(map(math.isfinite, numbers))
+
+    def _measure_fields(self, fields: Collection[str], state: ConsensusState) -> dict[str, float | None]:
+        values: dict[str, float | None] = {}
+        if "batch_loss" in fields:
+            values["batch_loss"], _ = state.batch_loss
+        if "consensus" in fields:
+            values["consensus"] = state.consensus
+        if self.evaluator.knows_optimum and ("suboptimality" in fields or "distance" in fields):
+            gaps = self.evaluator.optimality(state.model)
+            values |= {name: gaps[name] for name in gaps if name in fields}
+        if extra := [name for name in self.schedule.extra_fields if name in fields]:
+            values |= self.evaluator.selected_metrics(extra, state)
+        return values
+
+    def _handle_non_finite(self, state: ConsensusState) -> None:
+        """Reports that a record of steps.jsonl is not finite, and ends the run unless it is to continue."""
+        self.divergence.report(state)
+        if self.divergence.stops_run:
+            if self.nodes.step:
+                self._write_evaluation(state, is_last=True)
+            raise Diverged
+
+    # history.jsonl, timing.jsonl and nodes.jsonl
+
+    def _write_evaluation(self, state: ConsensusState, *, is_last: bool) -> None:
+        """Evaluates, and shows the record to the callbacks. `is_last`: it is already known that no step follows."""
+        clock = self.nodes.step_clock
+        has_step_record = self.schedule.logs(clock.step, clock.total)  # before a callback lowers the total
+        is_scheduled = self._count_as_scheduled(is_last=is_last)
+
+        self.timer.begin_evaluation()
+        self.round_ends.begin_evaluation(is_marked=self._is_within_round())
+        record, local_metrics = self._evaluate(state)
+        if self.evaluator.plan.samples is not None and not is_last and self.callbacks.targets.are_reached(record):
+            self.evaluator.use_subsets(False)  # all samples decide whether the run ends
+            record, local_metrics = self._evaluate(state)
+        self.round_ends.write("history", record)
+
+        stops = self.divergence.judge(record["train_loss"], state)
+        self.callbacks.on_evaluation(record, is_scheduled=is_scheduled)
+        ends_run = stops or clock.step >= clock.total
+
+        if self.schedule.has_snapshot(clock.step, is_last=is_last or ends_run):
+            self._write_snapshot(state, local_metrics)
+        self.emit({"step": clock.step, "total": clock.total, "metrics": record})
+        self.round_ends.write("timing", self.timer.end_evaluation(record.get("sim_time")))
+        if self.divergence.is_diverged:
+            self.divergence.report(state)
+        if ends_run and not has_step_record:
+            self._write_step(self.schedule.fields, state)
+        if stops:
+            raise Diverged
+
+    def _count_as_scheduled(self, *, is_last: bool) -> bool:
+        """Returns False for the evaluation of step 0, and for a repetition at the end of a round."""
+        clock = self.nodes.step_clock
+        if clock.step > self._scheduled_step and (is_last or self.schedule.evaluates(clock.step, clock.total)):
+            self._scheduled_step = clock.step
+            return True
+        return False
+
+    def _is_within_round(self) -> bool:
+        """Whether the mean model is an average for which nothing has been sent."""
+        nodes = self.nodes
+        return nodes.step_clock.is_within_round and nodes.world.nodes > 1 and not self.callbacks.merges_now()
+
+    def _evaluate(self, state: ConsensusState) -> tuple[dict[str, Any], LocalMetrics]:
+        """A record for history.jsonl, and the metrics of the nodes' own models."""
+        nodes = self.nodes
+        mix = self.mix
+        local_metrics = self.evaluator.local_metrics(state)
+        epoch = nodes.step / self.epoch_length
+        record: dict[str, Any] = {
+            "epoch": int(epoch) if epoch.is_integer() else epoch,
+            "step": nodes.step,
+            "round": mix.round,
+        }
+        if self._is_within_round():
+            record[WITHIN_ROUND] = True
+        record |= self.evaluator.all_metrics(state, local_metrics)
+        self.callbacks.add_metrics(record)
+        if nodes.recipe.privacy is not None:
+            record["epsilon"] = nodes.epsilon()
+        record |= {"bytes_sent": mix.traffic.bytes_sent, "messages": mix.traffic.messages}
+        if mix.clock is not None:
+            record["sim_time"] = mix.clock.now
+        return record | self.evaluator.count_oracle_calls(), local_metrics
+
+    def _write_snapshot(self, state: ConsensusState, local_metrics: LocalMetrics) -> None:
+        distances = state.distances  # collective, so before the check of the rank
+        if self.nodes.world.rank == 0:
+            snapshot = make_snapshot(self.nodes.step, self.mix.round, distances.tolist(), local_metrics)
+            self.round_ends.write("nodes", snapshot)

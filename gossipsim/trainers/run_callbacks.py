@@ -1,0 +1,129 @@
+"""Turns the trainer's options into the callbacks of one run, and calls them in order."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from gossipsim.mixing import Mix
+from gossipsim.results.convergence import GRADIENT_MEASURES
+from gossipsim.results.metrics import RECORDED_COUNTERS
+from gossipsim.trainers.adapter_error import AdapterError
+from gossipsim.trainers.callbacks import Callback, MovingAverage, SchedulerStepper, Training
+from gossipsim.trainers.components import Components, get_schedule_unit
+from gossipsim.trainers.early_stopping import MetricWatcher, TargetStopper, ToleranceStopper
+from gossipsim.trainers.evaluation import Evaluator
+from gossipsim.trainers.merging import FinalMerge
+from gossipsim.utils.trees import Tree
+
+if TYPE_CHECKING:
+    from gossipsim.trainers.supervised import SupervisedTrainer
+
+
+class RunCallbacks:
+    """All callbacks of a run, among them the rules for early stopping. Its methods are collective.
+
+    Attributes:
+        of_user: The trainer's `callbacks`.
+        targets: The callback of `until`.
+        watcher: The callback of `patience`, `keep_best` and ReduceLROnPlateau; None without these.
+    """
+
+    def __init__(self, trainer: SupervisedTrainer, components: Components, evaluator: Evaluator, mix: Mix) -> None:
+        assert components.epoch_length is not None
+        self._mix = mix
+        self._merges = trainer.merge
+        self._reads_rows = trainer.ema is not None or bool(trainer.callbacks)
+        self._planned_steps = trainer.total(components.epoch_length)
+        stop_delay = int(trainer.merge or trainer.eval_samples is not None)  # these must know the last step in advance
+        self._training = Training(evaluator.nodes, evaluator, self._planned_steps, stop_delay)
+
+        self.of_user = trainer.callbacks
+        self.targets = TargetStopper(trainer.until, evaluator.modes)
+        self.watcher: MetricWatcher | None = None
+        if components.watched:
+            self.watcher = MetricWatcher(
+                components.watched,
+                evaluator.modes,
+                trainer.patience,
+                keeps_model=trainer.keep_best,
+                keeps_nodes=trainer.keep_nodes,
+            )
+        self._callbacks = self._list_callbacks(trainer, components, components.epoch_length)
+
+    def _list_callbacks(self, trainer: SupervisedTrainer, components: Components, epoch_length: int) -> list[Callback]:
+        evaluator = self._training.evaluator
+        callbacks: list[Callback] = []
+        if trainer.ema is not None:
+            callbacks.append(MovingAverage(trainer.ema))
+        callbacks.append(SchedulerStepper(epoch_length if get_schedule_unit(components.run) == "epoch" else 1))
+        if AdapterError.applies_to(evaluator.nodes):
+            callbacks.append(AdapterError())
+        callbacks += self.of_user
+        if trainer.merge:
+            inputs, _ = evaluator.plan.train
+            callbacks.append(FinalMerge(self._mix, inputs, components.shards))
+        if self.watcher is not None:
+            callbacks.append(self.watcher)
+        if trainer.until:
+            callbacks.append(self.targets)
+        if trainer.tol is not None:
+            callbacks.append(ToleranceStopper(trainer.tol))
+        return callbacks
+
+    def merges_now(self) -> bool:
+        """Whether the current step ends with the final merge."""
+        return self._merges and self._training.step >= self._training.total
+
+    def on_start(self) -> None:
+        for callback in self._callbacks:
+            callback.on_start(self._training)
+
+    def on_step(self) -> None:
+        if self._reads_rows:
+            self._mix.catch_up()
+        for callback in self._callbacks:
+            callback.on_step(self._training)
+
+    def add_metrics(self, record: dict[str, Any]) -> None:
+        """Adds the callbacks' metrics to a record of history.jsonl. Raises ValueError if a name is taken."""
+        for callback in self._callbacks:
+            metrics = callback.metrics(self._training)
+            taken = {*record, *RECORDED_COUNTERS}.difference(GRADIENT_MEASURES)
+            if duplicates := sorted(taken.intersection(metrics)):
+                raise ValueError(
+                    f"a callback returns {', '.join(duplicates)}, which is already recorded; use another name"
+                )
+            record.update(metrics)
+
+    def on_evaluation(self, record: Mapping[str, Any], *, is_scheduled: bool) -> None:
+        for callback in self._callbacks:
+            callback.on_evaluation(self._training, record)
+        # A repeated evaluation must not change training, so ReduceLROnPlateau does not see it.
+        if self.watcher is not None and is_scheduled:
+            self.watcher.step_schedulers(self._training, record)
+
+    def state_dict(self) -> dict[str, Tree]:
+        """The callbacks' entries of a checkpoint."""
+        state: dict[str, Tree] = {"start": self.targets.start}
+        if self.watcher is not None:
+            state["watch"] = self.watcher.state_dict()
+        if self.of_user:
+            total = self._training.total
+            state["callbacks"] = {
+                "states": [callback.state_dict() for callback in self.of_user],
+                "stop": total if total < self._planned_steps else None,  # a callback has asked for it
+                "depends_on_total": self._training.depends_on_total,
+            }
+        return state
+
+    def load_state_dict(self, state: Tree) -> None:
+        self.targets.start = state.get("start", {})
+        if self.watcher is not None:
+            self.watcher.load_state_dict(state["watch"])
+        if self.of_user:
+            saved = state["callbacks"]
+            self._training.total = saved["stop"] or self._training.total
+            self._training.depends_on_total = saved.get("depends_on_total", True)
+            for callback, own_state in zip(self.of_user, saved["states"], strict=True):
+                callback.load_state_dict(own_state)
