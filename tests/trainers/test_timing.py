@@ -1,0 +1,69 @@
+"""Seconds and real bytes, with a clock and a meter that the test advances."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from gossipsim.trainers import timing
+from gossipsim.trainers.real_traffic import RECORD_BYTES, RealTraffic
+from gossipsim.trainers.record_schedule import EvaluationCost
+from gossipsim.world import World
+from gossipsim.world.transport import Meter
+
+
+def test_meter_restores_its_account_after_an_error():
+    meter = Meter()
+    with meter.charge("algorithm"):
+        with pytest.raises(KeyError), meter.charge("monitoring"):
+            raise KeyError
+        meter.add(3, over_network=False)
+    meter.add(5, over_network=False)
+    assert meter.sent == {"algorithm": 3, "monitoring": 5}
+
+
+def test_traffic_adds_ranks_and_resumed_bytes_but_not_earlier_runs():
+    meter = Meter()
+    meter.add(1000, over_network=True)
+    two_equal_ranks = SimpleNamespace(
+        size=2, transport=SimpleNamespace(meter=meter), all_gather=lambda row, n: row.repeat(n, 1)
+    )
+    traffic = RealTraffic(two_equal_ranks, advises=True)
+    traffic.resume({"algorithm_bytes": 7})
+    meter.add(30, over_network=True, account="algorithm")
+    with traffic.count_record_bytes():
+        meter.add(10, over_network=True)
+        meter.add(1, over_network=False)
+    totals = traffic.sum_over_ranks()
+    assert list(totals.values()) == [67, 22, 60, 20, 20]
+    assert traffic.advise(totals) is None
+    assert "30% of the bytes" in traffic.advise(totals | {RECORD_BYTES: 24})
+    assert traffic.advise(totals | {RECORD_BYTES: 24}) is None
+
+
+@pytest.mark.parametrize(("rounds", "total", "notes"), [(9, 99, 0), (10, 99, 1), (9, 20, 1)])
+def test_timer_leaves_out_the_start_and_pauses_and_advises_after_ten_rounds(monkeypatch, rounds, total, notes):
+    times = iter([100, 102, 105, 155, 159, 160, 170, 171])
+    monkeypatch.setattr(timing, "read_synced_clock", lambda _: next(times))
+    nodes = SimpleNamespace(
+        step=0, engine_choice="fast", world=World(1), step_clock=SimpleNamespace(step=20, total=total)
+    )
+    traffic = RealTraffic(nodes.world, advises=True)
+    messages = []
+    timer = timing.RunTimer(nodes, SimpleNamespace(round=rounds), traffic, EvaluationCost("log"), messages.append)
+    timer.begin_evaluation()
+    assert timer.end_evaluation(None) == {
+        "step": 0,
+        "train_seconds": 0,
+        "eval_seconds": 2,
+        "engine": "fast",
+        "device": "cpu",
+    }
+    with timer.pause():
+        nodes.step = 20
+    timer.begin_evaluation()
+    assert timer.end_evaluation(0.5) == {"step": 20, "train_seconds": 7, "eval_seconds": 3, "sim_time": 0.5}
+    nodes.engine_choice = "loop"
+    traffic.resume({"network_monitoring_bytes": 8, RECORD_BYTES: 8})
+    timer.begin_evaluation()
+    assert timer.end_evaluation(None)["engine"] == "loop"
+    assert len(messages) == notes
