@@ -108,8 +108,12 @@ class RoundRunner:
         # A strategy that never calls `apply` shows its steps only by writing to the rows.
         mark = None if clock.knows_stepping else RowsMark(nodes)
 
-        watching = self.draws.watch(nodes) if self.draws.is_due() else nullcontext()
-        with self._seed_draws(self.mix.round), watching:
+        is_watched = self.draws.is_due()
+        if is_watched or self._seeds_draws:
+            watching = self.draws.watch(nodes) if is_watched else nullcontext()
+            with self._seed_draws(self.mix.round), watching:
+                self._personalized.round(nodes, self.mix)
+        else:  # even empty contexts show in the time of a small model's round
             self._personalized.round(nodes, self.mix)
 
         def only_initializes() -> bool:

@@ -104,7 +104,8 @@ class Nodes(ResumableNodes):
         self._count_pass("grad", "batch")
         rows = self._list_acting_rows()
         self.sample.drop_stand_ins(rows)
-        self._supervisor.call_engine(lambda engine, left: engine.descend(left, self.keeps_loss(self.step + 1)), rows)
+        keeps_loss = self.keeps_loss(self.step_clock.step + 1)
+        self._supervisor.call_engine(lambda engine, left: engine.descend(left, keeps_loss), rows)
         self.step_clock.note_apply()
         self.end_step()
 
@@ -154,7 +155,7 @@ class Nodes(ResumableNodes):
 
     def next_batch(self) -> None:
         """Makes the nodes draw a new sample within the step, for methods that average over several batches."""
-        self.sample.end(self._list_acting_rows(), self.round)
+        self.sample.end(self._list_acting_rows(), self.step_clock.round)
 
     # Further oracles
 

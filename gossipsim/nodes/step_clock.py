@@ -170,7 +170,7 @@ class StepClock:
             self._undo_closing()
             raise OutOfSteps
         self.phase = Phase.BETWEEN
-        if self.counts_events:
+        if self._events_per_step:
             self._events += acting
             if self._events < self._events_per_step:
                 return

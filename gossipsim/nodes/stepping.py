@@ -138,7 +138,8 @@ class SteppingNodes(HostedNodes):
     def _end_update(self) -> None:
         """Runs after each update of the rows."""
         clock = self.step_clock
-        clock.end_update(int(np.count_nonzero(self.acting)))
+        acting = self.acting
+        clock.end_update(len(acting) if acting is self._all_acting else int(np.count_nonzero(acting)))
         self.finiteness.step = clock.step + 1
         if self._work is not None and not clock.counts_events:
             self._work.end_update(self.acting)

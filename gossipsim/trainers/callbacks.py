@@ -113,7 +113,7 @@ class SchedulerStepper(Callback):
         self._period = period
 
     def on_step(self, run: Training) -> None:
-        if run.nodes.engine.schedulers and run.step % self._period == 0:
+        if run.step % self._period == 0:
             run.nodes.step_schedulers()
 
 

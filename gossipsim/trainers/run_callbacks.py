@@ -56,7 +56,8 @@ class RunCallbacks:
         callbacks: list[Callback] = []
         if trainer.ema is not None:
             callbacks.append(MovingAverage(trainer.ema))
-        callbacks.append(SchedulerStepper(epoch_length if get_schedule_unit(components.run) == "epoch" else 1))
+        if evaluator.nodes.engine.schedulers:
+            callbacks.append(SchedulerStepper(epoch_length if get_schedule_unit(components.run) == "epoch" else 1))
         if AdapterError.applies_to(evaluator.nodes):
             callbacks.append(AdapterError())
         callbacks += self.of_user
