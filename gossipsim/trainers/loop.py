@@ -61,10 +61,11 @@ class TrainingLoop:
             Diverged: A record has shown divergence, and the run is to stop.
         """
         clock = self._clock
+        charge_algorithm = self._meter.charge("algorithm")
         with self._follow_steps():
             while clock.step < clock.total:  # a callback may lower the total
                 try:
-                    with self._meter.charge("algorithm"):
+                    with charge_algorithm:
                         self.runner.run_round()
                 except OutOfSteps:  # the last round is cut short, without its exchange
                     self._finish_step()

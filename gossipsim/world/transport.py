@@ -145,7 +145,7 @@ class Meter:
         self.account: Account = "monitoring"
 
     def charge(self, account: Account) -> _Charge:
-        """A context whose messages count on this account."""
+        """A context whose messages count on this account. It can be entered again after it has ended."""
         return _Charge(self, account)
 
     def add(self, nbytes: int, *, over_network: bool, account: Account | None = None) -> None:
