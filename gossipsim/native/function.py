@@ -104,7 +104,8 @@ class Native:
             if code is None:
                 from gossipsim.native.numba_frontend import function_to_ir
 
-                code = machine.compile_ir(function_to_ir(self, dtype.itemsize, name))
+                ir = function_to_ir(self.function, self.kinds, dtype.itemsize, name, contracts=self.contracts)
+                code = machine.compile_ir(ir)
                 file.write(code)
         return code
 

@@ -6,7 +6,7 @@ import operator
 from collections.abc import Callable
 from functools import cache
 from types import FunctionType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numba
 from llvmlite import ir
@@ -17,14 +17,14 @@ from numba.extending import intrinsic, lower_builtin, models, register_model, ty
 from gossipsim.native import intrinsics
 from gossipsim.native.llvm_backend import Machine
 
-if TYPE_CHECKING:
-    from gossipsim.native.function import Native
 
-
-def function_to_ir(native: Native, itemsize: int, name: str) -> str:
+def function_to_ir(
+    function: Callable[..., None], kinds: list[str], itemsize: int, name: str, *, contracts: bool
+) -> str:
     """The LLVM IR of a function that takes the address of its arguments, 8 bytes each.
 
     Args:
+        kinds, contracts: See :class:`~gossipsim.native.Native`.
         itemsize: Bytes per floating-point number.
         name: Name of the function in the program.
     """
@@ -36,13 +36,11 @@ def function_to_ir(native: Native, itemsize: int, name: str) -> str:
         "ShortIntegers": types.CPointer(types.int32),
         "Floats": types.CPointer(float_type),
     }
-    dispatcher = _make_dispatcher(native.function, _Vector(float_type), native.contracts, inlined=False)
-    dispatcher.compile(types.void(*(numba_types[annotation] for annotation in native.kinds)))
+    dispatcher = _make_dispatcher(function, _Vector(float_type), contracts, inlined=False)
+    dispatcher.compile(types.void(*(numba_types[annotation] for annotation in kinds)))
     (compiled,) = dispatcher.overloads.values()
     text: str = compiled.library.get_llvm_str()
-    return text + _emit_entry_point(
-        compiled.fndesc.llvm_func_name, native.kinds, {4: "float", 8: "double"}[itemsize], name
-    )
+    return text + _emit_entry_point(compiled.fndesc.llvm_func_name, kinds, {4: "float", 8: "double"}[itemsize], name)
 
 
 def _emit_entry_point(function: str, annotations: list[str], float_type: str, name: str) -> str:

@@ -73,7 +73,7 @@ def test_native_code_runs_without_a_writable_cache(tmp_path: Path, monkeypatch: 
 
 
 def test_compile_failure_warns(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def program(*_: object) -> str:
+    def program(*_: object, **__: object) -> str:
         raise AttributeError("no such attribute")
 
     monkeypatch.setattr("gossipsim.native.numba_frontend.function_to_ir", program)
