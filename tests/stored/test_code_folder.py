@@ -176,7 +176,7 @@ def test_script_that_is_edited_before_its_call_is_not_replaced(first_line):
 import pathlib, sys
 pathlib.Path(__file__).write_text("edited = 1")
 from gossipsim.execution.terminal import format_command
-from gossipsim.introspection.own_code import read_running_script
+from gossipsim.introspection.loaded_code import read_running_script
 print(format_command(sys.argv), read_running_script(pathlib.Path(__file__)))
 """
     Path("anchor/study.py").write_text(text)
