@@ -64,7 +64,6 @@ class Top2(gs.tasks.DigitsSupervisedTask):
         return {"accuracy": float((output.topk(2).indices == target[:, None]).any(1).double().mean())}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("classes", [2, 7, 10, 15, 16, 40])
 def test_stacked_losses_have_the_bits_of_cross_entropy(classes, dtype):
@@ -95,7 +94,6 @@ class Watched(nn.Linear):
         return super().forward(x)
 
 
-@pytest.mark.slow
 def test_equal_models_are_measured_once():
     data, passes = {"train": (INPUTS[:400], CLASSES[:400]), "test": (INPUTS[-11:], CLASSES[-11:])}, {}
     for init in ("independent", "same"):
@@ -132,7 +130,6 @@ class Wide(nn.Module):
         return self.last(self.first(x).sin())
 
 
-@pytest.mark.slow
 def test_large_activations_get_small_batches():
     BATCH_SIZES.clear()
     data = {"train": (INPUTS[:70], CLASSES[:70]), "test": (INPUTS[-130:], CLASSES[-130:])}

@@ -182,6 +182,5 @@ class TestBuffers:
         assert run.summary["parameters"] == d
         assert run.history[-1]["bytes_sent"] == 6 * 2 * NODES * d * 4
 
-    @pytest.mark.slow
     def test_models_with_buffers_obey_the_layout_law(self) -> None:
         testing.layout(self.config, processes=(1, 2))

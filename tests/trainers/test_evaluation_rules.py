@@ -44,7 +44,6 @@ def test_log_spaced_steps_are_ten_per_decade() -> None:
     assert steps == pytest.approx([10 ** (k / 10) for k in range(10, 41)], rel=0.04)
 
 
-@pytest.mark.slow
 def test_log_spaced_evaluations_have_snapshots_and_do_not_change_training(tmp_path: Path) -> None:
     spaced, every = _run(tmp_path / "a", steps=22, eval_every="log", monitor="light"), _run(tmp_path / "b", steps=22)
     steps = [0, 1, 2, 3, 4, 5, 6, 8, 10, 13, 16, 20, 22]
@@ -52,7 +51,6 @@ def test_log_spaced_evaluations_have_snapshots_and_do_not_change_training(tmp_pa
     assert _list_steps(spaced.frames()) == steps
 
 
-@pytest.mark.slow
 def test_early_stopping_keeps_the_interval_of_the_planned_length(tmp_path: Path) -> None:
     steps = _list_steps(_run(tmp_path, steps=200, eval_every="auto", until={"relative_distance": 0.5}).history)
     assert steps[-1] < 200
@@ -60,7 +58,6 @@ def test_early_stopping_keeps_the_interval_of_the_planned_length(tmp_path: Path)
 
 
 @pytest.mark.sampled(0, slow=1)
-@pytest.mark.slow
 @pytest.mark.parametrize(("rule", "steps", "continues"), [("log", 120, True), ("auto", 45, True), ("auto", 100, False)])
 def test_longer_run_equals_a_fresh_one(tmp_path: Path, rule: str, steps: int, continues: bool) -> None:
     settings = {"eval_every": rule, "checkpoint_every": 15}

@@ -34,7 +34,6 @@ def _list_steps(records: list[dict[str, Any]], field: str = "step") -> list[int]
     return [record["step"] for record in records if field in record]
 
 
-@pytest.mark.slow
 def test_light_records_are_the_full_ones_without_the_mean_model_between_evaluations(tmp_path: Path) -> None:
     full, light = (_train(_config(monitor=monitor), tmp_path / monitor) for monitor in ("full", "light"))
     assert light.summary["params_sha256"] == full.summary["params_sha256"]
@@ -46,7 +45,6 @@ def test_light_records_are_the_full_ones_without_the_mean_model_between_evaluati
     assert light.frames() == [frame for frame in full.frames() if frame["step"] % 6 == 0]
 
 
-@pytest.mark.slow
 def test_light_monitoring_writes_the_fields_in_log(tmp_path: Path) -> None:
     run = _train(_config(monitor="light", log={"consensus": 4, "grad_norm": 5, "nodes": 9}), tmp_path)
     assert _list_steps(run.steps, "consensus") == [0, 4, 8, 12]
@@ -61,7 +59,6 @@ def test_light_monitoring_detects_divergence_between_evaluations(tmp_path: Path)
     assert run.summary["diverged"]["step"] <= run.history[-1]["step"] == run.frames()[-1]["step"] < 20
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [
@@ -78,7 +75,6 @@ def test_run_without_records_has_snapshots_only_at_its_ends(
     assert _list_steps(_train(_config(**{"eval_every": None} | settings), tmp_path).frames()) == expected
 
 
-@pytest.mark.slow
 def test_timing_has_the_bytes_between_processes_by_account(tmp_path: Path) -> None:
     config = _config(dim=DIM, log={"drift": 3}, merge=True)
     config["strategy"] = helpers.spec("gossipsim.strategies.LocalThenGossip", local_steps=3)

@@ -66,7 +66,6 @@ def test_the_best_models_are_those_that_the_nodes_had(options, processes):
             run.model(best=is_best)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("options", "cause"), [({"personal": ["2.*"]}, "personal"), (ALONE, "never communicate")])
 def test_storing_only_the_mean_says_what_is_lost(options, cause):
     results, warned = train(3, keep_nodes=False, **options)
@@ -76,7 +75,6 @@ def test_storing_only_the_mean_says_what_is_lost(options, cause):
         results.export("mean")
 
 
-@pytest.mark.slow
 def test_a_deciding_metric_of_the_mean_model_gets_a_warning():
     options = {"eval_every": 1, "val": VAL, "keep_best": True, "watch": "val_loss", "until": {"test_accuracy": 2.0}}
     options["overrides"] = {"targets": {"val_accuracy": [0.9]}}
@@ -87,7 +85,6 @@ def test_a_deciding_metric_of_the_mean_model_gets_a_warning():
     assert "no node has" not in train(3, **options)[1]
 
 
-@pytest.mark.slow
 def test_the_best_run_is_chosen_by_the_nodes_own_models():
     results, _ = train(3, **ALONE, lr=gs.sweep(0.1, 1.0))
     for run, (of_mean, of_nodes) in zip(results.runs, [(0.9, 0.2), (0.1, 0.8)], strict=True):

@@ -72,7 +72,6 @@ def test_epsilon_is_that_of_the_smallest_shard_on_any_layout() -> None:
     assert testing.resume(experiment) > 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("experiment", "message"),
     [

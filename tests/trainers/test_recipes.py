@@ -68,7 +68,6 @@ def test_the_gradient_is_that_of_soft_targets(augment):
     torch.testing.assert_close(G[0], torch.cat([g.flatten() for g in expected]))
 
 
-@pytest.mark.slow
 def test_subsets_and_averages_leave_training_and_the_last_evaluation_unchanged():
     whole, part = (gossipsim.run(small(**params)).runs[0].history for params in ({}, {"eval_samples": 7, "ema": 0.0}))
     assert whole[-1].items() <= part[-1].items()
@@ -110,7 +109,6 @@ def test_train_accepts_objects_for_initial_and_augment():
     assert results.runs[0].history[0]["train_loss"] == pytest.approx(expected)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", [LORA, "tests.engines.test_beside_rows.Frozen"])
 def test_frozen_parameters_stay_shared(model):
     parts, nodes = nodes_of(small(model))

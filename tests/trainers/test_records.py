@@ -119,7 +119,6 @@ def test_record_k_is_the_state_after_k_steps(local_steps: int, tmp_path: Path) -
     np.testing.assert_allclose(run.parameters(), states[-1], rtol=1e-12)
 
 
-@pytest.mark.slow
 def test_the_batch_loss_is_that_of_the_batch_which_the_step_used(tmp_path: Path) -> None:
     run = _only(_quadratic(steps=4), tmp_path)
     assert "batch_loss" not in run.steps[0]
@@ -127,7 +126,6 @@ def test_the_batch_loss_is_that_of_the_batch_which_the_step_used(tmp_path: Path)
     np.testing.assert_allclose(_column(run.steps[1:], "batch_loss"), expected, rtol=1e-12)
 
 
-@pytest.mark.slow
 def test_the_batch_loss_is_the_mean_of_the_nodes_that_had_a_batch(tmp_path: Path) -> None:
     """One of four trains in the first round; at zero, the loss of any samples is log 2."""
     config = _logistic(100, 4, steps=1, batch_size=8, log_every=1)
@@ -149,13 +147,11 @@ def test_an_epoch_is_a_pass_over_the_data_of_all_nodes(
     assert run.summary["steps"] == 2 * epoch
 
 
-@pytest.mark.slow
 def test_a_full_batch_is_an_epoch_of_one_step(tmp_path: Path) -> None:
     run = _only(_logistic(100, 3, epochs=3, batch_size=None), tmp_path)
     assert _column(run.history, "step") == _column(run.history, "epoch") == [0, 1, 2, 3]
 
 
-@pytest.mark.slow
 def test_steps_override_epochs_and_are_the_unit_of_eval_every(tmp_path: Path) -> None:
     run = _only(_logistic(100, 3, epochs=50, steps=7, batch_size=8, eval_every=3, log_every=4), tmp_path)
     assert _column(run.history, "step") == [0, 3, 6, 7]
@@ -163,7 +159,6 @@ def test_steps_override_epochs_and_are_the_unit_of_eval_every(tmp_path: Path) ->
     assert _column(run.steps, "step") == [0, 4, 7]
 
 
-@pytest.mark.slow
 def test_the_first_and_the_last_state_are_always_evaluated(tmp_path: Path) -> None:
     run = _only(_logistic(100, 3, epochs=5, batch_size=8, eval_every=2, log_every=1000), tmp_path / "2")
     assert _column(run.history, "epoch") == [0, 2, 4, 5]
@@ -188,7 +183,6 @@ def test_log_sets_the_frequency_per_field(tmp_path: Path) -> None:
     assert all(r["train_loss"] == by_step[r["step"]] for r in run.steps if "train_loss" in r)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("params", "message"),
     [
@@ -207,7 +201,6 @@ def test_invalid_trainer_params_are_refused(params: dict[str, Any], message: str
     assert message in str(error.value)
 
 
-@pytest.mark.slow
 def test_every_evaluation_has_cumulative_timings(tmp_path: Path) -> None:
     run = _only(_quadratic(steps=7, eval_every=2), tmp_path)
     first, *others = run.timing
@@ -223,7 +216,6 @@ def test_every_evaluation_has_cumulative_timings(tmp_path: Path) -> None:
     assert run.timing[0]["train_seconds"] == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_parameters_are_stored_with_their_digest(dtype: str, tmp_path: Path) -> None:
     run = _only(_quadratic(steps=3, dtype=dtype), tmp_path)
@@ -234,7 +226,6 @@ def test_parameters_are_stored_with_their_digest(dtype: str, tmp_path: Path) -> 
     assert run.summary["params_sha256"] == hashlib.sha256(little_endian.tobytes()).hexdigest()
 
 
-@pytest.mark.slow
 def test_summary_has_the_last_and_best_metrics(tmp_path: Path) -> None:
     run = _only(_logistic(100, 3, epochs=3), tmp_path)
     assert run.summary["last"] == run.history[-1]
@@ -254,7 +245,6 @@ class TestDivergence:
         config["tasks"][0]["optimizers"] = [{"class": "torch.optim.SGD", "params": {"lr": 1e30}}]
         return config
 
-    @pytest.mark.slow
     @pytest.mark.parametrize("processes", [1, 2])
     def test_diverged_run_writes_its_files(self, config: dict[str, Any], processes: int, tmp_path: Path) -> None:
         (run,) = gossipsim.run(config, workflow=tmp_path, processes=processes, new=True).runs

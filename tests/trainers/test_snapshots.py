@@ -37,7 +37,6 @@ def _only(config: dict[str, Any], folder: Path) -> Run:
     return run
 
 
-@pytest.mark.slow
 def test_snapshot_has_the_distance_of_each_node_to_the_mean(tmp_path: Path) -> None:
     run = _only(_config("QuadraticTask", steps=6, log_every=5, eval_every=None), tmp_path)
     task = QuadraticTask(dim=DIM, nodes=NODES)
@@ -52,7 +51,6 @@ def test_snapshot_has_the_distance_of_each_node_to_the_mean(tmp_path: Path) -> N
         X = W @ (X - ETA * np.einsum("nmd,nm->nd", A, residuals))
 
 
-@pytest.mark.slow
 def test_evaluations_add_local_metrics_to_snapshots(tmp_path: Path) -> None:
     run = _only(_config("LogisticTask", steps=6, eval_every=3, local_eval=2), tmp_path)
     evaluated = [frame for frame in run.frames() if "local_test_loss" in frame]
@@ -65,7 +63,6 @@ def test_evaluations_add_local_metrics_to_snapshots(tmp_path: Path) -> None:
             assert mean == pytest.approx(record[f"local_test_{metric}_mean"], rel=1e-5)
 
 
-@pytest.mark.slow
 def test_snapshot_numbers_have_six_digits(tmp_path: Path) -> None:
     run = _only(_config("LogisticTask", steps=4), tmp_path)
     values = [v for f in run.frames() for key in ("distance", "local_test_loss") for v in f.get(key, [])]
@@ -98,7 +95,6 @@ def test_one_node_and_large_networks_have_snapshots_only_on_request(
     assert run.steps[-1].keys() == {"step", "batch_loss", "consensus", "suboptimality", "distance"}
 
 
-@pytest.mark.slow
 def test_diverged_run_has_a_snapshot_of_its_last_step(tmp_path: Path) -> None:
     run = _only(_config("QuadraticTask", lr=1e30, steps=2000, eval_every=None, log_every=1), tmp_path)
     assert run.status == "diverged"

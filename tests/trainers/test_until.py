@@ -18,7 +18,6 @@ def run(place: Path, processes: int = 1, **trainer: Any) -> Any:
     return only
 
 
-@pytest.mark.slow
 def test_a_run_ends_with_the_evaluation_that_reaches_its_target(tmp_path: Path) -> None:
     whole = run(tmp_path / "whole")
     target = whole.history[4]["distance"] / whole.history[0]["distance"]

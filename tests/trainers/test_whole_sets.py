@@ -133,7 +133,6 @@ def test_the_training_loss_is_that_of_whole_shards_and_so_is_its_gradient() -> N
 
 
 @pytest.mark.sampled(0, slow=1)
-@pytest.mark.slow
 @pytest.mark.parametrize("kept", [None, 12_000])
 def test_whole_set_metrics_obey_the_layout_law(kept: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
     if kept is not None:
@@ -141,7 +140,6 @@ def test_whole_set_metrics_obey_the_layout_law(kept: int | None, monkeypatch: py
     testing.layout(config("Own" if kept is None else "Rare"), processes=(1, 2))
 
 
-@pytest.mark.slow
 def test_metric_modes_are_stored_with_the_results(tmp_path: Path) -> None:
     (run,) = gossipsim.run(config("Own"), workflow=tmp_path).runs
     assert run.summary["metric_modes"] == {"median_margin": "max", "macro_f1": "max"}
