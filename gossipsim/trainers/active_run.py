@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from dataclasses import astuple
 from functools import partial
-from typing import TYPE_CHECKING
 
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import select_personal
@@ -16,6 +15,7 @@ from gossipsim.trainers.components import Components
 from gossipsim.trainers.divergence import Diverged, DivergenceCheck
 from gossipsim.trainers.evaluation import EvaluationPlan, Evaluator
 from gossipsim.trainers.loop import TrainingLoop
+from gossipsim.trainers.options import TrainerOptions
 from gossipsim.trainers.real_traffic import RealTraffic
 from gossipsim.trainers.record_schedule import EvaluationCost, RecordSchedule, Snapshots
 from gossipsim.trainers.record_writer import RecordWriter
@@ -27,9 +27,6 @@ from gossipsim.utils.trees import Tree
 from gossipsim.world import World, release_freed_memory
 from gossipsim.world.launcher import Emit
 
-if TYPE_CHECKING:
-    from gossipsim.trainers.supervised import SupervisedTrainer
-
 MANY_RANKS = 32
 """With at least this many ranks, each returns the memory freed after start-up: 1 to 3 MB in 1 ms."""
 
@@ -40,7 +37,7 @@ class ActiveRun:
     loop: TrainingLoop  # `train` starts the strategy, because that may read batches
 
     def __init__(
-        self, trainer: SupervisedTrainer, components: Components, world: World, recorder: Recorder, emit: Emit
+        self, trainer: TrainerOptions, components: Components, world: World, recorder: Recorder, emit: Emit
     ) -> None:
         self.trainer = trainer
         self.components = components

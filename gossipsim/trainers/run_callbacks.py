@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gossipsim.mixing import Mix
 from gossipsim.results.convergence import GRADIENT_MEASURES
@@ -14,10 +14,8 @@ from gossipsim.trainers.components import Components, get_schedule_unit
 from gossipsim.trainers.early_stopping import MetricWatcher, TargetStopper, ToleranceStopper
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.merging import FinalMerge
+from gossipsim.trainers.options import TrainerOptions
 from gossipsim.utils.trees import Tree
-
-if TYPE_CHECKING:
-    from gossipsim.trainers.supervised import SupervisedTrainer
 
 
 class RunCallbacks:
@@ -29,7 +27,7 @@ class RunCallbacks:
         watcher: The callback of `patience`, `keep_best` and ReduceLROnPlateau; None without these.
     """
 
-    def __init__(self, trainer: SupervisedTrainer, components: Components, evaluator: Evaluator, mix: Mix) -> None:
+    def __init__(self, trainer: TrainerOptions, components: Components, evaluator: Evaluator, mix: Mix) -> None:
         assert components.epoch_length is not None
         self._mix = mix
         self._merges = trainer.merge
@@ -51,7 +49,7 @@ class RunCallbacks:
             )
         self._callbacks = self._list_callbacks(trainer, components, components.epoch_length)
 
-    def _list_callbacks(self, trainer: SupervisedTrainer, components: Components, epoch_length: int) -> list[Callback]:
+    def _list_callbacks(self, trainer: TrainerOptions, components: Components, epoch_length: int) -> list[Callback]:
         evaluator = self._training.evaluator
         callbacks: list[Callback] = []
         if trainer.ema is not None:

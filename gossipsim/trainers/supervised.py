@@ -175,7 +175,7 @@ class SupervisedTrainer:
         self.tol = tol
         self.patience = patience
         self.watch = watch
-        self.on_divergence = on_divergence
+        self.on_divergence: str = on_divergence
 
         # Training
         self.batch_size = batch_size
@@ -199,7 +199,7 @@ class SupervisedTrainer:
         self.frequencies = resolve_log_frequencies(log_every, log or {})
         self.snapshots_every = self.frequencies.pop(SNAPSHOTS_KEY, None)
         self.is_light = monitor == "light"
-        self.evaluation_rule = eval_every if isinstance(eval_every, str) else None
+        self.evaluation_rule: str | None = eval_every if isinstance(eval_every, str) else None
         self.eval_every = resolve_evaluation_interval(eval_every, steps or epochs or 1)
         self.eval_samples = eval_samples
         self.eval_batch_size = eval_batch_size
