@@ -52,7 +52,7 @@ def simulate_run(run: RunSpec, directory: Path, transport: Transport, emit: Emit
 
         def handle_message(message: dict[str, Any]) -> None:
             if "saving" in message:  # a checkpoint must never be ahead of the record
-                save_inputs(message["saving"] == "durable")
+                save_inputs(message["durable"])
             else:
                 emit(message)
 

@@ -198,7 +198,7 @@ class Checkpointing:
                 raise
             return
         try:
-            self._emit({"saving": True})
+            self._emit({"saving": True, "durable": due})
             if rows is not None:
                 self._folder.write(Checkpoint(nodes.step, run.mix.round, shared, rows), durable=due)
         except OSError as error:
