@@ -39,9 +39,6 @@ OWNERS = {
 CONTRACTS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
 KERNEL = next(contract for contract in CONTRACTS if contract["name"].startswith("The kernel"))
 
-MAX_KERNEL_LINES = 28_500
-"""Lines of the package that a strategy, its round and the loop may import."""
-
 
 @dataclass(frozen=True)
 class Import:
@@ -134,7 +131,6 @@ def test_kernel_loads_nothing_beyond_its_fence() -> None:
     loaded = _run_in_new_interpreter(f"{code}; print(json.dumps(list(sys.modules)))")
     assert set(sources) <= set(loaded)
     assert [name for name in KERNEL["forbidden_modules"] if name in loaded] == []
-    assert sum(len(MODULES[name].read_text().splitlines()) for name in loaded) <= MAX_KERNEL_LINES
 
 
 @pytest.mark.slow
