@@ -230,13 +230,8 @@ class World:
         """
         if not numbers.shape[1]:
             return np.zeros((self.nodes, 0), dtype=np.int64)
-        meter = self.transport.meter
-        account = meter.account
-        meter.account = "monitoring"
-        try:
+        with self.transport.meter.charge("monitoring"):
             return self.all_gather(numbers.double(), self.nodes).numpy().astype(np.int64)
-        finally:
-            meter.account = account
 
     def agree(self, *numbers: int) -> list[int]:
         """Rank 0's integers, on every process."""
