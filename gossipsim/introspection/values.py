@@ -7,6 +7,7 @@ functions that would be called. The search follows names through the user's code
 from __future__ import annotations
 
 import argparse
+import copyreg
 import functools
 import gc
 import hashlib
@@ -14,7 +15,6 @@ import inspect
 import io
 import math
 import os
-import re
 import sys
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
@@ -140,7 +140,8 @@ class NamedValues(ObjectHasher):
             return b""
 
     def _split_value(self, value: Any, path: str) -> Iterable[bytes]:
-        if _is_output(value):
+        # Each run seeds the global generator of numpy, which the distributions of scipy refer to.
+        if _is_output(value) or value is getattr(sys.modules.get("numpy.random.mtrand"), "_rand", None):
             return []
         if self._is_searching and isinstance(value, type | FunctionType | ModuleType | _CACHED_FUNCTION):
             self._definitions.append(value)
@@ -304,8 +305,8 @@ def _list_parts(value: Any) -> list[Any] | None:  # noqa: PLR0911  one case afte
         return [part for part in gc.get_referents(value) if part is not vars(value) and not isinstance(part, type)]
     if isinstance(value, functools.cached_property):
         return [value.func]
-    if isinstance(value, re.Pattern):
-        return [value.pattern, value.flags]
+    if reduce := copyreg.dispatch_table.get(type(value)):  # such as a regular expression, or `numpy.tanh`
+        return [reduce(value)]
     if isinstance(value, BuiltinMethodType) and isinstance(value.__self__, dict | list | set):
         return [value.__name__, value.__self__]
     if inspect.ismethod(value):  # such as `random.uniform`, whose generator each run seeds

@@ -65,6 +65,7 @@ def define(tmp_path, monkeypatch):
         ("def f(): return math.erfc(1)", "math.erfc = math.erf"),
         ("def f(): return getattr(f, 'a', 1)", "f.a = 2"),
         ("def f(): return dict(a=1)", "def f(): return dict(b=1)"),
+        ("g = numpy.sin\ndef f(): return g", "g = numpy.tanh"),
         ("g = torch.relu\ndef f(): return g", "g = torch.tanh"),
     ],
 )
@@ -82,6 +83,7 @@ def test_edit_changes_the_values(define, source, edit):
         ("A = 0\nB = {'n': 0}\nC = []\ndef f():\n global A\n A += 1\n B['n'] += 1\n C.append(1)", "f()"),
         ("A = logging.getLogger('own')\ndef f(): A.debug('a')", "f()"),
         ("from random import uniform, gauss\ndef f(): return uniform(0, 1) + random.random()", "uniform(0, 1)"),
+        ("from scipy.stats import norm\ndef f(): return norm.rvs()", "f()"),
         ("from numpy.random import rand\ndef f(): return rand() + numpy.random.randn()", "f()"),
         ("class f(torch.optim.SGD): pass", "f([torch.ones(1)])"),
         ("class f(torch.optim.SGD):\n def step(self): pass", "f([torch.ones(1)])"),
