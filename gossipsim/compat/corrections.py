@@ -15,9 +15,10 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any
 
-from gossipsim.config import RunSpec
+from gossipsim.config import Origins, RunSpec
+from gossipsim.config.runs import SECTIONS
 from gossipsim.results import RESULT_STATES
-from gossipsim.results.cells import read_local_nodes
+from gossipsim.results.cells import Run, read_local_nodes
 from gossipsim.results.existing import StoredRun, read_stored_runs
 
 
@@ -266,7 +267,24 @@ CORRECTIONS = (
         condition=lambda run: run.trainer_params.get("callbacks"),
         detector="shares_state",
     ),
+    Correction(
+        "present_nodes",
+        revision=3,
+        text="the reported model and the final merge leave out absent nodes",
+        condition=lambda run: run.spec.network.get("links") and _may_leave_out_nodes(run),
+    ),
 )
+
+
+def _may_leave_out_nodes(run: Settings) -> bool:
+    links = run.spec.network["links"]
+    if not links["class"].startswith("gossipsim.network.") or links["params"].get("absences"):
+        return True
+    default = "graph"
+    if run.strategy in ("FedAvg", "FedProx", "LocalSGD", "SCAFFOLD", "DiLoCo", "MuLoCo"):
+        default = "server"
+    may_have_server = run.strategy is None or run.strategy_params.get("over", default) == "server"
+    return may_have_server and bool(links["params"].get("churn"))
 
 
 def _evaluates_sample(run: RunSpec) -> bool:
@@ -277,6 +295,13 @@ def _evaluates_sample(run: RunSpec) -> bool:
 def list_corrections(run: RunSpec, since: int = 0) -> list[str]:
     """The names of the corrections after the revision `since` that affect a run. This may run the user's code."""
     return [correction.name for correction in CORRECTIONS if correction.revision > since and correction.affects(run)]
+
+
+def may_lack_correction(run: Run, revision: int) -> bool:
+    """Whether a correction up to `revision` may affect a stored run. Loading must not run code, so no detector does."""
+    sections: dict[str, Any] = {name: run.spec[name] for name in SECTIONS}
+    settings = Settings(RunSpec(**sections, cell=run.swept, labels=run.labels, origins=Origins({})))
+    return any(row.condition(settings) for row in CORRECTIONS if run.revision < row.revision <= revision)
 
 
 def list_missing(names: Collection[str], stored: StoredRun) -> tuple[str, ...]:

@@ -39,6 +39,7 @@ from gossipsim.results.private_paths import hide_paths
 from gossipsim.results.states import RESULT_STATES, get_revision, get_run_state
 from gossipsim.spec import is_spec
 from gossipsim.utils.containers import get_nested, group_by
+from gossipsim.utils.hooks import get_hook
 
 _INPUTS = ("files", "code")
 """The inputs of a run besides its specs."""
@@ -534,7 +535,10 @@ def _can_merge(runs: Sequence[Run], seeds: Mapping[int, Run]) -> bool:
     if len(inputs) > len(dict(inputs)):  # one name has two digests
         return False
     outcomes = {(run.seed, run.summary.get("params_sha256")) for run in finished}
-    return len(outcomes) == len({run.seed for run in finished}) and len({run.revision for run in finished}) <= 1
+    if len(outcomes) > len({run.seed for run in finished}):
+        return False
+    newest = max((run.revision for run in finished), default=0)
+    return not any(get_hook("may_lack_correction")(run, newest) for run in finished if run.revision < newest)
 
 
 def _read_input_digests(run: Run) -> dict[str, str]:

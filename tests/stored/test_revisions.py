@@ -23,7 +23,7 @@ from gossipsim.execution.launch import launch
 from gossipsim.execution.options import Options
 from gossipsim.introspection.identity import identify_object
 from gossipsim.nodes.personal import Personal
-from gossipsim.results import read_json
+from gossipsim.results import read_json, write_json
 from gossipsim.tasks import DatasetTask
 from tests import helpers
 from tests.api import small
@@ -125,6 +125,19 @@ def test_correct_run_of_the_oldest_revision_is_reused_and_shares_its_cell(strate
         results = run(make_config(strategy, nodes=3), exp_id=1)
     assert list_seeds_by_cell(results) == [[0], [0, 1]]
     assert sorted(stored.revision for stored in results.runs) == [0, revisions.REVISION, revisions.REVISION]
+
+
+@pytest.mark.parametrize(
+    ("links", "is_affected"), [({"churn": {"leave": 0.1, "back": 0.5}}, False), ({"absences": [{"nodes": [0]}]}, True)]
+)
+def test_run_of_revision_2_is_reused_and_joined_unless_affected(links: dict[str, Any], is_affected: bool) -> None:
+    config = make_config()
+    config["network"]["links"] = helpers.spec("gossipsim.network.Links", **links)
+    file = run(config).runs[0].directory / "run.json"
+    write_json(file, read_json(file) | {"revision": 2})
+    assert (Experiment.find_finished(plan(config)) == FIRST) != is_affected
+    joined = gs.load(FIRST, run(config | {"seeds": [1]}).directory)
+    assert list_seeds_by_cell(joined) == ([[0], [1]] if is_affected else [[0, 1]])
 
 
 def test_cells_stay_apart_if_another_configuration_is_added() -> None:
