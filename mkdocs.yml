@@ -87,6 +87,7 @@ nav:
       - python.md
       - data.md
       - experiments.md
+      - graphs.md
       - networks.md
       - results.md
       - constrained.md

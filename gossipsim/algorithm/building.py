@@ -60,7 +60,7 @@ def to_network_issue(message: str) -> Issue:
     return Issue(("network", "topology"), message)
 
 
-def build_network(spec: Spec, rounds: int | None = None) -> Network:
+def build_network(spec: Spec, rounds: int | None = None, seed: int = 0) -> Network:
     """The graph with its mixing weights. `rounds` is the length of the run, for a schedule of graphs."""
     nodes = spec["nodes"]
     with seeded_build("network.topology"):
@@ -70,8 +70,9 @@ def build_network(spec: Spec, rounds: int | None = None) -> Network:
         weights = build_callable(spec["weights"])
     with network_errors():
         if isinstance(topology, Schedule):
-            return ScheduledNetwork(nodes, topology, weights, rounds)
-        return Network(nodes, topology, weights, name=spec["topology"]["class"])
+            with seeded(0, None, "building network.topology"):  # a phase may draw its static graph
+                return ScheduledNetwork(nodes, topology, weights, rounds, seed)
+        return Network(nodes, topology, weights, name=spec["topology"]["class"], seed=seed)
 
 
 def build_algorithm(
@@ -79,7 +80,7 @@ def build_algorithm(
     network_spec: Spec,
     seed: int,
     steps: int | None,
-    make_network: Callable[[Spec, int | None], Network] = build_network,
+    make_network: Callable[[Spec, int | None, int], Network] = build_network,
 ) -> Algorithm:
     """The algorithm of a run, after :func:`substitute_rounds`.
 
@@ -91,7 +92,7 @@ def build_algorithm(
         ConfigError: listing the errors of all parts.
     """
     errors = BuildErrors()
-    network = errors.attempt(make_network, network_spec, None)
+    network = errors.attempt(make_network, network_spec, None, seed)
     built = errors.attempt(_build_strategy, strategy_spec, seed)
     links = errors.attempt(_build_links, network_spec)
     compressor = errors.attempt(_build_compressor, network_spec)
@@ -102,7 +103,7 @@ def build_algorithm(
     if isinstance(network, ScheduledNetwork) and steps is not None:
         with config_errors_at("strategy"):
             rounds = count_rounds(strategy, steps, seed)
-        network = make_network(network_spec, rounds)
+        network = make_network(network_spec, rounds, seed)
     return Algorithm(strategy_spec, network_spec, strategy, claims, network, compressor, links, byzantine, seed, steps)
 
 

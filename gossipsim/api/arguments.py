@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import functools
 import inspect
-import os
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossipsim.config import ConfigError
+from gossipsim.config import ConfigError, graphs
 from gossipsim.config.choices import Sweep, Tune, expand_inner_sweeps, find_choices, sweep_to_grid, unfold
 from gossipsim.config.models import ONLY_METHODS_ARE_TUNED
 from gossipsim.config.sweep import is_spec_path
@@ -162,24 +161,25 @@ def instantiate_partial(value: Any) -> Any:
     return value() if is_of_class and find_object_paths(to_spec(value)["class"]) else value
 
 
+class _DefaultName(str):
+    """A name that was not passed."""
+
+
+RING: str = _DefaultName("ring")
+"""The default topology. Unlike an explicit "ring", it gives way to the graph of a mixing matrix."""
+
+
 def convert_topology(value: Any) -> Any:
-    """Expands the name of a topology. A matrix could hold edges or weights, so the user has to say which."""
-    if hasattr(value, "tocsr"):
-        remedy = "networkx.from_scipy_sparse_array(matrix); if it holds weights, pass mixing=matrix, too"
-    elif hasattr(value, "__array__") or isinstance(value, list | tuple):
-        remedy = "networkx.Graph(edges), or networkx.from_numpy_array(np.array(matrix)) with mixing=matrix for weights"
-    elif isinstance(value, os.PathLike) or (isinstance(value, str) and "." in value and os.path.isfile(value)):
-        remedy = "networkx.read_edgelist(path, nodetype=int) for a file of edges"
-    else:
-        return expand_short_name("topology", value)
-    raise ConfigError([f"topology: expected a graph; write {remedy}"])
+    """Converts a name, a matrix, a path or a list of graphs to a spec."""
+    # Two edges would pass for the matrix of two nodes.
+    if isinstance(value, list) and value and all(isinstance(edge, tuple) and len(edge) == 2 for edge in value):
+        raise ConfigError(["topology: expected a graph; write networkx.Graph(edges) or networkx.DiGraph(edges)"])
+    return expand_short_name("topology", graphs.convert_topology(value))
 
 
 def convert_weights(value: Any) -> Any:
-    """Converts a matrix to a function of the graph."""
-    if hasattr(value, "__array__") or hasattr(value, "tocsr"):
-        return lambda graph: value
-    return instantiate_partial(value)
+    """Converts a matrix or a partial of a class to a function of the graph."""
+    return graphs.convert_weights(instantiate_partial(value))
 
 
 def get_script_name() -> str:

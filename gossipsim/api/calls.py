@@ -10,7 +10,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager
 from typing import Any, Literal, ParamSpec, TypedDict, get_type_hints
 
-from gossipsim.api.arguments import Grid, convert_topology, convert_weights, get_script_name
+from gossipsim.api.arguments import (
+    RING,
+    Grid,
+    convert_topology,
+    convert_weights,
+    expand_sweep,
+    get_script_name,
+    split_name,
+)
 from gossipsim.api.messages import Arguments, render_for_python
 from gossipsim.api.types import (
     Callbacks,
@@ -25,6 +33,7 @@ from gossipsim.api.types import (
 from gossipsim.caller import preserve_process, warn_caller
 from gossipsim.config import ConfigError, Issue
 from gossipsim.config.choices import Sweep
+from gossipsim.config.graphs import count_nodes
 from gossipsim.config.json_source import to_json
 from gossipsim.config.models import SECTION_ADAPTERS, find_shape_errors
 from gossipsim.config.plan import MAX_RUNS, describe_too_many_runs
@@ -43,8 +52,10 @@ class SharedOptions(TypedDict, total=False):
     """The options of both :func:`train` and :func:`minimize`.
 
     Network:
-        topology: Communication graph: a networkx graph, a function of the number of nodes, or a name such as "ring".
+        topology: Communication graph: a networkx graph, an adjacency matrix, a path, a function of the number of
+            nodes, or a name such as "ring". The graphs of a list take turns.
         mixing: Mixing matrix, a function of the graph, or a name such as "Uniform". None: Metropolis-Hastings.
+            A matrix also defines the graph and the number of nodes, unless they are given.
         compression: Compressor for the messages, such as `gs.compression.TopK(0.1)`. None: no compression.
         links: Message loss, churn and timing, such as `gs.network.Links(drop=0.1)`. None: a perfect network.
 
@@ -90,7 +101,7 @@ class SharedOptions(TypedDict, total=False):
 
 
 _DEFAULTS: dict[str, Any] = dict.fromkeys(SharedOptions.__annotations__) | {
-    "topology": "ring",
+    "topology": RING,
     "seeds": (0,),
     "processes": 1,
     "jobs": 1,
@@ -163,11 +174,17 @@ class Call:
                 for path, message in find_shape_errors(SECTION_ADAPTERS["network"], network):
                     raise ConfigError([Issue(("network", *path), message)])
 
+    def count_nodes(self) -> int | None:
+        """The number of nodes that the topology or the mixing matrix fixes; in a sweep, the first such number."""
+        pairs = itertools.product(expand_sweep(self.options["topology"]), expand_sweep(self.options["mixing"]))
+        counts = (count_nodes(split_name(topology)[0], split_name(mixing)[0]) for topology, mixing in pairs)
+        return next((count for count in counts if count is not None), None)
+
     def make_network_spec(self, nodes: Any) -> dict[str, Any]:
-        return {
-            "nodes": self.grid.register("network.nodes", nodes),
-            "topology": self.grid.register("network.topology", self.options["topology"], convert_topology),
-        }
+        network = {"nodes": self.grid.register("network.nodes", nodes)}
+        if self.options["topology"] is not RING or self.options["mixing"] is None:
+            network["topology"] = self.grid.register("network.topology", self.options["topology"], convert_topology)
+        return network
 
     def add_shared_options(self, config: dict[str, Any]) -> None:
         """Adds the options of the network and the trainer. Those that are not given stay out of the keys of runs."""

@@ -26,7 +26,7 @@ ARGUMENTS: Arguments = {
 
 _KEY_PHRASES: Phrases = {
     r"gossipsim\.(tasks\.DatasetTask|tasks\.FunctionTask|trainers\.SupervisedTrainer): ": "",
-    r"gossipsim\.api\.arguments\.convert_weights\S*": "the matrix",
+    r"gossipsim\.config\.graphs\.convert_weights\S*": "the matrix",
     r'"every": ': "schedule_every=",
     r'\b(add|set|write|or) "(\w+)": ': r"\1 \2=",
     r"(?<![\w.])network\.weights\b": "mixing",

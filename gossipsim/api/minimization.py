@@ -139,8 +139,8 @@ def minimize(
         lists = [
             values for values in (functions, data, grad, getattr(x0, "data", None)) if isinstance(values, list | tuple)
         ]
-        if nodes is None and not lists and hasattr(call.options["topology"], "nodes"):
-            nodes = len(call.options["topology"])
+        if nodes is None and not lists:
+            nodes = call.count_nodes()
         # An optimizer takes either lr or step_size, so their sweeps are not crossed.
         rates = max(lr, step_size, key=lambda value: len(value.values) if isinstance(value, Sweep) else 0)
         crossed = [strategy, optimizer, rates, schedule, steps, tol, batch_size, eval_every]

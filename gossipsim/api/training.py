@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Mapping, Sequence, Sized
+from collections.abc import Mapping, Sequence
 from os import PathLike, fspath
 from pathlib import Path
 from typing import Any, Literal, Unpack
@@ -225,7 +225,7 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> dict[str, Any]:
     grid = call.grid
     nodes = arguments["nodes"]
     if nodes is None:
-        nodes = _count_nodes(arguments, call.options["topology"])
+        nodes = _count_nodes(arguments, call)
     starts_apart = _is_per_node(arguments["initial"])
     if starts_apart:
         arguments = {**arguments, "initial": collect_node_weights(arguments["initial"], nodes)}
@@ -275,14 +275,13 @@ def _list_models(model: Any, optimizer: Any) -> list[Any]:
     return [convert_named(value, defer_to_task) for value in expand_sweep(model)]
 
 
-def _count_nodes(arguments: Mapping[str, Any], topology: Any) -> int:
+def _count_nodes(arguments: Mapping[str, Any], call: Call) -> int:
     """The number of nodes that the other arguments imply."""
     listed = [arguments[name].data for name in ("train", "initial") if _is_per_node(arguments[name])]
     for by_node in (*listed, arguments["partition"]):
         if isinstance(by_node, list | tuple):
             return len(by_node)
-    graphs = topology.values if isinstance(topology, Sweep) else [topology]
-    return next((len(graph) for graph in graphs if hasattr(graph, "nodes") and isinstance(graph, Sized)), 8)
+    return call.count_nodes() or 8
 
 
 def _collect_trainer_params(arguments: Mapping[str, Any], grid: Grid) -> dict[str, Any]:

@@ -18,6 +18,7 @@ from numbers import Real
 from os import PathLike, fspath
 from typing import Any
 
+from gossipsim.config.graphs import convert_at_path
 from gossipsim.files.cells import detect_encoding
 from gossipsim.given import constant_to_spec, object_to_spec
 from gossipsim.spec import Path, describe_value
@@ -276,6 +277,7 @@ def to_json(value: Any, path: Path, problems: list[tuple[Path, str]]) -> Any:  #
         return None
     if isinstance(value, AnnotatedPath):
         return value
+    value = convert_at_path(value, path)
     if path[-2:-1] == ("params",) and path[-1] in _PYTHON_OBJECT_PARAMS and _has_objects(value):
         return constant_to_spec(value)
     if isinstance(value, Mapping):

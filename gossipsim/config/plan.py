@@ -29,6 +29,7 @@ from gossipsim.config.expansion import (
     list_combinations,
 )
 from gossipsim.config.faults import Fault
+from gossipsim.config.graphs import convert_at_path, count_nodes, derive_topology
 from gossipsim.config.json_source import Source, to_json
 from gossipsim.config.models import (
     COMPONENT_ADAPTERS,
@@ -164,6 +165,8 @@ def plan_algorithm(document: Mapping[str, Any]) -> tuple[Spec, dict[str, Any]]:
     planner = _SectionPlanner(document)
     use_import_path([os.getcwd()])
     fill_defaults(planner.document.value, network_is_used=False)
+    if document.get("network") and "topology" not in document["network"]:
+        del planner.document.value["network"]["topology"]  # it would count as the user's choice
     sections, origins = planner.build_sections([])
     planner.check_sections({name: sections[name] for name in ("strategy", "network")}, origins)
     if is_spec(sections["strategy"]) and "tune" in sections["strategy"]:
@@ -191,6 +194,17 @@ class _Cell:
     labels: dict[str, str]  # as `swept_labels` of a run
 
 
+def _complete_network(network: dict[str, Any], origins: Origins) -> None:
+    """Adds the graph and the number of nodes that the other settings imply, in place."""
+    for part in ("topology", "weights"):
+        if isinstance(network[part], str | list):  # a path or a matrix in a JSON file
+            network[part] = to_json(network[part], ("network", part), [])
+    if network.get("nodes") is None and (nodes := count_nodes(network["topology"], network["weights"])):
+        network["nodes"] = nodes
+    if not any(origins.is_written(("network", "topology", *key)) for key in ((), ("class",))):
+        network["topology"] = derive_topology(network["weights"]) or network["topology"]
+
+
 class _SectionPlanner:
     """Completes and checks the sections of a document, such as its strategy and its network."""
 
@@ -209,6 +223,8 @@ class _SectionPlanner:
             else:
                 origins = origins.replaced(assignment.parts, assignment.anchor)
         fill_defaults(sections, network_is_used=True)
+        if isinstance(sections["network"], dict):
+            _complete_network(sections["network"], origins)
         expand_section_names(sections)
         if not any(origins.is_written(("network", "weights", *key)) for key in ((), ("class",))):
             use_topology_weights(sections["network"])
@@ -338,7 +354,7 @@ class _Planner(_SectionPlanner):
         fill_defaults(document.value, network_is_used=document.value.get("network") is not None)
         for path, raw in sorted(overrides.items(), key=lambda item: str(item[0]).count(".")):
             problems: list[tuple[Path, str]] = []
-            value = to_json(raw, (), problems)
+            value = to_json(convert_at_path(raw, split_document_path(str(path))), (), problems)
             anchor = Anchor(Source(labels[path], value), is_atomic=True)
             error = find_path_problem(str(path), _OTHER_KEYS)
             for _, message in problems:

@@ -33,6 +33,7 @@ from gossipsim.network.families import (
     two_cliques,
 )
 from gossipsim.network.fastest import FDLA, FMMC
+from gossipsim.network.forms import Periodic, adjacency
 from gossipsim.network.links import Delivery, Links, among
 from gossipsim.network.matcha import Matcha
 from gossipsim.network.network import Network, messages
@@ -70,6 +71,7 @@ from gossipsim.network.topologies import (
 )
 from gossipsim.network.weights import (
     BestConstant,
+    EdgeWeights,
     FromFile,
     Lazy,
     MaxDegree,
@@ -98,6 +100,7 @@ __all__ = [
     "DEquiStatic",
     "Delivery",
     "Dissensus",
+    "EdgeWeights",
     "Exponential",
     "FromFile",
     "HyperHypercube",
@@ -122,6 +125,7 @@ __all__ = [
     "PairwiseGossip",
     "PerEdge",
     "PerNode",
+    "Periodic",
     "Push",
     "RandomMatching",
     "Schedule",
@@ -134,6 +138,7 @@ __all__ = [
     "UEquiStatic",
     "Uniform",
     "Weights",
+    "adjacency",
     "among",
     "as_matrix",
     "barabasi_albert",

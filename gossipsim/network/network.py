@@ -11,6 +11,9 @@ A topology is a networkx graph, or any object with a method ``graph(round)`` tha
 Graphs are normalized. Nodes that are the integers 0..n-1 keep their numbers; others are numbered in the order in which
 networkx lists them in round 0. Self-loops, duplicate edges and attributes are dropped, directions are kept. One node
 has W = [[1.]] and exchanges nothing.
+
+The user's own weights get the graph with its attributes. They and the user's topologies are called with the global
+random generators seeded by the run's seed and the round.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ import copy
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from numbers import Real
@@ -42,8 +46,9 @@ from gossipsim.network.spectrum import (
     spectrum,
 )
 from gossipsim.network.topologies import Graph, build_directed, build_undirected, number_nodes
-from gossipsim.network.weights import MetropolisHastings, Own, Weights, graph_to_adjacency
+from gossipsim.network.weights import EdgeWeights, Lazy, MetropolisHastings, Own, Weights, graph_to_adjacency
 from gossipsim.spec.topologies import PACKAGE, find_topology_family
+from gossipsim.utils.streams import seeded
 
 NEEDS = frozenset(
     {"connected", "doubly_stochastic", "row_stochastic", "column_stochastic", "symmetric", "static", "tree"}
@@ -90,6 +95,7 @@ class Network:
         weights: Function from a normalized graph to W (nodes, nodes). None: the topology's own weights if it has any,
             else Metropolis-Hastings.
         name: Name of the topology in messages, normally its class path.
+        seed: Seed of the global random generators within the user's topology and weights.
 
     >>> from gossipsim.network import ring
     >>> Network(4, ring(4)).matrix(0).toarray()[0].round(3).tolist()
@@ -99,7 +105,9 @@ class Network:
         ValueError: If `topology` is neither, or its graph of round 0 does not have exactly `nodes` nodes.
     """
 
-    def __init__(self, nodes: int, topology: Any, weights: Weights | None = None, name: str | None = None) -> None:
+    def __init__(
+        self, nodes: int, topology: Any, weights: Weights | None = None, name: str | None = None, seed: int = 0
+    ) -> None:
         if isinstance(nodes, bool) or not isinstance(nodes, int) or nodes < 1:
             raise ValueError(FieldMessage("nodes", f"must be a positive integer, got {nodes!r}"))
         static = isinstance(topology, nx.Graph)
@@ -107,6 +115,7 @@ class Network:
             problem = f"must be a networkx graph or an object with graph(round), got {type(topology).__name__}"
             raise ValueError(FieldMessage("topology", problem))
         self.nodes = nodes
+        self.seed = seed
         self.topology = topology
         self.weights: Weights = weights or (Own() if self._has_own_weights else MetropolisHastings())
         self.name = name or (topology.name if static else "") or _format_class_path(topology)
@@ -138,6 +147,11 @@ class Network:
     def messages(self, round: int) -> int:  # noqa: A002
         """Number of rows sent in one exchange of this round, one per directed edge."""
         return messages(self.matrix(round))
+
+    @property
+    def calls_user_code(self) -> bool:
+        """Whether the user's code makes the graph or W of a round, which may then depend on the seed."""
+        return _is_user_code(self.topology) or _is_user_code(self._base_weights)
 
     @property
     def first_graph(self) -> Graph:
@@ -225,6 +239,8 @@ class Network:
         assert not unknown, f"unknown needs {sorted(unknown)}; known: {sorted(NEEDS)}"
         errors: list[str] = []
         warnings: list[str] = []
+        if self.period is None and self._repeat_problems:
+            return list(self._repeat_problems), []
         if len(self._component_sizes) > 1:
             (errors if "connected" in needs else warnings).append(self._describe_disconnected())
         sums = needs & {"row_stochastic", "column_stochastic", "doubly_stochastic"}
@@ -256,7 +272,8 @@ class Network:
             )
         for part in ("topology", "weights"):
             warnings.extend(self._describe_field(part) + f": {note}" for note in _read_notes(getattr(self, part)))
-        warnings.extend(self._describe_ignored_weights())
+        warnings.extend(self._describe_ignored_attributes())
+        warnings.extend(self._repeat_problems)  # a period is read once and in order, so a seeded generator works
         if not errors and len(self._component_sizes) == 1 and self._has_property("doubly_stochastic"):
             warnings.extend(self._describe_not_contracting())
         return errors, warnings
@@ -321,6 +338,31 @@ class Network:
     def _has_own_weights(self) -> bool:
         return callable(getattr(self.topology, "matrix", None))
 
+    @property
+    def _base_weights(self) -> Weights:
+        return self.weights.base if type(self.weights) is Lazy else self.weights
+
+    @cached_property
+    def _repeat_problems(self) -> list[str]:
+        """A message if the user's code gives two answers for one round."""
+        if isinstance(self.topology, nx.Graph) or not self.calls_user_code:
+            return []
+        problem = (
+            " gives different results for the same round, so processes and resumed runs can disagree; keep no state "
+            "between calls, and draw from numpy.random.default_rng([seed, round]) or from the global generators of "
+            "random, numpy.random and torch, which are seeded for each round"
+        )
+        rounds = self._rounds[:_ROUNDS_WITHOUT_PERIOD]
+        # The second pass runs backward, which also exposes a graph that is kept for several rounds.
+        for field, read in (
+            ("topology", lambda t: graph_to_adjacency(self._build_graph(t))),
+            ("weights", self._build_matrix),
+        ):
+            first = [read(t) for t in rounds]
+            if any((read(t) - first[t]).nnz for t in reversed(rounds)):
+                return [self._describe_field(field) + problem]
+        return []
+
     @cached_property
     def _component_sizes(self) -> list[int]:
         _, labels = connected_components(graph_to_adjacency(self._union), directed=True, connection="strong")
@@ -345,21 +387,44 @@ class Network:
             f"{PACKAGE}ring{_format_header_hint(self.topology)}"
         )
 
-    def _describe_ignored_weights(self) -> list[str]:
-        """A warning if the edges of the user's graph have weights that are not those of W."""
+    def _describe_ignored_attributes(self) -> list[str]:
+        """A warning if the edges of the user's graph have numbers, and W depends on none of them."""
+        if self.name in _WEIGHTED_BUILT_INS or isinstance(self._base_weights, EdgeWeights):
+            return []
         graph = self._read_raw_graph(0)
-        weighted = [edge for edge in graph.edges(data="weight", default=1) if isinstance(edge[2], Real)]
-        if self.name in _WEIGHTED_BUILT_INS or all(weight == 1 for *_, weight in weighted):
+        entries = (entry for *_, data in graph.edges(data=True) for entry in data.items())
+        names = sorted({name for name, value in entries if isinstance(value, Real) and value != 1}, key=str)
+        if not names or self._uses_attributes(graph, names):
             return []
-        numbers, W = self._get_node_numbers(graph), self.matrix(0)
-        senders, receivers = ([numbers[edge[end]] for edge in weighted] for end in (0, 1))
-        weights = [float(weight) for *_, weight in weighted]
-        if np.allclose(W[receivers, senders], weights) or np.allclose(W[senders, receivers], weights):
-            return []
-        return [
-            self._describe_field("topology") + f": the weights of its edges are ignored; to mix with them, pass "
-            f"mixing=networkx.to_numpy_array(graph).T to gossipsim.train, or set network.weights to {PACKAGE}FromFile"
-        ]
+        if "weight" in names:
+            problem = "the weights of its edges are ignored; to mix with them, pass "
+            problem += f"mixing={PACKAGE}EdgeWeights()"
+        else:
+            problem = f"the attributes {names} of its edges are ignored; to mix with one, pass "
+            problem += f"mixing={PACKAGE}EdgeWeights({names[0]!r})"
+        if graph.is_directed():
+            problem += ", with PushSum unless the weights into and out of each node are balanced"
+        if list(self._numbers.values()) != list(range(self.nodes)):
+            problem += "; row i of a mixing matrix belongs to node i, but networkx lists these nodes in another order"
+        return [self._describe_field("topology") + f": {problem}"]
+
+    def _uses_attributes(self, graph: Graph, names: list[str]) -> bool:
+        """Whether W of round 0 consists of the weights of the edges, or depends on their attributes."""
+        W = self.matrix(0)
+        if "weight" in names:
+            numbers = self._get_node_numbers(graph)
+            edges = [edge for edge in graph.edges(data="weight", default=1) if isinstance(edge[2], Real)]
+            senders, receivers = ([numbers[edge[end]] for edge in edges] for end in (0, 1))
+            weights = [float(weight) for *_, weight in edges]
+            if np.allclose(W[receivers, senders], weights) or np.allclose(W[senders, receivers], weights):
+                return True
+        if not _is_user_code(self._base_weights):
+            return False
+        try:
+            with self._seed_user_code(self._base_weights, "weights", 0):
+                return bool((as_matrix(self.weights(self.graph(0).copy())) - W).nnz)
+        except Exception:  # the user's function needs the attributes
+            return True
 
     def _describe_not_stochastic(self, required: str) -> str:
         details = []
@@ -415,7 +480,26 @@ class Network:
         return _normalize_graph(graph, self._get_node_numbers(graph))
 
     def _read_raw_graph(self, round: int) -> Any:  # noqa: A002
-        return self.topology if isinstance(self.topology, nx.Graph) else self.topology.graph(round)
+        if isinstance(self.topology, nx.Graph):
+            return self.topology
+        with self._seed_user_code(self.topology, "topology", round):
+            return self.topology.graph(round)
+
+    def _read_raw_matrix(self, round: int) -> Any:  # noqa: A002
+        if isinstance(self.weights, Own) and self._has_own_weights:
+            # The random numbers of graph(round), so both methods can draw the same graph.
+            with self._seed_user_code(self.topology, "topology", round):
+                return self.topology.matrix(round)
+        graph = self.graph(round)
+        is_user_function = _is_user_code(self._base_weights) and self.name not in _WEIGHTED_BUILT_INS
+        if is_user_function or isinstance(self._base_weights, EdgeWeights):
+            raw_graph = self._read_raw_graph(round)
+            graph = _restore_attributes(graph, raw_graph, self._get_node_numbers(raw_graph))
+        with self._seed_user_code(self._base_weights, "weights", round):
+            return self.weights(graph)
+
+    def _seed_user_code(self, part: object, field: str, round: int) -> AbstractContextManager[None]:  # noqa: A002
+        return seeded(self.seed, None, f"{field} of round {round}") if _is_user_code(part) else nullcontext()
 
     def _get_node_numbers(self, graph: Graph) -> dict[Hashable, int]:
         """Numbers of the nodes; named nodes keep those of round 0."""
@@ -434,8 +518,7 @@ class Network:
     def _build_matrix(self, round: int) -> Matrix:  # noqa: A002
         graph = self.graph(round)
         try:
-            use_own_weights = isinstance(self.weights, Own) and self._has_own_weights
-            W = as_matrix(self.topology.matrix(round) if use_own_weights else self.weights(graph))
+            W = as_matrix(self._read_raw_matrix(round))
         except ValueError as error:
             raise ValueError(self._describe_field("weights") + f": {error}") from error
         if W.shape != (self.nodes, self.nodes):
@@ -544,6 +627,31 @@ def _normalize_graph(graph: Graph, numbers: dict[Hashable, int]) -> Graph:
     """The graph with renumbered nodes, without self-loops, duplicate edges and attributes."""
     build = build_directed if graph.is_directed() else build_undirected
     return build(len(numbers), ((numbers[u], numbers[v]) for u, v in graph.edges() if u != v))
+
+
+def _restore_attributes(normalized: Graph, graph: Graph, numbers: dict[Hashable, int]) -> Graph:
+    """A copy of the normalized graph with the attributes of `graph`. Renamed nodes get the attribute `name`."""
+    edges = [(numbers[u], numbers[v], data) for u, v, data in graph.edges(data=True)]
+    restored = normalized.copy()
+    if all(data.keys() <= {"weight"} and np.all(data.get("weight", 1) == 1) for *_, data in edges):
+        # Without values, self-loops and parallel edges would only distort the degrees.
+        edges = [edge for edge in edges if normalized.has_edge(*edge[:2])]
+    elif graph.is_multigraph():
+        restored = nx.empty_graph(len(numbers), nx.MultiDiGraph if graph.is_directed() else nx.MultiGraph)
+    restored.add_edges_from(edges)
+    restored.graph.update(graph.graph)
+    for node, data in graph.nodes(data=True):
+        if node != numbers[node]:
+            restored.nodes[numbers[node]]["name"] = node
+        restored.nodes[numbers[node]].update(data)
+    return restored
+
+
+def _is_user_code(part: object) -> bool:
+    """Whether a topology or weights run code from outside of this package."""
+    if isinstance(part, nx.Graph):
+        return False
+    return hasattr(part, "wraps_user_code") or not _format_class_path(part).startswith("gossipsim.")
 
 
 def _find_stray_entry(W: Matrix, graph: Graph) -> tuple[int, int] | None:

@@ -19,6 +19,7 @@ from typing import Any
 import networkx as nx
 from scipy.sparse import eye_array
 
+from gossipsim.network.forms import adjacency
 from gossipsim.network.network import Network, unite_graphs
 from gossipsim.network.spectrum import Matrix, Properties, as_matrix
 from gossipsim.network.topologies import Graph
@@ -28,6 +29,7 @@ from gossipsim.spec.formulas import ByRound, eval_formula, eval_fraction, is_for
 from gossipsim.spec.kinds import NODE_COUNT_PARAMS
 from gossipsim.spec.ranges import Formula, Probability
 from gossipsim.spec.topologies import PACKAGE, get_topology_path
+from gossipsim.utils.streams import stream_key
 
 SILENT_PHASE_NAME = "no communication"
 
@@ -95,23 +97,34 @@ class ScheduledNetwork(Network):
     Args:
         weights: Weights of the phases that name none.
         rounds: Length of the run, over which means are taken. Default: up to the start of the last phase.
+        seed: Seed of the run.
 
     Raises:
         ValueError: The phases are out of order, or one of them is not a valid network.
     """
 
-    def __init__(self, nodes: int, schedule: Schedule, weights: Weights | None = None, rounds: int | None = None):
+    def __init__(
+        self, nodes: int, schedule: Schedule, weights: Weights | None = None, rounds: int | None = None, seed: int = 0
+    ):
         self._silence = Network(nodes, nx.empty_graph(nodes), name=SILENT_PHASE_NAME)
         phases: Any = schedule.phases
         if callable(phases):
             phases = [[0, GraphByRound(phases, nodes, schedule.seed)]]
         self._starts, self._gamma = _resolve_starts([phase[0] for phase in phases]), schedule.gamma
         default = None if isinstance(weights, Own) else weights
-        self._phases = [self._build_phase(nodes, schedule.seed, *[*phase, default][1:3]) for phase in phases]
+        self._phases = []
+        for start, phase in zip(self._starts, phases, strict=True):
+            phase_weights = phase[2] if len(phase) == 3 else default
+            phase_seed, _ = stream_key(seed, None, f"phase {start}")  # each phase counts its rounds from 0
+            self._phases.append(self._build_phase(nodes, schedule.seed, phase[1], phase_weights, phase_seed))
         self._length = self._starts[-1] + 1 if rounds is None else max(rounds, 1)
-        super().__init__(nodes, schedule, weights, f"{PACKAGE}Schedule")
+        super().__init__(nodes, schedule, weights, f"{PACKAGE}Schedule", seed)
 
-    def _build_phase(self, nodes: int, seed: int, topology: Any, weights: Any) -> Network:
+    @property
+    def calls_user_code(self) -> bool:
+        return any(phase.calls_user_code for phase in self._phases)
+
+    def _build_phase(self, nodes: int, seed: int, topology: Any, weights: Any, phase_seed: int) -> Network:
         if topology is None:
             return self._silence
         if isinstance(weights, str):
@@ -119,9 +132,9 @@ class ScheduledNetwork(Network):
         name = topology if isinstance(topology, str) else None
         if isinstance(topology, nx.Graph):
             name = topology.name or f"graph with {topology.number_of_edges()} edges"
-        return Network(
-            nodes, _build_topology(topology, nodes, seed), weights() if isinstance(weights, type) else weights, name
-        )
+        if isinstance(weights, type):
+            weights = weights()
+        return Network(nodes, _build_topology(topology, nodes, seed), weights, name, phase_seed)
 
     def _locate_round(self, round: int) -> tuple[Network, int, float]:  # noqa: A002
         """The network of a round, the round within its phase, and gamma."""
@@ -212,6 +225,8 @@ class ScheduledNetwork(Network):
 class GraphByRound:
     """A function of the round as a topology."""
 
+    wraps_user_code = True
+
     function: Callable[[int], Any]
     nodes: int
     seed: int
@@ -223,7 +238,9 @@ class GraphByRound:
 
 
 def _build_topology(topology: Any, nodes: int, seed: int) -> Any:
-    """A topology from its name, its class path, or a function of the number of nodes."""
+    """A topology from its name, its class path, its adjacency matrix, or a function of the number of nodes."""
+    if getattr(topology, "ndim", None) == 2 or isinstance(topology, list):
+        return adjacency(topology)
     if isinstance(topology, str):
         path = topology if "." in topology else get_topology_path(topology)
         return build(path, seed=seed, **dict.fromkeys(NODE_COUNT_PARAMS, nodes))

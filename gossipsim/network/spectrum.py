@@ -181,6 +181,8 @@ def as_matrix(W: Any) -> Matrix:
     Raises:
         ValueError: If W is not a square matrix of finite numbers.
     """
+    if hasattr(W, "to_dense"):  # a tensor, which may be sparse, on a GPU or part of a model
+        W = W.detach().cpu().to_dense().double()
     if not sparse.issparse(W):
         W = np.asarray(W)
         if W.ndim != 2:

@@ -2,8 +2,9 @@
 
 Each class is called with a graph and returns W (n, n) in float64 CSR. The diagonal is one minus the rest of its row
 (Push: of its column), so one node has W = [[1.]]. Rows are in networkx's order of the nodes, as in nx.to_numpy_array.
-Edge attributes named `weight` and self-loops are ignored, duplicate edges count once. A directed edge u -> v means that
-u sends to v, so W[v, u] is nonzero. :class:`FromFile` reads W from a file, :class:`Own` takes it from the topology.
+Except in :class:`EdgeWeights`, attributes and self-loops are ignored, and duplicate edges count once. A directed edge
+u -> v means that u sends to v, so W[v, u] is nonzero. :class:`FromFile` reads W from a file, :class:`Own` takes it from
+the topology.
 
 `claims` declares the properties of W for undirected and directed graphs; a kind of graph that is missing is not
 supported.
@@ -21,11 +22,13 @@ from collections.abc import Callable, Mapping
 from itertools import chain
 from typing import Any, ClassVar, Protocol
 
+import networkx as nx
 import numpy as np
 from scipy import sparse
 from scipy.sparse.linalg import cg
 
 from gossipsim.network.spectrum import (
+    TOLERANCE,
     Matrix,
     Vector,
     add_self_weights,
@@ -204,6 +207,39 @@ class Sinkhorn:
         receivers = np.repeat(np.arange(W.shape[0]), np.diff(W.indptr))
         W.data = scale[receivers] * scale[W.indices]
         return add_self_weights(W)
+
+
+class EdgeWeights:
+    """Weights from an attribute of the edges.
+
+    If the values into each node, or out of each node, sum to one with its self-loop, they are W. Otherwise
+    W = I - L / (d_max + a), with the weighted Laplacian L, the largest weighted out-degree d_max and the mean value a
+    of an edge. That is doubly stochastic for an undirected graph, and column-stochastic for a directed one.
+
+    Args:
+        attribute: Name of the attribute. An edge without it has the value 1. Parallel edges add up.
+
+    Raises:
+        ValueError: If no edge has the attribute.
+    """
+
+    claims: ClassVar[Claims] = {"undirected": SYMMETRIC_STOCHASTIC, "directed": _MEASURED}
+
+    def __init__(self, attribute: str = "weight") -> None:
+        self.attribute = attribute
+
+    def __call__(self, graph: Graph, /) -> Matrix:
+        if self.attribute != "weight" and graph.edges and not nx.get_edge_attributes(graph, self.attribute):
+            raise ValueError(f"no edge has the attribute {self.attribute!r}")
+        A = as_matrix(nx.to_scipy_sparse_array(graph, weight=self.attribute, dtype=np.float64).T)
+        if A.diagonal().any():  # without self-loops, the nodes of a matching would only swap their rows
+            W, _ = restore_unit_sums(A)
+            if any(abs(W.sum(axis=axis) - 1).max() <= TOLERANCE for axis in (0, 1)):
+                return W
+        A = as_matrix(A - sparse.diags_array(A.diagonal()))
+        if A.nnz:
+            A.data /= A.sum(axis=0).max() + A.data.mean()
+        return as_matrix(A + sparse.diags_array(1 - A.sum(axis=0)))
 
 
 @records_arguments

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from gossipsim.api.arguments import RING
 from gossipsim.api.types import CompressionLike, MixingLike, StrategyLike, TopologyLike
 from gossipsim.caller import warn_caller
 from gossipsim.config import ConfigError
@@ -76,7 +77,7 @@ class Decentralized:
         model: The module to train, on its device.
         optimizer: Its optimizer, or a list of them. The last `step()` of a list completes the step.
         strategy: The algorithm: an object, its class, or a name such as "GradientTracking".
-        topology: A networkx graph, a function of the number of nodes, or a name such as "ring".
+        topology: A graph in any form that :func:`gossipsim.train` takes. Default: a ring, or the graph of `mixing`.
         mixing: Mixing matrix, or a function of the graph. None: Metropolis-Hastings.
         compression: Compressor for the messages, such as `gossipsim.compression.TopK(0.1)`.
         steps: Length of the run, after which :meth:`wants_gradient` is False. None: your loop decides. With `max_age`,
@@ -105,7 +106,7 @@ class Decentralized:
         model: nn.Module,
         optimizer: Optimizer | Sequence[Optimizer],
         strategy: StrategyLike = "gossipsim.strategies.LocalThenGossip",
-        topology: TopologyLike = "ring",
+        topology: TopologyLike = RING,
         *,
         mixing: MixingLike | None = None,
         compression: CompressionLike | None = None,

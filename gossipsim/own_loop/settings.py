@@ -32,7 +32,7 @@ from gossipsim.algorithm.requirements import (
     list_network_settings,
     list_optimizer_settings,
 )
-from gossipsim.api.arguments import convert_topology, convert_weights
+from gossipsim.api.arguments import RING, convert_topology, convert_weights
 from gossipsim.api.messages import render_for_python
 from gossipsim.caller import preserve_process
 from gossipsim.compat.keys import name_by_digest
@@ -126,13 +126,14 @@ def build_setup(parameters: UserParameters, optimizers: list[Any], settings: Set
 
 
 def _build_algorithm(settings: Settings, nodes: int) -> Algorithm:
-    def make_network(spec: Spec, rounds: int | None) -> Network:
+    def make_network(spec: Spec, rounds: int | None, seed: int) -> Network:
         if nodes == 1:  # so a script with a graph of several nodes also runs as a single process
             return Network(1, nx.empty_graph(1), name="one node")
-        return build_network(spec, rounds)
+        return build_network(spec, rounds, seed)
 
-    convert_topology(settings.topology)  # refuses a matrix
-    section = {"nodes": nodes, "topology": settings.topology}
+    section: dict[str, Any] = {"nodes": nodes}
+    if settings.topology is not RING:
+        section["topology"] = convert_topology(settings.topology)
     if settings.mixing is not None:
         section["weights"] = convert_weights(settings.mixing)
     if settings.compression is not None:

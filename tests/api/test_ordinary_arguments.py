@@ -4,7 +4,6 @@ from functools import partial
 
 import numpy as np
 import pytest
-import scipy.sparse
 import torch
 from torch.utils.data import TensorDataset
 
@@ -84,14 +83,12 @@ def test_dict_of_test_sets_is_refused_with_a_remedy(data):
 @pytest.mark.parametrize(
     ("topology", "remedy"),
     [
-        (np.ones((2, 2)), "from_numpy_array"),
-        (torch.ones(2, 2), "from_numpy_array"),
-        ([(0, 1)], r"Graph\(edges\)"),
-        (scipy.sparse.csr_array(np.ones((2, 2))), "from_scipy_sparse_array"),
-        (__file__, "read_edgelist"),
+        (np.ones((3, 2)), r"is square.*from_edgelist"),
+        (-torch.ones(2, 2), "matrix != 0"),
+        ([(0, 1), (1, 2)], r"Graph\(edges\)"),
+        ([], "one or more static graphs"),
     ],
-    ids=["array", "tensor", "edges", "sparse", "file"],
 )
-def test_matrix_or_file_as_topology_is_refused_with_a_remedy(topology, remedy):
-    with pytest.raises(gs.ConfigError, match=f"^topology: expected a graph; write .*{remedy}"):
+def test_invalid_topology_is_refused_with_a_remedy(topology, remedy):
+    with pytest.raises(gs.ConfigError, match=f"^topology.*{remedy}"):
         _train(topology=topology)

@@ -1,0 +1,117 @@
+"""Converts matrices, paths and lists of graphs to specs, and derives the settings of a network that they imply."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sized
+from contextlib import suppress
+from numbers import Real
+from pkgutil import resolve_name
+from typing import Any
+from weakref import WeakSet
+
+from gossipsim.given import ObjectPath, constant_to_spec, object_to_spec
+from gossipsim.spec import Path, build, is_spec
+from gossipsim.spec.build import BuildError
+from gossipsim.spec.short_names import expand_short_name
+from gossipsim.spec.topologies import PACKAGE
+
+_ADJACENCY = f"{PACKAGE}adjacency"
+_FILE = f"{PACKAGE}edge_list"
+_PERIODIC = f"{PACKAGE}Periodic"
+
+_constant_weights: WeakSet[Any] = WeakSet()
+"""The functions that stand for a mixing matrix. An attribute would change the keys of their runs."""
+
+
+def convert_at_path(value: Any, path: Path) -> Any:
+    """Converts a value if its place in a configuration is that of a topology or of weights."""
+    match path:
+        case ("network", "topology") | ("grid" | "zip", "network.topology", _):
+            return convert_topology(value)
+        case ("network", "weights") | ("grid" | "zip", "network.weights", _):
+            return convert_weights(value)
+    return value
+
+
+def convert_topology(value: Any) -> Any:
+    """The spec for an adjacency matrix, a path or a list of graphs. Other values are unchanged."""
+    if _is_file(value):
+        path = os.fspath(value)
+        return {"class": _FILE, "params": {"path": path, "directed": "auto"}, "name": os.path.basename(path)}
+    if _is_matrix(value):
+        return {"class": _ADJACENCY, "params": {"matrix": constant_to_spec(value)}, "name": "matrix"}
+    if isinstance(value, list | tuple):
+        return {"class": _PERIODIC, "params": {"graphs": list(map(_convert_member, value))}, "name": "periodic"}
+    return value
+
+
+def _convert_member(value: Any) -> Any:
+    """One graph of a list. Inside params, a name or a function is only built if it is a spec."""
+    value = expand_short_name("topology", convert_topology(value))
+    return {"class": value} if isinstance(value, str) or callable(value) else value
+
+
+def convert_weights(value: Any) -> Any:
+    """Converts a matrix to a function of the graph."""
+    if not _is_matrix(value):
+        return value
+    weights = lambda graph: value  # noqa: E731  its name and its code are part of the keys of stored runs
+    _constant_weights.add(weights)
+    return weights
+
+
+def derive_topology(weights: Any) -> dict[str, Any] | None:
+    """The spec of the graph of a mixing matrix; None if the default ring serves, as the keys of stored runs have it."""
+    if (matrix := _find_matrix(weights)) is None:
+        return None
+    try:
+        graph = resolve_name(f"{PACKAGE}forms:find_needed_graph")(matrix)  # by name, since that package imports torch
+    except ValueError:  # reported when the network is built
+        return None
+    if graph is None:
+        return None
+    spec: Any = object_to_spec(graph)
+    return {**spec, "name": "graph of W"}
+
+
+def count_nodes(topology: Any, weights: Any = None) -> int | None:
+    """The number of nodes that a topology or a mixing matrix fixes; None if they take any number."""
+    topology = _get_object(convert_topology(topology))
+    if is_spec(topology) and topology["class"] in (_ADJACENCY, _FILE):
+        with suppress(BuildError, ValueError):  # reported when the network is built
+            return len(build(topology))
+    if hasattr(topology, "nodes") and isinstance(topology, Sized):
+        return len(topology)
+    match topology:
+        case {"class": path, "params": {"graphs": [*graphs]}} if path == _PERIODIC:
+            if count := next(filter(None, map(count_nodes, graphs)), None):
+                return count
+    matrix = _find_matrix(convert_weights(weights))
+    if isinstance(matrix, list | tuple):
+        return len(matrix)
+    return next(iter(getattr(matrix, "shape", ())), None)
+
+
+def _get_object(spec: Any) -> Any:
+    return spec["class"].value if is_spec(spec) and isinstance(spec["class"], ObjectPath) else spec
+
+
+def _find_matrix(weights: Any) -> Any:
+    function = _get_object(weights)
+    return function(None) if any(function is known for known in _constant_weights) else None
+
+
+def _is_matrix(value: Any) -> bool:
+    match value:
+        case [[Real(), *_], *_]:
+            return True
+    return not isinstance(value, type) and (hasattr(value, "__array__") or hasattr(value, "tocsr"))
+
+
+def _is_file(value: Any) -> bool:
+    if not isinstance(value, str):
+        return isinstance(value, os.PathLike)
+    # "graph.csv" has the form of a class path, and a file named "ring" must not replace the built-in topology.
+    is_in_folder = os.sep in value and not value.startswith("=")
+    return is_in_folder or ("." in value and os.path.isfile(value))

@@ -1,0 +1,68 @@
+"""Topologies from an adjacency matrix, a mixing matrix, or a list of graphs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import networkx as nx
+import numpy as np
+
+from gossipsim.network.spectrum import as_matrix
+from gossipsim.network.topologies import Graph
+
+
+def adjacency(matrix: Any) -> Graph:
+    """The graph of an adjacency matrix. It is directed unless the matrix is symmetric.
+
+    Args:
+        matrix: (n, n), dense or sparse. As in networkx, entry [u, v] is the `weight` of the edge on which u sends to v.
+
+    Raises:
+        ValueError: If it is not a square matrix of finite, non-negative numbers.
+
+    >>> list(adjacency([[0, 1], [0, 0]]).edges)
+    [(0, 1)]
+    """
+    try:
+        A = as_matrix(matrix)
+    except ValueError as error:
+        problem = str(error).replace("a mixing matrix", "an adjacency matrix")
+        raise ValueError(f"{problem}; for a list of edges, write networkx.from_edgelist(edges)") from error
+    if (A.data < 0).any():
+        raise ValueError("an adjacency matrix has no negative entries; for the edges alone, write matrix != 0")
+    kind = nx.DiGraph if (A - A.T).nnz else nx.Graph
+    graph: Graph = nx.from_scipy_sparse_array(A, create_using=kind)
+    return graph
+
+
+class Periodic:
+    """Graphs that take turns: round t has ``graphs[t % len(graphs)]``.
+
+    Args:
+        graphs: Graphs of networkx with the same nodes.
+
+    Raises:
+        ValueError: If there is none, or one of them is not a static graph.
+    """
+
+    wraps_topologies = True
+
+    def __init__(self, graphs: Sequence[Any]) -> None:
+        if not graphs or not all(isinstance(graph, nx.Graph) for graph in graphs):
+            raise ValueError("expected a list of one or more static graphs; for phases, use gossipsim.network.Schedule")
+        self.graphs: list[Graph] = list(graphs)
+        self.period = len(graphs)
+
+    def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
+        """The graph of a round."""
+        return self.graphs[round % self.period]
+
+
+def find_needed_graph(mixing: Any) -> Graph | None:
+    """The graph of a mixing matrix; None if the default ring has all its edges."""
+    W = as_matrix(mixing)
+    receivers, senders = W.nonzero()
+    if np.isin(abs(receivers - senders), (0, 1, W.shape[0] - 1)).all():
+        return None
+    return adjacency(W.T != 0)
