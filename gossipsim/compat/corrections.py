@@ -20,6 +20,7 @@ from gossipsim.config.runs import SECTIONS
 from gossipsim.results import RESULT_STATES
 from gossipsim.results.cells import Run, read_local_nodes
 from gossipsim.results.existing import StoredRun, read_stored_runs
+from gossipsim.spec.build import iter_specs
 
 
 class Settings:
@@ -273,7 +274,21 @@ CORRECTIONS = (
         text="the reported model and the final merge leave out absent nodes",
         condition=lambda run: run.spec.network.get("links") and _may_leave_out_nodes(run),
     ),
+    Correction(
+        "own_graphs",
+        revision=3,
+        text="own topologies and weights are seeded in each round, and own weights see the attributes of the graph",
+        condition=lambda run: _has_own_graph(run),  # noqa: PLW0108  defined below
+        detector="draws_or_reads_attributes",
+    ),
 )
+
+
+def _has_own_graph(run: Settings) -> bool:
+    """Whether the topology or the weights name code other than that of gossipsim and networkx."""
+    specs = iter_specs([run.spec.network.get("topology"), run.spec.network.get("weights")])
+    plain = ("gossipsim.network.", "networkx.", "gossipsim.given.Graph_", "gossipsim.given.DiGraph_")
+    return any(not spec["class"].startswith(plain) for spec in specs)
 
 
 def _may_leave_out_nodes(run: Settings) -> bool:

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from gossipsim.algorithm.building import build_network
 from gossipsim.builder.dry_run import build_nodes, build_trial_config, can_try_all_nodes, run_first_steps
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.fingerprints import Fingerprint, try_runs
@@ -96,6 +97,23 @@ def has_frozen_norms(run: RunSpec) -> bool:
     if not has_user_code(run.deciding):
         return False
     return bool(list_batch_norms(probe(run)[0].models.build_first_model(run.seed)).frozen)
+
+
+# Networks
+
+
+def draws_or_reads_attributes(run: RunSpec) -> bool:
+    """Whether the user's code gives a W that depends on the seed, or on attributes of the graph."""
+    algorithm = probe(run)[0].algorithm
+    if not algorithm.uses_graph or not algorithm.network.calls_user_code:
+        return False
+    networks = algorithm.network, build_network(algorithm.network_spec, algorithm.rounds, run.seed + 1)
+    for phase, other in zip(*(getattr(network, "_phases", [network]) for network in networks), strict=True):
+        if any((phase.matrix(t) - other.matrix(t)).nnz for t in phase._rounds):
+            return True
+        if phase._uses_attributes(phase.graph(0), []):
+            return True
+    return False
 
 
 # The nodes' own models
