@@ -91,7 +91,7 @@ def _choose_prefix(names: list[str], node: int | None, *, best: bool) -> str:
     if f"{prefix}params" not in names:
         raise ValueError(
             "best=True needs a run with keep_best or patience, and gives only the mean model, unless the run has "
-            "stored its nodes for personal, a server_model, or because they never communicate"
+            "stored its nodes for personal, a server_model, absences, or because they never communicate"
         )
     return prefix
 

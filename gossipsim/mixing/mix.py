@@ -339,9 +339,11 @@ class Mix(MixState):
             mean = self._all_reduce(G, self.present, weights, collective=None)
         return mean.expand(len(self.world.hosted), -1)
 
-    def merge(self, X: torch.Tensor, collective: Collective) -> torch.Tensor:
-        """The mean (d,) of all nodes, online or not, with the traffic and time of an all-reduce."""
-        return self._all_reduce(X, np.ones(self.world.nodes, dtype=bool), None, collective)
+    def merge(self, X: torch.Tensor, collective: Collective, of: Mask | None = None) -> torch.Tensor:
+        """The mean (d,) of the nodes in a mask (N,), by default of all, with the traffic and time of an all-reduce."""
+        if of is None:
+            of = np.ones(self.world.nodes, dtype=bool)
+        return self._all_reduce(X, of, None, collective)
 
     def mean(self, X: torch.Tensor, of: Mask, weights: Weights | None = None) -> torch.Tensor:
         """The mean (d,) of the rows of the nodes in a mask (N,). Counts neither traffic nor time."""

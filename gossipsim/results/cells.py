@@ -152,7 +152,7 @@ class Run:
         return rows
 
     def model(self, node: int | None = None, *, best: bool = False) -> Any:
-        """The trained model, a ``torch.nn.Module`` in evaluation mode: the mean over all nodes, or one node's own.
+        """The trained model, a ``torch.nn.Module`` in evaluation mode: the mean of present nodes, or one node's own.
 
         Imports the class of the model, builds it as for the run, and loads the stored parameters. A strategy's
         `server_model` replaces the mean. With `personal`, or if nodes never communicate, no node has the mean, and a
@@ -160,7 +160,7 @@ class Run:
 
         Args:
             best: The model of the best evaluation instead of the last one. Needs `keep_best` or `patience`. Single
-                nodes are available in the three cases above.
+                nodes are available in the three cases above, and with absences.
 
         Raises:
             FileNotFoundError: if the run has no result, or comes from the user's own loop.
@@ -311,13 +311,22 @@ def describe_node_sample(metric: str, runs: Iterable[Run]) -> str:
     """The nodes that a metric covers, such as "32 of 50 nodes"; "" unless it leaves out honest nodes in some run."""
     prefix = get_node_prefix(metric)
     if prefix is None:
-        return ""
+        return _describe_reported_model(runs) if metric.startswith(("train_", "val_", "test_", "ema_")) else ""
     counts = {_count_evaluated_nodes(run, prefix) for run in runs if run.summary and not run.own_loop}
     samples = sorted((count / honest, count, honest) for count, honest in counts if 0 < count < honest)
     if not samples:
         return ""
     _, count, honest = samples[0]
     return f"{count} of {honest} nodes" if len(counts) == 1 else f"as few as {count} of {honest} nodes"
+
+
+def _describe_reported_model(runs: Iterable[Run]) -> str:
+    """Whose model the runs end with, such as "server"; "" unless absences matter in one of them."""
+    summaries = [run.summary for run in runs if run.summary]
+    if not any("reported_model" in summary for summary in summaries):
+        return ""
+    # Without absences, all nodes are present.
+    return " or ".join(sorted({summary.get("reported_model", "present nodes") for summary in summaries}))
 
 
 def _count_evaluated_nodes(run: Run, prefix: str) -> tuple[int, int]:

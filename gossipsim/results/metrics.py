@@ -302,9 +302,9 @@ def format_label(recorded: str, sample: str = "") -> str:
                 statistic = f"{match[1]} of {sample}"
             data_note = ", own data" if prefix == "own" else ""
             return f"{format_label(inner[: match.start()])}{data_note}, {statistic}"
-    if recorded in KNOWN_METRICS:
-        return KNOWN_METRICS[recorded].label
     label = recorded.removeprefix("network.").replace("_", " ")
+    if recorded in KNOWN_METRICS:
+        label = KNOWN_METRICS[recorded].label
     return f"{label} ({sample})" if sample else label
 
 

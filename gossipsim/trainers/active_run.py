@@ -16,6 +16,7 @@ from gossipsim.trainers.divergence import Diverged, DivergenceCheck
 from gossipsim.trainers.evaluation import EvaluationPlan, Evaluator
 from gossipsim.trainers.loop import TrainingLoop
 from gossipsim.trainers.options import TrainerOptions
+from gossipsim.trainers.presence import Presence
 from gossipsim.trainers.real_traffic import RealTraffic
 from gossipsim.trainers.record_schedule import EvaluationCost, RecordSchedule, Snapshots
 from gossipsim.trainers.record_writer import RecordWriter
@@ -54,6 +55,8 @@ class ActiveRun:
         reads_rows = trainer.mixes_state or "drift" in trainer.frequencies or components.run.faults
         self.mix.defers = trainer.is_light and not reads_rows
 
+        self._personal = select_personal(self.nodes.template, trainer.personal)
+        presence = Presence(self.mix, self.nodes.step_clock, has_server=algorithm.claims.over == "server")
         plan = EvaluationPlan(
             shards,
             train,
@@ -67,7 +70,8 @@ class ActiveRun:
             measures_optimality=isinstance(components.task, FunctionTask) or trainer.tol is not None,
             local_eval=trainer.local_eval,
             honest=None if algorithm.byzantine is None else algorithm.byzantine.honest,
-            personal=select_personal(self.nodes.template, trainer.personal),
+            presence=presence if presence.applies else None,
+            personal=self._personal,
             is_isolated=algorithm.is_isolated and not trainer.merge,
             server_model=algorithm.claims.server_model,
         )
@@ -110,7 +114,7 @@ class ActiveRun:
         world = self.nodes.world
         with world.transport.meter.charge("algorithm"):
             runner = self.components.algorithm.start(
-                self.nodes, self.evaluator.plan.personal, mixes_state=self.trainer.mixes_state, mix=self.mix
+                self.nodes, self._personal, mixes_state=self.trainer.mixes_state, mix=self.mix
             )
         self.loop = TrainingLoop(runner, self.callbacks, self._writer.schedule, self._writer)
         try:

@@ -29,7 +29,7 @@ BEST_NODES_PREFIX = "best_nodes."
 """Prefix of the arrays of all nodes at the best evaluation."""
 
 SERVER_PREFIX = "server."
-"""Prefix of the arrays of a `server_model` that is stored next to the nodes."""
+"""Prefix of the arrays of the reported model, if a `server_model` or absences make it differ from the nodes' mean."""
 
 Arrays = dict[str, NDArray[Any]]
 

@@ -88,20 +88,32 @@ class Callback:
 
 
 class MovingAverage(Callback):
-    """An exponential moving average of each node's parameters, or of the `server_model`; metrics of their mean."""
+    """An exponential moving average of each node's parameters, or of the server's model; metrics of their mean."""
 
     def __init__(self, decay: float) -> None:
         self._decay = decay
 
     def on_start(self, run: Training) -> None:
-        run.nodes.rows(EMA_ROWS).copy_(run.evaluator.select_model(run.nodes.X))
+        self._get_average(run).copy_(self._read_models(run))
 
     def on_step(self, run: Training) -> None:
         # not lerp_, whose rounding depends on the number of rows
-        run.nodes.rows(EMA_ROWS).mul_(self._decay).add_(run.evaluator.select_model(run.nodes.X) * (1 - self._decay))
+        self._get_average(run).mul_(self._decay).add_(self._read_models(run) * (1 - self._decay))
+
+    def _get_average(self, run: Training) -> Tensor:
+        if run.evaluator.follows_server:  # the average of a client that was away would contain its stale model
+            return run.nodes.server(EMA_ROWS)
+        return run.nodes.rows(EMA_ROWS)
+
+    def _read_models(self, run: Training) -> Tensor:
+        if run.evaluator.follows_server:
+            return ConsensusState(run.evaluator).model
+        return run.evaluator.select_model(run.nodes.X)
 
     def metrics(self, run: Training) -> Mapping[str, Any]:
-        average = run.evaluator.mean(run.nodes.rows(EMA_ROWS))
+        average = self._get_average(run)
+        if not run.evaluator.follows_server:
+            average = run.evaluator.mean(average)
         metrics = {"train_loss": run.evaluator.train_loss(average)[0]} | run.evaluator.held_out_metrics(average)
         return {f"ema_{name}": value for name, value in metrics.items()}
 

@@ -63,6 +63,7 @@ from gossipsim.trainers.model_metrics import (
     prune_by_magnitude,
     select_model_metrics,
 )
+from gossipsim.trainers.presence import Presence
 from gossipsim.utils.streams import generator
 
 MAX_DIFFERENCES = 1 << 20
@@ -112,6 +113,7 @@ class EvaluationPlan:
         test_shards: Index tensors into the test set for all nodes, if they have test data of their own.
         samples: Size of the subsets of the data; see :meth:`Evaluator.use_subsets`.
         honest: Mask (N,) of the nodes that metrics cover. None: all.
+        presence: Says which nodes are absent. None: the reported model never leaves one out.
         batch_size: Maximum number of samples per forward pass. None: the default.
         logged: The fields in `log`. Evaluations include those of :mod:`~gossipsim.trainers.model_metrics`.
         measures_optimality: Whether evaluations without `fw_gap` have `grad_norm` or `grad_mapping`.
@@ -138,6 +140,7 @@ class EvaluationPlan:
     # Models
     local_eval: bool | int = True
     honest: Mask | None = None
+    presence: Presence | None = None
     personal: Personal | None = None
     is_isolated: bool = False
     server_model: str | None = None
@@ -275,6 +278,13 @@ class Evaluator:
         description: dict[str, Any] = {}
         if self.plan.server_model is not None:
             description["server_model"] = self.plan.server_model
+        reported = self.reported_nodes
+        if self._present_nodes is not None and reported is not None:
+            description["reported_nodes"] = np.flatnonzero(reported).tolist()
+        if self.follows_server and not self.nodes.step_clock.is_within_round:
+            description["reported_model"] = "server"
+        elif "reported_nodes" in description:
+            description["reported_model"] = "present nodes"
         honest = self.world.nodes if self.plan.honest is None else int(self.plan.honest.sum())
         if 0 < len(self._evaluated_ids) < honest:
             description["evaluated_nodes"] = {"local": len(self._evaluated_ids), "own": honest}
@@ -384,7 +394,7 @@ class Evaluator:
 
     def mean_buffers(self) -> dict[str, torch.Tensor]:
         """Copies of the mean model's buffers, and of those frozen parameters that training has changed."""
-        self._model.load_mean_buffers(self.reported_nodes)
+        self._model.load_mean_buffers(self.reported_nodes, self._first_present_node)
         layout = self.nodes.layout
         initial = layout.buffers_of(self.nodes.recipe.initial_model(0, self.world.device)) if layout.frozen else {}
         buffers = layout.buffers_of(self._model.module)
@@ -457,12 +467,36 @@ class Evaluator:
     @property
     def reported_nodes(self) -> Mask | None:
         """Mask (N,) of the nodes that make the mean model and count in `consensus`. None: all."""
-        return self.plan.honest
+        honest = self.plan.honest
+        present = self._present_nodes
+        if present is None:
+            return honest
+        if honest is None:
+            return present
+        if (honest & present).any():
+            return honest & present
+        # Only attackers are online. They hold a server's model, too, but their own models are of no interest.
+        return present if self.follows_server else honest
+
+    @property
+    def follows_server(self) -> bool:
+        """Whether the run has a server, and clients that can miss its model."""
+        return self.plan.presence is not None and self.plan.presence.has_server
+
+    @property
+    def _present_nodes(self) -> Mask | None:
+        return None if self.plan.presence is None else self.plan.presence.find_nodes()
+
+    @property
+    def _first_present_node(self) -> int:
+        """The node whose numeric attributes the reported model has."""
+        present = self._present_nodes
+        return 0 if present is None else int(present.argmax())
 
     @property
     def is_model_mean_of_nodes(self) -> bool:
-        """Whether the reported model is the mean of all honest nodes, and so follows from their stored rows."""
-        return self.plan.server_model is None
+        """Whether the reported model is always the mean of all honest nodes, and so follows from their stored rows."""
+        return self.plan.server_model is None and self.plan.presence is None
 
     def select_reported(self, values: torch.Tensor) -> torch.Tensor:
         """Selects the reported nodes from the values of all N nodes. Not collective."""
@@ -477,7 +511,7 @@ class Evaluator:
         """Copies of the reported model's tensors, by their names in parameters.npz."""
         model = {"params": self.select_model(self.mean(self.nodes.X)).to("cpu", copy=True)}
         model |= {f"{BUFFER_PREFIX}{name}": buffer for name, buffer in self.mean_buffers().items()}
-        return model | {name: values[0] for name, values in self.changed_attributes().items()}
+        return model | {name: values[self._first_present_node] for name, values in self.changed_attributes().items()}
 
     def select_model(self, X: torch.Tensor) -> torch.Tensor:
         """A row (d,) or rows (n, d) of the nodes, or the server's model in their place if the strategy names one."""
@@ -540,7 +574,7 @@ class Evaluator:
     def model_at(self, row: torch.Tensor) -> nn.Module:
         """The model for evaluations, with these parameters and the mean of the nodes' buffers."""
         self._model.move_to(row)
-        self._model.load_mean_buffers(self.reported_nodes)
+        self._model.load_mean_buffers(self.reported_nodes, self._first_present_node)
         return self._model.module
 
     def held_out_metrics(self, row: torch.Tensor) -> MetricValues:

@@ -17,7 +17,7 @@ from torch import nn
 from gossipsim.data.columns import Values
 from gossipsim.data.problem import Problem
 from gossipsim.mixing import Mix
-from gossipsim.network import Collective
+from gossipsim.network import Collective, Mask
 from gossipsim.nodes import Nodes
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.trainers.callbacks import Callback, Training
@@ -41,30 +41,34 @@ class FinalMerge(Callback):
         if run.step >= run.total:
             self._mix.catch_up()
             with self._mix.world.transport.meter.charge("algorithm"):
-                merge_nodes(run.nodes, self._mix, self._inputs, self._shards)
+                merge_nodes(run.nodes, self._mix, self._inputs, self._shards, run.evaluator.reported_nodes)
 
 
-def merge_nodes(nodes: Nodes, mix: Mix, inputs: Values, shards: Sequence[torch.Tensor]) -> None:
-    """Gives all nodes their mean, including absent ones. Collective.
+def merge_nodes(nodes: Nodes, mix: Mix, inputs: Values, shards: Sequence[torch.Tensor], present: Mask | None) -> None:
+    """Gives the present nodes their mean. The others keep their models, and contribute no samples. Collective.
 
     Args:
         inputs: Inputs of the training set.
         shards: The samples of all N nodes.
+        present: Mask (N,) of the nodes that take part. None: all.
     """
-    mean = mix.merge(nodes.X, COLLECTIVE)
-    nodes.X[:] = mean
+    mean = mix.merge(nodes.X, COLLECTIVE, present)
+    members = [node for node in range(mix.nodes) if present is None or present[node]]
+    rows = [node - nodes.ids.start for node in members if node in nodes.ids]
+    nodes.X[rows] = mean
     if not any(map(is_batch_norm, nodes.template.modules())):
         return
     names = list_batch_norms(initial := nodes.recipe.initial_model(0, nodes.world.device))
     if not names.updated:
         return
-    samples, model = torch.cat(list(shards)), EvaluationModel(nodes)
+    samples = torch.cat([shards[node] for node in members])
+    model = EvaluationModel(nodes)
     subset = samples[
         torch.randperm(len(samples), generator=generator(nodes.recipe.seed, None, "merge"))[:MAX_NORM_SAMPLES]
     ]
     batches = subset.to(inputs.device).tensor_split(math.ceil(len(subset) / NORM_BATCH_SIZE))
     model.move_to(mean)
-    model.load_mean_buffers()
+    model.load_mean_buffers(present, members[0])
     norms = {name: model.module.get_submodule(name) for name in names.updated}
     with model.drawing(0):
         model.module.train()
@@ -80,10 +84,11 @@ def merge_nodes(nodes: Nodes, mix: Mix, inputs: Values, shards: Sequence[torch.T
                 list(norms.values()), model.module, (inputs.index_select(0, part) for part in batches)
             )
         model.module.eval()
-    for buffers in nodes.engine.buffers():
+    buffers = nodes.engine.buffers()
+    for row in rows:
         for prefix, norm in norms.items():
             for name, value in norm.named_buffers(prefix):
-                buffers[name].copy_(value)
+                buffers[row][name].copy_(value)
 
 
 class BatchNorms(NamedTuple):

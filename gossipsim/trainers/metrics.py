@@ -451,17 +451,19 @@ class EvaluationModel:
         self._note_differences(self.nodes.layout.buffers_of(self.module), [buffers])
         restore_buffers(self.module, buffers)
 
-    def load_mean_buffers(self, mask: Mask | None = None) -> None:
+    def load_mean_buffers(self, mask: Mask | None = None, attributes_of: int = 0) -> None:
         """Takes the mean of the nodes' buffers and frozen parameters; integers are those of node 0. Collective.
 
-        Where all nodes have the same value, the mean is bitwise identical to it. Numeric attributes of modules
-        are those of node 0.
+        Where all nodes have the same value, the mean is bitwise identical to it.
 
         Args:
             mask: The nodes (N,) to average. None: all.
+            attributes_of: The node that gives the modules their numeric attributes.
         """
         if self.nodes.recipe.user_code:
-            restore_attributes(self.module, all_gather_json(self.world, read_hosted_attributes(self.nodes)[:1])[0])
+            hosted = read_hosted_attributes(self.nodes)
+            chosen = [hosted[attributes_of - self.nodes.ids.start]] if attributes_of in self.nodes.ids else []
+            restore_attributes(self.module, all_gather_json(self.world, chosen)[0])
         if self.has_no_buffers:
             return
         for name in self.nodes.layout.buffers_of(self.module).keys() - self._initial_buffers:

@@ -96,7 +96,7 @@ class SupervisedTrainer:
         ema: Decay per step of an exponential moving average of the parameters, such as 0.999. Evaluations add its
             metrics, such as `ema_test_accuracy`. Training does not change.
         initial: Initial weights: a state dict in a .pt or .safetensors file, or a model.
-        merge: Average all nodes once after the last step, by a ring all-reduce that counts as traffic. BatchNorm
+        merge: Average the present nodes after the last step, by a ring all-reduce that counts as traffic. BatchNorm
             statistics of the result are recomputed on training data.
         privacy: DP-SGD on every node: {"noise_multiplier": 1.0, "max_grad_norm": 1.0, "delta": 1e-5}. Only the
             first is required. Batches are Poisson samples of expected size `batch_size`. Evaluations add `epsilon`.
