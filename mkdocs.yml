@@ -126,6 +126,7 @@ nav:
       - reference/compatibility.md
       - reference/training.md
       - reference/input_formats.md
+      - reference/graph_files.md
       - reference/experiments.md
       - reference/own_loop.md
       - reference/rounds.md

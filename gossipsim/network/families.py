@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from typing import Literal
 
 import networkx as nx
 import numpy as np
@@ -172,35 +173,47 @@ def expander(n: PositiveInt) -> Graph:
     return build_undirected(n, (pair for pair in pairs if pair[0] != pair[1]))
 
 
-def edge_list(path: str, directed_edges: bool = False) -> Graph:
-    """A graph from a text file: one edge per line, as two node names separated by spaces, a comma, a semicolon or a
-    tab.
+def edge_list(
+    path: str,
+    directed_edges: bool = False,
+    *,
+    directed: bool | Literal["auto"] | None = None,
+    format: Literal["edges", "matrix", "adjacency_list"] | None = None,  # noqa: A002  the usual name
+) -> Graph:
+    """A graph from a file: an edge list, an adjacency matrix or list, or a format such as GML or GraphML.
 
-    A line with a single name is a node. Text after ``#`` is a comment. Nodes are numbered in the order of their names
-    if all are integers, else in order of appearance. Column headings such as ``source,target,weight`` are recognized;
-    so is a first line with the number of nodes. Weights are ignored.
+    Nodes are numbered in the order of their names if all are integers, else in order of appearance.
 
     Args:
-        path: The file. Relative paths start in the working directory.
+        path: The file, of at most 128 MB. Relative paths start in the working directory.
         directed_edges: Whether a line ``u v`` means that only u sends to v.
+        directed: Whether the graph is directed; "auto" follows the file. If given, the graph also keeps the file's
+            weights and other attributes. None: only the edges are read.
+        format: The layout of a text table. None: recognized by its contents.
 
     Raises:
-        ValueError: If the file cannot be read, has no nodes, or has a line that is neither an edge nor a node.
+        ValueError: If the file cannot be read, is ambiguous, or has no nodes.
     """
-    from gossipsim.network.edges import read_edges
+    from gossipsim.network.graph_files.graphs import build_full_graph, build_plain_graph
+    from gossipsim.network.graph_files.reading import read_edges
 
+    if directed not in (None, True, False, "auto"):
+        raise ValueError(f'edge_list: directed must be True, False or "auto", got {directed!r}')
+    if format not in (None, "edges", "matrix", "adjacency_list"):
+        raise ValueError(f'edge_list: format must be "edges", "matrix" or "adjacency_list", got {format!r}')
+    if directed_edges and directed is False:
+        raise ValueError("edge_list: directed=False contradicts directed_edges=True; remove one")
     try:
-        edges = read_edges(path)
+        edges = read_edges(path, format)
     except ValueError as error:
         raise ValueError(f"edge_list: path: cannot read {error}") from error
     if not edges.nodes:
         raise ValueError(f"edge_list: {path} has no nodes; expected one edge per line, such as `0 1`")
-    index = {name: position for position, name in enumerate(edges.nodes)}
-    pairs = ((index[sender], index[receiver]) for sender, receiver in edges.pairs)
-    graph = build_directed(len(index), pairs) if directed_edges else build_undirected(len(index), pairs)
-    graph.graph.update({"notes": edges.notes} if edges.notes else {})
-    graph.graph.update({"header_hint": edges.hint} if edges.hint else {})
-    return graph
+    if directed is None:
+        return build_plain_graph(path, edges, directed=directed_edges)
+    if directed == "auto":
+        return build_full_graph(path, edges, directed=directed_edges or None)
+    return build_full_graph(path, edges, directed=directed)
 
 
 def _list_clique_edges(first: int, stop: int) -> itertools.combinations[tuple[int, int]]:

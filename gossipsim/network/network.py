@@ -567,7 +567,7 @@ def check_growth(path: str, params: Mapping[str, object], nodes: int) -> None:
     ValueError: networkx.hypercube_graph(n) has at least 2^n nodes, here n is 64; use gossipsim.network.hypercube
     """
     if path == f"{PACKAGE}edge_list" and isinstance(file := params.get("path"), str):
-        from gossipsim.network.edges import check_node_count
+        from gossipsim.network.graph_files.reading import check_node_count
 
         check_node_count(file, nodes)
     n = params.get("n", nodes)
@@ -706,6 +706,6 @@ def _sample_rounds(matrix: Callable[[int], Matrix], nodes: int) -> _Sample:
 
 
 def _format_header_hint(topology: object) -> str:
-    """The :attr:`~gossipsim.network.edges.Edges.hint` of a graph from a file, to be appended to an error."""
+    """The hint about the header of a graph from a file, to be appended to an error."""
     hint = topology.graph.get("header_hint") if isinstance(topology, nx.Graph) else None
     return f"; {hint}" if hint else ""

@@ -133,7 +133,7 @@ def test_clean_files_give_the_expected_values(clean):
         ("edges", "source,target\n", "has no nodes"),
         ("edges", "0,1\n1,2.5\n", ":2: '2.5' is not an integer"),
         ("edges", "1.23457E+11,1\n", ":1: '1.23457E+11' is not an integer"),
-        ("edges", "0 1 2\n1\n2\n", ":1: a line holds one edge (two names), got 3 names"),
+        ("edges", "0 1 2\n1\n", ":1: a line holds one edge (two names), got 3 names"),
         ("edges", "0,3,1\n1,1,0\n2,0,2\n", ":1: a line holds one edge (two names), got 3 names"),
         ("weights", "0.5,0.5\n0.5,\n", ":2: cell 2 is missing; a finite number"),
         ("weights", "0.5,0.5\n0.5,#REF!\n", ":2: cell 2 is '#REF!'"),

@@ -171,7 +171,7 @@ def test_edge_list_rejects_invalid_files(tmp_path, text, says):
 def test_long_edge_list_with_too_many_nodes_is_rejected_early(tmp_path, monkeypatch):
     file = tmp_path / "edges.csv"
     file.write_text("source,target\n" + "".join(f"{i},{i + 1}\n" for i in range(400)))
-    monkeypatch.setattr("gossipsim.network.edges._PREVIEW_BYTES", 500)
+    monkeypatch.setattr("gossipsim.network.graph_files.reading._PREVIEW_BYTES", 500)
     check_growth("gossipsim.network.edge_list", {"path": str(file)}, 401)
     with pytest.raises(ValueError, match=r"edges.csv has \d\d nodes in its first .* but network.nodes is 8"):
         check_growth("gossipsim.network.edge_list", {"path": str(file)}, 8)

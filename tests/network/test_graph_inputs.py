@@ -4,6 +4,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
+from gossipsim import ExperimentWarning
 from gossipsim.network import Network, PairwiseGossip, edge_list, karate
 
 WEIGHTS = 0.9 * np.eye(4) + 0.05 * nx.to_numpy_array(nx.cycle_graph(4))
@@ -11,9 +12,9 @@ WEIGHTS = 0.9 * np.eye(4) + 0.05 * nx.to_numpy_array(nx.cycle_graph(4))
 
 @pytest.fixture
 def read(tmp_path):
-    def read_text(text):
+    def read_text(text, **options):
         (tmp_path / "graph").write_text(text)
-        return edge_list(str(tmp_path / "graph"))
+        return edge_list(str(tmp_path / "graph"), **options)
 
     return read_text
 
@@ -74,3 +75,68 @@ def test_weights_in_graph_files_are_reported(read, generate):
 def test_weights_below_a_random_topology_are_reported():
     network = Network(4, PairwiseGossip(4, graph=nx.from_numpy_array(WEIGHTS)))
     assert "weights of its edges are ignored" in network.problems(frozenset())[1][0]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "\n".join(nx.generate_gml(nx.DiGraph([(0, 1), (1, 2), (2, 1)]))),
+        "# Directed graph\n0 1\n1 2\n2 1\n",
+        "Source,Target,Type\n0,1,Directed\n1,2,Undirected\n",
+        "*Vertices 3\n1 a\n2 b\n3 c\n*Arcs\n1 2\n*Edges\n2 3\n",
+        "3\n0 1 0\n0 0 1\n0 1 0\n",
+        "x,y,z\n0,1,0\n0,0,1\n0,1,0\n",
+        "x 0 1 0\ny 0 0 1\nz 0 1 0\n",
+    ],
+)
+def test_declared_directions_are_followed_or_reported(read, text):
+    assert sorted(read(text, directed="auto").edges) == [(0, 1), (1, 2), (2, 1)]
+    with pytest.warns(ExperimentWarning, match="ignores the directions"):
+        graph = read(text)
+    assert (list(graph.edges(data=True)), graph.graph) == ([(0, 1, {}), (1, 2, {})], {})
+
+
+def test_attributes_are_kept_or_reported(read):
+    text = "from,to,speed\nx,y,5\ny,x,5\ny,z,2\ny,z,2\n"
+    graph = read(text, directed="auto")
+    assert list(graph.edges(data="speed")) == [(0, 1, 5), (1, 2, 2), (1, 2, 2)]
+    assert dict(graph.nodes(data="name")) == dict(enumerate("xyz"))
+    assert "only some edges in both directions" in list_warnings(graph)[0]
+    with pytest.warns(ExperimentWarning, match="speed"):
+        read(text)
+
+
+def test_format_settles_an_ambiguous_square(read):
+    text = "0 1 2\n1 0 3\n2 3 0\n"
+    with pytest.raises(ValueError, match=r"could be a matrix.*format="):
+        read(text)
+    assert list(read(text, format="matrix").edges) == [(0, 1), (0, 2), (1, 2)]
+    assert list(read(text, format="edges").edges) == [(0, 1), (2, 3)]
+
+
+@pytest.mark.parametrize(
+    ("text", "says"),
+    [
+        (",x,y\nx,0,?\ny,1,0\n", ":2: the matrix has '?'"),
+        (",x,y\nx,0,1\nz,1,0\n", "row 'z' but no such column"),
+        ("1 -1\n-1 1\n", "no negative entries"),
+        ("0 1 1 0\n1 0 1 1\n", "not a square matrix"),
+        pytest.param(("0 " * 3000 + "\n") * 2, "at most 2048 nodes", id="wide"),
+        pytest.param("0 1\n" * 6000, "exceeds the limit", id="long"),
+    ],
+)
+def test_invalid_and_large_matrices_are_refused(read, text, says, monkeypatch):
+    monkeypatch.setattr("gossipsim.network.graph_files.reading.MAX_BYTES", 20_000)
+    with pytest.raises(ValueError) as error:
+        read(text, format="matrix")
+    assert says in str(error.value)
+
+
+@pytest.mark.parametrize("weight", ["", "n/a", "1.500,5"])
+def test_weights_that_are_not_numbers_are_refused(read, weight):
+    with pytest.raises(ValueError, match="from '1' to '2' has the weight"):
+        read(f"source;target;weight\n0;1;2\n1;2;{weight}\n", directed="auto")
+
+
+def test_metis_keeps_a_last_node_without_edges(read):
+    assert dict(read("4 2\n2\n1 3\n2\n\n \n").degree) == {0: 1, 1: 2, 2: 1, 3: 0}

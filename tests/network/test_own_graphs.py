@@ -46,6 +46,11 @@ def test_listed_graphs_take_turns():
     assert np.array_equal(read_matrices(network, range(8)), [np.full((4, 4), 0.25), STAR_W, np.eye(4), np.eye(4)] * 2)
 
 
+def test_path_follows_the_file(tmp_path):
+    nx.write_gml(nx.DiGraph(SHIFT), tmp_path / "graph.gml")
+    assert np.array_equal(nx.to_numpy_array(build_network(plan(topology=tmp_path / "graph.gml")).graph(0)), SHIFT)
+
+
 def test_swept_matrices_have_their_own_graphs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     data = torch.randn(8, 2), torch.randn(8, 1)

@@ -1,0 +1,100 @@
+"""The cells of a text file, the names of nodes, and the edges that every reader returns."""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+from gossipsim.files.cells import parse_number
+from gossipsim.files.columns import normalize_integer
+from gossipsim.files.paths import FileError
+from gossipsim.files.text_table import Lines
+from gossipsim.network.topologies import Graph
+
+ATTRIBUTES = r"\{[^{}\n]*\}[ \t]*$"  # what networkx.write_edgelist adds
+FORMAT_ADVICE = 'pass format="matrix", "adjacency_list" or "edges" to gossipsim.network.edge_list'
+IGNORED_WEIGHTS = "the weights in the file are ignored; set network.weights, for example to gossipsim.network.FromFile"
+
+
+@dataclass(frozen=True)
+class Edges:
+    """The contents of a file.
+
+    Attributes:
+        nodes: The names of the nodes, in order.
+        links: Sender, receiver and attributes of each edge.
+        notes: Guesses of the reader. Their text enters the keys of runs.
+        hint: Another way to read the first line, for errors about the size or the components of the graph.
+        directed: Whether the file declares directions; None if it declares nothing.
+        parsed: The graph that networkx read, with the attributes of the nodes.
+    """
+
+    nodes: list[str]
+    links: list[tuple[str, str, dict[str, Any]]]
+    notes: list[str] = field(default_factory=list)
+    hint: str = ""
+    directed: bool | None = None
+    parsed: Graph | None = None
+
+
+@dataclass(frozen=True)
+class Cells:
+    """`rows` of a file without empty outer columns; `lines` are their numbers."""
+
+    path: str
+    rows: list[list[str]]
+    lines: list[int]
+
+    @classmethod
+    def from_text(cls, path: str, text: str) -> Cells:
+        """The rows of a text, without comments and without the attributes that networkx adds."""
+        text = re.sub(ATTRIBUTES, "", text, flags=re.MULTILINE) if "{" in text else text
+        try:
+            numbered_rows = list(Lines(path, text.encode(), comments=True).rows())
+        except csv.Error as error:
+            raise FileError(f"{path}: {error}") from error
+        first = min((next(i for i, cell in enumerate(row) if cell) for row, _ in numbered_rows), default=0)
+        stop = max(
+            (len(row) - next(i for i, cell in enumerate(reversed(row)) if cell) for row, _ in numbered_rows), default=0
+        )
+        return cls(path, [row[first:stop] for row, _ in numbered_rows], [line for _, line in numbered_rows])
+
+    def make_error(self, row: int, message: str) -> FileError:
+        """An error about a row, to be raised: file, line, message."""
+        return FileError(f"{self.path}:{self.lines[row]}: {message}")
+
+
+def normalize_number(name: str) -> str | None:
+    """An integer without decimals, any other number as it is written, or None if `name` is not a number.
+
+    >>> normalize_number("3.000e+00"), normalize_number("3,0"), normalize_number("1.5"), normalize_number("n3")
+    ('3', '3', '1.5', None)
+    """
+    with_point = name.replace(",", ".")
+    return normalize_integer(with_point) or (name if parse_number(with_point) is not None else None)
+
+
+def normalize_name(name: str) -> str:
+    """The name of a node. Integers are compared by value."""
+    return normalize_number(name) or name
+
+
+def parse_value(cell: str) -> float | None:
+    """The number in a cell, with a decimal point or comma."""
+    return parse_number(cell.replace(",", "."))
+
+
+def sort_nodes(names: Iterable[str]) -> list[str]:
+    """Distinct names: ascending if all are integers, otherwise in order of appearance."""
+    nodes = list(dict.fromkeys(names))
+    if all(map(str.isdecimal, nodes)):
+        nodes.sort(key=int)
+    return nodes
+
+
+def note_weights(weights: Iterable[str]) -> list[str]:
+    """A note if the weights differ."""
+    return [IGNORED_WEIGHTS] if len(set(weights)) > 1 else []
