@@ -7,7 +7,6 @@ functions that would be called. The search follows names through the user's code
 from __future__ import annotations
 
 import argparse
-import copyreg
 import functools
 import gc
 import hashlib
@@ -15,6 +14,7 @@ import inspect
 import io
 import math
 import os
+import re
 import sys
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
@@ -305,8 +305,10 @@ def _list_parts(value: Any) -> list[Any] | None:  # noqa: PLR0911  one case afte
         return [part for part in gc.get_referents(value) if part is not vars(value) and not isinstance(part, type)]
     if isinstance(value, functools.cached_property):
         return [value.func]
-    if reduce := copyreg.dispatch_table.get(type(value)):  # such as a regular expression, or `numpy.tanh`
-        return [reduce(value)]
+    if isinstance(value, re.Pattern):
+        return [value.pattern, value.flags]
+    if type(value).__name__ in ("ufunc", "UnionType", "finfo"):  # such as `numpy.tanh`
+        return [repr(value)]
     if isinstance(value, BuiltinMethodType) and isinstance(value.__self__, dict | list | set):
         return [value.__name__, value.__self__]
     if inspect.ismethod(value):  # such as `random.uniform`, whose generator each run seeds
