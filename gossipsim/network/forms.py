@@ -31,8 +31,8 @@ def adjacency(matrix: Any) -> Graph:
         raise ValueError(f"{problem}; for a list of edges, write networkx.from_edgelist(edges)") from error
     if (A.data < 0).any():
         raise ValueError("an adjacency matrix has no negative entries; for the edges alone, write matrix != 0")
-    kind = nx.DiGraph if (A - A.T).nnz else nx.Graph
-    graph: Graph = nx.from_scipy_sparse_array(A, create_using=kind)
+    empty: Graph = nx.DiGraph() if (A - A.T).nnz else nx.Graph()
+    graph: Graph = nx.from_scipy_sparse_array(A, create_using=empty)
     return graph
 
 
@@ -65,4 +65,4 @@ def find_needed_graph(mixing: Any) -> Graph | None:
     receivers, senders = W.nonzero()
     if np.isin(abs(receivers - senders), (0, 1, W.shape[0] - 1)).all():
         return None
-    return adjacency(W.T != 0)
+    return adjacency(W.T.astype(bool))

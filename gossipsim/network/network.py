@@ -413,7 +413,8 @@ class Network:
         W = self.matrix(0)
         if "weight" in names:
             numbers = self._get_node_numbers(graph)
-            edges = [edge for edge in graph.edges(data="weight", default=1) if isinstance(edge[2], Real)]
+            weighted: list[Any] = list(graph.edges(data="weight", default=1))
+            edges = [edge for edge in weighted if isinstance(edge[2], Real)]
             senders, receivers = ([numbers[edge[end]] for edge in edges] for end in (0, 1))
             weights = [float(weight) for *_, weight in edges]
             if np.allclose(W[receivers, senders], weights) or np.allclose(W[senders, receivers], weights):

@@ -231,7 +231,7 @@ class EdgeWeights:
     def __call__(self, graph: Graph, /) -> Matrix:
         if self.attribute != "weight" and graph.edges and not nx.get_edge_attributes(graph, self.attribute):
             raise ValueError(f"no edge has the attribute {self.attribute!r}")
-        A = as_matrix(nx.to_scipy_sparse_array(graph, weight=self.attribute, dtype=np.float64).T)
+        A = as_matrix(nx.to_scipy_sparse_array(graph, weight=self.attribute, dtype=np.dtype(float)).T)
         if A.diagonal().any():  # without self-loops, the nodes of a matching would only swap their rows
             W, _ = restore_unit_sums(A)
             if any(abs(W.sum(axis=axis) - 1).max() <= TOLERANCE for axis in (0, 1)):

@@ -101,7 +101,7 @@ def _read_dictionary(line: str) -> dict[str, Any]:
         return {}
     literal = re.sub(r"\bnp\.\w+\(", "(", match[0])  # numpy writes np.float64(0.5)
     try:
-        return dict(nx.parse_edgelist([f"u v {literal}"], comments=None).edges["u", "v"])
+        return dict(nx.parse_edgelist([f"u v {literal}"], comments=None).edges["u", "v"])  # type: ignore[call-overload]
     except TypeError:
         return {"attributes": match[0]}
 
