@@ -37,7 +37,7 @@ FOLKLORE = {
         "torus",
         "two_cliques",
     },
-    "weights": {"FromFile", "Lazy", "Own", "Uniform"},
+    "weights": {"EdgeWeights", "FromFile", "Lazy", "Own", "Uniform"},
     "partition": {"ByColumn", "ByGroup", "FromFile", "IID", "Sorted"},
     "compression": {"Identity"},
     "optimizer": {"ProximalSGD"},
