@@ -72,6 +72,7 @@ class Evidence:
         epsilon: Machine epsilon of its parameters.
         has_objective: Whether `train_loss` is the whole objective. It lacks a regularizer whose value is unknown.
         tol: The user's tolerance, which replaces the default criteria.
+        has_estimates: Whether the evaluations before the last one may have used subsets of the samples.
     """
 
     history: Sequence[Record]
@@ -79,6 +80,7 @@ class Evidence:
     epsilon: float
     has_objective: bool = True
     tol: float | None = None
+    has_estimates: bool = False
 
     def judge(self) -> Verdict:
         """The verdict.
@@ -145,7 +147,8 @@ class Evidence:
     def _is_gap_small(self) -> bool:
         """The gap oscillates, and an earlier one still holds unless the loss has risen since."""
         loss = self._last("train_loss")
-        bounds = [_read(record, "fw_gap") + max(0.0, loss - _read(record, "train_loss")) for record in self.history]
+        exact = self.history[-1:] if self.has_estimates else self.history
+        bounds = [_read(record, "fw_gap") + max(0.0, loss - _read(record, "train_loss")) for record in exact]
         return any(bound <= ACCURACY * self._decrease + self._loss_rounding for bound in bounds)
 
     def _is_gradient_small(self) -> bool:

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from gossipsim.engines.node import restore_scheduler, scheduler_to_tree
 from gossipsim.results import Modes, mode_of
-from gossipsim.results.convergence import is_within_tolerance
+from gossipsim.results.convergence import get_measure, is_within_tolerance
 from gossipsim.results.metrics import RELATIVE, WITHIN_ROUND, format_unknown_mode
 from gossipsim.results.selection import is_reached
 from gossipsim.spec import did_you_mean
@@ -132,14 +132,31 @@ class MetricWatcher(Callback):
 
 
 class ToleranceStopper(Callback):
-    """Completes a run at the first evaluation that is optimal within a tolerance."""
+    """Completes a run at the first evaluation that is optimal within a tolerance.
+
+    Attributes:
+        estimate: The measure of optimality in the last evaluation on subsets, or None.
+    """
 
     def __init__(self, tol: float) -> None:
         self._tol = tol
+        self.estimate: float | None = None
 
     def on_evaluation(self, run: Training, record: Mapping[str, Any]) -> None:
         if is_within_tolerance(record, self._tol):
-            run.stop()
+            run.total = run.step  # without a delay: such an evaluation has used all samples
+
+    def may_be_met(self, record: Mapping[str, Any]) -> bool:
+        """Whether an evaluation on subsets suggests that the tolerance is met. It must see each of them."""
+        name = get_measure(record)
+        if name is None:
+            return False
+        previous = self.estimate
+        self.estimate = record[name]
+        if is_within_tolerance(record, self._tol):
+            return True
+        # At the optimum, the estimate is its sampling error and not zero. It stops changing, though.
+        return previous is not None and is_within_tolerance({**record, name: record[name] - previous}, self._tol)
 
 
 class TargetStopper(Callback):

@@ -228,7 +228,7 @@ class Evaluator:
         }
         for data in held_out.values():
             self._metrics.find_chunk_sizes(data)
-        if self._optimum is not None or self._oracles.is_constrained:  # gaps to the optimum need the exact objective
+        if self._optimum is not None:  # gaps to the optimum need the exact objective
             return self._shards, held_out
         per_node = math.ceil(samples / self.world.nodes)
         return [

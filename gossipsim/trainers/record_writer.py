@@ -138,7 +138,7 @@ class RecordWriter:
         self.timer.begin_evaluation()
         self.round_ends.begin_evaluation(is_marked=self._is_within_round())
         record, local_metrics = self._evaluate(state)
-        if self.evaluator.plan.samples is not None and not is_last and self.callbacks.targets.are_reached(record):
+        if self.evaluator.plan.samples is not None and not is_last and self.callbacks.may_end_run(record):
             self.evaluator.use_subsets(False)  # all samples decide whether the run ends
             record, local_metrics = self._evaluate(state)
         self.round_ends.write("history", record)

@@ -97,7 +97,9 @@ class ResultWriter:
         regularizer = run.nodes.oracles.regularizer
         has_objective = regularizer is None or regularizer.has_value
         size = max(start_norm, end_norm)
-        return Evidence(run.recorder.history, size, torch.finfo(rows.dtype).eps, has_objective, run.trainer.tol).judge()
+        epsilon = torch.finfo(rows.dtype).eps
+        has_estimates = run.trainer.eval_samples is not None
+        return Evidence(run.recorder.history, size, epsilon, has_objective, run.trainer.tol, has_estimates).judge()
 
     def _describe(self, strategy_warnings: list[str]) -> dict[str, Any]:
         """The fields of summary.json that say what was trained, and the warnings."""

@@ -38,6 +38,7 @@ class RunCallbacks:
 
         self.of_user = trainer.callbacks
         self.targets = TargetStopper(trainer.until, evaluator.modes)
+        self._tolerance = None if trainer.tol is None else ToleranceStopper(trainer.tol)
         self.watcher: MetricWatcher | None = None
         if components.watched:
             self.watcher = MetricWatcher(
@@ -66,13 +67,18 @@ class RunCallbacks:
             callbacks.append(self.watcher)
         if trainer.until:
             callbacks.append(self.targets)
-        if trainer.tol is not None:
-            callbacks.append(ToleranceStopper(trainer.tol))
+        if self._tolerance is not None:
+            callbacks.append(self._tolerance)
         return callbacks
 
     def merges_now(self) -> bool:
         """Whether the current step ends with the final merge."""
         return self._merges and self._training.step >= self._training.total
+
+    def may_end_run(self, record: Mapping[str, Any]) -> bool:
+        """Whether an evaluation on subsets suggests that `until` or `tol` ends the run."""
+        may_meet_tolerance = self._tolerance is not None and self._tolerance.may_be_met(record)
+        return self.targets.are_reached(record) or may_meet_tolerance
 
     def on_start(self) -> None:
         for callback in self._callbacks:
@@ -105,6 +111,8 @@ class RunCallbacks:
     def state_dict(self) -> dict[str, Tree]:
         """The callbacks' entries of a checkpoint."""
         state: dict[str, Tree] = {"start": self.targets.start}
+        if self._tolerance is not None and self._tolerance.estimate is not None:
+            state["estimate"] = self._tolerance.estimate
         if self.watcher is not None:
             state["watch"] = self.watcher.state_dict()
         if self.of_user:
@@ -118,6 +126,8 @@ class RunCallbacks:
 
     def load_state_dict(self, state: Tree) -> None:
         self.targets.start = state.get("start", {})
+        if self._tolerance is not None:
+            self._tolerance.estimate = state.get("estimate")
         if self.watcher is not None:
             self.watcher.load_state_dict(state["watch"])
         if self.of_user:

@@ -92,7 +92,8 @@ class SupervisedTrainer:
             `epsilon` is a budget instead: the run completes at the last step that does not exceed it.
         label_smoothing: Weight of the uniform distribution in the targets of cross-entropy. Evaluations do not use it.
         eval_samples: Size of the fixed random subset of each data set that is evaluated during training. The last
-            evaluation uses all samples. null always uses all.
+            evaluation uses all samples, and so does one that may end the run by `until` or `tol`. If the optimum is
+            known, the training set stays whole. null always uses all.
         ema: Decay per step of an exponential moving average of the parameters, such as 0.999. Evaluations add its
             metrics, such as `ema_test_accuracy`. Training does not change.
         initial: Initial weights: a state dict in a .pt or .safetensors file, or a model.
@@ -162,8 +163,8 @@ class SupervisedTrainer:
             raise ValueError(f'precision must be "full" with dtype "{dtype}", got {precision!r}')
         if not isinstance(initial, str | torch.nn.Module | None):
             raise ValueError(f"initial must be the path of a file or a torch.nn.Module, got a {type(initial).__name__}")
-        if tol is not None and (merge or privacy is not None or eval_samples is not None):
-            raise ValueError("tol cannot be combined with merge, privacy or eval_samples; remove one of them")
+        if tol is not None and (merge or privacy is not None):
+            raise ValueError("tol cannot be combined with merge or privacy; remove one of them")
         check_device(device)
         if checkpoint_every is not None:
             CheckpointFrequency.of(checkpoint_every)  # raises for an invalid interval

@@ -10,14 +10,14 @@ FAST = 0.4**K
 ONE = np.ones(len(K))
 
 
-def judge(unit=1.0, *, epsilon=2.2e-16, has_objective=True, tol=None, **columns):
+def judge(unit=1.0, *, epsilon=2.2e-16, has_objective=True, tol=None, has_estimates=False, **columns):
     columns = {"step": 50 * K, "consensus": 0 * K} | columns
     history = [{name: values[k] for name, values in columns.items()} for k in K]
     for record in history:
         for name, value in record.items():
             if name != "step" and value is not None:
                 record[name] = value * (unit**2 if name == "consensus" else unit)
-    return Evidence(history, unit, epsilon, has_objective, tol and tol * unit).judge()
+    return Evidence(history, unit, epsilon, has_objective, tol and tol * unit, has_estimates).judge()
 
 
 CASES = {
@@ -39,6 +39,10 @@ CASES = {
     "small gap": ("converged", {"train_loss": FAST, "fw_gap": FAST}),
     "large gap": ("still improving", {"train_loss": 1 / (K + 1), "fw_gap": 1 / (K + 1)}),
     "gap was small": ("converged", {"train_loss": 0.01**K, "fw_gap": 0.01**K + (K > 15) / 2}),
+    "estimate of the gap was small": (
+        "still improving",
+        {"train_loss": 0.01**K, "fw_gap": 0.01**K + (K > 15) / 2, "has_estimates": True},
+    ),
     "loss rose after a small gap": ("stalled", {"train_loss": 0.01**K + (K > 15) / 2, "fw_gap": 0.01**K + (K > 15)}),
     "negative gap": ("still improving", {"train_loss": FAST, "fw_gap": -FAST}),
     "negative gap within tol": ("still improving", {"train_loss": FAST, "fw_gap": -FAST, "tol": 1e-3}),
