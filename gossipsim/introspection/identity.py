@@ -227,7 +227,8 @@ def _is_misnamed(definition: Any) -> bool:
 def _reduce_object(value: Any) -> tuple[Any, ...]:
     for (module, name), ignored in _HASHED_BY_ATTRIBUTES.items():
         if _is_torch_subclass(type(value), module, name):
-            return type(value), vars(value) | dict.fromkeys(ignored)
+            attributes = value.__key_state__() if hasattr(type(value), "__key_state__") else vars(value)
+            return type(value), attributes | dict.fromkeys(ignored)
     if _is_torch_subclass(type(value), "nn", "Module") and hasattr(value, "parametrizations"):  # cannot be pickled
         return type(value).__bases__, vars(value)
     if value is os.environ:  # the variables that a function reads are among its settings

@@ -8,7 +8,8 @@ All singular values of a step are equal, whatever those of the gradient. For a w
 c = sqrt(max(1, A/B)) ("original") or 0.2 sqrt(max(A, B)) ("match_rms_adamw": steps as long as those of AdamW, so its
 learning rates can be reused). The weight of a convolution is the matrix (out, in k k).
 Steps on first convolutions are therefore longer than in github.com/KellerJordan/Muon: 1.89 times for the shape
-32 x 1 x 3 x 3, and 1.54 times for 64 x 3 x 3 x 3.
+32 x 1 x 3 x 3, and 1.54 times for 64 x 3 x 3 x 3. In a stack (experts, out, in), each matrix takes its own step; see
+:mod:`gossipsim.optim.constraints.stacks`.
 
 In a network, orthogonalization ignores the length of local gradients. Local steps followed by gossip converge to the
 wrong point if the nodes' data differ, even on a complete graph: for the losses (x - 0)^2, (x - 0)^2 and (x - 3)^2 to
@@ -32,7 +33,8 @@ from torch import Tensor, nn
 from torch.optim.adam import adam
 
 from gossipsim.optim.constrained import Params, split_rows
-from gossipsim.optim.constraints.base import as_matrices, make_rows_contiguous, matrix_shape
+from gossipsim.optim.constraints.base import Place, as_matrices, make_rows_contiguous
+from gossipsim.optim.constraints.stacks import is_stack
 from gossipsim.optim.orthogonalize import Method, check_method, orthogonalize_all
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.optim.roles import Roles, choose_by_role
@@ -41,7 +43,7 @@ from gossipsim.spec.ranges import Momentum, NonNegative
 _DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
 
 
-def muon_groups(model: nn.Module, *, head: bool = False) -> list[dict[str, Any]]:
+def muon_groups(model: nn.Module, *, head: bool = False, stacks: bool | None = None) -> list[dict[str, Any]]:
     """Splits a model's trainable parameters into groups for Muon and Adam (``use_muon``); empty groups are left out.
 
     Muon updates the weights with two or more dimensions, except embeddings and the output layer, unless that is the
@@ -50,6 +52,7 @@ def muon_groups(model: nn.Module, *, head: bool = False) -> list[dict[str, Any]]
     Args:
         model: The model.
         head: Whether Muon updates the output layer, too.
+        stacks: As for :class:`Muon`. The group's ``stacks`` has the answer for each of its parameters.
 
     >>> from gossipsim.models import MLP
     >>> model = MLP(input_shape=(1, 8, 8), num_classes=10, hidden=[32])
@@ -67,8 +70,11 @@ def muon_groups(model: nn.Module, *, head: bool = False) -> list[dict[str, Any]]
         return [p in muon_params for p in trainable]
 
     methods = list(zip(trainable, choose_by_role(model, choose_methods, lambda _: "Muon"), strict=True))
-    groups = [
-        {"params": [p for p, uses_muon in methods if uses_muon], "use_muon": True},
+    matrices = [p for p, uses_muon in methods if uses_muon]
+    names = {p: name for name, p in model.named_parameters()}
+    are_stacks = [is_stack(Place.of(names[p], model), stacks) for p in matrices]
+    groups: list[dict[str, Any]] = [
+        {"params": matrices, "use_muon": True, "stacks": are_stacks},
         {"params": [p for p, uses_muon in methods if not uses_muon], "use_muon": False},
     ]
     return [group for group in groups if group["params"]]
@@ -82,7 +88,8 @@ class Muon(torch.optim.Optimizer):
             ``lr``, ``weight_decay``, ``momentum``, ... for Muon, ``lr``, ``betas``, ``eps`` and ``weight_decay`` for
             Adam. Other groups are split, two or more dimensions to Muon, and have the options below. Use
             :meth:`for_model` or :func:`muon_groups` to recognize the output layer and embeddings.
-        lr: Muon's learning rate. Schedulers scale it and `adam_lr` alike.
+        lr: Muon's learning rate. Most schedulers scale it and `adam_lr` alike. OneCycleLR and CyclicLR replace both,
+            so give them a rate per group: ``max_lr=[0.02, 0.003]``.
         momentum: mu in [0, 1), the weight of the old value.
         nesterov: Whether to orthogonalize mu M + (1 - mu) g instead of M.
         weight_decay: Decoupled weight decay of Muon's parameters.
@@ -95,6 +102,8 @@ class Muon(torch.optim.Optimizer):
         adam_betas: Coefficients of Adam's running averages.
         adam_eps: Adam's constant for numerical stability.
         adam_weight_decay: Decoupled weight decay of the other parameters.
+        stacks: Whether parameters with three or more dimensions are stacks of matrices (..., outputs, inputs), rather
+            than convolutions. None: their modules decide, which only :meth:`for_model` knows. Groups can set it, too.
         head: Whether Muon updates the output layer, too. Only for :meth:`for_model`.
 
     Raises:
@@ -107,6 +116,10 @@ class Muon(torch.optim.Optimizer):
 
     stacked: bool = False
     """Whether parameters are (rows, *shape), see :mod:`gossipsim.optim.stacking`."""
+
+    _stacks: bool | None = None
+    _stack_positions: frozenset[tuple[int, int]] = frozenset()
+    """The index of the group and of the parameter, for each stack of matrices. Loading a state leaves it as it is."""
 
     def __init__(
         self,
@@ -123,7 +136,10 @@ class Muon(torch.optim.Optimizer):
         adam_betas: tuple[Momentum, Momentum] = (0.9, 0.999),
         adam_eps: NonNegative = 1e-8,
         adam_weight_decay: NonNegative = 0.0,
+        stacks: bool | None = None,
     ) -> None:
+        if stacks is not None:  # attributes enter the keys of runs
+            self._stacks = stacks
         self._muon_options: dict[str, Any] = {
             "lr": lr,
             "momentum": momentum,
@@ -143,11 +159,12 @@ class Muon(torch.optim.Optimizer):
         _check_group(self._muon_options, use_muon=True)
         _check_group(self._adam_options, use_muon=False)
         super().__init__(params, {"lr": lr})
+        self.defaults["momentum"] = momentum  # OneCycleLR and CyclicLR look for it; the groups of Adam have none
 
     @classmethod
     def for_model(cls, model: nn.Module, *, head: bool = False, **params: Any) -> Self:
         """Creates the optimizer for a model's trainable parameters, split by :func:`muon_groups`."""
-        return cls(muon_groups(model, head=head), **params)
+        return cls(muon_groups(model, head=head, stacks=params.get("stacks")), **params)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Adds a group as in torch; one without `use_muon` is split."""
@@ -160,8 +177,22 @@ class Muon(torch.optim.Optimizer):
                     f"{misplaced}: not an option of a group with use_muon={group['use_muon']}; its options are "
                     f"{', '.join(defaults)}"
                 )
-            super().add_param_group(defaults | group)
+            options = defaults | group
+            stacks = options.pop("stacks", self._stacks)
+            super().add_param_group(options)
             _check_group(self.param_groups[-1], use_muon=group["use_muon"])
+            if group["use_muon"]:
+                self._note_stacks(stacks)
+
+    def _note_stacks(self, stacks: bool | list[bool] | None) -> None:
+        """Finds the stacks of matrices in the last group."""
+        group = self.param_groups[-1]
+        count = len(group["params"])
+        names = group.get("param_names") or [""] * count
+        answers = stacks if isinstance(stacks, list) else [stacks] * count
+        for index, (name, p, answer) in enumerate(zip(names, group["params"], answers, strict=True)):
+            if is_stack(Place(name, tuple(p.shape)), answer):
+                self._stack_positions |= {(len(self.param_groups) - 1, index)}
 
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
@@ -170,16 +201,16 @@ class Muon(torch.optim.Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        for group in self.param_groups:
-            params = [p for p in group["params"] if p.grad is not None]
+        for group_index, group in enumerate(self.param_groups):
             if not group["use_muon"]:
-                self._step_adam(params, group)
+                self._step_adam([p for p in group["params"] if p.grad is not None], group)
                 continue
-            for p in params:
-                self._step_muon(p, p.grad, group)
+            for index, p in enumerate(group["params"]):
+                if p.grad is not None:
+                    self._step_muon(p, p.grad, group, (group_index, index) in self._stack_positions)
         return loss
 
-    def _step_muon(self, p: Tensor, g: Tensor, group: dict[str, Any]) -> None:
+    def _step_muon(self, p: Tensor, g: Tensor, group: dict[str, Any], stacks: bool) -> None:
         state = self.state[p]
         if not state:
             state["momentum"] = torch.zeros_like(p)
@@ -191,10 +222,11 @@ class Muon(torch.optim.Optimizer):
         for x, gradient, m in split_rows(rows, self.stacked):
             m.lerp_(gradient, 1 - group["momentum"])
             u = gradient.lerp(m, group["momentum"]) if group["nesterov"] else m
-            D = orthogonalize_all(as_matrices(u), group["orthogonalization"], steps=group["ns_steps"], dtype=dtype)
+            matrices = as_matrices(u, stacks)
+            D = orthogonalize_all(matrices, group["orthogonalization"], steps=group["ns_steps"], dtype=dtype)
             if group["weight_decay"]:
                 x.mul_(1 - group["lr"] * group["weight_decay"])
-            x.add_(D.view(x.shape), alpha=-group["lr"] * _compute_lr_factor(group["adjust_lr"], x[0]))
+            x.add_(D.view(x.shape), alpha=-group["lr"] * _compute_lr_factor(group["adjust_lr"], *D.shape[1:]))
 
     def _step_adam(self, params: list[Tensor], group: dict[str, Any]) -> None:
         for p in params:
@@ -225,12 +257,16 @@ class Muon(torch.optim.Optimizer):
     def __getstate__(self) -> dict[str, Any]:
         names = ("_muon_options", "_adam_options", "stacked")
         attributes = {name: getattr(self, name) for name in names}
+        attributes |= {name: vars(self)[name] for name in ("_stacks", "_stack_positions") if name in vars(self)}
         return {**super().__getstate__(), **attributes}
 
+    def __key_state__(self) -> dict[str, Any]:
+        """The attributes that enter the keys of runs. The momentum is among the options already."""
+        return vars(self) | {"defaults": {name: value for name, value in self.defaults.items() if name != "momentum"}}
 
-def _compute_lr_factor(rule: str, p: Tensor) -> float:
+
+def _compute_lr_factor(rule: str, rows: int, columns: int) -> float:
     """The factor c, see the top of this module."""
-    rows, columns = matrix_shape(p.shape)
     if rule == "original":
         return math.sqrt(max(1, rows / columns))
     return 0.2 * math.sqrt(max(rows, columns))

@@ -21,6 +21,8 @@ The oracles are those of balls with radius rho in the layer's norm; `in` and `ou
 | Embedding   | sqrt(out) g_i/norm(g_i), rows         | RowNormBall(rho sqrt(out))         | (tokens, out): ColNorm^T  |
 | BiasRMS     | g/rms(g)                              | L2(rho sqrt(numel))                | biases, gains             |
 
+In a stack (experts, out, in), each matrix has the ball of a linear layer.
+
 One node: the cited method with exact orthogonalization. The authors' Newton-Schulz iteration leaves the ball by up to
 20 % (``method="newton_schulz"``). Scion with SpectralBall(rho) is Muon without Nesterov momentum: Muon's learning rate
 times its weight decay is lr here, and its c/wd is rho. In a network it needs gradient tracking if the nodes' data
@@ -35,14 +37,15 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Literal, Self
 
 from torch import Tensor, nn
 
 from gossipsim.optim.constrained import Block, LmoOptimizer, Member, Params, Sets
 from gossipsim.optim.constraints import L2, ColumnNormBall, ConstraintSet, Linf, RowNormBall, SpectralBall
-from gossipsim.optim.constraints.base import matrix_shape
+from gossipsim.optim.constraints.base import Place, matrix_shape
+from gossipsim.optim.constraints.stacks import is_convolution, is_stack
 from gossipsim.optim.orthogonalize import Method
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.optim.roles import Role, Roles, choose_by_role
@@ -67,7 +70,9 @@ _NORMS: dict[str, Callable[[Sequence[int], float, Method], ConstraintSet]] = {
 }
 
 
-def scion_set(norm: Norm, shape: Sequence[int], radius: float = 1.0, method: Method = "exact_fast") -> ConstraintSet:
+def scion_set(
+    norm: Norm, shape: Sequence[int], radius: float = 1.0, method: Method = "exact_fast", *, stacks: bool | None = None
+) -> ConstraintSet:
     """The ball in one of Scion's norms, see the top of this module.
 
     Args:
@@ -75,9 +80,10 @@ def scion_set(norm: Norm, shape: Sequence[int], radius: float = 1.0, method: Met
         shape: Shape of the parameter.
         radius: Radius rho.
         method: Orthogonalization method of spectral balls.
+        stacks: Whether the parameter is a stack of matrices, each of which gets the ball.
 
     Raises:
-        ValueError: For an unknown norm, and a matrix norm for a vector.
+        ValueError: For an unknown norm, a matrix norm for a vector, and a norm of rows or columns for a stack.
 
     >>> scion_set("Sign", (10, 64), radius=16.0)
     Linf(radius=0.25)
@@ -85,7 +91,13 @@ def scion_set(norm: Norm, shape: Sequence[int], radius: float = 1.0, method: Met
     _check_norm("norm", norm)
     if len(shape) < 2 and norm != "BiasRMS":
         raise ValueError(f'norm {norm!r} requires a matrix, but the parameter has shape {tuple(shape)}; use "BiasRMS"')
-    return _NORMS[norm](shape, radius, method)
+    if len(shape) < 3:
+        return _NORMS[norm](shape, radius, method)
+    if stacks and norm in ("ColNorm", "RowNorm", "Embedding"):
+        raise ValueError(f"norm {norm!r} does not support the stack of matrices {tuple(shape)}; use a spectral norm")
+    is_per_matrix = stacks and norm != "BiasRMS"
+    ball = _NORMS[norm](shape[-2:] if is_per_matrix else shape, radius, method)
+    return replace(ball, stacks=stacks) if isinstance(ball, SpectralBall) else ball
 
 
 def _check_norm(field: str, norm: object) -> None:
@@ -122,6 +134,7 @@ def scion_sets(
     output_radius: float | None = None,
     norms: Mapping[Role, Norm] | None = None,
     method: Method = "exact_fast",
+    stacks: bool | None = None,
 ) -> list[ConstraintSet]:
     """The feasible set of each trainable parameter of a model, in the order of ``named_parameters()``.
 
@@ -137,6 +150,8 @@ def scion_sets(
         output_radius: Radius rho of the output layer. None: that of the recipe.
         norms: Norms by role, to override the recipe.
         method: Orthogonalization method of spectral balls.
+        stacks: Whether weights with three or more dimensions are stacks of matrices (..., outputs, inputs), rather than
+            convolutions. None: their modules decide.
 
     Raises:
         ValueError: For an unknown recipe, role or norm.
@@ -151,7 +166,7 @@ def scion_sets(
         if name not in _DEFAULT_NORMS:
             raise ValueError(f"norms: a role is one of {', '.join(map(repr, _DEFAULT_NORMS))}, got {name!r}")
         _check_norm(f"norms: the norm of {name!r}", norm)
-    trainable = [p for p in model.parameters() if p.requires_grad]
+    trainable = {p: name for name, p in model.named_parameters() if p.requires_grad}
 
     def name_recipe(roles: Roles) -> str:
         return roles.architecture if recipe == "auto" else recipe
@@ -164,7 +179,15 @@ def scion_sets(
         return [(by_role[roles.by_parameter[p]], radii[roles.by_parameter[p]]) for p in trainable]
 
     balls = choose_by_role(model, choose_balls, lambda roles: f'Scion with the recipe "{name_recipe(roles)}"')
-    return [scion_set(norm, p.shape, rho, method) for p, (norm, rho) in zip(trainable, balls, strict=True)]
+    sets = []
+    for path, (norm, rho) in zip(trainable.values(), balls, strict=True):
+        place = Place.of(path, model)
+        is_weight = norm not in ("Embedding", "BiasRMS")  # unlike class tokens and scales with three dimensions
+        reading: bool | None = is_weight and is_stack(place, stacks)
+        if is_convolution(place):
+            reading = None  # as in a ball that the user writes
+        sets.append(scion_set(norm, place.shape, rho, method, stacks=reading))
+    return sets
 
 
 class _Scion(LmoOptimizer):
@@ -186,6 +209,7 @@ class _Scion(LmoOptimizer):
         output_radius: float | None = None,
         norms: Mapping[Role, Norm] | None = None,
         method: Method = "exact_fast",
+        stacks: bool | None = None,
         **params: Any,
     ) -> Self:
         """Creates the optimizer for a model's trainable parameters, with `constraint` or the sets of
@@ -194,11 +218,13 @@ class _Scion(LmoOptimizer):
         Raises:
             ValueError: For an invalid recipe, and if `constraint` is combined with a recipe.
         """
-        recipe_args = (recipe, radius, output_radius, norms, method)
+        recipe_args = (recipe, radius, output_radius, norms, method, stacks)
         if constraint is None:
             constraint = scion_sets(model, *recipe_args)
-        elif recipe_args != ("auto", None, None, None, "exact_fast"):
-            raise ValueError("constraint cannot be combined with recipe, radius, output_radius, norms and method")
+        elif recipe_args != ("auto", None, None, None, "exact_fast", None):
+            raise ValueError(
+                "constraint cannot be combined with recipe, radius, output_radius, norms, method and stacks"
+            )
         return super().for_model(model, constraint, **params)
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
@@ -236,6 +262,8 @@ class Scion(_Scion):
         output_radius: Radius rho of the output layer. None: that of the recipe.
         norms: Norms by role ("input", "hidden", "output", "embedding", "vector"), to override the recipe.
         method: Orthogonalization method of spectral balls.
+        stacks: Whether weights with three or more dimensions are stacks of matrices (..., outputs, inputs), rather than
+            convolutions. None: their modules decide.
 
     Raises:
         ValueError: For an argument out of range.
@@ -263,6 +291,8 @@ class UnconstrainedScion(_Scion):
         output_radius: Radius rho of the output layer. None: that of the recipe.
         norms: Norms by role ("input", "hidden", "output", "embedding", "vector"), to override the recipe.
         method: Orthogonalization method of spectral balls.
+        stacks: Whether weights with three or more dimensions are stacks of matrices (..., outputs, inputs), rather than
+            convolutions. None: their modules decide.
 
     Raises:
         ValueError: For an argument out of range.

@@ -99,6 +99,7 @@ _Format = _Dense | _Sparse | _RankOne | _Signs
 def _choose_format(feasible_set: ConstraintSet | None, shape: Size, itemsize: int) -> _Format:
     """The shortest format. A subclass of a built-in set may have other atoms, so types are compared exactly."""
     kind, size, (rows, columns) = type(feasible_set), shape.numel(), matrix_shape(shape)
+    is_stack = len(shape) > 2 and getattr(feasible_set, "stacks", False)  # its atoms have rank one per matrix only
     formats: list[_Format] = [_Dense(size)]
     if kind in (constraints.L1, constraints.ProbabilitySimplex, constraints.UnitSimplex):
         formats.append(_Sparse(size, 1))
@@ -109,7 +110,7 @@ def _choose_format(feasible_set: ConstraintSet | None, shape: Size, itemsize: in
         formats += [_Sparse(size, rows), _Signs(size)]
     elif kind is constraints.Linf:
         formats.append(_Signs(size))
-    elif kind in (constraints.NuclearBall, constraints.Spectraplex):
+    elif kind in (constraints.NuclearBall, constraints.Spectraplex) and not is_stack:
         formats.append(_RankOne(rows, columns))
     return min(formats, key=lambda candidate: candidate.count_bytes(itemsize))
 

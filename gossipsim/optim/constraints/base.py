@@ -258,15 +258,19 @@ def as_matrix(x: Tensor) -> Tensor:
     return x.reshape(matrix_shape(x.shape))
 
 
-def as_matrices(X: Tensor) -> Tensor:
-    """:func:`as_matrix` for every row of X (rows, *shape)."""
+def as_matrices(X: Tensor, stacks: bool | None = False) -> Tensor:
+    """:func:`as_matrix` for every row of X (rows, *shape). With `stacks`, the matrices of all rows' stacks."""
+    if stacks and X.ndim > 3:
+        return X.flatten(0, -3)
     return X.reshape(len(X), *matrix_shape(X.shape[1:]))
 
 
-def matrix_shape(shape: Sequence[int]) -> tuple[int, int]:
-    """The shape of :func:`as_matrix` for a tensor of this shape."""
+def matrix_shape(shape: Sequence[int], stacks: bool | None = False) -> tuple[int, int]:
+    """The shape of :func:`as_matrix` for a tensor of this shape. With `stacks`, that of one matrix of a stack."""
     if len(shape) < 2:
         return math.prod(shape), 1
+    if stacks:
+        return shape[-2], shape[-1]
     return shape[0], math.prod(shape[1:])
 
 

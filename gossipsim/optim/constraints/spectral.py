@@ -1,17 +1,20 @@
 """Sets of matrices defined by singular values or eigenvalues: nuclear and spectral norm balls, and the spectraplex.
 
 Parameters are matrices by `as_matrix`: convolutions are (out, in*k*k). A vector is one column, for which the nuclear
-and the spectral norm are the L2 norm. Nuclear: Jaggi, Revisiting Frank-Wolfe, ICML 2013; spectral: Pethick et al.,
-Training Deep Learning Models with Norm-Constrained LMOs, ICML 2025, arXiv 2502.07529.
+and the spectral norm are the L2 norm. In a stack (experts, out, in), the two balls constrain each matrix by itself.
+
+Nuclear: Jaggi, Revisiting Frank-Wolfe, ICML 2013; spectral: Pethick et al., Training Deep Learning Models with
+Norm-Constrained LMOs, ICML 2025, arXiv 2502.07529.
 """
 
 from __future__ import annotations
 
 import functools
 import math
+from abc import abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import ClassVar
+from dataclasses import dataclass, field, replace
+from typing import Any, ClassVar, Self
 
 import numpy as np
 import torch
@@ -19,6 +22,7 @@ from torch import Tensor
 
 from gossipsim.optim.constraints.base import (
     NormBall,
+    Place,
     Radius,
     Scaled,
     VectorSet,
@@ -30,6 +34,7 @@ from gossipsim.optim.constraints.base import (
     stable_norm,
 )
 from gossipsim.optim.constraints.projection import FEASIBLE_ULPS, clip_to_sum, project_with
+from gossipsim.optim.constraints.stacks import is_stack
 from gossipsim.optim.orthogonalize import Method, orthogonalize_all
 from gossipsim.spec import checked
 
@@ -80,39 +85,79 @@ def _clip_by_gram_matrix(x: Tensor, r: float) -> Tensor | None:
 
 
 @dataclass(frozen=True)
-class NuclearBall(VectorSet, NormBall):
+class _MatrixBall(NormBall):
+    """A ball of matrices. For a stack of them, it is the product of one such ball per matrix."""
+
+    stacks: bool | None = field(default=None, kw_only=True, repr=False)
+
+    def resolve(self, place: Place) -> Self:
+        """This set with a numeric radius, and with the reading of a parameter that has three or more dimensions."""
+        if len(place.shape) < 3:
+            return super().resolve(place)
+        return Scaled.resolve(replace(self, stacks=is_stack(place, self.stacks)), place)
+
+    def _list_matrices(self, x: Tensor) -> Tensor:
+        """The matrices (k, m, n) of a parameter; k = 1 unless it is a stack."""
+        return as_matrices(x[None], self.stacks)
+
+    def _count_matrices(self, shape: Sequence[int]) -> int:
+        return math.prod(shape[:-2]) if self.stacks else 1
+
+    def _list_singular_values(self, x: Tensor) -> Tensor:
+        """The singular values (k, min(m, n)) of each matrix."""
+        return torch.stack([_singular_values(matrix) for matrix in self._list_matrices(x)])
+
+    @abstractmethod
+    def _project_matrix(self, matrix: Tensor) -> Tensor:
+        """`project` for one matrix."""
+
+    def project(self, x: Tensor) -> Tensor:
+        return torch.stack([self._project_matrix(matrix) for matrix in self._list_matrices(x)]).view(x.shape)
+
+    def __key_state__(self) -> dict[str, Any]:
+        """The fields that enter the keys of runs. Without a stack, they are those of stored runs."""
+        return {name: value for name, value in vars(self).items() if name != "stacks" or value}
+
+
+@dataclass(frozen=True)
+class NuclearBall(VectorSet, _MatrixBall):
     """The sum of the singular values <= radius: the convex hull of radius u v^T with unit vectors u and v.
 
     The oracle returns -radius u v^T with the top singular vectors of g, and at least 0.9999 of the best value. A CPU
     uses :func:`top_singular`. Other devices square the Gram matrices of all rows, and return 0 for g = 0. `support` is
     exact.
+
+    Args:
+        radius: A number > 0, ``"auto*V"``, or a function of (name, shape).
+        stacks: Whether a parameter with three or more dimensions is a stack of matrices, rather than a convolution.
+            None: its module decides.
     """
 
     def norm(self, x: Tensor) -> Tensor:
-        return _singular_values(x).sum()
+        return self._list_singular_values(x).sum(1).amax()
 
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
-        matrices = g.view(len(g), *matrix_shape(shape))
+        matrices = as_matrices(g.view(len(g), *shape), self.stacks)
         if g.is_cpu:  # the bits of batched products would depend on the number of rows
             left, _, right = map(torch.stack, zip(*map(top_singular, matrices), strict=True))
         else:
             left, right = _find_top_vectors_by_squaring(matrices)
-        return ((left * -self.r).unsqueeze(2) * right.unsqueeze(1)).flatten(1)
+        return ((left * -self.r).unsqueeze(2) * right.unsqueeze(1)).reshape(g.shape)
 
     def support(self, g: Tensor) -> Tensor:
-        return self.r * _singular_values(g).amax()
+        return self.r * self._list_singular_values(g).amax(1).sum()
 
-    def project(self, x: Tensor) -> Tensor:
+    def _project_matrix(self, matrix: Tensor) -> Tensor:
         """Projects the singular values onto the L1 ball."""
-        return _project_singular_values(self, x, torch.sum, lambda values: clip_to_sum(values, self.r, self.r))
+        return _project_singular_values(self, matrix, torch.sum, lambda values: clip_to_sum(values, self.r, self.r))
 
     def diameter(self, shape: Sequence[int]) -> float:
-        return 2 * self.r
+        return 2 * self.r * math.sqrt(self._count_matrices(shape))
 
 
 @checked
 @dataclass(frozen=True)
-class SpectralBall(NormBall):
+class SpectralBall(_MatrixBall):
     """The largest singular value <= radius. The oracle returns -radius U V^T for g = U S V^T, and 0 for g = 0.
 
     Args:
@@ -120,6 +165,8 @@ class SpectralBall(NormBall):
         method: Method for U V^T, see :func:`gossipsim.optim.orthogonalize`. "svd" and "exact_fast" return a point in
             the ball with the best value, up to rounding and 1e-3, respectively. The iterations "newton_schulz" and
             "polar_express" leave the ball by up to 20 %.
+        stacks: Whether a parameter with three or more dimensions is a stack of matrices, rather than a convolution.
+            None: its module decides.
 
     Raises:
         ValueError: If `method` is unknown.
@@ -128,26 +175,26 @@ class SpectralBall(NormBall):
     method: Method = "svd"
 
     def norm(self, x: Tensor) -> Tensor:
-        return _singular_values(x).amax()
+        return self._list_singular_values(x).amax()
 
     def lmo(self, g: Tensor) -> Tensor:
         return SpectralBall.lmo_rows(self, g[None])[0]
 
     def lmo_rows(self, G: Tensor) -> Tensor:
-        return orthogonalize_all(as_matrices(G), self.method).mul_(-self.r).view(G.shape)
+        return orthogonalize_all(as_matrices(G, self.stacks), self.method).mul_(-self.r).view(G.shape)
 
     def support(self, g: Tensor) -> Tensor:
-        return self.r * _singular_values(g).sum()
+        return self.r * self._list_singular_values(g).sum()
 
-    def project(self, x: Tensor) -> Tensor:
+    def _project_matrix(self, matrix: Tensor) -> Tensor:
         """Clips the singular values."""
-        clipped = _clip_by_gram_matrix(x, self.r)
+        clipped = _clip_by_gram_matrix(matrix, self.r)
         if clipped is not None:
             return clipped
-        return _project_singular_values(self, x, torch.amax, lambda values: values.clamp(max=self.r))
+        return _project_singular_values(self, matrix, torch.amax, lambda values: values.clamp(max=self.r))
 
     def diameter(self, shape: Sequence[int]) -> float:
-        return 2 * self.r * math.sqrt(min(matrix_shape(shape)))
+        return 2 * self.r * math.sqrt(self._count_matrices(shape) * min(matrix_shape(shape, self.stacks)))
 
 
 def check_square(set_name: str, shape: Sequence[int]) -> int:
