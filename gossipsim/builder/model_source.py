@@ -25,10 +25,12 @@ from gossipsim.builder.cache import DEFAULT_BYTES, MIB, cached, select_specs
 from gossipsim.builder.inspection import has_user_code, warn_modes
 from gossipsim.config import RunSpec
 from gossipsim.config.build_errors import config_errors_at
+from gossipsim.given import find_object_paths
 from gossipsim.introspection.references import is_library_code, list_defaults
 from gossipsim.introspection.structure import describe_structure, describe_value
 from gossipsim.models.precision import find_frozen_bfloat16
 from gossipsim.models.pretrained import Origin, list_origins
+from gossipsim.objects.aliasing import describe_aliasing
 from gossipsim.objects.replicas import find_counterparts, list_model_parts, replicate_model
 from gossipsim.spec import build
 from gossipsim.spec.build import Spec
@@ -107,6 +109,9 @@ class ModelSource:
             model = self._call()
         if not isinstance(model, nn.Module):
             return self
+        passed = [path.value for path in find_object_paths(self.spec) if isinstance(path.value, nn.Module)]
+        for problem in filter(None, map(describe_aliasing, (model, *passed))):  # a copy is untied already
+            raise ValueError(problem)
         traits = _read_traits(model)
         if find_counterparts(model):  # the copy of a module that the user has passed
             return replace(self, traits=traits)

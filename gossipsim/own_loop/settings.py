@@ -50,6 +50,7 @@ from gossipsim.introspection.identity import identify_object
 from gossipsim.network import Network
 from gossipsim.nodes.buffers import list_caches
 from gossipsim.nodes.personal import Personal, read_patterns, select_personal
+from gossipsim.objects.aliasing import describe_aliasing
 from gossipsim.objects.optimizers import describe_optimizer, list_parameters
 from gossipsim.own_loop.engine import MISSING_ORACLES
 from gossipsim.own_loop.optimizers import join_optimizers, list_members
@@ -184,6 +185,8 @@ def _warn_left_out(names: tuple[str, ...]) -> Iterator[Issue]:
 
 
 def _find_optimizer_problems(model: nn.Module, optimizers: list[Any]) -> Iterator[str]:
+    if aliasing := describe_aliasing(model):
+        yield f"model: {aliasing}"
     if not optimizers:
         yield "optimizer: the list is empty"
     if len(set(map(id, optimizers))) < len(optimizers):
