@@ -35,6 +35,7 @@ class OptimizerFacts:
         oracles: The feasible sets and the regularizer of the problem.
         statistics: The bytes of each buffer of the normalization layers. Other buffers that change need a trial pass.
         personal: The parameters and buffers that are never sent.
+        warnings: Guesses that it has made when it was built, and settings that its scheduler has replaced.
     """
 
     name: str
@@ -51,6 +52,7 @@ class OptimizerFacts:
     oracles: Oracles
     statistics: Mapping[str, int] = field(default_factory=dict)
     personal: Personal = field(default_factory=Personal)
+    warnings: tuple[str, ...] = ()
 
     @property
     def shared_shapes(self) -> tuple[torch.Size, ...]:

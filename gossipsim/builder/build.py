@@ -101,6 +101,6 @@ def _describe_run(objects: RunObjects, facts: Facts) -> dict[str, Any]:
     description |= describe_model(facts.model.traits, objects.data.task, facts.config.dtype)
     if personal := facts.optimizer.personal:
         description["personal"] = list(personal.names)
-    if objects.models.requires_grad:
-        description["requires_grad"] = objects.models.requires_grad
+    if objects.models.optimizer_traits.requires_grad:
+        description["requires_grad"] = objects.models.optimizer_traits.requires_grad
     return description | {"warnings": list(map(str, collect_warnings(objects, facts)))}

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -32,13 +33,15 @@ from gossipsim.builder.models import (
     pick_trial_samples,
     prepare_model,
 )
+from gossipsim.builder.optimizer_trials import OptimizerTraits, try_optimizer
 from gossipsim.builder.schedules import wrap_scheduler
 from gossipsim.config import RunSpec
-from gossipsim.config.build_errors import config_error, config_errors_at
+from gossipsim.config.build_errors import config_errors_at
 from gossipsim.data.problem import Problem
 from gossipsim.given import is_scheduler
 from gossipsim.objects.optimizers import list_parameters
-from gossipsim.spec import build_schedule
+from gossipsim.optim.constraints.stacks import collect_guesses
+from gossipsim.spec import BuildError, build_schedule
 from gossipsim.spec.build import Spec
 from gossipsim.tasks.conventions import BroadcastLoss
 from gossipsim.tasks.dataset import DatasetTask
@@ -67,7 +70,7 @@ class ModelFactory:
         task: The task that they are prepared for.
         device: Where they are put. Nodes move them on to their own device.
         initial: The source of the initial weights, if any.
-        requires_grad: The parameters that the user's optimizer freezes or unfreezes when it is created.
+        optimizer_traits: What the user's optimizer does to them.
         keeps_bfloat16: Whether frozen bfloat16 layers keep their type. Not so in stored runs without "frozen_dtype".
     """
 
@@ -76,7 +79,7 @@ class ModelFactory:
     dtype: torch.dtype
     device: torch.device
     initial: str | nn.Module | None = None
-    requires_grad: Mapping[str, bool] = field(default_factory=dict)
+    optimizer_traits: OptimizerTraits = field(default_factory=OptimizerTraits)
     keeps_bfloat16: bool = True
 
     def build_model(self) -> nn.Module:
@@ -103,7 +106,7 @@ class ModelFactory:
             if any(tensor.device != self.device for tensor in (*model.parameters(), *model.buffers())):
                 model.to(self.device)
             prepare_model(model, self.dtype, self.task, keeps_bfloat16=self.keeps_bfloat16)
-        for parameter, trains in self.requires_grad.items():
+        for parameter, trains in self.optimizer_traits.requires_grad.items():
             model.get_parameter(parameter).requires_grad_(trains)
         return model
 
@@ -113,6 +116,21 @@ class ModelFactory:
             return []
         with config_errors_at("trainer.params.initial"):
             return load_initial(model, self.initial)
+
+    def build_optimizer(self, run: RunSpec, model: nn.Module) -> tuple[torch.optim.Optimizer, Any]:
+        """:func:`build_node_optimizer`, adapted to the traits of the optimizer."""
+        traits = self.optimizer_traits
+        shares_draws = traits.draws_weights and has_common_start(run)
+        with seeded(run.seed, None, "optimizer's weights") if shares_draws else nullcontext():
+            optimizer, scheduler = build_node_optimizer(run.optimizer, model)
+        if traits.hides_closure:
+            vars(optimizer)["needs_closure"] = True
+        return optimizer, scheduler
+
+
+def has_common_start(run: RunSpec) -> bool:
+    """Whether all nodes start from one model."""
+    return bool(run.trainer["params"].get("init", "same") == "same")
 
 
 def build_model_factory(
@@ -180,36 +198,40 @@ def _adapt_to_model(run: RunSpec, factory: ModelFactory) -> Any:
 
 
 def follow_optimizer(run: RunSpec, factory: ModelFactory) -> ModelFactory:
-    """The factory whose models have those parameters frozen that the user's optimizer freezes."""
+    """The factory with the traits of the user's optimizer, such as the parameters that it freezes."""
     if not has_user_code({"class": run.optimizer["class"]}):
         return factory
 
-    def find_changes() -> dict[str, bool]:
-        with seeded(run.seed, 0, "init"):
-            model = factory.build_new_model()
-            before = {name: p.requires_grad for name, p in model.named_parameters()}
-            build_node_optimizer(run.optimizer, model)
-        after = {name: p.requires_grad for name, p in model.named_parameters()}
-        if list(after) != list(before):
-            raise config_error("optimizer", "it adds or replaces parameters of the model; do that in the model")
-        return {name: trains for name, trains in after.items() if trains != before[name]}
-
-    changes = cached("requires_grad", [select_specs(run, "model", "optimizer"), str(factory.device)], find_changes)
-    return replace(factory, requires_grad=changes)
+    build_model = seeded(run.seed, 0, "init")(factory.build_new_model)
+    trial = partial(try_optimizer, build_model, lambda model: build_node_optimizer(run.optimizer, model)[0])
+    traits = cached("optimizer traits", [select_specs(run, "model", "optimizer"), str(factory.device)], trial)
+    return replace(factory, optimizer_traits=traits)
 
 
 def build_node_optimizer(spec: Spec, model: nn.Module) -> tuple[torch.optim.Optimizer, Any]:
     """The optimizer of one node's model, and its learning-rate scheduler or None."""
-    with config_errors_at("optimizer"):
+    with config_errors_at("optimizer"), collect_guesses():  # the checks report them once, for all nodes
         optimizer = build_model_optimizer(spec, model)
     schedule = spec.get("schedule")
     if schedule is None:
         return optimizer, None
     with config_errors_at("optimizer.schedule"):
-        scheduler = build_schedule({key: value for key, value in schedule.items() if key != "every"}, optimizer, model)
+        scheduler = _build_scheduler(
+            {key: value for key, value in schedule.items() if key != "every"}, optimizer, model
+        )
         if is_scheduler(scheduler) and not {*list_parameters(scheduler.optimizer)} & {*list_parameters(optimizer)}:
             raise ValueError("the scheduler belongs to another optimizer; a function must use its argument")
         return optimizer, wrap_scheduler(schedule["class"], scheduler)
+
+
+def _build_scheduler(spec: Spec, optimizer: torch.optim.Optimizer, model: nn.Module) -> Any:
+    try:
+        return build_schedule(spec, optimizer, model)
+    except BuildError as error:
+        if "must support momentum" not in error.message:
+            raise
+        message = f"{type(optimizer).__name__} has no momentum to cycle; give the schedule cycle_momentum=False"
+        raise BuildError(error.path, message) from error
 
 
 # What a model gets from held samples that are dicts: which further entries, and whether the labels.

@@ -9,7 +9,6 @@ from gossipsim.algorithm.requirements import LOSSY_LINKS
 from gossipsim.builder.cache import cached, select_specs
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inspection import has_user_code, link_run_objects
-from gossipsim.builder.model_factory import build_node_optimizer
 from gossipsim.builder.probe import RunObjects
 from gossipsim.config import RunSpec
 from gossipsim.config.runs import get_class_attribute
@@ -29,7 +28,7 @@ def build_node_config(objects: RunObjects, facts: Facts) -> NodeConfig:
     order: Callable[..., Batches] = objects.data.order or Batches
     return NodeConfig(
         model=objects.models.build_model,
-        optimizer=partial(build_node_optimizer, run.optimizer),
+        optimizer=partial(objects.models.build_optimizer, run),
         seed=run.seed,
         batch_size=config.batch_size,
         dtype=config.dtype,

@@ -14,7 +14,6 @@ from gossipsim.builder.build import assemble_components, read_samples
 from gossipsim.builder.data import load_task, task_key
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inspection import find_label_unit
-from gossipsim.builder.model_factory import build_node_optimizer
 from gossipsim.builder.node_config import build_node_config, choose_training_loss
 from gossipsim.builder.preflight import add_implied_settings, add_node_files
 from gossipsim.builder.probe import RunObjects, count_epoch_steps, depends_on_length, probe
@@ -39,7 +38,7 @@ _PATHS = {
     "model": "objects.models.build_model",
     "new_model": "objects.models.build_new_model",
     "load_initial_weights": "objects.models.load_initial_weights",
-    "requires_grad": "objects.models.requires_grad",
+    "requires_grad": "objects.models.optimizer_traits.requires_grad",
     "tried": "facts.model",
     "traits": "facts.model.traits",
     "built_optimizer": "facts.optimizer",
@@ -56,7 +55,7 @@ _COMPUTED: dict[str, Any] = {
     "test_shards": lambda parts: parts.objects.data.split_test_set(),
     "training_loss": lambda parts: choose_training_loss(parts.objects, parts.facts),
     "traffic_claims": lambda parts: parts.objects.algorithm.find_traffic_claims(parts.facts.optimizer),
-    "optimizer": lambda parts: partial(build_node_optimizer, parts.run.optimizer),
+    "optimizer": lambda parts: partial(parts.objects.models.build_optimizer, parts.run),
     "count_epoch_steps": lambda parts: partial(count_epoch_steps, data=parts.objects.data, run=parts.objects.run),
     "costs": lambda parts: partial(parts.objects.algorithm.compute_costs, parts.facts.optimizer),
     "optimum": lambda parts: lambda: parts.components.optimum,

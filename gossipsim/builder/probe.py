@@ -49,7 +49,7 @@ from gossipsim.builder.facts import Facts, LoaderFacts, ModelFacts, ShardFacts, 
 from gossipsim.builder.inspection import check_loss
 from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer, follow_optimizer
 from gossipsim.builder.models import CPU, find_loss_path, pick_trial_samples, try_model
-from gossipsim.builder.schedules import ScheduleTrace, simulate_schedule
+from gossipsim.builder.schedules import ScheduleTrace, simulate_schedule, warn_replaced_rate
 from gossipsim.builder.warnings import MAX_SPECTRUM_NODES
 from gossipsim.config import ConfigError, Issue, RunSpec
 from gossipsim.config.build_errors import BuildErrors, config_error, config_errors_at, locate_errors
@@ -61,6 +61,7 @@ from gossipsim.network import Network
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes import RowLayout
 from gossipsim.nodes.personal import Personal, select_personal
+from gossipsim.optim.constraints.stacks import collect_guesses
 from gossipsim.spec import build, locate
 from gossipsim.spec.build import Spec
 from gossipsim.spec.formulas import eval_length_formulas, has_formulas
@@ -382,7 +383,7 @@ def _probe_shards(data: RunData) -> ShardFacts:
 def _probe_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, data: RunData) -> ModelFacts:
     is_independent = len(data.shards) > 1 and config.init == "independent"
     settings = [str(config.dtype), config.batch_size, is_independent, run.trainer["params"].get("initial")]
-    variant = [models.requires_grad, Problem(data.task).loads_batches, str(models.device)]
+    variant = [models.optimizer_traits.requires_grad, Problem(data.task).loads_batches, str(models.device)]
     key = [select_specs(run, "model"), settings, variant]
     return cached("model facts", key, partial(_inspect_model, run, config, models, data))
 
@@ -469,12 +470,13 @@ def _try_own_loss(
 
 def _probe_optimizer(run: RunSpec, models: ModelFactory) -> OptimizerFacts:
     def build_and_inspect() -> OptimizerFacts:
-        with seeded(run.seed, 0, "init"):
+        with seeded(run.seed, 0, "init"), collect_guesses() as guesses:
             model = models.build_new_model()
-            optimizer, _ = build_node_optimizer(run.optimizer, model)
+            optimizer, _ = models.build_optimizer(run, model)
         path = run.optimizer["class"]
         with config_errors_at("task"):
-            return inspect_optimizer(optimizer, model, models.task, path if inspect.isclass(locate(path)) else None)
+            facts = inspect_optimizer(optimizer, model, models.task, path if inspect.isclass(locate(path)) else None)
+        return replace(facts, warnings=(*dict.fromkeys(guesses), *warn_replaced_rate(run.optimizer, optimizer)))
 
     key = [select_specs(run, "model", "optimizer"), str(models.dtype), str(models.device)]
     return cached("optimizer facts", key, build_and_inspect)

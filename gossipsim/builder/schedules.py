@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 
 from gossipsim.engines.node import restore_scheduler, scheduler_to_tree
 from gossipsim.spec import format_error_line
+from gossipsim.spec.build import Spec
 from gossipsim.trainers.early_stopping import MetricScheduler
 
 COUNTER_PARAMS = frozenset({"epoch", "step", "iteration", "t", "num_updates"})
@@ -70,6 +71,14 @@ def wrap_scheduler(name: str, scheduler: Any) -> Any:
     if len(required) == 1 and required[0] in METRIC_PARAMS:
         return MetricScheduler(scheduler)
     raise ValueError(f"{name}.step needs {', '.join(required)}; it can get either `epoch` or `metrics`")
+
+
+def warn_replaced_rate(spec: Spec, optimizer: Optimizer) -> Iterator[str]:
+    """Muon's `adam_lr`, if a scheduler such as OneCycleLR has given all groups one rate instead."""
+    rates = {group.get("initial_lr") for group in optimizer.param_groups}
+    adam_lr = spec["params"].get("adam_lr")
+    if adam_lr is not None and len(rates) == 1 and rates.isdisjoint({None, adam_lr}):
+        yield "adam_lr has no effect, because the schedule sets the rates; give it a list of two, for Muon and for Adam"
 
 
 class ScheduleTrace(NamedTuple):

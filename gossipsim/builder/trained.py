@@ -22,6 +22,7 @@ from gossipsim.builder.fingerprints import find_model_change
 from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer
 from gossipsim.builder.model_source import find_model_source
 from gossipsim.builder.models import CPU
+from gossipsim.builder.optimizer_trials import OptimizerTraits
 from gossipsim.builder.probe import build_trainer
 from gossipsim.caller import undo_import_effects, warn_caller
 from gossipsim.config import ConfigError, Origins, RunSpec
@@ -242,7 +243,7 @@ def _rebuild_factory(spec: RunSpec, trainer: object, summary: Mapping[str, Any])
     return replace(
         models,
         source=replace(models.source, traits=traits),
-        requires_grad=summary.get("requires_grad", {}),
+        optimizer_traits=OptimizerTraits(requires_grad=summary.get("requires_grad", {})),
         keeps_bfloat16="frozen_dtype" in summary,
     )
 

@@ -281,7 +281,35 @@ CORRECTIONS = (
         condition=lambda run: _has_own_graph(run),  # noqa: PLW0108  defined below
         detector="draws_or_reads_attributes",
     ),
+    Correction(
+        "constrained_subsets",
+        revision=3,
+        text="eval_samples applies to the training set of constrained problems",
+        condition=lambda run: run.trainer_params.get("eval_samples"),
+        detector="is_constrained",
+    ),
+    Correction(
+        "stacked_matrices",
+        revision=3,
+        text="Muon, Scion and the spectral and nuclear balls treat each matrix of a stack by itself",
+        condition=lambda run: _is_foreign(run.spec.model) and not run.spec.optimizer["class"].startswith("torch."),
+        detector="has_stacks",
+    ),
+    Correction(
+        "optimizer_start",
+        revision=3,
+        text="all nodes get the same weights from an optimizer that draws them",
+        condition=lambda run: _is_foreign(run.spec.optimizer) and run.trainer_params.get("init", "same") == "same",
+        detector="draws_weights",
+    ),
 )
+
+
+def _is_foreign(spec: Mapping[str, Any]) -> bool:
+    """Whether a spec names code of the user, or a pretrained model."""
+    paths = [inner["class"] for inner in iter_specs(spec)]
+    is_built_in = all(path.startswith(("gossipsim.", "torch.")) for path in paths)
+    return not is_built_in or any(".given." in path or path.endswith(".Pretrained") for path in paths)
 
 
 def _has_own_graph(run: Settings) -> bool:

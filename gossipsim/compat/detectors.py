@@ -10,6 +10,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain
 from typing import Any
 
 import torch
@@ -32,7 +33,8 @@ from gossipsim.models.lora import skips_tied_layers
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.buffers import read_persistent_buffers
 from gossipsim.nodes.personal import Personal
-from gossipsim.optim.constrained import RuledOptimizer
+from gossipsim.optim.constrained import ConstrainedOptimizer, RuledOptimizer
+from gossipsim.optim.muon import Muon
 from gossipsim.optim.roles import (
     Assignment,
     assign_roles,
@@ -81,6 +83,26 @@ def differs_from_plain_roles(assignment: Assignment) -> bool:
     weights = [p for _, p in list_weights(model)]
     plain = build_roles(model, weights, {}, guess_architecture(model), "")
     return assignment.choose(plain) != assignment.choose(assign_roles(model))
+
+
+def has_stacks(run: RunSpec) -> bool:
+    """Whether the optimizer takes a parameter for a stack of matrices."""
+    models = probe(run)[0].models
+    with seeded(run.seed, 0, "init"):
+        optimizer, _ = models.build_optimizer(run, models.build_model())
+    if isinstance(optimizer, ConstrainedOptimizer):
+        return any(getattr(feasible_set, "stacks", False) for feasible_set in chain(*optimizer._sets))
+    return isinstance(optimizer, Muon) and bool(optimizer._stack_positions)
+
+
+def draws_weights(run: RunSpec) -> bool:
+    """Whether creating the optimizer draws new weights."""
+    return probe(run)[0].models.optimizer_traits.draws_weights
+
+
+def is_constrained(run: RunSpec) -> bool:
+    """Whether a parameter has a bounded set."""
+    return probe(run)[1].optimizer.oracles.is_constrained
 
 
 def has_tied_lora(run: RunSpec) -> bool:
