@@ -232,7 +232,8 @@ class Cluster:
             return []
         if record["executor"] != "slurm":
             return []
-        queue = _run_slurm_command("squeue", "--noheader", "--array", "--format=%i", f"--user={os.getuid()}")
+        # --all includes hidden partitions. By default, squeue lists the jobs in all states but the final ones.
+        queue = _run_slurm_command("squeue", "--all", "--noheader", "--array", "--format=%i", f"--user={os.getuid()}")
         waiting = set(record["jobs"] if queue is None else queue.split())
         return [job for job in record["jobs"] if job in waiting]
 
@@ -290,6 +291,7 @@ def _read_job_error(job: Job[dict[str, int]]) -> str | None:
 
 
 def _run_slurm_command(*command: str) -> str | None:
-    """Output of a Slurm command, or None if it fails."""
-    process = subprocess.run(command, capture_output=True, text=True, check=False)
+    """Output of a Slurm command, or None if it fails. The user's defaults for squeue would filter its list."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("SQUEUE_")}
+    process = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     return None if process.returncode else process.stdout

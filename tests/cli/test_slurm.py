@@ -61,6 +61,16 @@ def test_job_arrays_respect_max_array_size(slurm: Workplace) -> None:
     assert slurm.call(*command).out.startswith("small: jobs 4_0, ")
 
 
+def test_queue_includes_hidden_partitions_whatever_the_defaults_of_squeue(
+    slurm: Workplace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slurm.write("bin/squeue", '#!/bin/sh\ncase "$SQUEUE_STATES$*" in --all*) echo 1;; esac\n')
+    monkeypatch.setenv("SQUEUE_STATES", "RUNNING")
+    slurm.write("c.json", config())
+    assert slurm.call("slurm", "c.json").code == 0
+    assert "jobs 1 are still queued or running" in slurm.call("slurm", "c.json").err
+
+
 def test_slurm_rejection_is_reported(slurm: Workplace) -> None:
     slurm.write("c.json", config())
     outcome = slurm.call("slurm", "c.json", "--partition", "nowhere")
