@@ -34,6 +34,7 @@ from gossipsim.introspection.reads import ReadWatch, get_watch
 from gossipsim.spec import format_error_line
 from gossipsim.world.isolation import fork_problems
 from gossipsim.world.processes import die_with_parent, reopen_files
+from gossipsim.world.stopping import block_scheduler_signals
 
 Read = Callable[[Tensor, torch.Generator], Any]
 """(indices, random stream) -> what a worker sends back. It must not use a GPU. Spawned workers get it by pickle."""
@@ -203,7 +204,7 @@ class ReadAhead:
         else:  # the pool forks all workers with its first job, but spawns them one by one
             close_datasets()
             others = set(multiprocessing.active_children())
-            with allow_children():
+            with allow_children(), block_scheduler_signals():
                 answer = self._pool.submit(function, *arguments)
             self._workers |= set(multiprocessing.active_children()) - others
         self._pending = {answer, *(other for other in self._pending if not other.done())}

@@ -49,6 +49,7 @@ from gossipsim.world import (
 )
 from gossipsim.world.process_group import shares_torchrun_agent
 from gossipsim.world.rendezvous import TorchrunJob
+from gossipsim.world.stopping import list_stop_signals
 
 MAX_LISTED = 5
 """Maximum number of differences that are listed."""
@@ -113,16 +114,16 @@ class TorchrunExecutor:
 
     @contextmanager
     def _stop_on_signal(self, entry: RunEntry) -> Iterator[StopRequest]:
-        """In this context, the first SIGTERM or SIGINT requests a stop. A second one, or a timeout, ends this rank.
+        """In this context, a signal requests a stop. A second Ctrl-C, or a timeout, ends this rank.
 
-        torchrun sends these signals to all ranks, after Ctrl-C and after the death of a rank. The run's status is
+        torchrun signals all ranks after Ctrl-C, after SIGTERM and after the death of a rank. The run's status is
         updated.
         """
         received: list[signal.Signals] = []
 
         def handle_signal(signum: signal.Signals) -> None:
             received.append(signum)
-            if request.made:
+            if received.count(signal.SIGINT) > 1:
                 give_up()
             request.make()
 
@@ -134,7 +135,8 @@ class TorchrunExecutor:
             os._exit(128 + received[0])
 
         request = StopRequest(give_up)
-        with handle_signals((signal.SIGTERM, signal.SIGINT), handle_signal), listen_for_stop(lambda: request.made):
+        signals = {signal.SIGTERM, signal.SIGINT, *list_stop_signals()}
+        with handle_signals(signals, handle_signal), listen_for_stop(lambda: request.made):
             try:
                 yield request
             finally:

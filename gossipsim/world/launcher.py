@@ -30,7 +30,7 @@ from gossipsim.world.failure import Failure
 from gossipsim.world.gpus import require_gpus
 from gossipsim.world.processes import CrashTraces, request_trace
 from gossipsim.world.rendezvous import Rendezvous
-from gossipsim.world.stopping import listen_for_stop
+from gossipsim.world.stopping import STOP_SIGNALS, listen_for_stop
 from gossipsim.world.transport import STOPPED_MESSAGE, Transport
 
 REPORT_SECONDS = 0.5
@@ -234,7 +234,8 @@ def _run_rank(
     """The main function of a rank. Calls `os._exit` after a failure, as a broken process group cannot be closed."""
     gc.freeze()  # a collection would copy every page that it touches
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the launcher handles Ctrl-C
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    for signum in STOP_SIGNALS:  # and these; unlike SIG_IGN, a handler does not pass to programs that a rank starts
+        signal.signal(signum, lambda *_: None)
     processes.die_with_parent(parent)
     processes.reopen_files()
     keep_freed_memory()

@@ -214,8 +214,8 @@ def limit_threads(pools: ThreadpoolController) -> Iterator[None]:
         torch.set_num_threads(threads)
 
 
-TRACE_SIGNAL = signal.SIGUSR1
-"""The signal that makes a rank write its stack trace."""
+TRACE_SIGNAL = signal.SIGVTALRM
+"""The signal that makes a rank write its stack trace. Schedulers use SIGUSR1 and SIGUSR2."""
 
 MIN_TRACE_SECONDS = 0.3
 

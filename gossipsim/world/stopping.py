@@ -8,11 +8,15 @@ from __future__ import annotations
 import signal
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
+from typing import Any
 
 STOP_TIMEOUT = 5.0
 """Seconds after a request until the run is aborted, unless it has announced that it will stop."""
+
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
+"""The signals that announce the end of a job. A job may get them repeatedly: from Slurm, and again from torchrun."""
 
 _sources: list[Callable[[], bool]] = []
 
@@ -64,27 +68,42 @@ class StopRequest:
         self._timer.cancel()
 
 
+def list_stop_signals() -> list[signal.Signals]:
+    """Ctrl-C and :data:`STOP_SIGNALS`, unless the program ignores them, or has its own use for SIGUSR1."""
+    signums = [signum for signum in (signal.SIGINT, signal.SIGTERM) if callable(signal.getsignal(signum))]
+    return signums + [signum for signum in STOP_SIGNALS if signal.getsignal(signum) == signal.SIG_DFL]
+
+
 @contextmanager
 def stop_on_interrupt() -> Iterator[StopRequest]:
-    """A context in which the first Ctrl-C requests a stop, and a second one raises KeyboardInterrupt.
+    """A context in which Ctrl-C, SIGTERM and SIGUSR1 request a stop. A second Ctrl-C raises KeyboardInterrupt.
 
-    SIGTERM counts like Ctrl-C if the program handles it. KeyboardInterrupt is also raised if the run does not stop in
-    time. Outside the main thread, which alone receives signals, the context does nothing.
+    KeyboardInterrupt is also raised if the run does not stop in time. Outside the main thread, which alone receives
+    signals, the context does nothing.
+
+    Raises:
+        SystemExit: At its end, after a signal that would have ended the program without this context.
     """
-    main, received = threading.main_thread(), [signal.SIGINT]
-    request = StopRequest(lambda: signal.pthread_kill(main.ident or 0, received[-1]))
+    main = threading.main_thread()
+    received: list[int] = []
+    is_overdue = False
+
+    def give_up() -> None:
+        nonlocal is_overdue
+        is_overdue = True
+        signal.pthread_kill(main.ident or 0, received[-1] if received else signal.SIGINT)
+
+    def react(signum: int, _: object) -> None:
+        if is_overdue or (signum == signal.SIGINT and signum in received):
+            raise KeyboardInterrupt
+        received.append(signum)
+        request.make()
+
+    request = StopRequest(give_up)
     if threading.current_thread() is not main:
         yield request
         return
-
-    def react(signum: int, _: object) -> None:
-        if request.made:
-            raise KeyboardInterrupt
-        received.append(signal.Signals(signum))
-        request.make()
-
-    signums = [signum for signum in (signal.SIGINT, signal.SIGTERM) if callable(signal.getsignal(signum))]
-    handlers = {signum: signal.signal(signum, react) for signum in signums}
+    handlers: dict[int, Any] = {signum: signal.signal(signum, react) for signum in list_stop_signals()}
     try:
         with listen_for_stop(lambda: request.made):
             yield request
@@ -92,10 +111,46 @@ def stop_on_interrupt() -> Iterator[StopRequest]:
         request.grant()
         for signum, handler in handlers.items():
             signal.signal(signum, handler)
+        if fatal := [signum for signum in received if handlers[signum] == signal.SIG_DFL]:
+            raise SystemExit(128 + fatal[0])
 
 
 @contextmanager
-def handle_signals(signals: tuple[signal.Signals, ...], react: Callable[[signal.Signals], None]) -> Iterator[None]:
+def note_signals(signals: Iterable[int], note: Callable[[], None]) -> Iterator[None]:
+    """A context in which signals call `note`, and then the program's own handlers, instead of ending the process.
+
+    Outside the main thread, which alone receives signals, it does nothing.
+    """
+    handlers: dict[int, Any] = {}
+
+    def react(signum: int, frame: object) -> None:
+        note()
+        if callable(handlers.get(signum)):
+            handlers[signum](signum, frame)
+
+    if threading.current_thread() is threading.main_thread():
+        handlers |= {signum: signal.signal(signum, react) for signum in signals}
+    try:
+        yield
+    finally:
+        for signum, handler in handlers.items():
+            if signal.getsignal(signum) is react and threading.current_thread() is threading.main_thread():
+                signal.signal(signum, handler or signal.SIG_DFL)
+
+
+@contextmanager
+def block_scheduler_signals() -> Iterator[None]:
+    """A context for starting helper processes, which then never receive the signals that schedulers send to a job."""
+    # submitit warns with SIGUSR2, and Lightning's manual suggests SIGHUP as an alternative.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, (*STOP_SIGNALS, signal.SIGUSR2, signal.SIGHUP))
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+@contextmanager
+def handle_signals(signals: Collection[signal.Signals], react: Callable[[signal.Signals], None]) -> Iterator[None]:
     """A context in which a thread calls `react` with each of `signals`, instead of the current handlers.
 
     It also works while the process waits inside an exchange, where Python's own handlers do not run. Use it only in the
@@ -126,7 +181,7 @@ def handle_signals(signals: tuple[signal.Signals, ...], react: Callable[[signal.
 
 @contextmanager
 def defer_signals() -> Iterator[None]:
-    """A context that defers Ctrl-C and SIGTERM to its end, for code that starts or ends processes or writes results.
+    """A context that defers Ctrl-C and the stop signals, for code that starts or ends processes or writes results.
 
     Outside the main thread, which alone receives signals, it does nothing.
     """
@@ -134,7 +189,7 @@ def defer_signals() -> Iterator[None]:
         yield
         return
     received: list[int] = []
-    signums = (signal.SIGINT, signal.SIGTERM)
+    signums = (signal.SIGINT, *STOP_SIGNALS)
     handlers = {signum: signal.signal(signum, lambda signum, _: received.append(signum)) for signum in signums}
     try:
         yield
