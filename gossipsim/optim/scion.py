@@ -45,7 +45,7 @@ from torch import Tensor, nn
 from gossipsim.optim.constrained import Block, LmoOptimizer, Member, Params, Sets
 from gossipsim.optim.constraints import L2, ColumnNormBall, ConstraintSet, Linf, RowNormBall, SpectralBall
 from gossipsim.optim.constraints.base import Place, matrix_shape
-from gossipsim.optim.constraints.stacks import is_convolution, is_stack
+from gossipsim.optim.constraints.stacks import is_stack
 from gossipsim.optim.orthogonalize import Method
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.optim.roles import Role, Roles, choose_by_role
@@ -183,10 +183,7 @@ def scion_sets(
     for path, (norm, rho) in zip(trainable.values(), balls, strict=True):
         place = Place.of(path, model)
         is_weight = norm not in ("Embedding", "BiasRMS")  # unlike class tokens and scales with three dimensions
-        reading: bool | None = is_weight and is_stack(place, stacks)
-        if is_convolution(place):
-            reading = None  # as in a ball that the user writes
-        sets.append(scion_set(norm, place.shape, rho, method, stacks=reading))
+        sets.append(scion_set(norm, place.shape, rho, method, stacks=is_weight and is_stack(place, stacks)))
     return sets
 
 

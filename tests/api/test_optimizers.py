@@ -44,7 +44,7 @@ def step_muon(model, momenta, adam):
     adam.step()
     for p, momentum in momenta.items():
         momentum.lerp_(p.grad, 0.05)
-        p -= 0.02 * max(1, p.shape[-2] / p.shape[-1]) ** 0.5 * polar(p.grad.lerp(momentum, 0.95))
+        p.sub_(polar(p.grad.lerp(momentum, 0.95)), alpha=0.02 * max(1, p.shape[-2] / p.shape[-1]) ** 0.5)
 
 
 @torch.no_grad()
@@ -233,7 +233,7 @@ def test_built_in_optimizer_follows_every_scheduler(name):
     for scheduler_name in SCHEDULERS:
         changes = {}
         if name == "FrankWolfe" and "Cycl" in scheduler_name:
-            with pytest.raises(gs.ConfigError, match="FrankWolfe has no momentum to cycle.*cycle_momentum=False"):
+            with pytest.raises(gs.ConfigError, match=r"FrankWolfe has no momentum to cycle.*cycle_momentum=False"):
                 build_scheduled(name, scheduler_name, net())
             changes = {"cycle_momentum": False}
         model = net()

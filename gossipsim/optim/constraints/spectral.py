@@ -88,7 +88,8 @@ def _clip_by_gram_matrix(x: Tensor, r: float) -> Tensor | None:
 class _MatrixBall(NormBall):
     """A ball of matrices. For a stack of them, it is the product of one such ball per matrix."""
 
-    stacks: bool | None = field(default=None, kw_only=True, repr=False)
+    # It says how a parameter is read, and `resolve` fills it in. The ball of each matrix is the same either way.
+    stacks: bool | None = field(default=None, kw_only=True, repr=False, compare=False)
 
     def resolve(self, place: Place) -> Self:
         """This set with a numeric radius, and with the reading of a parameter that has three or more dimensions."""

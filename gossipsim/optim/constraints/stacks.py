@@ -19,18 +19,13 @@ from gossipsim.optim.constraints.base import Place
 _guesses: ContextVar[list[str] | None] = ContextVar("guesses", default=None)
 
 
-def is_convolution(place: Place) -> bool:
-    """Whether a parameter belongs to a convolution layer, of torch or of another library."""
-    return hasattr(place.module, "kernel_size")
-
-
 def is_stack(place: Place, stacks: bool | None = None) -> bool:
     """Whether a parameter is a stack of matrices. A guess is reported with an `ExperimentWarning`.
 
     Args:
         stacks: The user's answer, for all parameters outside of convolution layers. None: the module decides.
     """
-    if len(place.shape) < 3 or is_convolution(place):
+    if len(place.shape) < 3 or hasattr(place.module, "kernel_size"):
         return False
     if stacks is not None:
         return stacks
