@@ -226,7 +226,7 @@ def _find_readers(frame: FrameType | None, event: str) -> Readers | None:
 @cache
 def _install_hook() -> None:
     def hook(event: str, arguments: tuple[Any, ...]) -> None:
-        if event in _EVENTS and _watch is not None:
+        if _watch is not None and event in _EVENTS:  # in this order: the exit of Python sets both to None
             _watch.observe(event, arguments, sys._getframe().f_back)
 
     sys.addaudithook(hook)
