@@ -36,6 +36,7 @@ class OptimizerFacts:
         statistics: The bytes of each buffer of the normalization layers. Other buffers that change need a trial pass.
         personal: The parameters and buffers that are never sent.
         warnings: Guesses that it has made when it was built, and settings that its scheduler has replaced.
+        emulated_type: A type in which its step multiplies, and which this processor emulates; or None.
     """
 
     name: str
@@ -53,6 +54,7 @@ class OptimizerFacts:
     statistics: Mapping[str, int] = field(default_factory=dict)
     personal: Personal = field(default_factory=Personal)
     warnings: tuple[str, ...] = ()
+    emulated_type: str | None = None
 
     @property
     def shared_shapes(self) -> tuple[torch.Size, ...]:

@@ -98,6 +98,7 @@ class ModelFacts:
         unused_weights: Names of the `initial` weights that do not fit the model.
         binds_loss: Whether the loss refers to the model itself, as a penalty does.
         loss_warnings: Warnings about the user's loss.
+        emulated_type: A type in which the model or its loss multiplies, and which this processor emulates; or None.
     """
 
     traits: ModelTraits
@@ -112,6 +113,7 @@ class ModelFacts:
     unused_weights: tuple[str, ...]
     binds_loss: bool
     loss_warnings: tuple[Issue, ...]
+    emulated_type: str | None = None
 
 
 @dataclass(frozen=True)

@@ -45,8 +45,9 @@ from gossipsim.builder.data import (
     to_optimum,
 )
 from gossipsim.builder.devices import explain_device_errors, find_other_device
+from gossipsim.builder.emulation import find_emulated_step_type, watch_products
 from gossipsim.builder.facts import Facts, LoaderFacts, ModelFacts, ShardFacts, TaskFacts
-from gossipsim.builder.inspection import check_loss
+from gossipsim.builder.inspection import check_loss, has_user_code
 from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer, follow_optimizer
 from gossipsim.builder.models import CPU, find_loss_path, pick_trial_samples, try_model
 from gossipsim.builder.schedules import ScheduleTrace, simulate_schedule, warn_replaced_rate
@@ -385,7 +386,13 @@ def _probe_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, data
     settings = [str(config.dtype), config.batch_size, is_independent, run.trainer["params"].get("initial")]
     variant = [models.optimizer_traits.requires_grad, Problem(data.task).loads_batches, str(models.device)]
     key = [select_specs(run, "model"), settings, variant]
-    return cached("model facts", key, partial(_inspect_model, run, config, models, data))
+
+    def inspect_and_watch() -> ModelFacts:
+        with watch_products(is_enabled=has_user_code([run.task, run.model])) as emulated_types:
+            facts = _inspect_model(run, config, models, data)
+        return replace(facts, emulated_type=next(iter(emulated_types), None))
+
+    return cached("model facts", key, inspect_and_watch)
 
 
 def _inspect_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, data: RunData) -> ModelFacts:
@@ -476,7 +483,9 @@ def _probe_optimizer(run: RunSpec, models: ModelFactory) -> OptimizerFacts:
         path = run.optimizer["class"]
         with config_errors_at("task"):
             facts = inspect_optimizer(optimizer, model, models.task, path if inspect.isclass(locate(path)) else None)
-        return replace(facts, warnings=(*dict.fromkeys(guesses), *warn_replaced_rate(run.optimizer, optimizer)))
+        warnings = (*dict.fromkeys(guesses), *warn_replaced_rate(run.optimizer, optimizer))
+        with seeded(0, None, "trial"):
+            return replace(facts, warnings=warnings, emulated_type=find_emulated_step_type(optimizer))
 
     key = [select_specs(run, "model", "optimizer"), str(models.dtype), str(models.device)]
     return cached("optimizer facts", key, build_and_inspect)

@@ -11,6 +11,8 @@ import torch
 
 from gossipsim.algorithm import Algorithm
 from gossipsim.algorithm.checks import warn_algorithm, warn_no_exchange
+from gossipsim.builder.cache import MIB, cached
+from gossipsim.builder.emulation import list_emulated_types
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inspection import link_run_objects
 from gossipsim.builder.schedules import ScheduleTrace
@@ -68,8 +70,9 @@ def warn_cell(run: RunSpec, algorithm: Algorithm, facts: Facts) -> Iterator[Issu
     yield from _warn_data(run, facts)
     yield from _warn_personal_models(run, facts)
     yield from _warn_model(run, facts)
+    yield from _warn_emulated_types(facts)
     yield from _warn_outputs(run.model["class"], facts)
-    for text in _warn_learning_rate(algorithm, run.optimizer, facts.curvature):
+    for text in (*facts.optimizer.warnings, *_warn_learning_rate(algorithm, run.optimizer, facts.curvature)):
         yield Issue.at("optimizer", text)
 
 
@@ -179,6 +182,22 @@ def _warn_model(run: RunSpec, facts: Facts) -> Iterator[Issue]:
         )
 
 
+def _warn_emulated_types(facts: Facts) -> Iterator[Issue]:
+    """Matrix products in a type for which this processor has no instructions."""
+    if facts.config.device != "cpu":
+        return
+    slow = "which this processor emulates: that is several times slower than float32"
+    # Compiled layers compute in float32. Only convolutional networks can have the engine "fast" without them.
+    is_compiled = facts.config.engine == "fast" and all(len(shape) < 4 for shape in facts.optimizer.shapes)
+    if facts.config.precision == "bf16" and not is_compiled and "bfloat16" in list_emulated_types():
+        yield Issue.at("trainer.params.precision", f'layers multiply in bfloat16, {slow}; set it to "full"')
+    if dtype := facts.model.emulated_type:
+        yield Issue.at("model", f"it or its loss multiplies in {dtype}, {slow}; leave out the casts or the autocast")
+    if dtype := facts.optimizer.emulated_type:
+        remedy = "gossipsim.optim.Muon without ns_dtype uses float32"
+        yield Issue.at("optimizer", f"{facts.optimizer.name} multiplies in {dtype}, {slow}; {remedy}")
+
+
 def _warn_outputs(name: str, facts: Facts) -> Iterator[Issue]:
     """Warnings about the outputs of the model `name`, and about the loss that takes them."""
     model = facts.model
@@ -217,7 +236,7 @@ def _warn_learning_rate(algorithm: Algorithm, optimizer: Mapping[str, Any], curv
     eigenvalues = find_stability_eigenvalues(algorithm.claims, algorithm.network)
     lr = params.get("lr", 0.001)
     if eigenvalues is not None and convergence_rate(characteristic, eigenvalues, lr * curvature) > 1 + 1e-9:
-        limit = stability_limit(characteristic, eigenvalues) / curvature
+        limit = find_stability_limit(algorithm, eigenvalues) / curvature
         yield (
             f"lr = {lr:g} is more than {limit:.4g}, the largest stable step of {algorithm.name} here for quadratics of "
             "this curvature: expect the run to diverge"
@@ -237,12 +256,21 @@ def find_stability_eigenvalues(claims: Claims, network: Network) -> list[float] 
     return _eigenvalues[network]
 
 
+def find_stability_limit(algorithm: Algorithm, eigenvalues: list[float]) -> float:
+    """The largest stable eta h. It takes hundreds of roots per eigenvalue, and all candidates of a method share it."""
+    characteristic = algorithm.claims.characteristic
+    assert characteristic is not None
+    key = [algorithm.strategy_spec, algorithm.network_spec, eigenvalues]
+    return cached("stability limit", key, lambda: stability_limit(characteristic, eigenvalues), lambda _: MIB)
+
+
 def warn_frequent_evaluations(trainer: Any, steps: int | None, samples: int, nodes: int) -> Iterator[str]:
     """Evaluations that take much longer than the training, except in small runs and with "auto" or "log"."""
     if getattr(trainer, "evaluation_rule", None):
         return
     if steps is None or trainer.steps is None or not (every := trainer.eval_every) or not (batch := trainer.batch_size):
         return
+    samples = min(samples, getattr(trainer, "eval_samples", None) or samples)
     evaluated_samples = steps // every * samples * (1 + len(select_evaluated_nodes(nodes, trainer.local_eval)))
     training_cost = 3 * steps * nodes * batch  # a step costs three times an evaluation
     if evaluated_samples > max(SLOW_EVALUATION_SAMPLES, 10 * training_cost):

@@ -186,6 +186,11 @@ def has_native_bf16() -> bool:
     return bool(getattr(torch.cpu, "_is_avx512_bf16_supported", bool)())
 
 
+def has_onednn_kernels(name: str) -> bool:
+    """Whether oneDNN is known to have kernels for "bf16" or "fp16" on this CPU."""
+    return bool(getattr(torch.ops.mkldnn, f"_is_mkldnn_{name}_supported", bool)())
+
+
 # PyTorch's compiler, whose import takes as long as that of torch itself
 
 _COMPILER = "torch._dynamo"
@@ -195,6 +200,11 @@ def import_compiler() -> None:
     """Imports the compiler ahead of the first optimizer: before ranks are forked, or before a measurement."""
     with suppress(ImportError):
         import_module(_COMPILER)
+
+
+def run_uncompiled() -> AbstractContextManager[object]:
+    """A context in which `torch.compile` has no effect. It does not import the compiler."""
+    return torch.compiler.set_stance("force_eager") if _COMPILER in sys.modules else ExitStack()
 
 
 def defer_compiler() -> AbstractContextManager[object]:
