@@ -24,7 +24,7 @@ from gossipsim.builder.facts import Facts
 from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.probe import RunObjects, probe
-from gossipsim.builder.warnings import find_stability_eigenvalues
+from gossipsim.builder.warnings import find_stability_eigenvalues, find_stability_limit
 from gossipsim.config import Plan, RunSpec
 from gossipsim.config.names import format_phases, format_spec
 from gossipsim.config.runs import finalize_spec
@@ -38,11 +38,12 @@ from gossipsim.network import rows_sent
 from gossipsim.nodes import Nodes
 from gossipsim.optim.roles import record_assignments
 from gossipsim.results import LABELS
-from gossipsim.strategies import rounds_within, stability_limit, steps_after_rounds
+from gossipsim.strategies import rounds_within, steps_after_rounds
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.evaluation import ConsensusState, EvaluationPlan, Evaluator, select_evaluated_nodes
 from gossipsim.trainers.merging import COLLECTIVE
 from gossipsim.utils.containers import group_by
+from gossipsim.utils.torch_private import defer_compiler
 from gossipsim.world import read_synced_clock, select_gpu, single_thread_mode
 from gossipsim.world.processes import count_cores
 
@@ -86,7 +87,8 @@ def survey_cells(experiment: Experiment, pending: list[RunEntry], options: Optio
     estimator = Estimator(len(cost_keys), timed=timed, jobs=options.jobs)
     executor = LocalExecutor(options.processes, options.jobs)
     to_do = set(pending)
-    rows = [_survey_cell(entries, to_do, estimator, executor) for entries in cells.values()]
+    with defer_compiler():
+        rows = [_survey_cell(entries, to_do, estimator, executor) for entries in cells.values()]
     families = group_by(experiment.plan.runs, lambda run: run.method[-1])
     untimed = [row for row in rows if row["cost"]["seconds"] is None]
     return {
@@ -261,9 +263,9 @@ def _describe_stability_limits(algorithm: Algorithm) -> list[str]:
     """The largest stable product of step size and curvature on this graph, if it is known."""
     claims, network = algorithm.claims, algorithm.network
     eigenvalues = find_stability_eigenvalues(claims, network) if claims.over == "graph" else None
-    if eigenvalues is None or claims.characteristic is None:
+    if eigenvalues is None:
         return []
-    limit = stability_limit(claims.characteristic, eigenvalues)
+    limit = find_stability_limit(algorithm, eigenvalues)
     return [f"{limit:.4g} on {network.certificate()['name'].rpartition('.')[2]}({algorithm.nodes})"]
 
 
@@ -309,6 +311,7 @@ class Measurement:
         engine: The engine, and why it was selected.
         setup: Time to build a run. None: times were not measured.
         step, record, evaluation: Time for one step of all nodes, one record of steps.jsonl, and one evaluation.
+        subset_share: The share of that evaluation's samples that remains with `eval_samples`.
         roles: The roles that Muon or Scion give the parameters; empty for other optimizers.
     """
 
@@ -321,6 +324,7 @@ class Measurement:
     step: float = 0.0
     record: float = 0.0
     evaluation: float = 0.0
+    subset_share: float = 1.0
     roles: list[str] = field(default_factory=list)
 
     def scale_nodes(self, factor: float) -> Measurement:
@@ -364,10 +368,6 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
         network = {"nodes": max_nodes, **{name: finalize_spec(spec) for name, spec in parts.items()}}
         measurement = measure_run(replace(run, network=network), seconds)
         return None if measurement is None else measurement.scale_nodes(algorithm.nodes / max_nodes)
-    from gossipsim.utils.torch_private import import_compiler
-
-    import_compiler()  # the first optimizer imports it, which is not measured
-
     if rounds_within(algorithm.strategy, LOCAL_STEPS, run.seed) == 0 and hasattr(algorithm.strategy, "local_steps"):
         algorithm.strategy.local_steps = LOCAL_STEPS
     clock = time.process_time if trainer.device == "cpu" else partial(read_synced_clock, select_gpu(trainer.device))
@@ -392,17 +392,15 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
             if time.perf_counter() > deadline:
                 break
         step = (clock() - started) / max(nodes.step - first_step, 1)
-        record, evaluation = _time_evaluations(objects, nodes, train, held_out, clock)
+        evaluations = _time_evaluations(objects, nodes, train, held_out, clock)
         rounds_per_step = mix.round / max(nodes.step, 1)
-        return Measurement(
-            rounds_per_step, *nodes.state_bytes(), data, nodes.engine_choice, setup, step, record, evaluation
-        )
+        return Measurement(rounds_per_step, *nodes.state_bytes(), data, nodes.engine_choice, setup, step, *evaluations)
 
 
 def _time_evaluations(
     objects: RunObjects, nodes: Nodes, train: Pair, held_out: dict[str, Pair], clock: Callable[[], float]
-) -> tuple[float, float]:
-    """Seconds for a record of steps.jsonl and for an evaluation, extrapolated from a part of large data sets."""
+) -> tuple[float, float, float]:
+    """`record`, `evaluation` and `subset_share` of a :class:`Measurement`, from a part of large data sets."""
     per_shard = math.ceil(EVALUATED_SAMPLES / nodes.world.nodes)
     shards = [shard[:per_shard].to(nodes.world.device) for shard in objects.data.shards]
     subsets = {name: (x[:EVALUATED_SAMPLES], y[:EVALUATED_SAMPLES]) for name, (x, y) in held_out.items()}
@@ -413,12 +411,15 @@ def _time_evaluations(
     record = _measure_seconds(lambda: evaluator.optimality(nodes.world.mean(nodes.X)), clock) * samples / timed_samples
     record += _measure_seconds(lambda: evaluator.distances(nodes.world.mean(nodes.X)), clock)
     timed_samples += models * sum(len(x) for x, _ in subsets.values())
+    limit = objects.trainer.eval_samples or math.inf
+    subset_samples = samples if plan.optimum is not None else min(samples, limit)
+    subset_samples += models * sum(min(len(x), limit) for x, _ in held_out.values())
     samples += models * sum(len(x) for x, _ in held_out.values())
 
     def evaluate() -> None:
         evaluator.all_metrics(ConsensusState(evaluator), evaluator.local_metrics())
 
-    return record, _measure_seconds(evaluate, clock) * samples / timed_samples
+    return record, _measure_seconds(evaluate, clock) * samples / timed_samples, subset_samples / samples
 
 
 def _measure_seconds(observe: Callable[[], object], clock: Callable[[], float]) -> float:
@@ -492,7 +493,8 @@ class Estimator:
 
     def _estimate_seconds(self, trainer: SupervisedTrainer, measurement: Measurement, steps: int, length: int) -> float:
         unit = 1 if trainer.steps is not None else length
-        evaluations = 2 if trainer.eval_every is None else 1 + math.ceil(steps / (trainer.eval_every * unit))
+        before_last = 1 if trainer.eval_every is None else math.ceil(steps / (trainer.eval_every * unit))
+        evaluations = 1 + before_last * measurement.subset_share
         records = 1 + math.ceil(steps / min(trainer.frequencies.values()))
         return steps * measurement.step + records * measurement.record + evaluations * measurement.evaluation
 

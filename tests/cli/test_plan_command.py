@@ -11,9 +11,10 @@ from torch import nn
 
 import gossipsim
 from gossipsim.builder import Parts
+from gossipsim.execution import preview
 from gossipsim.execution.preview import compute_cost_key
 from tests.cli.conftest import Workplace
-from tests.helpers import DIGITS, SGD, config
+from tests.helpers import DIGITS, FULL_BATCHES, SGD, config, spec
 
 ADAM = {"class": "torch.optim.Adam", "name": "Adam", "tune": {"lr": [0.01, 0.1]}}
 
@@ -144,6 +145,34 @@ def test_plan_lists_candidates(place: Workplace) -> None:
         {"optimizer": "Adam", "params": {"lr": 0.1}},
         None,
     ]
+
+
+def test_candidates_share_the_analysis_of_their_graph(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+    analyzed = []
+
+    def count_eigenvalues(characteristic: Any, eigenvalues: list[float]) -> int:
+        analyzed.append(len(eigenvalues))
+        return len(eigenvalues)
+
+    monkeypatch.setattr("gossipsim.builder.warnings.stability_limit", count_eigenvalues)
+    optimizer = {"class": "torch.optim.SGD", "tune": {"lr": [0.01, 0.02, 0.03]}}
+    trainer = FULL_BATCHES | {"engine": "loop"}
+    place.write("c.json", config(optimizer=optimizer, trainer=trainer, grid={"network.nodes": [3, 4]}))
+    outcome = place.call("plan", "c.json", "--no-time")
+    assert "stable for eta h < 3 on ring(3), 4 on ring(4)" in outcome.out
+    assert analyzed == [3, 4]
+
+
+def test_estimated_time_counts_the_subsets_of_evaluations(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("time.process_time", lambda: 0.0)
+    monkeypatch.setattr(preview, "MAX_ROUNDS", 1)
+    monkeypatch.setattr(preview, "_measure_seconds", lambda observe, clock: float(observe.__name__ == "evaluate"))
+    task = spec("gossipsim.tasks.DigitsSupervisedTask", train_size=200, val_size=20, test_size=180)
+    trainer = {"steps": 4, "eval_every": 1, "engine": "loop", "local_eval": False}
+    grid = {"trainer.params.eval_samples": [None, 40]}
+    content = config(task, "gossipsim.models.LogisticRegression", trainer=trainer, grid=grid)
+    whole, part = (cell["cost"]["seconds"] for cell in _plan(place, content, "--processes", 1)["cells"])
+    assert (whole, part) == pytest.approx((5, 1 + 4 * (40 + 20 + 40) / 400))
 
 
 def test_selection_without_candidates_warns(place: Workplace) -> None:
