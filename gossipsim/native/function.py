@@ -11,6 +11,7 @@ import hashlib
 import inspect
 import linecache
 import os
+import sys
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -104,6 +105,7 @@ class Native:
             if code is None:
                 from gossipsim.native.numba_frontend import function_to_ir
 
+                _announce_compilation()
                 ir = function_to_ir(self.function, self.kinds, dtype.itemsize, name, contracts=self.contracts)
                 code = machine.compile_ir(ir)
                 file.write(code)
@@ -119,6 +121,13 @@ def _collect_sources(function: Any) -> list[str]:
         referenced = [namespace.get(name) for name in caller.__code__.co_names]
         called += [callee for callee in referenced if isinstance(callee, FunctionType) and callee not in called]
     return list(modules.values())
+
+
+@cache
+def _announce_compilation() -> None:
+    """Says once why the program pauses. Standard output may be JSON."""
+    with suppress(OSError, ValueError):  # a closed stream is no reason to run without machine code
+        print("compiling machine code with numba; this takes some seconds, and later runs reuse it", file=sys.stderr)
 
 
 @cache

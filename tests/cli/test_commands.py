@@ -136,7 +136,7 @@ def test_modules_are_commands_too(place: Workplace) -> None:
     command = [sys.executable, "-m", "gossipsim.runner", "--config", "c.json", "--processes", "2"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert done.stderr == ""
+    assert all(line.startswith("compiling machine code") for line in done.stderr.splitlines())
     assert done.stdout.splitlines()[0] == "small: 1 run -> wf/exp_0001"
     assert done.stdout.splitlines()[-1] == "report: wf/exp_0001/report.html"
     assert (place.folder / "wf/exp_0001/report.html").is_file()

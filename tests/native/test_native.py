@@ -66,6 +66,17 @@ def test_code_is_compiled_once(folder: Path, monkeypatch: pytest.MonkeyPatch) ->
     assert Native(_add).of(torch.float64) is None, "a damaged file was loaded"
 
 
+def test_only_the_first_compilation_is_announced(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    function._announce_compilation.cache_clear()
+    for dtype in (torch.float32, torch.float64):
+        Native(_add).of(dtype)
+    printed = capsys.readouterr()
+    assert (printed.out, printed.err.count("compiling machine code")) == ("", 1)
+    function._announce_compilation.cache_clear()
+    Native(_add).of(torch.float32)
+    assert capsys.readouterr().err == ""
+
+
 def test_native_code_runs_without_a_writable_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "file").touch(stat.S_IRUSR)
     monkeypatch.setattr(function, "_list_cache_folders", lambda: [tmp_path / "file"])
