@@ -59,6 +59,20 @@ def explain_device_errors() -> Iterator[None]:
         raise ConfigError(issues) from error.__cause__
 
 
+@contextmanager
+def explain_memory_errors(run: RunSpec) -> Iterator[None]:
+    """A context that adds the remedies to the error about a full GPU."""
+    try:
+        yield
+    except torch.OutOfMemoryError as error:
+        remedies = ["use fewer nodes per GPU, a smaller batch_size or eval_batch_size, or accumulate"]
+        if run.trainer["params"].get("engine") != "loop":
+            remedies.insert(0, 'set engine="loop", which needs the least memory')
+        first_line, newline, details = str(error).partition("\n")  # a failed run shows only that line
+        error.args = (f"{first_line.rstrip('. ')}; {', or '.join(remedies)}{newline}{details}",)
+        raise
+
+
 def choose_probe_device(run: RunSpec, device: torch.device) -> torch.device | None:
     """The GPU of a rank, if only a trial there shows whether the tensors of the user's functions must follow."""
     with suppress(ConfigError):  # the probe reports it

@@ -86,6 +86,13 @@ MIN_BATCH_PRODUCTS = 1 << 17
 MAX_BATCH_PRODUCTS = 1 << 28
 """With more multiplications per batch, the layers leave the cache, and PyTorch can be faster."""
 
+STACKED_GPU_COPIES = 24
+"""Upper bound of the memory of stacked nodes on a GPU, in multiples of their rows.
+
+The strategy is unknown here. On the simulated GPU, the largest ones peak at 12 (BEER, MoTEF), and the state of an
+optimizer adds up to 3 (AMSGrad). Stacking adds two copies of the rows, and up to 7 during a step (Scion).
+"""
+
 MIN_IMAGE_SIZE = 28 * 28
 """With fewer numbers per sample, faster kernels save less than it costs to select them."""
 
@@ -314,7 +321,7 @@ def _plan_stacked_after_trial(request: Request) -> Plan | Refusal:
         return Refusal(TOO_FEW_NODES)
     if 2 * context.X[:1].nbytes > get_block_bytes(context.X.device):
         return Refusal("stacking does not speed up models of this size")  # a trial would double the memory
-    if refusal := request.profile.find_stacking_refusal(requested=False):
+    if refusal := request.profile.find_stacking_refusal(requested=False) or _check_gpu_memory(context):
         return refusal
     subject = "stacked", len(context.ids), context.X.device.type
     trial = request.profile.compute_once(subject, lambda: try_stacking(context, request.shards))
@@ -324,6 +331,21 @@ def _plan_stacked_after_trial(request: Request) -> Plan | Refusal:
     if request.on_gpu:
         return _check_blocks(context) or Plan(make, "stacked", "equal up to rounding")
     return Plan(make, "stacked", f"{trial.speedup:.1f} times as fast as the loop, bitwise identical")
+
+
+def _check_gpu_memory(context: EngineContext) -> Refusal | None:
+    """Refuses runs whose copies may not fit. Activations need no count: if they do not fit, the loop takes over."""
+    if not context.X.is_cuda:
+        return None
+    model = context.recipe.initial_model(0, context.X.device)
+    tensors = [*context.layout.buffers_of(model).values(), *(context.train.as_tensors() or ())]
+    shared_bytes = sum(tensor.nbytes for tensor in tensors if tensor.layout == torch.strided)
+    _, total_bytes = torch.cuda.mem_get_info(
+        context.X.device
+    )  # the free memory would make last bits depend on the load
+    if STACKED_GPU_COPIES * context.X.nbytes + shared_bytes > total_bytes:
+        return Refusal("the copies of stacked nodes may not fit into the GPU's memory")
+    return None
 
 
 def _check_blocks(context: EngineContext) -> Refusal | None:

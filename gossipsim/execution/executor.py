@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Protocol, cast
 
 from gossipsim.builder import Parts, build_components
+from gossipsim.builder.devices import explain_memory_errors
 from gossipsim.builder.inputs import record_inputs
 from gossipsim.config import RunSpec
 from gossipsim.config.runs import get_class_attribute
@@ -56,7 +57,8 @@ def simulate_run(run: RunSpec, directory: Path, transport: Transport, emit: Emit
             else:
                 emit(message)
 
-        return _fit(run, directory, transport, handle_message)
+        with explain_memory_errors(run):
+            return _fit(run, directory, transport, handle_message)
 
 
 def _fit(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str:

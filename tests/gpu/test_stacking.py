@@ -2,6 +2,7 @@
 
 import random
 from functools import partial
+from typing import ClassVar
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 
 import gossipsim as gs
+from gossipsim.cli.bench.jobs import make_images_spec
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.reading import BatchReader
 from gossipsim.engines.stacked.engine import StackedEngine
@@ -176,3 +178,40 @@ def test_bfloat16_is_stacked_with_at_most_twice_the_operations(gpu, monkeypatch)
     assert counts[0] < counts[1] <= 2 * counts[0]
     assert (stacked - exact).norm() > 0
     assert (stacked - loop).norm() < 4 * torch.finfo(torch.bfloat16).eps * loop.norm()
+
+
+class MixedTypes(nn.Module):
+    """Notes the type of each intermediate result."""
+
+    seen: ClassVar[list[torch.dtype]] = []
+
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.ModuleList([nn.Conv1d(3, 4, 1), nn.Linear(16, 8), nn.LayerNorm(8), nn.GELU(), nn.Softmax(-1)])
+        self.attention = nn.MultiheadAttention(8, 2, batch_first=True)
+        self.head = nn.Linear(32, 10)
+
+    def forward(self, x):
+        results = [x.flatten(2)]
+        for layer in self.layers:
+            results.append(layer(results[-1]))
+        results += self.attention(*[results[-1]] * 3)
+        output = self.head(results[-2].flatten(1))
+        results += [output, nn.functional.mse_loss(output, output.detach() + 1)]
+        if torch.is_autocast_enabled("cpu") or torch.is_autocast_enabled("cuda"):
+            self.seen[:] = [result.dtype for result in results]
+        return output
+
+
+def test_stacked_layers_have_the_types_of_the_loop_in_bfloat16(gpu, monkeypatch):
+    if gpu is pretended.driver:
+        monkeypatch.setattr(NodeConfig, "casting", lambda self, _: torch.autocast("cpu", enabled=self.bf16))
+    types = []
+    for engine in ("stacked", "loop"):
+        nodes, _ = start(
+            make_images_spec(64, shape=[3, 4, 4]), f"{__name__}.MixedTypes", engine=engine, precision="bf16"
+        )
+        nodes.grad()
+        types.append(list(MixedTypes.seen))
+    assert types[0] == types[1]
+    assert {*types[0][1:]} == {torch.bfloat16, torch.float32}

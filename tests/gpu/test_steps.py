@@ -159,7 +159,7 @@ def test_auto_never_launches_more_operations_than_the_loop(monkeypatch):
 
 @pytest.mark.slow
 def test_auto_takes_the_loop_if_few_nodes_fit_into_a_block(monkeypatch):
-    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (0, 1 << 20))
-    nodes, _ = start(IMAGES, RESNET, count=8)
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (0, 4 << 20))
+    nodes, _ = start(IMAGES, RESNET, count=8, batch_size=8)
     assert nodes.engine.name == "loop"
     assert "blocks would have fewer than 4 nodes" in str(nodes.engine_choice)

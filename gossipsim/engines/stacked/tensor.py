@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import operator
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -223,14 +223,47 @@ def _apply_vmap(function: Callable[..., Any], args: Sequence[Any], kwargs: Mappi
     results: list[Any] = []
     result_structure = [structure]
     try:
+        dtypes = _find_autocast_types(function, leaves, structure)
+        if dtypes[:1] == [torch.float32]:  # autocast would raise the precision of the inputs
+            stacked = {key: nodes.float() if nodes.dtype == torch.bfloat16 else nodes for key, nodes in stacked.items()}
         with sdpa_kernel(SDPBackend.MATH) if "attention" in function.__name__ else nullcontext():  # has a batched form
-            tensors = iter(torch.vmap(call_one_node)(stacked))
+            batched = torch.vmap(call_one_node)(stacked)
     except torch.OutOfMemoryError:
         raise
     except RuntimeError as error:
         raise Unstackable(f"{function.__name__} is not supported for stacked nodes") from error
+    converted = [tensor.to(dtype) for tensor, dtype in zip(batched, dtypes, strict=False)]
+    tensors = iter([*converted, *batched[len(converted) :]])
     outputs = [Stacked(next(tensors)) if isinstance(leaf_result, Tensor) else leaf_result for leaf_result in results]
     return pytree.tree_unflatten(outputs, result_structure[0])
+
+
+_autocast_types: dict[Hashable, list[torch.dtype]] = {}
+"""The results of :func:`_find_autocast_types`, by the function and the types of its arguments."""
+
+
+def _find_autocast_types(function: Callable[..., Any], leaves: Sequence[Any], structure: Any) -> list[torch.dtype]:
+    """The types of the tensors that a call returns for one node under autocast; none without autocast.
+
+    `torch.vmap` splits operations before autocast sees them. A linear layer would add its bias in float32, for example.
+    """
+    if not any(map(torch.is_autocast_enabled, ("cuda", "cpu"))):
+        return []
+    key = function, str(structure), *map(_describe_type, leaves)
+    if key not in _autocast_types:
+        with torch.no_grad():  # on copies, since the call may write to its arguments
+            own = [leaf.nodes[0] if isinstance(leaf, Stacked) else leaf for leaf in leaves]
+            positional, named = pytree.tree_unflatten(pytree.tree_map_only(Tensor, torch.clone, own), structure)
+            results, _ = pytree.tree_flatten(function(*positional, **named))
+        _autocast_types[key] = [result.dtype for result in results if isinstance(result, Tensor)]
+    return _autocast_types[key]
+
+
+def _describe_type(value: object) -> object:
+    """The properties of an argument that can decide the type of a result."""
+    if isinstance(value, Tensor):
+        return value.dtype, value.dim() == 0  # scalars count less in type promotion
+    return value if isinstance(value, torch.dtype | str | bool) else type(value)
 
 
 def _apply_node_dropout(dropout: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Stacked:
