@@ -15,6 +15,7 @@ from gossipsim.config.models import ONLY_METHODS_ARE_TUNED
 from gossipsim.config.sweep import is_spec_path
 from gossipsim.given import constant_to_spec, find_object_paths, is_instance, object_to_spec
 from gossipsim.spec import is_spec
+from gossipsim.spec.plain import to_plain
 from gossipsim.spec.short_names import expand_short_name
 
 
@@ -37,7 +38,7 @@ def sweep(*values: Any, **named: Any) -> Sweep[Any]:
     """
     if not values and not named:
         raise ValueError("a sweep requires at least one value: sweep(0.1, 0.3)")
-    return Sweep((*values, *named.values()), (*(None for _ in values), *named))
+    return Sweep(to_plain((*values, *named.values())), (*(None for _ in values), *named))
 
 
 def tune(*values: Any) -> Tune[Any]:
@@ -59,7 +60,7 @@ def tune(*values: Any) -> Tune[Any]:
     """
     if not values:
         raise ValueError("tune requires at least one value: tune(0.01, 0.1, 1.0)")
-    return Tune(values)
+    return Tune(to_plain(values))
 
 
 def refuse_misplaced_choices(arguments: Mapping[str, object]) -> None:

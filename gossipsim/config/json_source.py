@@ -23,6 +23,7 @@ from gossipsim.files.cells import detect_encoding
 from gossipsim.given import constant_to_spec, object_to_spec
 from gossipsim.spec import Path, describe_value
 from gossipsim.spec.built import AnnotatedPath
+from gossipsim.spec.plain import to_plain
 from gossipsim.spec.text import shorten_name
 
 MAX_BYTES = 4 * 2**20
@@ -280,6 +281,12 @@ def to_json(value: Any, path: Path, problems: list[tuple[Path, str]]) -> Any:  #
     value = convert_at_path(value, path)
     if path[-2:-1] == ("params",) and path[-1] in _PYTHON_OBJECT_PARAMS and _has_objects(value):
         return constant_to_spec(value)
+    if not isinstance(value, dict | list | tuple):  # such as a list of Hydra among the keywords of a partial
+        try:
+            value = to_plain(value)
+        except ValueError as error:
+            problems.append((path, str(error)))
+            return None
     if isinstance(value, Mapping):
         return _mapping_to_json(value, path, problems)
     if not isinstance(value, type) and callable(as_list := getattr(value, "tolist", None)):

@@ -19,6 +19,7 @@ import sys
 import types
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -31,6 +32,7 @@ from gossipsim.introspection.references import (
     read_globals,
     split_wrapper,
 )
+from gossipsim.spec.plain import is_omegaconf, to_plain
 from gossipsim.spec.signature import RECORDED_ARGUMENTS
 from gossipsim.utils.aliases import find_stored_path
 from gossipsim.utils.hooks import get_hook
@@ -205,7 +207,11 @@ class ObjectHasher:
 
 
 def _find_stored_form(value: object) -> object:
-    """The value itself, unless :mod:`gossipsim.compat.claims` replaces it."""
+    """The value itself, unless it stands for a plain list or dict, or :mod:`gossipsim.compat.claims` replaces it."""
+    if is_omegaconf(value):  # a node also refers to the whole configuration, and to Hydra's time of day
+        with suppress(ValueError):
+            return to_plain(value)
+        return sys.modules["omegaconf"].OmegaConf.to_container(value)  # a run cannot use what is missing
     function = value.func if type(value) is partial else value
     if type(function) is types.FunctionType and str(function.__module__).startswith("gossipsim.strategies."):
         return get_hook("find_stored_function")(value)

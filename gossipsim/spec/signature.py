@@ -22,6 +22,7 @@ from gossipsim.spec.annotations import (
     is_limited,
 )
 from gossipsim.spec.locate import LocateError, locate, locate_or_none
+from gossipsim.spec.plain import to_plain
 from gossipsim.spec.short_names import expand_param_name
 from gossipsim.spec.text import Path, describe_value, did_you_mean
 from gossipsim.spec.trust import has_prefix, iter_defining_paths
@@ -334,9 +335,13 @@ def checked(target: F) -> F:
         names = [name for name, param in get_parameters(target).items() if param.kind < param.VAR_POSITIONAL]
         return names, {name: schema for name, schema in all_schemas.items() if is_limited(schema)}
 
+    is_built_in = target.__module__.startswith("gossipsim.")
+
     def check(name: str, value: Any) -> Any:
         _, schemas = limits()
         try:
+            if name in schemas or is_built_in:  # a class of the user may want its node of Hydra as it is
+                value = to_plain({name: value})[name]
             return checked_argument(value, schemas[name]) if name in schemas else value
         except ValueError as error:
             raise ValueError(f"{name}: {error}") from None
@@ -372,6 +377,10 @@ def _keep_arguments(kind: type[T], attribute: str) -> type[T]:
 
     @functools.wraps(initialize)
     def initialize_and_keep(self: Any, *args: Any, **kwargs: Any) -> None:
+        if kind.__module__.startswith("gossipsim."):
+            positional = to_plain(dict(zip(signature.parameters, args, strict=False)))
+            args = (*positional.values(), *args[len(positional) :])
+            kwargs = to_plain(kwargs)
         initialize(self, *args, **kwargs)
         if type(self) is kind:  # a subclass has arguments of its own
             vars(self)[attribute] = signature.bind(*args, **kwargs).arguments

@@ -20,6 +20,7 @@ from gossipsim.optim.constraints.base import (
     stable_norm,
 )
 from gossipsim.optim.constraints.projection import ProjectedInFloat64, clip_to_sum, project_rows_with
+from gossipsim.spec.plain import to_plain
 
 Groups = Literal["rows", "columns"] | int | Sequence[Sequence[int]]
 
@@ -47,7 +48,7 @@ class GroupL1(VectorSet, ProjectedInFloat64, NormBall):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        groups = self.groups
+        groups = to_plain(self.groups)
         if groups in ("rows", "columns") or (isinstance(groups, int) and not isinstance(groups, bool) and groups >= 1):
             return
         if isinstance(groups, list | tuple) and groups and all(isinstance(group, list | tuple) for group in groups):
