@@ -73,14 +73,15 @@ def _warn_local_update(
 
     oracles = optimizer.oracles
     reason = f"no effect, because {name} never calls nodes.apply"
-    options = [*optimizer.options] if algorithm.claims.oracle is None else []
+    defaults = getattr(spec["class"], "defaults", ())
+    options = [option for option in optimizer.options if option not in defaults and algorithm.claims.oracle is None]
     if "clip_grad_norm" in spec:
         options.append("clip_grad_norm")
     if options:
         yield f"optimizer: {', '.join(options)} of {optimizer.name}: {reason}; use plain SGD, or call it"
     reads_rate = "nodes.learning_rates" if oracles.step_rule is None else "nodes.step_size"
     has_rate = oracles.step_rule is None or "lr" in spec.get("params", {})  # Frank-Wolfe needs none
-    if "lr" not in used and has_rate:
+    if "lr" not in used and has_rate and "lr" not in defaults:
         yield f"lr of the optimizer has {reason} or {reads_rate}"
     if "lr" not in used and "schedule" in spec:
         yield f"schedule has {reason} or {reads_rate}"

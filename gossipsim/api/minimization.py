@@ -33,10 +33,11 @@ from gossipsim.config.json_source import to_json
 from gossipsim.config.models import DEFAULT_TRAINER
 from gossipsim.config.names import format_spec
 from gossipsim.execution.terminal import is_main_process, print_error
-from gossipsim.given import constant_to_spec, object_to_spec
+from gossipsim.given import constant_to_spec, find_object_paths, object_to_spec
 from gossipsim.results import Results
 from gossipsim.spec import BuildError, build, is_spec
 from gossipsim.spec.build import Spec
+from gossipsim.spec.built import PathWithDefaults
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import expand_short_name
 
@@ -282,6 +283,8 @@ class _Methods:
         values = self._given[key] if key in accepted else None
         if values is None and "lr" not in given and ("lr" in missing or spec["class"] == "torch.optim.SGD"):
             key, values = "lr", self._default_lr
+            if not find_object_paths(spec["class"]):  # such a path must keep its object
+                spec["class"] = PathWithDefaults(spec["class"], "lr")
         if values is None:
             return [spec | {"params": params, "name": name}]
         self._used.add(key)

@@ -16,6 +16,7 @@ from gossipsim.config.json_source import to_json
 from gossipsim.config.names import format_candidate_name, format_spec
 from gossipsim.given import is_instance, is_scheduler
 from gossipsim.spec import BuildError, build
+from gossipsim.spec.built import PathWithDefaults
 from gossipsim.spec.short_names import expand_short_name
 
 DEFAULT_OPTIMIZER = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9}}
@@ -26,7 +27,9 @@ def choose_optimizer(optimizer: Any, schedule: Any, lr: Any) -> Any:
     """The optimizer, or its default. A scheduler object only works with its own one."""
     scheduler, _ = split_name(schedule)
     if not is_scheduler(scheduler):
-        return replace_none(optimizer, DEFAULT_OPTIMIZER)
+        chosen = ["momentum"] if lr is not None else ["momentum", "lr"]
+        path = PathWithDefaults("torch.optim.SGD", *chosen)
+        return replace_none(optimizer, DEFAULT_OPTIMIZER | {"class": path})
     if lr is not None or (optimizer is not None and split_name(optimizer)[0] is not scheduler.optimizer):
         class_name, other = type(scheduler).__name__, "optimizer" if lr is None else "lr"
         remedy = f"pass a function: lambda opt: {class_name}(opt, ...)"

@@ -82,6 +82,17 @@ class AnnotatedPath(str):
         return str, (str.__str__(self),)
 
 
+class PathWithDefaults(AnnotatedPath):
+    """The class path of a part with params that gossipsim has chosen. They cause no warning if they have no effect."""
+
+    defaults: frozenset[str]
+
+    def __new__(cls, path: str, *defaults: str) -> PathWithDefaults:
+        marked = super().__new__(cls, path)
+        marked.defaults = frozenset(defaults)
+        return marked
+
+
 class BuiltPath(AnnotatedPath):
     """The class path of an unchanged object. It does not keep the object alive."""
 
