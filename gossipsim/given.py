@@ -13,6 +13,7 @@ import functools
 import inspect
 import math
 import os
+import re
 import secrets
 import sys
 import types
@@ -279,7 +280,10 @@ def _register_object(value: Any, name: str, factory: Any) -> dict[str, Any]:
     """
     digest, unknown = identify_object(value)
     if unknown:
-        warnings.warn(f"{name} cannot be identified because of {unknown[0]}: it trains each time", stacklevel=2)
+        place = re.sub(
+            r"^([^.]*\.\w+).*\..*\.(\w+)$", r"\1, which holds a \2", unknown[0]
+        )  # without a library's insides
+        warnings.warn(f"{name} cannot be identified because of {place}: it trains each time", stacklevel=2)
         job = [os.environ.get(variable) for variable in ("TORCHELASTIC_RUN_ID", "MASTER_PORT")]  # the same on all ranks
         digest = identify_object([digest, job if any(job) else secrets.token_hex()]).digest
     stem = name.partition("(")[0]

@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import Any
 
 from gossipsim.builder import load_task, task_key, tasks_in_memory
+from gossipsim.builder.inspection import link_run_objects
 from gossipsim.config import Issue, RunSpec
 from gossipsim.execution.executor import (
     Observer,
@@ -24,6 +25,7 @@ from gossipsim.execution.executor import (
     simulate_run,
 )
 from gossipsim.execution.run_entry import RunEntry
+from gossipsim.given import is_instance
 from gossipsim.mixing import compile_kernels
 from gossipsim.utils.containers import group_by
 from gossipsim.world import (
@@ -80,7 +82,7 @@ class LocalExecutor:
     def count(self, run: RunSpec) -> int:
         """Number of ranks of a run."""
         nodes: int = run.network["nodes"]
-        if fork_problems:
+        if find_fork_problem(run):
             return 1
         if self.processes == "nodes":
             return nodes
@@ -109,7 +111,7 @@ class LocalExecutor:
 
     def runs_in_process(self, run: RunSpec) -> bool:
         """Whether a run is executed in this process."""
-        if fork_problems:
+        if find_fork_problem(run):
             return True
         if not self._can_fork(run):
             return self.jobs in (1, "auto") and self.count(run) == 1
@@ -160,6 +162,13 @@ class LocalExecutor:
             return len(pool.active) < int(self.jobs)
         busy_ranks = sum(group.ranks.size for group in pool.active)
         return not pool.active or busy_ranks + self.count(run) <= _count_processors(run)
+
+
+def find_fork_problem(run: RunSpec) -> str | None:
+    """Why a run must stay in this process; None if forked ones can execute it."""
+    if handle := link_run_objects(run).local_handle:
+        return f"a callback holds a {handle}, which only works in this process"
+    return next(iter(fork_problems), None)
 
 
 def _choose_device(run: RunSpec) -> str:
@@ -322,6 +331,9 @@ def _run_in_process(entry: RunEntry, observer: Observer, request: StopRequest, *
             transport = SingleProcessTransport(_choose_device(entry.run))
             status = simulate_run(entry.run, entry.directory, transport, handle_message)
     except (Exception, SystemExit) as error:
+        if is_instance(error, "optuna", "TrialPruned"):  # a request to end the call, not a failure
+            mark_interrupted(entry)
+            raise
         end_run(entry, observer, "failed", locate_failure(Failure.of(error, rank=0), entry.run, 1))
         if raises:
             raise

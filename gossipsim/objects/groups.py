@@ -2,7 +2,8 @@
 
 Runs and nodes work on copies of the user's objects. A copy of something that two of them share would cut their link,
 and methods that find it in a global variable cannot be redirected at all. So what is shared is not copied. Its state is
-noted instead, and put back before each run and after the last one.
+noted instead, and put back before each run and after the last one. :mod:`~gossipsim.objects.handles` of other libraries
+are not copied either.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from torch.utils.data import Dataset
 
 from gossipsim.given import is_scheduler, linked_objects
 from gossipsim.introspection.references import (
+    ATOMIC_TYPES,
     CONTAINERS,
     ReferenceGraph,
     Snapshot,
@@ -33,6 +35,7 @@ from gossipsim.introspection.references import (
     read_closure,
     read_globals,
 )
+from gossipsim.objects.handles import is_handle, works_across_forks
 from gossipsim.objects.replicas import list_model_parts
 
 _LINKS = (tuple, types.FunctionType, types.MethodType, partial)
@@ -51,11 +54,13 @@ class Group(NamedTuple):
         shares_state: Whether they share more than data with another object.
         steers_training: Whether the model or a function of the task shares one of the passed objects with them.
         refers_to_model: Whether they refer to the module that was passed, of which the nodes train copies.
+        local_handle: The class of a handle of theirs that only works in this process; None without one.
     """
 
     shares_state: bool = False
     steers_training: bool = False
     refers_to_model: bool = False
+    local_handle: str | None = None
 
 
 class _Reach(NamedTuple):
@@ -112,19 +117,28 @@ def _link(callbacks: Sequence[Any], functions: Sequence[Any], models: Sequence[A
     shared = _select_shared(reach, copied, members, model_parts)
 
     variables = _note_variables(reach.callbacks.values(), [*reach.functions.values(), *reach.models.values()])
-    linked_objects.update(shared)
+    referents = [referent for value in reach.callbacks.values() for referent in list_referents(value)]
+    handles = _find_handles([*callbacks, *referents])
+    linked_objects.update(shared | handles)
     _before_each_run.extend([*_note_state(shared.values()), *variables])
     _after_last_run.extend(_note_state(_select_restored(shared, copied)))
 
     # An array that only functions refer to counts as data, not as state.
     with_callbacks = shared.keys() & reach.callbacks.keys()
     state = {key for key in with_callbacks if key in copied or not isinstance(shared[key], _ARRAYS)}
-    referents = (referent for value in reach.callbacks.values() for referent in list_referents(value))
+    local_handles = (type(handle).__name__ for handle in handles.values() if not works_across_forks(handle))
     return Group(
         shares_state=bool(state or variables),
         steers_training=bool(state & reach.steering & copied),
         refers_to_model=any(id(referent) in model_parts for referent in referents),
+        local_handle=next(local_handles, None),
     )
+
+
+def _find_handles(values: Iterable[Any]) -> dict[int, Any]:
+    """The handles among the objects at which the search from the callbacks has ended."""
+    ends = {id(value): value for value in values if not (isinstance(value, ATOMIC_TYPES) or _is_searched(value))}
+    return {key: value for key, value in ends.items() if not isinstance(value, Dataset) and is_handle(value)}
 
 
 def _find_reach(

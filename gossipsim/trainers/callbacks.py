@@ -29,12 +29,16 @@ class Training:
 
     Attributes:
         nodes: The nodes of this process.
+        labels: The names of its "task", "model", "optimizer" and "cell", as in tables.
         depends_on_total: Whether a user's callback has read :attr:`total`. No longer run continues from this one then.
     """
 
-    def __init__(self, nodes: Nodes, evaluator: Evaluator, total: int, stop_delay: int) -> None:
+    def __init__(
+        self, nodes: Nodes, evaluator: Evaluator, total: int, stop_delay: int, labels: Mapping[str, str] | None = None
+    ) -> None:
         """`stop_delay` is the number of steps between a request to stop and the end."""
         self.nodes = nodes
+        self.labels = dict(labels or {})
         self.evaluator = evaluator
         self.total = total
         self._stop_delay = stop_delay
@@ -50,6 +54,11 @@ class Training:
     @total.setter
     def total(self, steps: int) -> None:
         self.nodes.step_clock.total = steps
+
+    @property
+    def seed(self) -> int:
+        """The seed of the run."""
+        return self.nodes.recipe.seed
 
     @property
     def step(self) -> int:
