@@ -6,7 +6,7 @@ import functools
 import inspect
 import itertools
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from typing import Any, Literal, ParamSpec, TypedDict, get_type_hints
 
@@ -39,7 +39,7 @@ from gossipsim.config.models import SECTION_ADAPTERS, find_shape_errors
 from gossipsim.config.plan import MAX_RUNS, describe_too_many_runs
 from gossipsim.execution.launch import launch
 from gossipsim.execution.options import Options
-from gossipsim.execution.python_calls import check_execution_options, render_errors
+from gossipsim.execution.python_calls import check_execution_options, choose_trackers, convert_containers, render_errors
 from gossipsim.execution.terminal import is_main_process, make_console, print_error
 from gossipsim.given import is_instance
 from gossipsim.results import Results
@@ -80,6 +80,7 @@ class SharedOptions(TypedDict, total=False):
             "raise", the first failure ends the call with its exception.
         name: Name of the experiment, whose results go to `workflow/<name>`. None: the name of the script.
         new: Whether to train again even if identical runs have stored results.
+        track: Trackers that get the records of the runs that are trained: "tensorboard", "wandb", "trackio", or a list.
     """
 
     topology: Sweepable[TopologyLike]
@@ -98,6 +99,7 @@ class SharedOptions(TypedDict, total=False):
     name: str | None
     new: bool
     selection: Mapping[str, Any] | None
+    track: str | Sequence[str] | None
 
 
 _DEFAULTS: dict[str, Any] = dict.fromkeys(SharedOptions.__annotations__) | {
@@ -126,7 +128,8 @@ def takes_shared_options(function: Callable[P, Results]) -> Callable[P, Results]
         if unknown := [name for name in kwargs if name not in signature.parameters]:
             hint = did_you_mean(unknown[0], signature.parameters)
             raise TypeError(f"{function.__name__}() got an unexpected keyword argument {unknown[0]!r}{hint}")
-        return function(*args, **kwargs)
+        positional = convert_containers(dict(zip(signature.parameters, args, strict=False)))
+        return function(*positional.values(), *args[len(positional) :], **convert_containers(kwargs))  # type: ignore[arg-type]
 
     groups = inspect.cleandoc(SharedOptions.__doc__ or "").partition("\n\n")[2]
     call.__doc__ = inspect.cleandoc(function.__doc__ or "").replace("Returns:", f"{groups}\n\nReturns:", 1)
@@ -226,6 +229,7 @@ class Call:
             reuse=not given["new"],
             jobs=given["jobs"],
             report=False,
+            track=choose_trackers(given["track"]),
             raises=given["on_error"] == "raise",
             render=self._render,
         )

@@ -21,7 +21,13 @@ from rich.console import Console
 
 from gossipsim.caller import preserve_process, warn_caller
 from gossipsim.execution.options import Options, parse_allow
-from gossipsim.execution.python_calls import check_execution_options, render_errors, render_in_python
+from gossipsim.execution.python_calls import (
+    check_execution_options,
+    choose_trackers,
+    convert_containers,
+    render_errors,
+    render_in_python,
+)
 from gossipsim.execution.terminal import describe_restart, is_main_process, is_under_torchrun, make_console, print_plain
 from gossipsim.given import is_instance
 from gossipsim.introspection.loaded_code import describe_edited_modules
@@ -53,12 +59,13 @@ def run(
     report: bool = False,
     allow: Sequence[str] = (),
     new: bool = False,
+    track: str | Sequence[str] | None = None,
 ) -> Results:
     """Runs an experiment and returns its results.
 
     Args:
-        config: Experiment file, name of a built-in experiment, or the content of a file as a dict. A dict can hold
-            Python objects in place of class paths.
+        config: Experiment file, name of a built-in experiment, or the content of a file as a dict or a
+            `DictConfig` of Hydra. A dict can hold Python objects in place of class paths.
         overrides: {dotted path: value}, which replace those of the configuration.
         allow: Prefixes of allowed class paths such as "torch.optim"; those of gossipsim are always allowed. Empty: all
             class paths are allowed.
@@ -73,6 +80,7 @@ def run(
     Output:
         workflow: Output directory, overriding the config's `workflow`.
         report: Whether to make plots and report.html, too. `gossipsim report DIR` makes them later.
+        track: Trackers that get the records of the runs that are trained: "tensorboard", "wandb", "trackio", or a list.
 
     Returns:
         All runs of the experiment, including failed and diverged ones; see their status.
@@ -90,6 +98,7 @@ def run(
             results = gs.run("quickstart", overrides={"trainer.params.epochs": 2}, jobs=2)
     """
     check_execution_options(processes, jobs, on_error)
+    config, overrides, allow, track = convert_containers([config, overrides, allow, track])
     share_weights(config)
     changes = dict(overrides or {}) | ({"workflow": str(workflow)} if workflow is not None else {})
     options = Options(
@@ -100,6 +109,7 @@ def run(
         reuse=not new,
         jobs=jobs,
         report=report,
+        track=choose_trackers(track),
         allow=parse_allow(allow, "allow="),
         raises=on_error == "raise",
         render=render_in_python,
@@ -150,8 +160,8 @@ def make_plan(options: Options) -> Planned:
     planned = plan(options.config, overrides=options.overrides, seeds=options.seeds, allow=options.allow)
     from gossipsim.builder.inputs import watch_inputs
     from gossipsim.builder.preflight import preflight
+    from gossipsim.execution.local import find_fork_problem
     from gossipsim.utils.torch_private import defer_compiler
-    from gossipsim.world.isolation import fork_problems
 
     if is_under_torchrun() and (problems := _check_process_count(planned, options)):
         raise ConfigError(problems)  # before the ranks connect to load their data
@@ -166,7 +176,8 @@ def make_plan(options: Options) -> Planned:
     if is_under_torchrun() and options.jobs != 1:
         warnings.append(Issue((), "jobs has no effect under torchrun, where all ranks take part in each run"))
     elif not is_under_torchrun() and (options.processes, options.jobs) != (1, 1):
-        warnings += [Issue((), f"processes and jobs have no effect: {problem}") for problem in fork_problems]
+        reasons = dict.fromkeys(filter(None, map(find_fork_problem, planned.runs)))
+        warnings += [Issue((), f"processes and jobs have no effect: {reason}") for reason in reasons]
     return planned, warnings + [Issue((), message) for message in describe_edited_modules()]
 
 
@@ -361,7 +372,7 @@ def _load_finished(plan: Plan, options: Options, warnings: _WarningReporter, con
     if directory is None:
         return None
     if not plan.has_next_stage:
-        _print_reuse({directory: len(plan.runs)}, len(plan.runs))
+        _print_reuse({directory: len(plan.runs)}, len(plan.runs), options)
     try:
         mark_as_last_used(directory)
     except CannotWrite as error:
@@ -376,10 +387,11 @@ def _load_finished(plan: Plan, options: Options, warnings: _WarningReporter, con
     return replace(results, report=_make_report(results, console, full=options.report, plots=options.plots))
 
 
-def _print_reuse(counts: Mapping[Path, int], total: int) -> None:
+def _print_reuse(counts: Mapping[Path, int], total: int, options: Options) -> None:
     """Says how many runs are not trained, even in a call that prints no progress."""
     sources = ", ".join(map(str, counts))
-    text = f"reusing {sum(counts.values())} of {total} runs: results of {sources}; new=True trains again"
+    untracked = ", which are not tracked" if options.track else ""
+    text = f"reusing {sum(counts.values())} of {total} runs: results of {sources}{untracked}; new=True trains again"
     print_plain(make_console(), text)
 
 
@@ -486,7 +498,7 @@ def _open_experiment(
         if options.reuse:
             pending = experiment.add_shorter_runs(experiment.take_results(pending))
             if experiment.taken:
-                _print_reuse(experiment.taken, experiment.taken.total() + len(pending))
+                _print_reuse(experiment.taken, experiment.taken.total() + len(pending), options)
         yield experiment, pending
 
 

@@ -4,16 +4,45 @@ from __future__ import annotations
 
 import re
 import traceback
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, SupportsIndex
+from typing import TYPE_CHECKING, SupportsIndex, TypeVar
 
+from gossipsim.execution.options import parse_track
+from gossipsim.execution.terminal import is_main_process
 from gossipsim.spec.imports import is_library
+from gossipsim.spec.plain import to_plain
 
 if TYPE_CHECKING:
     from gossipsim.config import Issue
+
+T = TypeVar("T")
+
+
+def convert_containers(arguments: T) -> T:
+    """Arguments with lists and dicts in place of other containers. Raises a ConfigError for unresolved settings."""
+    from gossipsim.config import ConfigError
+
+    try:
+        converted: T = to_plain(arguments)
+    except ValueError as error:
+        raise ConfigError([str(error)]) from None
+    return converted
+
+
+def choose_trackers(track: str | Sequence[str] | None) -> tuple[str, ...]:
+    """The trackers of this process. Raises a ConfigError for one that cannot be used."""
+    from gossipsim.config import ConfigError
+
+    names = [track] if isinstance(track, str) else track
+    if not isinstance(names, list | tuple | None) or not all(isinstance(name, str) for name in names or ()):
+        raise ConfigError([f'track: expected a name such as "tensorboard", or a list of names, got {track!r}'])
+    try:
+        return parse_track(names or (), is_main=is_main_process())
+    except ValueError as error:
+        raise ConfigError([replace_phrases(str(error), _FLAG_PHRASES)]) from None
 
 
 def check_execution_options(processes: object, jobs: object, on_error: object) -> None:
@@ -78,6 +107,7 @@ _LITERALS = {"null": "None", "true": "True", "false": "False"}
 _FLAG_PHRASES: Phrases = {
     r"--(processes|jobs) (\d+)": r"\1=\2",
     r"--device (\w+)": r'device="\1"',
+    r"--track ([^\s:]*)": r'track="\1"',
     r"--new\b": "new=True",
     r"--allow\b": "allow",
     r"--workflow DIR": 'overrides={"workflow": ...}',
