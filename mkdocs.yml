@@ -91,6 +91,7 @@ nav:
       - networks.md
       - results.md
       - constrained.md
+      - tools.md
       - fine_tuning.md
       - own_loop.md
       - frameworks.md
