@@ -16,13 +16,13 @@ FILES = sorted((ROOT / "gossipsim").rglob("*.py"))
 
 PICKLERS = ("cloudpickle", "concurrent.futures", "copyreg", "dill", "joblib", "marshal", "pickle", "shelve", "xmlrpc")
 
-FORK_ONLY = {"get_context", "connection", "parent_process"}
-"""Allowed names of multiprocessing: forked processes, their parent, and pipes."""
+FORK_ONLY = {"get_context", "connection", "parent_process", "process", "active_children"}
+"""Allowed names of multiprocessing: forked processes, their parent and children, and pipes."""
 
 LOADER_WORKERS = ROOT / "gossipsim/engines/read_ahead.py"
 """The exception in SECURITY.md: a pool of forks returns the user's batches, as the workers of a DataLoader do."""
 
-POOL_NAMES = ("concurrent.futures.", "multiprocessing.current_process", "multiprocessing.active_children")
+POOL_NAMES = ("concurrent.futures.", "multiprocessing.current_process")
 
 EVALUATES = {
     "gossipsim/spec/signature.py": {"eval"},

@@ -1,0 +1,76 @@
+"""Signals to all processes of a job: loader workers survive them, and a run takes them as one request."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import signal
+import time
+from pathlib import Path
+
+import pytest
+from torch.utils.data import DataLoader
+
+from gossipsim.world import is_stop_requested, stop_on_interrupt
+from gossipsim.world.loader_workers import count_unprotected_workers, protect_loader_workers
+from gossipsim.world.processes import has_ended
+from gossipsim.world.stopping import STOP_SIGNALS, note_signals
+from tests import warm
+
+
+@pytest.mark.sampled(1, slow=1)
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+def test_loader_workers_survive_signals_to_their_group_but_not_terminate(method: str) -> None:
+    def check() -> None:
+        os.setsid()
+        protect_loader_workers()
+        received = []
+        with note_signals(STOP_SIGNALS, lambda: received.append(None)):
+            batches = iter(DataLoader(range(6), num_workers=1, multiprocessing_context=method))
+            for index in range(6):
+                os.killpg(0, STOP_SIGNALS[index % 2])
+                assert next(batches).item() == index
+        assert len(received) == 6
+        assert count_unprotected_workers() == 0
+        (worker,) = multiprocessing.active_children()
+        worker.terminate()  # as Python does at exit
+        worker.join(30)
+        assert worker.exitcode == 0
+
+    warm.elsewhere(check, 120)
+
+
+def test_loader_worker_ends_with_its_parent_but_other_processes_keep_their_signals(tmp_path: Path) -> None:
+    def start() -> None:
+        protect_loader_workers()
+        other = multiprocessing.get_context("fork").Process(target=time.sleep, args=(60,))
+        other.start()
+        other.terminate()
+        other.join()
+        assert other.exitcode == -signal.SIGTERM
+        busy = DataLoader([600], num_workers=1, batch_size=None, collate_fn=time.sleep, multiprocessing_context="fork")
+        batches = iter(busy)
+        (tmp_path / "pid").write_text(str(batches._workers[0].pid))
+        os._exit(0)
+
+    warm.elsewhere(start)
+    deadline = time.monotonic() + 30
+    while not has_ended(int((tmp_path / "pid").read_text())):
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+@pytest.mark.parametrize("number", STOP_SIGNALS)
+def test_repeated_signal_is_one_request_and_ends_the_program_afterwards(number: int) -> None:
+    def check() -> None:
+        signal.signal(number, signal.SIG_DFL)
+        requests = []
+        with pytest.raises(SystemExit) as end, stop_on_interrupt():  # noqa: PT012
+            for _ in range(2):
+                signal.raise_signal(number)
+                requests.append(is_stop_requested())
+        assert requests == [True, True]
+        assert end.value.code == 128 + number
+        assert signal.getsignal(number) == signal.SIG_DFL
+
+    warm.elsewhere(check)
