@@ -62,6 +62,9 @@ def prepare(
             synchronize_rng_states(other.rng_types, other.synchronized_generator)
             other.rng_types = None
     node.track(others)
+    # These lists are searched anew for each checkpoint, since scripts register their objects and hooks at any time.
+    hooks = accelerator._save_model_state_pre_hook
+    node.search({"prepared": others, "registered": accelerator._custom_objects, "hooks": hooks})
     _Checkpoints(accelerator, node).install()
     return gossip, prepared_model, optimizers if is_list else optimizers[0], *prepared_others
 

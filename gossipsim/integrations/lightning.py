@@ -23,7 +23,6 @@ from gossipsim.integrations.node import (
     FrameworkNode,
     State,
     describe_missing_state,
-    list_attributes,
     read_state,
     require_package,
     write_state,
@@ -31,13 +30,14 @@ from gossipsim.integrations.node import (
 from gossipsim.own_loop import Decentralized
 from gossipsim.own_loop.model_hooks import list_held_models
 from gossipsim.utils.torch_private import pytree
-from gossipsim.world.team import StopVote
 
 with require_package("lightning"):
     from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
     from lightning.pytorch import Callback, Trainer
     from lightning.pytorch.plugins import Precision
     from lightning.pytorch.strategies import DDPStrategy
+
+    from gossipsim.integrations.lightning_stops import VotedStops
 
 __all__ = ["FabricGossipStrategy", "GossipStrategy"]
 
@@ -136,6 +136,7 @@ class GossipStrategy(_Gossip, DDPStrategy):
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
         self._validation = ExitStack()
+        self._stops: VotedStops | None = None
         self._final_state: State | None = None
 
     def setup_environment(self) -> None:
@@ -152,31 +153,22 @@ class GossipStrategy(_Gossip, DDPStrategy):
         self._node.start(self.lightning_module, self.optimizers, ranks=self.world_size, scaler=scaler, owns_loop=True)
         if scaler is not None:  # the plugin would refuse to clip, but optimizer_step() has unscaled the gradients
             plugin.clip_gradients = functools.partial(Precision.clip_gradients, plugin)
-        if not any(isinstance(callback, _MeanForValidation) for callback in trainer.callbacks):
-            trainer.callbacks.insert(0, _MeanForValidation())
+        if not any(isinstance(callback, _Events) for callback in trainer.callbacks):
+            trainer.callbacks.insert(0, _Events())
         # Callbacks add their own weights to a checkpoint, so all of it is made within the mean.
         trainer.save_checkpoint = functools.partial(self._save_mean, trainer)
-        # The ranks vote instead of Lightning's broadcasts of SIGTERM, one of which precedes every batch.
-        self._vote = StopVote()
-        trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
-        trainer._signal_connector._sigterm_notifier_fn = self._notice_sigterm
-
-    def _notice_sigterm(self, number: int, _: object) -> None:
-        if self.launcher is not None and not self._vote.is_preempted:
-            self.launcher.kill(number)
-        self._vote.is_preempted = True
+        self._stops = self._stops or VotedStops(trainer)  # Lightning's Tuner sets up the optimizers again
 
     def _save_mean(self, trainer: Trainer, /, *args: Any, **options: Any) -> None:
         with self._node.mean_model("save_checkpoint"):
             type(trainer).save_checkpoint(trainer, *args, **options)
 
     def on_train_start(self) -> None:
-        self._node.track(list_attributes(self.lightning_module.trainer.callbacks))
+        self._node.track_attributes(self.lightning_module.trainer.callbacks)
+        assert self._stops is not None
+        self._stops.begin_training()
 
     def on_train_batch_start(self, *_: object) -> None:
-        trainer = self.lightning_module.trainer
-        if self._vote.stops_at(trainer.fit_loop.total_batch_idx):
-            trainer._signal_connector.received_sigterm = True  # Lightning raises after this batch
         self._node.begin_step()
 
     def optimizer_step(self, optimizer: Optimizer, closure: Callable[[], Any], *args: Any, **options: Any) -> Any:
@@ -198,16 +190,25 @@ class GossipStrategy(_Gossip, DDPStrategy):
     def on_validation_end(self) -> None:
         self._validation.close()
 
+    def end_batch(self, validation_batches: int) -> None:
+        if self._stops is not None:
+            self._stops.vote(validation_batches)
+
     def on_exception(self, exception: BaseException) -> None:
-        self._validation.close()
-        self._node.abort()
+        try:
+            if self._stops is not None:
+                self._stops.requeue(exception)  # within the mean of a validation, whose callbacks may swap weights
+        finally:
+            self._validation.close()
+            self._node.abort()
 
     def teardown(self) -> None:
         if self._node.is_training:
             self._final_state = pytree.tree_map_only(Tensor, Tensor.cpu, self._node.state_dict())
             self._node.finish()
-        # A later `validate` or `test` handles SIGTERM as usual.
-        vars(self.lightning_module.trainer._signal_connector).pop("_sigterm_notifier_fn", None)
+        if self._stops is not None:
+            self._stops.close()
+            self._stops = None
         super().teardown()
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
@@ -232,15 +233,22 @@ class GossipStrategy(_Gossip, DDPStrategy):
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         super().load_optimizer_state_dict(checkpoint)
-        self._node.track(list_attributes(self.lightning_module.trainer.callbacks))
+        self._node.track_attributes(self.lightning_module.trainer.callbacks)
         self._node.resume()
 
 
-class _MeanForValidation(Callback):
-    """Enters the mean before all other callbacks, and the strategy leaves it after them. Some of them swap weights."""
+class _Events(Callback):
+    """The hooks that a strategy does not have. It is the first of the callbacks."""
 
     def on_validation_start(self, trainer: Trainer, _: object) -> None:
+        """Enters the mean before other callbacks swap weights. The strategy leaves it after them."""
         trainer.strategy.begin_validation()
+
+    def on_train_batch_end(self, trainer: Trainer, *_: object) -> None:
+        trainer.strategy.end_batch(0)
+
+    def on_validation_batch_end(self, trainer: Trainer, *_: object, **__: object) -> None:
+        trainer.strategy.end_batch(trainer.fit_loop.epoch_loop.val_loop.batch_progress.current.ready)
 
 
 class FabricGossipStrategy(_Gossip, FabricDDPStrategy):
@@ -261,6 +269,7 @@ class FabricGossipStrategy(_Gossip, FabricDDPStrategy):
         super().__init__(**settings)
         self._backward_sync_control = _NoBackwardSync()
         self._unexchanged_modules: list[nn.Module] = []
+        self._last_state: Mapping[str, Any] = {}
 
     def setup_module_and_optimizers(self, module: nn.Module, optimizers: list[Optimizer], *scheduler: Any) -> Any:
         prepared = self.setup_module(module)
@@ -283,6 +292,7 @@ class FabricGossipStrategy(_Gossip, FabricDDPStrategy):
         self._node.start(module, optimizers, ranks=self.world_size, scaler=scaler, owns_loop=False)
         self._unexchanged_modules = [other for other in self._unexchanged_modules if other is not module]
         self._node.track(self._unexchanged_modules)
+        self._search_state(self._last_state)
         self._node.resume()
 
     def setup_optimizer(self, optimizer: Optimizer) -> Optimizer:
@@ -302,6 +312,7 @@ class FabricGossipStrategy(_Gossip, FabricDDPStrategy):
     def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **options: Any) -> None:
         save = super().save_checkpoint
         self._node.check_saved(pytree.tree_leaves(state))  # Fabric has removed the mark of a `state_dict()`
+        self._search_state(state)
         with self._node.mean_model("fabric.save"):
             own_state = self._node.state_dict() if self._node.is_training and _has_optimizer(state) else None
             self._save_with_state(path, own_state, lambda keys: save(path, state | keys, *args, **options))
@@ -311,12 +322,18 @@ class FabricGossipStrategy(_Gossip, FabricDDPStrategy):
         name = remainder.pop(STATES_KEY, None)
         if _has_optimizer(state):
             self._node.resumed_state = self._read_state(path, name)
+            self._search_state(state)
         elif not state and name is not None and self._node.is_training:
             remedy = 'to resume, call fabric.load(path, {"model": model, "optimizer": optimizer})'
             warn_caller([f"the ranks' states of {path} are not restored; {remedy}"])
         if self._node.is_training:
             self._node.resume()
         return remainder
+
+    def _search_state(self, state: Mapping[str, Any]) -> None:
+        """Finds the moving averages in the state of a checkpoint, now or when gossip starts."""
+        self._last_state = state
+        self._node.search({"state": state})
 
 
 class _NoBackwardSync:

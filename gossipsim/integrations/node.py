@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from gossipsim.caller import warn_caller
 from gossipsim.config import ConfigError
 from gossipsim.given import is_instance
+from gossipsim.integrations.averages import FoundAverages, name_by_class
 from gossipsim.own_loop import Decentralized
 from gossipsim.own_loop.model_hooks import list_held_models, warn_own_weights
 from gossipsim.utils.installing import format_install_hint
@@ -32,11 +33,6 @@ def require_package(package: str) -> Iterator[None]:
     except ImportError as error:
         remedy = f"install it with: {format_install_hint(package)}"
         raise ImportError(f"this integration needs the package {package} ({error}); {remedy}") from error
-
-
-def list_attributes(owners: Iterable[object]) -> list[object]:
-    """The attributes of objects such as callbacks, among which a moving average may be."""
-    return [value for owner in owners for value in getattr(owner, "__dict__", {}).values()]
 
 
 def warn_synchronization(setting: str, remedy: str) -> None:
@@ -67,6 +63,7 @@ class FrameworkNode:
         self.resumed_state: State | None = None
         self._settings = dict(settings)
         self._scaler: Any = None
+        self._averages: FoundAverages | None = None
         self._own_ranks: Any = None  # the process group within this node
 
     @property
@@ -115,6 +112,8 @@ class FrameworkNode:
         if problems := list(_find_framework_problems(gossip, node_size, ranks, owns_loop=owns_loop)):
             self.abort()
             raise ConfigError(problems)
+        self._averages = FoundAverages(model)
+        gossip.track(self._averages)
         norms = [module for module in model.modules() if isinstance(module, nn.SyncBatchNorm)]
         if gossip.nodes > 1 and any(norm.process_group is None for norm in norms):
             warn_synchronization("SyncBatchNorm", "use plain BatchNorm, or give it the process group within a node")
@@ -124,6 +123,24 @@ class FrameworkNode:
         """Adds the modules among these objects to the node's state."""
         if self.gossip is not None and self.is_training:
             self.gossip.track(*(module for module in candidates if isinstance(module, nn.Module)))
+
+    def track_attributes(self, owners: Sequence[object]) -> None:
+        """Adds the modules and the moving averages that objects such as callbacks have to the node's state."""
+        self.track(value for owner in owners for value in getattr(owner, "__dict__", {}).values())
+        self.search(name_by_class(owners))
+
+    def search(self, owners: Mapping[str, object]) -> None:
+        """Adds the moving averages in these objects to the node's state, including those that they create later."""
+        if self._averages is None or self.gossip is None or not self.is_training:
+            return
+        if not self.gossip._driver.holds_mean:
+            self._averages.owners |= owners
+            return
+        known = self._averages.state_dict()
+        self._averages.owners |= owners
+        if late := [name for name in self._averages.state_dict() if name not in known]:
+            problem = f"{late[0]} looks like a moving average, but is that of one node, since mean_model() has begun"
+            warn_caller([f"{problem}; save outside of mean_model(), or pass the average to gossip.track()"])
 
     def begin_step(self) -> None:
         """Runs the strategy up to the next gradient. Frameworks often compute it without calling `model(...)`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import signal
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -18,14 +19,14 @@ from gossipsim.integrations.accelerate import (
 )
 from gossipsim.integrations.node import (
     FrameworkNode,
-    list_attributes,
     read_state,
     require_package,
     warn_synchronization,
     write_state,
 )
 from gossipsim.own_loop import Decentralized
-from gossipsim.world.team import StopVote
+from gossipsim.world.stop_vote import Reason, StopVote
+from gossipsim.world.stopping import note_signals
 
 with require_package("transformers"):
     from transformers import Trainer, TrainerCallback
@@ -57,7 +58,9 @@ class GossipTrainer(Trainer):
         for name in ("evaluate", "predict", "evaluation_loop", "save_model"):
             setattr(self, name, self._wrap_in_mean(getattr(self, name)))
         self.callback_handler.on_save = self._wrap_in_mean(self.callback_handler.on_save)
-        self.callback_handler.callbacks.insert(0, _Events(self, self._node))  # first: others end with the mean model
+        self._events = _Events(self, self._node)
+        self.callback_handler.callbacks.insert(0, self._events)  # first: others end with the mean model
+        self.callback_handler.on_train_begin = self._resume_after(self.callback_handler.on_train_begin)
 
     @property
     def gossip(self) -> Decentralized | None:
@@ -86,7 +89,8 @@ class GossipTrainer(Trainer):
             folder = get_last_checkpoint(self.args.output_dir)
         self._node.resumed_state = read_state(locate_state(folder, self.args.process_index)) if folder else None
         try:
-            return super().train(resume_from_checkpoint, *args, **options)
+            with note_signals([signal.SIGUSR1] if self._events.saves_on_signal else [], self._events.note_signal):
+                return super().train(resume_from_checkpoint, *args, **options)
         finally:
             self._node.abort()
             # With this mark, a plain Trainer would leave out DDP, and its ranks would train alone.
@@ -100,6 +104,18 @@ class GossipTrainer(Trainer):
             return super().training_step(*args, **options)
         finally:
             self.accelerator.gather_for_metrics = gather
+
+    def _resume_after(self, begin_training: Callable[..., Any]) -> Callable[..., Any]:
+        """Callbacks create their moving averages in `on_train_begin`, so the node's state is loaded afterwards."""
+
+        def call(*args: Any, **options: Any) -> Any:
+            control = begin_training(*args, **options)
+            self._node.track_attributes(self.callback_handler.callbacks)
+            if self._node.resumed_state is not None:
+                self._node.load_state_dict(self._node.resumed_state)
+            return control
+
+        return call
 
     def _wrap_in_mean(self, method: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(method)
@@ -122,11 +138,25 @@ class GossipTrainer(Trainer):
 
 
 class _Events(TrainerCallback):
-    """Starts and ends the node."""
+    """Starts and ends the node.
+
+    Attributes:
+        saves_on_signal: Whether `enable_jit_checkpoint` is set.
+    """
 
     def __init__(self, trainer: Trainer, node: FrameworkNode) -> None:
         self._trainer = trainer
         self._node = node
+        self._vote: StopVote | None = None
+        self._has_signal = False
+        self.saves_on_signal = False
+        for callback in trainer.callback_handler.callbacks:
+            if (manager := getattr(callback, "jit_manager", None)) is not None:
+                manager._enable_checkpoint = self.note_signal  # each rank would save at its own step
+                self.saves_on_signal = True
+
+    def note_signal(self) -> None:
+        self._has_signal = True
 
     def on_train_begin(self, args: Any, *_: object, train_dataloader: object, **__: object) -> None:
         trainer = self._trainer
@@ -134,28 +164,26 @@ class _Events(TrainerCallback):
         self._node.start(
             trainer.model, [trainer.optimizer], ranks=ranks, scaler=trainer.accelerator.scaler, owns_loop=True
         )
-        self._node.track(list_attributes([trainer, *trainer.callback_handler.callbacks]))
-        if self._node.resumed_state is not None:
-            self._node.load_state_dict(self._node.resumed_state)
-        self._vote = StopVote()
-        for callback in trainer.callback_handler.callbacks:
-            # With `enable_jit_checkpoint`, each rank would save at the step in which it notices SIGTERM.
-            if (manager := getattr(callback, "jit_manager", None)) is not None:
-                manager._enable_checkpoint = functools.partial(setattr, self._vote, "is_preempted", True)
+        self._node.track_attributes([trainer, *trainer.callback_handler.callbacks])
+        self._vote = StopVote() if self.saves_on_signal else None
         warn_dispatched_batches(train_dataloader, ranks)
         if ranks > 1 and args.include_num_input_tokens_seen not in (False, "no"):
             warn_synchronization("include_num_input_tokens_seen", "switch it off")
 
     def on_epoch_begin(self, *_: object, **__: object) -> None:
-        self._node.track(list_attributes(self._trainer.callback_handler.callbacks))  # from their `on_train_begin`
+        self._node.track_attributes(self._trainer.callback_handler.callbacks)
 
     def on_step_begin(self, *_: object, **__: object) -> None:
         self._node.begin_step()
 
     def on_step_end(self, _: object, state: Any, control: Any, **__: object) -> None:
-        if self._vote.stops_at(state.global_step):
-            control.should_save = True
-            control.should_training_stop = True
+        if self._vote is not None:
+            if self._has_signal:
+                self._vote.request(Reason.SIGNAL)
+            if self._vote.decide((state.global_step,)):
+                self._has_signal = False
+                control.should_save = True
+                control.should_training_stop = True
         self._node.resumed_state = None  # until now, auto_find_batch_size may have started the training again
 
     def on_train_end(self, args: Any, state: Any, *_: object, **__: object) -> None:

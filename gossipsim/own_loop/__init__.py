@@ -13,6 +13,8 @@ asynchronous    a member that does not wait for stragglers
 rounds          the strategy's rounds as a coroutine, and their state
 engine          the engine whose gradients come from the user's backward pass
 transfers       copies and means of the model outside of the rounds, and its state that is not trained
+tracked         tensors outside of any module that belong to the node's state
+saved_state     the form of a saved state
 records         the files that `log` writes
 replay          all ranks of a script in one process, following their traces
 """

@@ -97,6 +97,15 @@ class AsynchronousMember(Member):
 
     # Pauses
 
+    def vote_to_stop(self) -> bool:
+        """The ranks have no common step, so each one waits for the others as soon as it knows of a signal."""
+        if not self._trace.decide("should_stop()", lambda: self._open_vote().is_open()):
+            return False
+        self.join(Call.SHOULD_STOP)
+        while not set(self._calls) <= {Call.SHOULD_STOP, Call.WANTS_GRADIENT, Call.CLOSE}:
+            self.join(Call.SHOULD_STOP)
+        return set(self._calls) == {Call.SHOULD_STOP}  # otherwise the run is about to end anyway
+
     def _wait_for_members(self) -> list[int]:
         """Waits for all ranks, and closes all swaps. Returns the calls of the ranks."""
         step = self.rounds.nodes.step

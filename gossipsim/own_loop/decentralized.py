@@ -27,6 +27,7 @@ from gossipsim.own_loop.optimizers import list_members, refresh_wrapper, unwrap_
 from gossipsim.own_loop.parameters import UserParameters
 from gossipsim.own_loop.placement import Placement, is_ddp
 from gossipsim.own_loop.replay import REPLAYED_RANK
+from gossipsim.own_loop.saved_state import pack_state, unpack_state
 from gossipsim.own_loop.settings import (
     Settings,
     Setup,
@@ -201,13 +202,36 @@ class Decentralized:
         """
         return self._driver.prepare_gradient()
 
-    def track(self, *modules: nn.Module) -> None:
-        """Adds modules outside of the model, such as its moving average, to this node's state. Call it on every rank.
+    @_leave_inference_mode()
+    def should_stop(self) -> bool:
+        """Whether all ranks should save and stop now, because one has received SIGTERM or SIGUSR1.
 
-        Their weights are then averaged in the mean, and saved by :meth:`state_dict`, once they have changed.
+        Call it on every rank, after every step. From the first call on, these signals only set a flag. It then returns
+        True on all ranks after the same step. Until a signal arrives, it waits for no other rank.
+
+        Raises:
+            RuntimeError: `on_failure` is "continue", so a rank that gets a signal just leaves the job.
         """
-        for module in modules:
-            self._member.untrained.track(module)
+        if self._setup.settings.on_failure == "continue":
+            raise RuntimeError(
+                'should_stop() needs on_failure="raise": the other ranks would continue without this one'
+            )
+        return self._driver.vote_to_stop()
+
+    def track(self, *modules: object) -> None:
+        """Adds weights outside of the model, such as its moving average, to this node's state. Call it on every rank.
+
+        They are then averaged in the mean, and saved by :meth:`state_dict`.
+
+        Args:
+            modules: Modules, tensors, lists or dicts of tensors, or objects whose `state_dict()` has tensors, such as
+                the `EMAModel` of diffusers.
+
+        Raises:
+            TypeError: An argument is none of these.
+        """
+        for holder in modules:
+            self._member.untrained.track(holder)
 
     @contextmanager
     def mean_model(self) -> Iterator[nn.Module]:
@@ -219,27 +243,28 @@ class Decentralized:
         if self._driver.holds_mean:
             yield self._model
             return
-        self._bind_to_mean()
+        mean_buffers = self._bind_to_mean()
         try:
             yield self._model
         finally:
-            self._bind_to_own_row()
+            self._bind_to_own_row(mean_buffers)
 
     @_leave_inference_mode()
-    def _bind_to_mean(self) -> None:
+    def _bind_to_mean(self) -> dict[str, Tensor]:
         mean = self._driver.join(Call.MEAN_MODEL)
         assert mean is not None
         self._own_buffers = {name: values.clone() for name, values in self._member.untrained.read(mean.buffers).items()}
         self._member.rounds.engine.bind(mean.row)
         self._member.untrained.restore(mean.buffers)
         self._driver.holds_mean = True
+        return mean.buffers
 
     @_leave_inference_mode()
-    def _bind_to_own_row(self) -> None:
+    def _bind_to_own_row(self, mean_buffers: dict[str, Tensor]) -> None:
         self._driver.holds_mean = False
         if not self.is_closed:
             self._member.rounds.engine.bind(None)
-        self._member.untrained.restore(self._own_buffers)
+        self._member.untrained.leave_mean(self._own_buffers, mean_buffers)
         self._own_buffers = {}
 
     @_leave_inference_mode()
@@ -254,8 +279,11 @@ class Decentralized:
     def state_dict(self) -> dict[str, Any]:
         """A copy of this node's state: parameters, buffers, optimizer and strategy. It needs no communication.
 
+        Save it with `torch.save` or `torch.distributed.checkpoint`. Its entry "step" is :attr:`step`.
+
         With `max_age`, call it on every rank: it waits as :meth:`join` does, unless that is within :meth:`mean_model`.
         """
+        self._driver.require_between_steps("state_dict()")
         if isinstance(self._member, AsynchronousMember) and not (self.is_closed or self._driver.holds_mean):
             self.join()
         self._driver.read_model("state_dict()")
@@ -263,32 +291,43 @@ class Decentralized:
         rounds = own_state.pop("rounds")
         own_state["buffers"] |= self._own_buffers
         identity = {"rank": self.rank, "nodes": self.nodes, "settings": copy.deepcopy(self._settings)}
-        return identity | pytree.tree_map_only(Tensor, torch.clone, own_state) | {"rounds": rounds}  # type: ignore[no-any-return]
+        entries = identity | pytree.tree_map_only(Tensor, torch.clone, own_state) | {"rounds": rounds}
+        return pack_state(entries, self._placement.job_rank)
 
     @_leave_inference_mode()
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restores a state returned by :meth:`state_dict`. Call it on every rank, each with its own state.
 
         Raises:
-            ConfigError: The state belongs to another rank or to other settings, or the ranks' states differ in step.
+            ConfigError: The state is incomplete, or belongs to another rank or to other settings, or the ranks' states
+                differ in step.
         """
+        self._driver.require_between_steps("load_state_dict()")
         self._driver.require_training("load_state_dict()")
+        try:
+            state = unpack_state(state, self._placement.job_rank, is_sharded=self._setup.parameters.is_sharded)
+            if not self._member.has_rejoined:
+                self._require_same_settings(state)
+        except ConfigError:
+            self._finish(waits=False)  # so that the other ranks do not wait for this one
+            raise
         if self._member.has_rejoined:
             warn_caller([f"rank {self.rank} has joined a running job, so it keeps its neighbor's newer state"])
             if self._setup.personal and state["rank"] == self.rank:  # which no neighbor has
                 self._member.load_personal(state)
             return
+        self._driver.load_state(state)
+        self._resumed_from = self.step
+
+    def _require_same_settings(self, state: Mapping[str, Any]) -> None:
         saved = {name: texts for name, texts in state["settings"].items() if name not in _FREE_ON_RESUME}
         saved["model"] = drop_caches(saved["model"], self._model)
         saved["node"] = [f"{state['rank']} of {state['nodes']}"]
         current = self._settings | {"node": [f"{self.rank} of {self.nodes}"]}
         if differences := list(find_differences(saved, current)):
-            self._finish(waits=False)  # so that the other ranks do not wait for this one
             raise ConfigError(
                 [f"{name}: the state has {old}, but this run has {new}" for name, old, new in differences]
             )
-        self._driver.load_state(dict(state))
-        self._resumed_from = self.step
 
     def log(self, metrics: Mapping[str, SupportsFloat] | None = None, /, **named: SupportsFloat) -> None:
         """Records numbers at the present step, for `gossipsim report` and :func:`gossipsim.load`.
@@ -321,6 +360,7 @@ class Decentralized:
         """
         if self.is_closed:
             return
+        self._driver.require_between_steps("close()")
         self._driver.require_training("close()")
         self._member.is_closing = True
         has_joined = False

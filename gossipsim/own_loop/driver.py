@@ -22,13 +22,15 @@ from torch.optim import Optimizer
 from gossipsim.caller import warn_caller
 from gossipsim.config.build_errors import abbreviate_names
 from gossipsim.own_loop.engine import UserStep
-from gossipsim.own_loop.member import Call, MeanModel, Member
+from gossipsim.own_loop.member import Call, Load, MeanModel, Member
 from gossipsim.own_loop.model_hooks import install_model_hooks, list_held_models, watch_savers
 from gossipsim.own_loop.placement import Placement
 from gossipsim.own_loop.settings import Setup
 from gossipsim.own_loop.steps import StepHooks
 from gossipsim.utils.torch_private import get_active_ddp, pytree
 from gossipsim.utils.trees import Tree
+from gossipsim.world.loader_workers import count_unprotected_workers, protect_loader_workers
+from gossipsim.world.stopping import STOP_SIGNALS, note_signals
 from gossipsim.world.team import add_observer, remove_observer
 
 MAX_UPDATES_WITHOUT_STEP = 8
@@ -88,10 +90,15 @@ class Driver:
         self._has_reported_bypass = False
         self._versions = self._parameters.read_versions()  # after the last step or forward pass
         self._updates = 0  # since the last step
+        self._hears_signals = False
+        self._has_stopped = False
+        self._has_just_resumed = False
+        protect_loader_workers()
         self.hooks = install_model_hooks(setup.model, self._before_forward, self._before_load)
         self.hooks.callback(steps.remove)
         steps.install(self)
         claims = setup.algorithm.claims
+        self._misses_steps = not claims.full_participation
         # With an all-reduce of all gradients, the ranks stay equal and wait for each other, as in DDP.
         is_like_ddp = claims.over == "complete" and claims.full_participation and not setup.personal
         self._ranks_differ = member.team.size > 1 and not is_like_ddp
@@ -115,6 +122,33 @@ class Driver:
         if self.is_closed or self.holds_mean:
             raise RuntimeError(f"{action} {'after close()' if self.is_closed else 'within mean_model()'}")
 
+    def require_between_steps(self, action: str) -> None:
+        """Raises RuntimeError in a closure, a hook or a signal handler that has interrupted the strategy or a wait."""
+        if self.is_running or self._member.is_waiting:
+            raise RuntimeError(
+                f"{action} within a step or another collective call, such as from a closure or a signal handler; call "
+                "it between two steps. To save on a signal, call should_stop() after each step"
+            )
+
+    def vote_to_stop(self) -> bool:
+        """See :meth:`gossipsim.Decentralized.should_stop`."""
+        if self._has_stopped:
+            return True
+        self.require_between_steps("should_stop()")
+        self.require_training("should_stop()")
+        self._steps.require_complete_step("should_stop()")
+        if self._misses_steps:  # the strategy runs on, as in `prepare_gradient`
+            self.read_model("should_stop()")
+        if not self._hears_signals:
+            self._hears_signals = True
+            self.hooks.enter_context(note_signals(STOP_SIGNALS, self._member.note_signal))
+            if count := count_unprotected_workers():
+                problem = f"a signal to the whole job would end {count} worker processes of this rank"
+                warn_caller([f"{problem}; if they are a DataLoader's, create Decentralized before you iterate over it"])
+        with _defer_interrupt():
+            self._has_stopped = self._member.vote_to_stop()
+        return self._has_stopped
+
     def prepare_gradient(self) -> bool:
         """See :meth:`gossipsim.Decentralized.wants_gradient`."""
         self.require_training("wants_gradient()")
@@ -124,6 +158,7 @@ class Driver:
         elif not rounds.is_finished:
             if self._member.loads.is_watching:
                 self._parameters.check_identity()
+                self._warn_replaced_state()
             self._member.untrained.notice_changes()
             rounds.engine.check_model()
             with _defer_interrupt():
@@ -131,6 +166,15 @@ class Driver:
                 if (request := self._member.rounds.request) is not None and request.point is not None:
                     self._member.rounds.engine.bind(request.point)
         return self._is_prepared
+
+    def _warn_replaced_state(self) -> None:
+        """`dcp.load` restores the objects of a dict in the order of their keys, so the model may come last."""
+        if (
+            self._has_just_resumed
+            and self._member.loads.compare(self._member.rounds.engine.read_model()) is Load.LOADED
+        ):
+            problem = "the model was loaded after gossip.load_state_dict(), so the strategy starts again"
+            warn_caller([f"{problem}; to resume exactly, load the state of Decentralized last"])
 
     def read_model(self, action: str) -> None:
         """Gives the node's row the present values of the model, unless that has another row."""
@@ -142,6 +186,7 @@ class Driver:
     def join(self, call: Call) -> MeanModel | None:
         """See :meth:`Member.join`."""
         action = f"{call.name.lower()}()"
+        self.require_between_steps(action)
         self.require_training(action)
         self._forget_request()
         self.read_model(action)
@@ -156,6 +201,7 @@ class Driver:
         self._forget_request()
         self.read_model("load_state_dict()")
         self._member.load_state_dict(state)
+        self._has_just_resumed = not self._member.loads.is_watching
         self._versions = self._parameters.read_versions()
 
     def close(self) -> None:
@@ -231,6 +277,7 @@ class Driver:
         self._member.trace_row("step")
         self._versions = self._parameters.read_versions()
         self._updates = 0
+        self._has_just_resumed = False
         if self._watch is not None and not self._watch.end_step(ends_round=self._member.rounds.request is None):
             self._watch.close()
             self._watch = None

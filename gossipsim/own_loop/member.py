@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from enum import Enum, IntEnum
 from typing import Any, NamedTuple, TypeVar
 
@@ -33,6 +34,7 @@ from gossipsim.own_loop.transfers import (
 from gossipsim.utils.trees import Tree
 from gossipsim.world import PeerLost, World
 from gossipsim.world.elastic_team import ElasticTeam, JobFinished, StoreLost
+from gossipsim.world.stop_vote import Reason, StopVote
 from gossipsim.world.team import Progress, Team
 from gossipsim.world.trace import Trace, compute_checksum
 
@@ -51,6 +53,7 @@ class Call(IntEnum):
     RESTART = 4  # it has loaded other weights
     KEEP = 5  # it has loaded the weights that it had, and restarts if others do
     WANTS_GRADIENT = 6  # the ranks have used up their shared budget of steps
+    SHOULD_STOP = 7  # with max_age, it knows that a rank has had a signal
 
 
 class _OthersContinue(Exception):
@@ -161,6 +164,9 @@ class Member:
         self._rounds: Rounds | None = None
         self._idles_now = False  # in the present wait
         self._loaded_row: Tensor | None = None  # while this rank waits to start again
+        self._vote: StopVote | None = None  # until the script asks for it
+        self._has_signal = False
+        self._voted_step = 0
         self.is_closing = False
         self.loads = LoadWatch()
         self.untrained = UntrainedState(setup.parameters)
@@ -197,6 +203,46 @@ class Member:
                 raise PeerLost("the members of the job have changed")
         except PeerLost as error:
             self._recover(error)
+
+    def note_signal(self) -> None:
+        """Sets the flag for :meth:`vote_to_stop`."""
+        self._has_signal = True
+
+    def vote_to_stop(self) -> bool:
+        """Whether all ranks stop here. A node that misses the next steps votes after each of them too."""
+        while not self._trace.decide("should_stop()", self._vote_at_step):
+            if not self._may_miss_next_step():
+                return False
+            self.answer(self._idle_step)
+        return True
+
+    def _may_miss_next_step(self) -> bool:
+        """False also if the strategy must not run on, because it may have to start again from loaded weights."""
+        rounds = self.rounds
+        if self._setup.algorithm.claims.full_participation or rounds.is_finished or self.loads.is_watching:
+            return False
+        return rounds.request is None or not rounds.request.is_own
+
+    def _vote_at_step(self) -> bool:
+        """Only the first call after a step counts. Later ones may follow batches whose gradients would be lost."""
+        vote = self._open_vote()
+        step = self.rounds.nodes.step
+        if step == self._voted_step:
+            return False
+        self._voted_step = step
+        return bool(vote.decide((step,)))
+
+    def _open_vote(self) -> StopVote:
+        if self._vote is None:
+            self._vote = StopVote(self.team)
+        if self._has_signal:
+            self._vote.request(Reason.SIGNAL)
+        return self._vote
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether this rank is within :meth:`join`."""
+        return self._call is not Call.NONE
 
     def trace_row(self, event: str) -> None:
         """Gives the node's row to the trace, between two steps."""
@@ -274,6 +320,7 @@ class Member:
             self._recover(error)
         if state.get("restarts"):
             self.loads.watch(None)
+        self._voted_step = self.rounds.nodes.step
         self.trace_row("load_state_dict()")
 
     def _load_together(self, state: dict[str, Tree]) -> None:
@@ -377,7 +424,8 @@ class Member:
 
     def _wait_for_members(self) -> list[int]:
         """Follows the member that is furthest ahead, until all wait at the same point. Returns their calls."""
-        self._await_arrivals()
+        with nullcontext() if self._vote is None else self._vote.abstain():
+            self._await_arrivals()
         gathered = self._gather(self._progress.position, self._call, self._idles_now, self.is_closing)
         if len({position for position, *_ in gathered}) > 1:
             raise StoreLost("the ranks have taken different numbers of steps, and the job's store does not answer")

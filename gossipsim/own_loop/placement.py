@@ -44,6 +44,9 @@ class Placement:
         group: A process group or a DeviceMesh of one dimension with one rank of each node. None: all ranks.
         is_asynchronous: Whether ranks exchange at their own pace, so those of one node would drift apart.
 
+    Attributes:
+        job_rank: The rank of this process in the whole job.
+
     Raises:
         ConfigError: The group is invalid.
     """
@@ -56,9 +59,9 @@ class Placement:
         self._group = group.get_group() if self._is_mesh else group
         self._node, self._nodes = locate_rank(self._group)
         ranks = list_job_ranks(self._group)
-        self._rank = ranks[self._node]
-        self._other_nodes = set(ranks) - {self._rank}
-        self._own_node = {self._rank}
+        self.job_rank = ranks[self._node]
+        self._other_nodes = set(ranks) - {self.job_rank}
+        self._own_node = {self.job_rank}
         self._checked_ddp: int | None = None
         self._parameters: Sequence[nn.Parameter] = ()
 
@@ -106,8 +109,8 @@ class Placement:
     def writes_records(self) -> bool:
         """Whether this is the first rank of node 0."""
         if self._is_mesh and len(self._own_node) == 1:  # its DDP has not been called yet
-            return self._rank == 0
-        return self._node == 0 and self._rank == min(self._own_node)
+            return self.job_rank == 0
+        return self._node == 0 and self.job_rank == min(self._own_node)
 
     def scale_to_job(self, nbytes: int) -> int:
         """The bytes of all ranks of the nodes, from those that this rank's group has sent."""

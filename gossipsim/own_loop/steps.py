@@ -7,6 +7,8 @@ once. If it replaces the gradient, they must wait for it, with the gradients and
 from __future__ import annotations
 
 import functools
+import inspect
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from types import MethodType
@@ -120,7 +122,8 @@ class StepHooks:
             call = functools.partial(self._call_as, self._optimizers[position], plain, **options)
             if closure is not None:
                 closure = functools.partial(self._call_as, None, closure)
-            if self._stepper is None:  # a scheduler has wrapped this function
+            # Without a stepper, a scheduler has wrapped this function.
+            if self._stepper is None or _is_initializing(self._optimizers[position]):
                 return call() if closure is None else call(closure)
             _WATCH.calls += 1
             if len(self._optimizers) == 1:
@@ -225,6 +228,15 @@ def require_unhooked(parameters: Sequence[Tensor]) -> None:
     if any(id(p) in _WATCH.owners for p in parameters):
         remedy = "call close() on that one first, or pass all optimizers of the model to one Decentralized as a list"
         raise ConfigError([f"model: another Decentralized still uses it; {remedy}"])
+
+
+def _is_initializing(optimizer: Optimizer) -> bool:
+    """Whether `get_state_dict` or `set_state_dict` of torch is creating the optimizer's state, by a step of size 0."""
+    if optimizer.state or any(group.get("lr") for group in optimizer.param_groups):
+        return False
+    # A warmup may also begin with the rate 0.
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    return any(module.startswith("torch.distributed.checkpoint.") for module in modules)
 
 
 def _record_call(optimizer: Optimizer, step: Closure, *, has_gradient: bool, is_last: bool) -> _Call:

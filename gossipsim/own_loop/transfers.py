@@ -15,6 +15,7 @@ from gossipsim.engines.node import optimizer_to_tree, restore_optimizer
 from gossipsim.nodes.buffers import read_persistent_buffers
 from gossipsim.own_loop.optimizers import list_members
 from gossipsim.own_loop.parameters import UserParameters, get_local
+from gossipsim.own_loop.tracked import HELD, HeldTensors, is_dense
 from gossipsim.trainers.buffers import compute_first_and_mean, flatten_buffers, restore_mean
 from gossipsim.utils.torch_private import get_version, pytree
 from gossipsim.utils.trees import PackedTrees, Tree, unflatten_tree
@@ -111,6 +112,7 @@ class UntrainedState:
         self._parameters = parameters
         self._tracked = nn.ModuleDict({TRACKED: nn.ModuleList()})
         self._all = nn.ModuleList([parameters.model, self._tracked])  # lists a shared tensor once
+        self._held = HeldTensors()
         self._changed: set[str] = set()
         self._checksums: dict[str, int] = {}  # of the weights outside of the row
         self._steps = 0
@@ -121,11 +123,13 @@ class UntrainedState:
         """Takes the present frozen weights for those that all ranks have."""
         self._checksums = {name: _hash(p) for name, p in self._list_weights().items() if not p.requires_grad}
 
-    def track(self, module: nn.Module) -> None:
-        """Includes a module outside of the model."""
-        if module not in (*self._parameters.model.modules(), *self._tracked.modules()):
+    def track(self, holder: object) -> None:
+        """Includes a module outside of the model, or what :meth:`HeldTensors.add` takes."""
+        if not isinstance(holder, nn.Module):
+            self._held.add(holder)
+        elif holder not in (*self._parameters.model.modules(), *self._tracked.modules()):
             known = self._list_weights()
-            self._tracked.get_submodule(TRACKED).append(module)  # type: ignore[operator]
+            self._tracked.get_submodule(TRACKED).append(holder)  # type: ignore[operator]
             self._checksums |= {name: _hash(p) for name, p in self._list_weights().items() if name not in known}
 
     def end_step(self) -> None:
@@ -150,12 +154,25 @@ class UntrainedState:
             parameters.set_apart(changed & parameters.unused)
 
     def read(self, names: Collection[str] | None = None) -> dict[str, Tensor]:
-        """The buffers and the named weights, without copies. Default: the weights that have changed on this rank."""
+        """The buffers, the held tensors and the named weights, without copies.
+
+        Args:
+            names: None: the weights that have changed on this rank, and also the numbers among the held tensors.
+        """
         weights = self._list_weights()
+        held = self._read_held(with_numbers=names is None)
         if names is None:
             names = self._find_changed(weights)
         buffers = {name.partition(".")[2]: values for name, values in read_persistent_buffers(self._all).items()}
-        return buffers | {name: p.detach() for name, p in weights.items() if name in names}
+        return buffers | {name: p.detach() for name, p in weights.items() if name in names} | held
+
+    def _read_held(self, *, with_numbers: bool) -> dict[str, Tensor]:
+        """A holder may also refer to the tensors of modules, which are left out."""
+        if not self._held:
+            return {}
+        tensors = filter(is_dense, (*self._all.parameters(), *self._all.buffers()))
+        addresses = {get_local(tensor).data_ptr() for tensor in tensors}
+        return self._held.read(addresses, with_numbers=with_numbers)
 
     def average(self, world: World, personal: Collection[str]) -> dict[str, Tensor]:
         """The state of the mean model, without the personal part. Collective.
@@ -176,15 +193,23 @@ class UntrainedState:
         return average_tensors({name: values for name, values in own.items() if name not in unequal}, world)
 
     def restore(self, values: Mapping[str, Tensor]) -> None:
-        """Writes a result of :meth:`read` or :meth:`average` into the modules."""
-        restore_buffers(self._tracked, {name: values[name] for name in values if name.startswith(TRACKED)})
-        restore_buffers(self._parameters.model, {name: values[name] for name in values if not name.startswith(TRACKED)})
+        """Writes a result of :meth:`read` or :meth:`average` into the modules and the held tensors."""
+        self._held.restore(values)
+        names = [name for name in values if not name.startswith(HELD)]
+        restore_buffers(self._tracked, {name: values[name] for name in names if name.startswith(TRACKED)})
+        restore_buffers(self._parameters.model, {name: values[name] for name in names if not name.startswith(TRACKED)})
+
+    def leave_mean(self, own: Mapping[str, Tensor], mean: Mapping[str, Tensor]) -> None:
+        """Restores the node's own values. Held tensors that the script has changed stay, such as its best weights."""
+        held = self._read_held(with_numbers=False)
+        unchanged = {name for name in held.keys() & mean.keys() if _hash(held[name]) == _hash(mean[name])}
+        self.restore({name: values for name, values in own.items() if name in unchanged or not name.startswith(HELD)})
 
     def load(self, values: Mapping[str, Tensor]) -> None:
         """Restores a saved result of :meth:`read`, whose weights then stay part of this state."""
-        known = self.read(values)
+        known = self.read(values) | self._read_held(with_numbers=True)
         if missing := [name for name in values if name.startswith(TRACKED) and name not in known]:
-            warn_caller([f"the state's {missing[0]} is not restored; track() the same modules before you load it"])
+            warn_caller([f"the state's {missing[0]} is not restored; track() the same objects before you load it"])
         weights = self._list_weights()
         saved = {id(p) for name, p in weights.items() if name in values}
         self._parameters.set_apart({k for k, p in enumerate(self._parameters.trainable) if id(p) in saved})

@@ -35,9 +35,6 @@ Group = dist.ProcessGroup
 MAX_POST_DELAY = 1.0
 """Seconds after which a rank posts its progress even without communicating, so that waiting ranks do not time out."""
 
-MAX_VOTE_WAIT = timedelta(seconds=10)
-"""After that, a preempted rank takes another batch, and waits again. Schedulers usually allow 30 s."""
-
 
 class Progress(NamedTuple):
     """How far a rank has come.
@@ -131,6 +128,9 @@ class FixedTeam(AsynchronousTeam):
 
     Args:
         group: None: the default group, which is initialized from the environment if the script has not done that.
+
+    Attributes:
+        store: The part of the job's store that belongs to this team.
     """
 
     def __init__(self, group: Group | None, device: torch.device) -> None:
@@ -144,15 +144,15 @@ class FixedTeam(AsynchronousTeam):
         self.members = list(range(self.size))
         patience = timedelta(seconds=self.timeout)
         with store_errors():
-            self._store, _ = join_attempt(get_group_store(parent), self.rank, self.size, patience)
-            self._store.set(f"progress/{self.rank}", json.dumps(Progress()))
+            self.store, _ = join_attempt(get_group_store(parent), self.rank, self.size, patience)
+            self.store.set(f"progress/{self.rank}", json.dumps(Progress()))
         nccl = None
         self._own_nccl: Group | None = None
         if device.type == "cuda" and "nccl" in dist.get_backend_config(parent):
             nccl = parent
             if self.size == dist.get_world_size():  # all ranks of the job must take part in creating a group
                 self._own_nccl = cast(Group, dist.new_group(backend="nccl", timeout=patience, device_id=device))
-        gloo = connect_gloo(self._store, self.rank, self.size, patience)
+        gloo = connect_gloo(self.store, self.rank, self.size, patience)
         self._transport = GroupTransport(gloo, self.rank, self.size, device, patience, nccl=self._own_nccl or nccl)
         # Otherwise DDP or FSDP use another group of NCCL in every step, and two at once can deadlock.
         self._transport.overlaps_on_gpu = self._own_nccl is not None
@@ -171,9 +171,9 @@ class FixedTeam(AsynchronousTeam):
     def read_progress(self) -> list[Progress]:
         self._publish()
         with store_errors():
-            if self._store.check(["left"]):
-                raise PeerLost("it has left after an error", int(self._store.get("left")))
-            entries = self._store.multi_get([f"progress/{rank}" for rank in self.members])
+            if self.store.check(["left"]):
+                raise PeerLost("it has left after an error", int(self.store.get("left")))
+            entries = self.store.multi_get([f"progress/{rank}" for rank in self.members])
         return [Progress(*json.loads(entry)) for entry in entries]
 
     def open_mailbox(self, header_length: int) -> Mailbox:
@@ -181,7 +181,7 @@ class FixedTeam(AsynchronousTeam):
 
     def count(self, name: str) -> int:
         with store_errors():
-            return self._store.add(f"count/{name}", 1)
+            return self.store.add(f"count/{name}", 1)
 
     def close(self) -> None:
         self.control.close()
@@ -191,50 +191,14 @@ class FixedTeam(AsynchronousTeam):
     def leave(self) -> None:
         self._transport.disconnect()
         with suppress(RuntimeError):  # the store has gone with the rank that failed
-            self._store.compare_set("left", "", str(self.rank))
+            self.store.compare_set("left", "", str(self.rank))
 
     def _publish(self) -> None:
         with self._publishing:  # the thread of a background exchange could overwrite the progress with an older one
             if (progress := self._progress) != self._published:
                 self._published, self._published_at = progress, time.monotonic()
                 with store_errors():
-                    self._store.set(f"progress/{self.rank}", json.dumps(progress))  # does not wait for an answer
-
-
-class StopVote:
-    """Stops the ranks of a preempted job at the same batch, with no message until then. Creating it is collective.
-
-    Attributes:
-        is_preempted: Whether this rank has been told to stop.
-    """
-
-    def __init__(self) -> None:
-        self.is_preempted = False
-        self._has_voted = False
-        rank, self._size = locate_rank(None)
-        if self._size > 1:
-            patience = choose_startup_timeout(choose_timeout(None))
-            self._store, _ = join_attempt(get_group_store(get_group(None)), rank, self._size, patience)
-
-    def stops_at(self, batch: int) -> bool:
-        """Whether all ranks stop here. The one that is furthest ahead waits for the others, once all are preempted."""
-        if not self.is_preempted or self._size == 1:
-            return self.is_preempted
-        store = self._store
-        proposal = "continue"
-        if store.add("votes", 0) == self._size and batch >= store.add("furthest", 0):
-            store.set("furthest", str(batch))
-            if store.add(f"arrived/{batch}", 1) == self._size:
-                proposal = "stop"
-            else:
-                with suppress(RuntimeError):
-                    store.wait([f"verdict/{batch}"], MAX_VOTE_WAIT)
-        verdict = store.compare_set(f"verdict/{batch}", "", proposal)  # the first proposal counts for all
-        if verdict != b"stop" and batch >= store.add("furthest", 0):
-            store.set("furthest", str(batch + 1))
-        store.add("votes", int(not self._has_voted))
-        self._has_voted = True
-        return verdict == b"stop"
+                    self.store.set(f"progress/{self.rank}", json.dumps(progress))  # does not wait for an answer
 
 
 def _destroy_default_group() -> None:

@@ -17,6 +17,7 @@ import gossipsim as gs
 from gossipsim.integrations.accelerate import prepare
 from tests.integrations import reference
 from tests.integrations.reference import ALL_REDUCE, DILOCO, GOSSIP, SAMPLES, Net, assert_same_weights, flatten, replay
+from tests.own_loop.loops import Average
 
 
 def make_accelerator(**options: Any) -> Accelerator:
@@ -66,6 +67,22 @@ def load_net(folder: str) -> Net:
     net = Net()
     load_model(net, f"{folder}/model.safetensors")
     return net
+
+
+def average_that_a_hook_saves_is_the_mean() -> None:
+    """The scripts of diffusers save their average like this."""
+    accelerator = make_accelerator()
+    net = Net()
+    average = Average(net.parameters())
+    accelerator.register_save_state_pre_hook(lambda *_: saved.extend(map(torch.clone, average.shadow_params)))
+    gossip, model, optimizer = prepare(accelerator, net, reference.make_optimizer(net), **DILOCO)
+    accelerator.backward(model(SAMPLES[gossip.rank :: 3]))
+    optimizer.step()
+    average.step(net.parameters())
+    saved: list[torch.Tensor] = []
+    accelerator.save_state("state")
+    gossip.close()
+    reference.assert_is_mean(saved, torch.nn.utils.parameters_to_vector(average.shadow_params))
 
 
 def all_reduce_equals_ddp() -> None:
@@ -198,6 +215,7 @@ def nodes_of_two_ranks_equal_a_plain_loop_and_resume() -> None:
 
 ON_THREE_RANKS = [
     all_reduce_equals_ddp,
+    average_that_a_hook_saves_is_the_mean,
     gossip_equals_a_plain_loop_and_saves_the_mean,
     mixed_precision_equals_a_plain_loop,
     diloco_resumes_within_a_round,

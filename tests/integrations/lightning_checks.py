@@ -7,6 +7,7 @@ import os
 import signal
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -17,12 +18,14 @@ from lightning.pytorch import callbacks
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, OnExceptionCheckpoint
 from lightning.pytorch.plugins import MixedPrecision
 from torch import Tensor
+from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader
 
 import gossipsim as gs
 from gossipsim.integrations.lightning import FabricGossipStrategy, GossipStrategy
 from tests.integrations import reference
 from tests.integrations.reference import ALL_REDUCE, DILOCO, GOSSIP, SAMPLES, Net, assert_same_weights, flatten, replay
+from tests.own_loop.loops import Average
 
 Settings = dict[str, Any] | None
 """Those of the gossip. None: DDP."""
@@ -202,6 +205,52 @@ def checkpoints_after_an_exception_and_after_sigterm_resume() -> None:
         assert fit(DILOCO, resume=saver.ckpt_path, max_epochs=-1, max_steps=24).strategy.gossip.step == 24
 
 
+def max_time_stops_all_ranks_at_one_step_without_broadcasts() -> None:
+    class Late(Module):
+        def training_step(self, batch: Tensor) -> Tensor:
+            calls.append(broadcast.call_count)
+            if self.global_step == 3:
+                next(c for c in self.trainer.callbacks if isinstance(c, callbacks.Timer))._offset = 3600
+            return self.net(batch)
+
+    calls: list[int] = []
+    options = {"callbacks": [], "enable_checkpointing": False, "limit_val_batches": 0, "max_epochs": 50}
+    with mock.patch.object(dist, "broadcast_object_list", wraps=dist.broadcast_object_list) as broadcast:
+        trainer = fit(DILOCO, Late(), max_time={"hours": 1}, **options)
+    assert len(set(calls)) == 1
+    assert 3 < trainer.global_step < 20
+    assert_same_weights(trainer.model, fit(DILOCO, max_steps=trainer.global_step, **options).model, exact=True)
+
+
+def average_in_a_list_of_tensors_is_saved_as_its_mean_and_resumes() -> None:
+    class Averaging(callbacks.Callback):
+        def __init__(self) -> None:
+            self.average: Average | None = None
+
+        def on_train_batch_end(self, _: Trainer, module: Module, *__: object) -> None:
+            self.average = self.average or Average(module.parameters())
+            self.average.step(module.parameters())
+            own[:] = [parameters_to_vector(self.average.shadow_params)]
+
+        def state_dict(self) -> dict[str, Any]:
+            return self.average.state_dict()
+
+        def load_state_dict(self, state: dict[str, Any]) -> None:
+            self.average = Average([])
+            self.average.load_state_dict(state)
+
+    def fit_with_average(resume: str | None = None) -> Tensor:
+        saver = ModelCheckpoint("saved", "{epoch}", save_top_k=-1, enable_version_counter=False)
+        fit(DILOCO, resume=resume, callbacks=[Averaging(), saver])
+        return own[0]
+
+    own: list[Tensor] = []
+    whole = fit_with_average()
+    saved = torch.load("saved/epoch=1.ckpt")["callbacks"][Averaging.__qualname__]
+    reference.assert_is_mean(saved["shadow_params"], whole)
+    assert torch.equal(fit_with_average("saved/epoch=0.ckpt"), whole)
+
+
 def settings_and_the_other_package_are_explained() -> None:
     import pytorch_lightning
 
@@ -290,6 +339,27 @@ def fabric_clips_a_container_in_float16_and_warns_about_own_weights() -> None:
     assert_same_weights(net, replay(net, accumulation=1, autocast=torch.float16, scales=True, clip=0.5)[-1])
 
 
+def fabric_finds_an_average_in_the_state() -> None:
+    def start() -> tuple[Fabric, dict[str, Any]]:
+        fabric = make_fabric(DILOCO)
+        net = Net()
+        model, optimizer = fabric.setup(net, reference.make_optimizer(net))
+        return fabric, {"model": model, "optimizer": optimizer, "average": Average(net.parameters())}
+
+    fabric, state = start()
+    fabric.backward(state["model"](SAMPLES[fabric.global_rank :: 3]))
+    state["optimizer"].step()
+    state["average"].step(state["model"].parameters())
+    own = parameters_to_vector(state["average"].shadow_params)
+    fabric.save("last.ckpt", state)
+    fabric.strategy.gossip.close()
+    reference.assert_is_mean(torch.load("last.ckpt")["average"]["shadow_params"], own)
+    fabric, state = start()
+    fabric.load("last.ckpt", state)
+    fabric.strategy.gossip.close()
+    assert torch.equal(parameters_to_vector(state["average"].shadow_params), own)
+
+
 def synchronized_batch_norm_warns() -> None:
     net = torch.nn.SyncBatchNorm.convert_sync_batchnorm(Net())
     fabric = make_fabric(GOSSIP)
@@ -334,6 +404,9 @@ ON_THREE_RANKS = [
     link_to_the_last_checkpoint_resumes,
     moving_average_of_a_callback_is_saved_as_its_mean_and_resumes,
     checkpoints_after_an_exception_and_after_sigterm_resume,
+    max_time_stops_all_ranks_at_one_step_without_broadcasts,
+    average_in_a_list_of_tensors_is_saved_as_its_mean_and_resumes,
+    fabric_finds_an_average_in_the_state,
     fabric_all_reduce_equals_ddp,
     fabric_gossip_equals_a_plain_loop_and_saves_the_mean,
     fabric_diloco_resumes_within_a_round,

@@ -79,6 +79,13 @@ def assert_same_on_all_ranks(model: nn.Module) -> None:
         assert all(torch.equal(other, values) for other in gather(values))
 
 
+def assert_is_mean(saved: Sequence[Tensor], own: Tensor) -> None:
+    """Compares saved tensors with the mean of the ranks' vectors, which must differ."""
+    mean = torch.stack(gather(own)).mean(0)
+    assert not torch.allclose(own, mean)
+    torch.testing.assert_close(nn.utils.parameters_to_vector(saved), mean)
+
+
 def assert_same_weights(model: nn.Module, expected: nn.Module, *, exact: bool = False) -> None:
     """Compares parameters and floating-point buffers."""
     tolerances = {"rtol": 0, "atol": 0} if exact else {}

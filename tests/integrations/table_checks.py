@@ -35,7 +35,8 @@ class AveragingNet(Net):
     def forward(self, samples: Tensor) -> Tensor:
         if self.training:
             if len(self.batches) == SAVED_BATCHES:
-                self.own_weights = copy.deepcopy(dict(self.state_dict()))
+                # As tensors, this copy would count as a moving average, and end as the mean of the nodes.
+                self.own_weights = {name: values.numpy().copy() for name, values in self.state_dict().items()}
             pause(len(self.batches))
             for average, p in zip(self.average.parameters(), self.layers[-1].parameters(), strict=True):
                 average.data.lerp_(p.data, 0.3)
@@ -62,7 +63,8 @@ def check(train: Callable[[bool], AveragingNet], read_saved: Callable[[], dict[s
     dist.barrier()
     saved = read_saved()
     assert saved.keys() == whole.own_weights.keys()
-    for name, own in whole.own_weights.items():
+    for name, array in whole.own_weights.items():
+        own = torch.from_numpy(array)
         by_rank = np.stack([values.numpy() for values in reference.gather(own)])
         assert np.ptp(by_rank, axis=0).any() == own.is_floating_point(), name
         np.testing.assert_allclose(saved[name], by_rank.mean(0), rtol=1e-5, atol=1e-7, err_msg=name)

@@ -30,11 +30,38 @@ def flatten(model: nn.Module) -> list[float]:
     return torch.cat([value.double().reshape(-1) for value in model.state_dict().values()]).tolist()
 
 
+def read_entries(state: dict) -> dict:
+    """The entries of a `state_dict()`, which earlier releases have saved as they are."""
+    ((entries, _),) = (value for name, value in state.items() if name != "step")
+    return entries
+
+
 def take_steps(model, optimizer, data) -> None:
     for x, y in data:
         optimizer.zero_grad()
         cross_entropy(model(x), y).backward()
         optimizer.step()
+
+
+class Average:
+    """A moving average as diffusers keeps it: in a list of tensors that loading replaces, with a count of updates."""
+
+    def __init__(self, parameters, *, warms_up: bool = True) -> None:
+        self.shadow_params = [p.detach().clone() for p in parameters]
+        self.updates = 0
+        self.warms_up = warms_up
+
+    def step(self, parameters) -> None:
+        self.updates += 1
+        for shadow, p in zip(self.shadow_params, parameters, strict=True):
+            shadow.lerp_(p.detach(), 1 / (1 + self.updates) if self.warms_up else 0.3)
+
+    def state_dict(self) -> dict:
+        return {"shadow_params": self.shadow_params, "updates": self.updates}
+
+    def load_state_dict(self, state: dict) -> None:
+        self.shadow_params = copy.deepcopy(state["shadow_params"])
+        self.updates = state["updates"]
 
 
 def accumulation_and_clipping(wrap: Wrap, seed: int) -> nn.Module:

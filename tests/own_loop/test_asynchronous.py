@@ -31,7 +31,7 @@ from gossipsim.own_loop.parameters import UserParameters
 from gossipsim.own_loop.settings import Settings, build_setup
 from gossipsim.world.group_transport import GroupTransport
 from tests import warm
-from tests.own_loop.loops import batches, flatten, mlp, take_steps
+from tests.own_loop.loops import batches, flatten, mlp, read_entries, take_steps
 from tests.own_loop.ranks import run_on_ranks
 from tests.own_loop.test_failures import find_port
 
@@ -221,7 +221,7 @@ def test_tracking_reaches_the_optimum_despite_a_straggler_and_a_resume(strategy)
             if file.tell():
                 state = torch.load(io.BytesIO(file.getvalue()))
                 gossip.load_state_dict(state)
-                assert torch.equal(model.x, state["row"])
+                assert torch.equal(model.x, read_entries(state)["row"])
                 assert gossip.bytes_sent == sent
             while gossip.wants_gradient():
                 _step(model, optimizer, float(rank), 0.015 * (rank == 0))
@@ -246,11 +246,11 @@ def test_state_within_a_round_keeps_the_sum_of_tracked_gradients() -> None:
             gossip.wants_gradient()  # the forward pass is then a second request, so rounds are recorded
             _step(model, optimizer, float(rank), 0.003 * ((rank + step) % 3))
         gossip.wants_gradient()
-        within = gossip.state_dict()
+        within = read_entries(gossip.state_dict())
         gossip.load_state_dict(within)
-        assert torch.equal(gossip.state_dict()["row"], within["row"])
+        assert torch.equal(read_entries(gossip.state_dict())["row"], within["row"])
         _step(model, optimizer, float(rank))
-        between = gossip.state_dict()
+        between = read_entries(gossip.state_dict())
         with pytest.raises(ConfigError, match="load the states of one call"):
             gossip.load_state_dict(within if rank else between)
         gossip.close()

@@ -19,7 +19,7 @@ from torch.nn.utils import parameters_to_vector
 
 import gossipsim as gs
 from gossipsim.world import PeerLost
-from tests.own_loop.loops import batches, flatten, mlp, take_steps
+from tests.own_loop.loops import batches, flatten, mlp, read_entries, take_steps
 from tests.own_loop.ranks import run_on_ranks
 from tests.subjects import STRATEGIES
 
@@ -147,7 +147,7 @@ def test_state_has_no_constant_weights_and_reads_left_out_ones_from_an_old_row()
     with pytest.warns(gs.ExperimentWarning, match="does not train 0.bias"):
         gossip = gs.Decentralized(model, optimizer)
     take_steps(model, optimizer, batches(0))
-    state = gossip.state_dict()
+    state = read_entries(gossip.state_dict())
     assert list(state["buffers"]) == ["0.bias"]
     gossip.load_state_dict(state | {"buffers": {}, "row": torch.arange(23.0)})
     assert model[0].bias.tolist() == [0, 1, 2, 3, 4]
@@ -194,7 +194,7 @@ def test_parameters_are_aligned_for_the_compiler():
     with gossip.mean_model():
         assert [p.data_ptr() % 16 for p in model.parameters()] == [0] * 4
     assert [p.data_ptr() % 16 for p in model.parameters()] == [0] * 4
-    assert gossip.state_dict()["row"].tolist() == flatten(model)
+    assert read_entries(gossip.state_dict())["row"].tolist() == flatten(model)
 
 
 def test_missing_private_name_of_torch_warns(monkeypatch):

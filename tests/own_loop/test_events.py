@@ -19,7 +19,7 @@ from torch.nn.utils import parameters_to_vector
 
 import gossipsim as gs
 from tests import warm
-from tests.own_loop.loops import batches, flatten, mlp, take_steps
+from tests.own_loop.loops import batches, flatten, mlp, read_entries, take_steps
 from tests.own_loop.ranks import run_on_ranks
 
 
@@ -276,9 +276,9 @@ def test_state_within_the_mean_is_that_of_the_node():
         model, optimizer, gossip = wrap(gs.strategies.LocalSGD(4), mlp(nn.BatchNorm1d(5)))
         with gossip:
             take_steps(model, optimizer, batches(rank))
-            own = gossip.state_dict()
+            own = read_entries(gossip.state_dict())
             with gossip.mean_model(), gossip.mean_model():
-                inside = gossip.state_dict()
+                inside = read_entries(gossip.state_dict())
                 assert not torch.equal(model[1].running_mean, own["buffers"]["1.running_mean"])
         torch.testing.assert_close([inside["row"], inside["buffers"]], [own["row"], own["buffers"]], rtol=0, atol=0)
 

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 import gossipsim as gs
-from tests.own_loop.loops import LOOPS, batches, flatten, mlp, take_steps
+from tests.own_loop.loops import LOOPS, batches, flatten, mlp, read_entries, take_steps
 
 
 def _wrap(**arguments):
@@ -90,7 +90,7 @@ def test_finished_run_can_be_extended() -> None:
 def test_local_steps_keep_one_copy_of_the_state() -> None:
     model, optimizer, gossip = _wrap(strategy=gs.strategies.DiLoCo(50))
     take_steps(model, optimizer, batches(0, 20))
-    assert gossip.state_dict()["rounds"]["tape"] == [None] * 20
+    assert read_entries(gossip.state_dict())["rounds"]["tape"] == [None] * 20
 
 
 def test_steps_after_the_end_change_nothing() -> None:

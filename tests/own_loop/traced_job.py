@@ -60,6 +60,7 @@ while gossip.wants_gradient():
         nn.functional.cross_entropy(model(x + 0.1 * noise), y).backward()
         time.sleep(random.SystemRandom().random() * (0.02 if rank == 0 else 0.004))
         optimizer.step()
+        assert not gossip.should_stop()
     with torch.inference_mode(), gossip.mean_model():
         loss = nn.functional.cross_entropy(model.eval()(samples.tensors[0]), samples.tensors[1])
     model.train()

@@ -20,7 +20,7 @@ def test_background_exchange_does_not_overwrite_newer_progress():
         has_newer.set()
 
     team = object.__new__(FixedTeam)
-    vars(team).update(rank=0, _store=SimpleNamespace(set=store), _publishing=threading.Lock())
+    vars(team).update(rank=0, store=SimpleNamespace(set=store), _publishing=threading.Lock())
     vars(team).update(_progress=Progress(1, 0), _published=Progress())
     background = threading.Thread(target=team._publish)
     background.start()
