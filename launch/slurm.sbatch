@@ -6,7 +6,7 @@
 #SBATCH --ntasks-per-node=1
 #SBATCH --cpus-per-task=8
 #SBATCH --time=01:00:00
-#SBATCH --signal=INT@60
+#SBATCH --signal=TERM@60
 # for one GPU per rank: #SBATCH --gpus-per-node=8, and `--device cuda` behind the config
 set -euo pipefail
 config=${1:?usage: sbatch launch/slurm.sbatch CONFIG [options of gossipsim run]}
