@@ -89,6 +89,7 @@ class Study:
     candidates: list[RunSpec]  # their runs, before the checks have completed them
     first_stage: Plan | None = None  # identifies the experiment; None in that stage itself
     attempted: frozenset[str] = frozenset()  # keys of the runs of earlier stages
+    settled: frozenset[tuple[str, ...]] = frozenset()  # methods whose winner is final
     is_last_stage: bool = False
 
 

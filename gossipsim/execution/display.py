@@ -149,6 +149,14 @@ class Display:
         self._prompts.close()
         self._update_bar(at_once=True)
 
+    def extend(self, entries: Sequence[RunEntry], added: Sequence[RunEntry]) -> None:
+        """Follows an experiment that has grown to these entries, of which the `added` ones are to be executed."""
+        with self._lock:
+            self._existing += len(entries) - self._total - len(added)
+            self._total = len(entries)
+            self._varying = _find_varying_labels(entries)
+            self._waiting |= {entry: _estimate_work(entry) for entry in added}
+
     def remove_bars(self) -> None:
         """Removes the bars. Progress is printed as lines from then on."""
         live, self._live = self._live, None
@@ -286,7 +294,8 @@ def _describe_stage(study: Study) -> str:
         return "final runs of the winners"
     if study.first_stage is None:
         return "tuning the candidates"
-    return "tuning further values, since a winner is at the edge of its grid"
+    others = "; final runs of the other winners" if study.settled else ""
+    return f"tuning further values, since a winner is at the edge of its grid{others}"
 
 
 def print_shared_labels(console: Console, entries: Sequence[RunEntry]) -> None:

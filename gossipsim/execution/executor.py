@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -40,10 +41,14 @@ class Observer(Protocol):
         return
 
 
+FindMore = Callable[[Sequence[RunEntry]], list[RunEntry]]
+"""The runs in progress -> further runs for cores that would be idle."""
+
+
 class Executor(Protocol):
     """:class:`gossipsim.execution.local.LocalExecutor` or :class:`gossipsim.execution.torchrun.TorchrunExecutor`."""
 
-    def execute(self, entries: list[RunEntry], observer: Observer) -> None: ...
+    def execute(self, entries: list[RunEntry], observer: Observer, find_more: FindMore | None = None) -> None: ...
 
 
 def simulate_run(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str:

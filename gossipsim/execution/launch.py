@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, overload
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from gossipsim.execution.experiment import Experiment
     from gossipsim.execution.run_entry import RunEntry
     from gossipsim.execution.torchrun import TorchrunExecutor
+    from gossipsim.execution.work_ahead import WorkAhead
     from gossipsim.results import Results
 
 _FEW_RANKS = 4
@@ -98,7 +100,7 @@ def run(
             results = gs.run("quickstart", overrides={"trainer.params.epochs": 2}, jobs=2)
     """
     check_execution_options(processes, jobs, on_error)
-    config, overrides, allow, track = convert_containers([config, overrides, allow, track])
+    config, overrides, allow, track = convert_containers((config, overrides, allow, track))
     share_weights(config)
     changes = dict(overrides or {}) | ({"workflow": str(workflow)} if workflow is not None else {})
     options = Options(
@@ -322,13 +324,15 @@ def launch(
         with defer_compiler():
             while plan.has_next_stage:
                 from gossipsim.execution.study import plan_next_stage
+                from gossipsim.execution.work_ahead import WorkAhead
 
-                so_far = _launch_stage(replace(options, report=False), plan, warnings, console, everywhere=True)
+                ahead = WorkAhead(plan, partial(_prepare_runs, options=options, warnings=warnings), warnings.add)
+                so_far = _launch_stage(replace(options, report=False), plan, warnings, console, ahead, everywhere=True)
                 assert so_far is not None
                 options = replace(options, exp_id=int(so_far.directory.name.rpartition("_")[2]))
-                plan, messages = plan_next_stage(plan, so_far)
+                plan, messages = plan_next_stage(ahead.plan, so_far)
                 warnings.add(messages)
-            results = _launch_stage(options, plan, warnings, console, everywhere=everywhere)
+            results = _launch_stage(options, plan, warnings, console, None, everywhere=everywhere)
         if results is not None:
             warnings.add(warn_about_stored_metrics(plan, results))
             if is_main_process():
@@ -339,26 +343,38 @@ def launch(
 
 
 def _launch_stage(
-    options: Options, plan: Plan, warnings: _WarningReporter, console: Console, *, everywhere: bool
+    options: Options,
+    plan: Plan,
+    warnings: _WarningReporter,
+    console: Console,
+    ahead: WorkAhead | None,
+    *,
+    everywhere: bool,
 ) -> Results | None:
     if is_under_torchrun():
         return _launch_with_torchrun(options, plan, warnings, console, everywhere=everywhere)
-    return _launch_locally(options, plan, warnings, console)
+    return _launch_locally(options, plan, warnings, console, ahead)
 
 
-def _launch_locally(options: Options, plan: Plan, warnings: _WarningReporter, console: Console) -> Results:
+def _launch_locally(
+    options: Options, plan: Plan, warnings: _WarningReporter, console: Console, ahead: WorkAhead | None
+) -> Results:
     """Runs an experiment in this process or its forks, unless its results can be reused."""
     if options.reuse and (finished := _load_finished(plan, options, warnings, console)) is not None:
         return finished
+    from gossipsim.execution.layout import choose_layout
     from gossipsim.execution.local import LocalExecutor
 
-    executor = LocalExecutor(options.processes, options.jobs, raises=options.raises)
-    is_forked = not all(map(executor.runs_in_process, plan.runs))
-    if is_forked and (len(plan.runs) > 1 or executor.count(plan.runs[0]) > _FEW_RANKS):
-        # Some engines import it. Once here is faster than in every rank.
-        import_module("torch.fx.experimental.symbolic_shapes")
     with _open_experiment(plan, options, warnings) as (experiment, pending):
-        return _execute_pending(experiment, pending, warnings, executor, options, console)
+        jobs, layout = choose_layout([entry.run for entry in pending], options)
+        executor = LocalExecutor(options.processes, jobs, raises=options.raises)
+        is_forked = not all(map(executor.runs_in_process, plan.runs))
+        if is_forked and (len(plan.runs) > 1 or executor.count(plan.runs[0]) > _FEW_RANKS):
+            # Some engines import it. Once here is faster than in every rank.
+            import_module("torch.fx.experimental.symbolic_shapes")
+        if not options.skip_existing:  # preparing further runs would remove the checkpoints of those in progress
+            ahead = None
+        return _execute_pending(experiment, pending, warnings, executor, options, console, layout=layout, ahead=ahead)
 
 
 def _load_finished(plan: Plan, options: Options, warnings: _WarningReporter, console: Console) -> Results | None:
@@ -492,14 +508,19 @@ def _open_experiment(
     experiment = Experiment.open(plan, exp_id=options.exp_id, new=options.new)
     with experiment.hold_lock():
         warnings.watch_report(experiment.directory)
-        warnings.add(experiment.set_aside_stale_results(replaced=options.reuse))
-        experiment.write_description()
-        pending = experiment.select_unattempted(experiment.pending() if options.skip_existing else experiment.restart())
-        if options.reuse:
-            pending = experiment.add_shorter_runs(experiment.take_results(pending))
-            if experiment.taken:
-                _print_reuse(experiment.taken, experiment.taken.total() + len(pending), options)
-        yield experiment, pending
+        yield experiment, _prepare_runs(experiment, options, warnings)
+
+
+def _prepare_runs(experiment: Experiment, options: Options, warnings: _WarningReporter) -> list[RunEntry]:
+    """Describes a locked experiment in its files, and takes the results that it can. Returns the runs to execute."""
+    warnings.add(experiment.set_aside_stale_results(replaced=options.reuse))
+    experiment.write_description()
+    pending = experiment.select_unattempted(experiment.pending() if options.skip_existing else experiment.restart())
+    if options.reuse:
+        pending = experiment.add_shorter_runs(experiment.take_results(pending))
+        if experiment.taken:
+            _print_reuse(experiment.taken, experiment.taken.total() + len(pending), options)
+    return pending
 
 
 def _execute_pending(
@@ -509,12 +530,21 @@ def _execute_pending(
     executor: Executor,
     options: Options,
     console: Console,
+    *,
+    layout: str | None = None,
+    ahead: WorkAhead | None = None,
 ) -> Results:
-    """Executes the pending runs, then writes tables and report; after Ctrl-C only tables."""
+    """Executes the pending runs, then writes tables and report; after Ctrl-C only tables.
+
+    Args:
+        layout: The line about the layout that was chosen.
+        ahead: Finds further runs of a study for idle cores.
+    """
     from gossipsim.builder.probe import list_jobs
     from gossipsim.execution.code_folder import store_code
     from gossipsim.execution.display import Display, print_header, print_warnings
     from gossipsim.execution.executor import FailureCollector, ObserverGroup, TotalStepsWriter
+    from gossipsim.execution.experiment import Experiment
     from gossipsim.execution.trackers import Tracking
 
     warnings.add(experiment.warnings())
@@ -522,19 +552,22 @@ def _execute_pending(
         print_header(console, experiment, pending, new=options.new or options.reuse)
     if console.quiet and options.reuse and (changes := experiment.describe_changes(pending)):
         print_plain(make_console(), changes)  # like the line about reuse
-    for job in list_jobs(experiment.plan.runs):
-        print_plain(console, job)
+    for line in filter(None, [*list_jobs(experiment.plan.runs), layout]):
+        print_plain(console, line)
     failures, finished = FailureCollector(), False
     try:
         with (
             Display(console, experiment.entries, pending) as display,
             Tracking(options.track, experiment, lambda text: print_warnings(console, [text])) as tracking,
         ):
-            executor.execute(pending, ObserverGroup(display, failures, TotalStepsWriter(), tracking))
+            find_more = None if ahead is None else partial(ahead.find_runs, experiment, display)
+            executor.execute(pending, ObserverGroup(display, failures, TotalStepsWriter(), tracking), find_more)
         if pending:
             store_code(experiment.plan, experiment.directory)  # with the modules that the runs have imported
         finished = True
     except KeyboardInterrupt:
+        if ahead is not None:
+            experiment = Experiment(ahead.plan, experiment.directory)
         remaining = len(experiment.pending())
         progress = f"{len(experiment.entries) - remaining} of {len(experiment.entries)} runs have a result"
         restart = describe_restart(new=options.new, resumes=options.owns_process)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
@@ -16,6 +16,7 @@ from gossipsim.builder import load_task, task_key, tasks_in_memory
 from gossipsim.builder.inspection import link_run_objects
 from gossipsim.config import Issue, RunSpec
 from gossipsim.execution.executor import (
+    FindMore,
     Observer,
     begin_run,
     end_run,
@@ -123,7 +124,7 @@ class LocalExecutor:
         by_data = [group_by(same_ranks, lambda entry: task_key(entry.run)) for same_ranks in by_ranks.values()]
         return [entry for groups in by_data for same_data in groups.values() for entry in same_data]
 
-    def execute(self, entries: list[RunEntry], observer: Observer) -> None:
+    def execute(self, entries: list[RunEntry], observer: Observer, find_more: FindMore | None = None) -> None:
         """Executes runs. A failed run is recorded, and the others continue unless the executor `raises`.
 
         After Ctrl-C, running runs save a checkpoint and stop after a round that their ranks agree on. A second Ctrl-C,
@@ -150,12 +151,19 @@ class LocalExecutor:
                         pool.begin(entry, self.count(entry.run))
                 if not queue:
                     pool.stop_idle()
+                if find_more and not (queue or request.made) and self._has_idle_cores(pool):
+                    queue += self.together(find_more([group.entry for group in pool.active]))
+                    pool.add_entries(queue)
                 if request.made:
                     pool.ask_to_stop()
                 if pool.active:
                     pool.poll()
             if request.made:
                 raise KeyboardInterrupt
+
+    def _has_idle_cores(self, pool: _RankPool) -> bool:
+        """Whether runs are in progress, and another one like them could start."""
+        return bool(pool.active) and self._has_capacity(pool, pool.active[0].entry.run)
 
     def _has_capacity(self, pool: _RankPool, run: RunSpec) -> bool:
         if self.jobs != "auto":
@@ -190,12 +198,17 @@ def _count_processors(run: RunSpec) -> int:
 
 @dataclass(eq=False)
 class _RankGroup:
-    """A group of forked ranks and their current run."""
+    """A group of forked ranks and their current run.
+
+    Attributes:
+        known_entries: The number of entries that the pool had when the ranks were forked.
+    """
 
     ranks: Ranks
     device: str
     gpus: list[int]
     data: frozenset[str]
+    known_entries: int
     entry: RunEntry
     status: str = ""
     asked_to_stop: bool = False
@@ -239,6 +252,12 @@ class _RankPool:
                 group.ranks.stop()
                 mark_interrupted(group.entry)
             self.stop_idle()
+
+    def add_entries(self, entries: Iterable[RunEntry]) -> None:
+        """Adds runs, which only new ranks can execute."""
+        for entry in entries:
+            self._indices[id(entry)] = len(self._entries)
+            self._entries.append(entry)
 
     def begin(self, entry: RunEntry, size: int) -> None:
         """Starts a run on idle ranks or new ones. A run that cannot be started has failed."""
@@ -293,14 +312,15 @@ class _RankPool:
         data = task_key(entry.run)
         while self._idle:
             idle = self._idle.pop()
-            if (idle.ranks.size, idle.device) == (size, device) and data in idle.data and idle.ranks.alive():
-                return _RankGroup(idle.ranks, device, idle.gpus, idle.data, entry)
+            knows_run = data in idle.data and self._indices[id(entry)] < idle.known_entries
+            if (idle.ranks.size, idle.device) == (size, device) and knows_run and idle.ranks.alive():
+                return _RankGroup(idle.ranks, device, idle.gpus, idle.data, idle.known_entries, entry)
             idle.ranks.stop()
         compile_kernels(entry.run.trainer.get("params", {}).get("dtype"))
         gpu_load = Counter(gpu for group in self.active for gpu in group.gpus)
         gpus = sorted(list_gpus(device), key=lambda gpu: gpu_load[gpu])[:size]
         ranks = Ranks(size, self._execute_on_rank, device=device, gpus=gpus)
-        return _RankGroup(ranks, device, gpus, tasks_in_memory(), entry)
+        return _RankGroup(ranks, device, gpus, tasks_in_memory(), len(self._entries), entry)
 
     def _execute_on_rank(self, transport: Transport, emit: Emit, index: int) -> None:
         """Executed by each rank: the run at `index` of the entries."""

@@ -22,6 +22,7 @@ class Options:
         owns_process: Whether the process runs only this command, so that its warnings are only printed.
         plots: Whether the report comes with PNG and PDF files.
         raises: Whether the first failed run ends the experiment with its exception.
+        chooses_layout: Whether the pending runs decide on `jobs`; see :mod:`~gossipsim.execution.layout`.
         render: Puts warnings into the caller's terms.
     """
 
@@ -41,6 +42,7 @@ class Options:
     plots: bool = True
     raises: bool = False
     render: Callable[[Issue], Issue] = lambda issue: issue
+    chooses_layout: bool = False
 
 
 _DIGIT_LIMIT = 20
@@ -61,6 +63,15 @@ def parse_jobs(value: str) -> int | str:
     if value.isdecimal() and len(value) < _DIGIT_LIMIT and int(value) > 0:
         return int(value)
     raise ValueError(f"--jobs {value}: expected auto or a positive number")
+
+
+def parse_layout(processes: str | None, jobs: str | None) -> dict[str, Any]:
+    """The fields of :class:`Options` for --processes and --jobs, which are None if they are not given."""
+    return {
+        "processes": "auto" if processes is None else parse_processes(processes),
+        "jobs": 1 if jobs is None else parse_jobs(jobs),
+        "chooses_layout": processes is None and jobs is None,
+    }
 
 
 def parse_overrides(values: list[str]) -> dict[str, Any]:

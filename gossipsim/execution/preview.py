@@ -30,6 +30,7 @@ from gossipsim.config.names import format_phases, format_spec
 from gossipsim.config.runs import finalize_spec
 from gossipsim.data.columns import Pair
 from gossipsim.execution.experiment import Experiment
+from gossipsim.execution.layout import choose_layout
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.options import Options
 from gossipsim.execution.run_entry import RunEntry
@@ -84,10 +85,11 @@ def survey_cells(experiment: Experiment, pending: list[RunEntry], options: Optio
     """All cells as JSON values, with their finished runs and estimated costs."""
     cells = group_by(experiment.entries, lambda entry: entry.directory.parent)
     cost_keys = {compute_cost_key(entries[0].run) for entries in cells.values()}
-    estimator = Estimator(len(cost_keys), timed=timed, jobs=options.jobs)
-    executor = LocalExecutor(options.processes, options.jobs)
     to_do = set(pending)
     with defer_compiler():
+        jobs, layout = choose_layout([entry.run for entry in pending], options)
+        estimator = Estimator(len(cost_keys), timed=timed, jobs=jobs)
+        executor = LocalExecutor(options.processes, jobs)
         rows = [_survey_cell(entries, to_do, estimator, executor) for entries in cells.values()]
     families = group_by(experiment.plan.runs, lambda run: run.method[-1])
     untimed = [row for row in rows if row["cost"]["seconds"] is None]
@@ -99,7 +101,8 @@ def survey_cells(experiment: Experiment, pending: list[RunEntry], options: Optio
         "cells": rows,
         "candidates": {family: len({run.labels["optimizer"] for run in runs}) for family, runs in families.items()},
         "bytes_sent": sum((row["cost"]["bytes_sent"] or 0) * row["missing"] for row in rows),
-        "seconds": _estimate_total_seconds(rows, options.jobs),
+        "layout": layout,
+        "seconds": _estimate_total_seconds(rows, jobs),
         "untimed": len(untimed),
         "not_tried": estimator.failures,
     }
@@ -162,6 +165,8 @@ def print_cells(console: Console, experiment: Experiment, survey: dict[str, Any]
     if any(count > 1 for count in survey["candidates"].values()):
         candidates = ", ".join(f"{name} {count}" for name, count in survey["candidates"].items())
         print_plain(console, f"candidates: {candidates}")
+    if survey["layout"] is not None:
+        print_plain(console, survey["layout"])
     for reason in survey["not_tried"]:
         print_plain(console, f"could not be measured: {reason}")
     _print_pending(console, experiment.plan, survey["to_do"], survey["runs"])

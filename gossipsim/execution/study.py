@@ -1,15 +1,16 @@
 """The stages of a study: an experiment whose `selection` has "seeds" or "widen".
 
-The first stage runs the candidates. As long as a winner is at the edge of its values, the next stage adds one. The last
-stage runs the winners on the seeds of the experiment. The plan of a stage has all runs so far, and follows from their
-results alone. A study therefore resumes by passing through its stages again, and every rank of a job plans the same.
+The first stage runs the candidates. As long as a method's winner is at the edge of its values, the next stage adds
+one. Otherwise, it runs that winner on the seeds of the experiment, without waiting for other methods. The plan of a
+stage has all runs so far, and follows from their results alone. A study therefore resumes by passing through its stages
+again, and every rank of a job plans the same.
 """
 
 from __future__ import annotations
 
 import copy
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -32,8 +33,11 @@ BELOW_ONE = ("momentum", "dampening", "betas")
 """Parameters whose limit of 1 the optimizers of torch do not check."""
 
 
-def plan_next_stage(plan: Plan, results: Results) -> tuple[Plan, list[Issue]]:
+def plan_next_stage(plan: Plan, results: Results, busy: Collection[Method] = ()) -> tuple[Plan, list[Issue]]:
     """The plan that follows a stage, with its warnings. Collective under torchrun, like the checks of any plan.
+
+    Args:
+        busy: Methods that have runs in progress. They get their next runs from a later call.
 
     Raises:
         ConfigError: if a winner cannot run on a seed of the experiment.
@@ -45,20 +49,27 @@ def plan_next_stage(plan: Plan, results: Results) -> tuple[Plan, list[Issue]]:
     candidates = list(study.candidates)
     added: list[RunSpec] = []
     warnings: list[Issue] = []
+    settled = set(study.settled)
+    final_runs: list[RunSpec] = []
     for method, selection in selections.items():
+        if method in settled or method in busy:
+            continue
         if widened := _widen(plan, templates[method], selection):
             unchecked, checked, issues = widened
             candidates += unchecked
             added += checked
             warnings += issues
-    if added:
-        return replace(plan, runs=_merge(plan.runs, added), study=replace(study, candidates=candidates)), warnings
-    for method, selection in selections.items():
+            continue
+        settled.add(method)
         if "seeds" in plan.selection and selection.chosen is not None:
             winner = next(run for run in templates[method] if run.labels == selection.chosen.cell.labels)
-            added += [_move_to_seed(winner, seed, k) for k, seed in enumerate(study.seeds)]
-    added, warnings = _check_runs(plan, added) if added else ([], [])
-    return replace(plan, runs=_merge(plan.runs, added), study=replace(study, is_last_stage=True)), warnings
+            final_runs += [_move_to_seed(winner, seed, k) for k, seed in enumerate(study.seeds)]
+    if final_runs:
+        checked, issues = _check_runs(plan, final_runs)
+        added += checked
+        warnings += issues
+    study = replace(study, candidates=candidates, settled=frozenset(settled), is_last_stage=settled >= {*selections})
+    return replace(plan, runs=_merge(plan.runs, added), study=study), warnings
 
 
 def _select_winners(plan: Plan, results: Results) -> dict[Method, Selection]:

@@ -23,6 +23,7 @@ import torch
 from gossipsim.config import ConfigError, RunSpec
 from gossipsim.config.runs import hash_json, to_canonical_json
 from gossipsim.execution.executor import (
+    FindMore,
     Observer,
     begin_run,
     end_run,
@@ -80,8 +81,10 @@ class TorchrunExecutor:
         """Broadcasts a JSON value from rank 0. Collective."""
         return json.loads(self.world.broadcast_text(json.dumps(value)))
 
-    def execute(self, entries: list[RunEntry], observer: Observer) -> None:
+    def execute(self, entries: list[RunEntry], observer: Observer, find_more: FindMore | None = None) -> None:
         """Executes runs on all ranks together. An error ends the job; the rank where it occurred reports it.
+
+        No rank is ever idle, so `find_more` is not called.
 
         Raises:
             KeyboardInterrupt: after a signal has stopped a run, which has been saved and marked as interrupted.

@@ -95,7 +95,7 @@ def test_plan_counts_finished_runs(place: Workplace) -> None:
 
 @pytest.mark.slow
 def test_times_are_estimated_and_grow_with_the_work(place: Workplace) -> None:
-    found = _plan(place, config(seeds=[0, 1], grid={"trainer.params.steps": [10, 1000]}))
+    found = _plan(place, config(seeds=[0, 1], grid={"trainer.params.steps": [10, 1000]}), "--jobs", 1)
     short, long = (cell["cost"]["seconds"] for cell in found["cells"])
     assert 0 < short < long < 60
     assert found["seconds"] == pytest.approx(2 * (short + long))

@@ -22,11 +22,19 @@ Directory = Annotated[
     Path, typer.Argument(help="Experiment directory (exp_0001), or a workflow directory for the one used last.")
 ]
 
-Processes = Annotated[
-    str, typer.Option(help="Ranks per run: auto (min(nodes, cores)), nodes (one per node) or a number. Use 1 to debug.")
-]
+_PROCESSES_HELP = "Ranks per run: auto (min(nodes, cores)), nodes (one per node) or a number. Use 1 to debug."
 
-Jobs = Annotated[str, typer.Option(help="Concurrent runs: a number or auto (cores / ranks per run).")]
+Processes = Annotated[str, typer.Option(help=_PROCESSES_HELP)]
+
+OptionalProcesses = Annotated[str | None, typer.Option(help=f"{_PROCESSES_HELP} Default: auto.")]
+
+Jobs = Annotated[
+    str | None,
+    typer.Option(
+        help="Concurrent runs: a number or auto (cores / ranks per run). Default: 1 with --processes, otherwise the "
+        "fastest number that fits into memory."
+    ),
+]
 
 Set = Annotated[
     list[str] | None,

@@ -24,6 +24,7 @@ from gossipsim.cli.commands.arguments import (
     ExpId,
     Jobs,
     New,
+    OptionalProcesses,
     Processes,
     Seeds,
     Set,
@@ -38,6 +39,7 @@ from gossipsim.execution.options import (
     collect_overrides,
     parse_allow,
     parse_jobs,
+    parse_layout,
     parse_processes,
     parse_seeds,
     parse_track,
@@ -64,7 +66,7 @@ if TYPE_CHECKING:
 def run(
     config: Annotated[Path | None, typer.Argument(help=CONFIG_HELP, metavar="CONFIG", show_default=False)] = None,
     config_option: Annotated[Path | None, typer.Option("--config", help="Same as CONFIG.", show_default=False)] = None,
-    processes: Processes = "auto",
+    processes: OptionalProcesses = None,
     set_: Set = None,
     seeds: Seeds = None,
     exp_id: ExpId = None,
@@ -74,7 +76,7 @@ def run(
     ] = False,
     workflow: Workflow = None,
     device: Device = None,
-    jobs: Jobs = "1",
+    jobs: Jobs = None,
     track: Annotated[
         list[str] | None,
         typer.Option(
@@ -110,13 +112,12 @@ def run(
             raise ValueError("--exp-id and --new are mutually exclusive")
         options = Options(
             config=config or config_option or Path(),
-            processes=parse_processes(processes),
             overrides=collect_overrides(set_, workflow, device),
             seeds=parse_seeds(seeds) if seeds is not None else None,
             exp_id=exp_id,
             new=new,
             skip_existing=not no_skip_existing,
-            jobs=parse_jobs(jobs),
+            **parse_layout(processes, jobs),
             track=parse_track(track or [], is_main=is_main_process()),
             allow=parse_allow(allow or []),
             owns_process=True,
@@ -187,12 +188,12 @@ def preview_runs(options: Options, form: Literal["text", "json"]) -> int:
 
 def plan(
     config: Config,
-    processes: Processes = "auto",
+    processes: OptionalProcesses = None,
     set_: Set = None,
     seeds: Seeds = None,
     exp_id: ExpId = None,
     workflow: Workflow = None,
-    jobs: Jobs = "1",
+    jobs: Jobs = None,
     allow: Allow = None,
     no_time: Annotated[bool, typer.Option("--no-time", help="Skip the time estimates.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
@@ -209,11 +210,10 @@ def plan(
     with exit_on_error(ConfigError, ValueError):
         options = Options(
             config,
-            processes=parse_processes(processes),
             overrides=collect_overrides(set_, workflow, device=None),
             seeds=parse_seeds(seeds) if seeds is not None else None,
             exp_id=exp_id,
-            jobs=parse_jobs(jobs),
+            **parse_layout(processes, jobs),
             allow=parse_allow(allow or []),
         )
         planned, issues = make_plan(options)
