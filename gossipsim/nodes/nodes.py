@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 
 import numpy as np
 import torch
@@ -29,6 +29,7 @@ from gossipsim.nodes.resumable import ResumableNodes
 from gossipsim.nodes.step_clock import Phase
 from gossipsim.nodes.stepping import SET_ORACLES
 from gossipsim.utils.aliases import warn_deprecated
+from gossipsim.utils.equal_work import share_equal_work
 from gossipsim.utils.streams import draws, generator, stream_key
 
 
@@ -91,9 +92,17 @@ class Nodes(ResumableNodes):
         self._open_undecided_step()
         rows = self._list_acting_rows()
         self.sample.settle(rows, self.round)
-        self._supervisor.call_engine(lambda engine, pending: engine.step(pending, G), rows)
+        with self._share_factorizations(G):
+            self._supervisor.call_engine(lambda engine, pending: engine.step(pending, G), rows)
         self.step_clock.note_apply()
         self.end_step()
+
+    def _share_factorizations(self, G: torch.Tensor) -> AbstractContextManager[object]:
+        """A context in which the nodes factorize equal matrices once, if their directions look equal."""
+        if len(G) < 2 or not G.is_cpu or not getattr(self.template_optimizer, "lmo_based", False):
+            return nullcontext()
+        # A few entries are enough, since each matrix is compared before its result is reused.
+        return share_equal_work(G.shape[1]) if torch.equal(G[0, -16:], G[-1, -16:]) else nullcontext()
 
     def descend(self) -> None:
         """`apply(grad())`: a plain local step of every node, with the same bits but faster."""

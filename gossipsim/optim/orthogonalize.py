@@ -20,6 +20,8 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from gossipsim.utils.equal_work import compute_or_reuse
+
 Method = Literal["svd", "exact_fast", "newton_schulz", "polar_express"]
 
 KELLER_JORDAN = (3.4445, -4.775, 2.0315)
@@ -95,15 +97,17 @@ def orthogonalize_all(
     factors = G.new_empty(G.shape)
     if not G.numel():
         return factors
-    largest = G.abs().amax((1, 2), keepdim=True)
     if not G.is_cpu:
+        largest = G.abs().amax((1, 2), keepdim=True)
         # Zero and non-finite matrices pass as zeros, since decompositions refuse NaN. Adding 0 largest restores it.
         return torch.add(find_factor((G / largest).nan_to_num_()).nan_to_num_(), largest, alpha=0, out=factors)
-    for k, entry in enumerate(largest.flatten().tolist()):
+    for k, matrix in enumerate(G):
+        lowest, highest = torch.aminmax(matrix)  # one pass without a copy, which also brings it into the cache
+        entry = max(-lowest.item(), highest.item())
         if entry == 0:
             factors[k] = 0
         elif math.isfinite(entry):
-            factors[k] = find_factor(_rescale_exactly(G[k], entry))
+            factors[k] = compute_or_reuse((method, steps, dtype, entry), _rescale_exactly(matrix, entry), find_factor)
         else:
             factors[k] = math.nan
     return factors
@@ -126,6 +130,8 @@ def check_method(method: str, steps: int | None = None, dtype: torch.dtype | Non
 def _rescale_exactly(G: Tensor, largest: float) -> Tensor:
     """G times the power of two that moves the largest entry into [1/2, 1), which causes no rounding."""
     exponent = math.frexp(largest)[1]
+    if -15 <= exponent <= 0:  # a factor that even float16 holds, and no entry becomes subnormal
+        return G * math.ldexp(1.0, -exponent)
     half = -exponent // 2  # two factors, since a single one may overflow
     return (G * math.ldexp(1.0, half)).mul_(math.ldexp(1.0, -exponent - half))
 

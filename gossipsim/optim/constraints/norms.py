@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -42,7 +43,23 @@ def find_largest(g: Tensor, k: int | None = None) -> Tensor:
         values, order = magnitude.gather(1, candidates).topk(count + 1)
         if (values[:, -2] > values[:, -1]).all():  # a tie is broken by the direct search
             return candidates.gather(1, order[:, :-1])
+    elif g.is_cpu and num_groups >= _MIN_GROUPS and (indices := _select_by_threshold(magnitude, count)) is not None:
+        return indices
     return magnitude.argmax(1, keepdim=True) if k is None else magnitude.topk(k, sorted=False).indices
+
+
+def _select_by_threshold(magnitude: Tensor, k: int) -> Tensor | None:
+    """Indices (rows, k) of the k largest entries; None if a tie or NaN leaves a choice, which `topk` then makes."""
+    if magnitude.dtype not in (torch.float32, torch.float64):
+        return None
+    indices = np.empty((len(magnitude), k), np.int64)
+    for row, selected in zip(magnitude.detach().numpy(), indices, strict=True):
+        largest = np.partition(row, -k)[-k:]  # numpy's selection is vectorized, and torch's is not
+        positions = np.flatnonzero(row >= largest[0])
+        if len(positions) != k or np.isnan(largest).any():
+            return None
+        selected[:] = positions
+    return torch.from_numpy(indices)
 
 
 @dataclass(frozen=True)
