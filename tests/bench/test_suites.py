@@ -5,15 +5,17 @@ from __future__ import annotations
 import importlib.util
 import math
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
 import pytest
 import torch
 from torch import nn
+from torch.utils.flop_counter import FlopCounterMode
 
 from gossipsim.builder import Parts
-from gossipsim.cli.bench import exchange, federated, many_nodes, networks, one_node, optimizers, startup
+from gossipsim.cli.bench import exchange, federated, many_nodes, networks, one_node, optimizers, startup, study
 from gossipsim.cli.bench.jobs import LOGISTIC, MLP, Workers, build_parts, make_images_spec
 from gossipsim.cli.bench.many_nodes import Case, NaiveLoop
 from gossipsim.cli.bench.measuring import Figures
@@ -93,6 +95,28 @@ def test_fedavg_names_fedlab_in_every_time() -> None:
     times = [figure.value for name, figure in figures.items() if "FedLab" in name]
     assert len(times) == (3 if importlib.util.find_spec("fedlab") else 2)
     assert min(times) > 0
+
+
+TINY_STUDY = study.SmallStudy("DigitsSupervisedTask", 64, (512, 100, 40), steps=2, eval_every=1, eval_samples=64)
+
+
+def test_floor_of_a_study_counts_the_products_of_torch() -> None:
+    model = nn.Sequential(nn.Linear(64, 64), nn.Linear(64, 10))
+    with FlopCounterMode(display=False) as counter:
+        model(torch.ones(1000 + 512 + 2 * 64, 64)).sum().backward()  # steps, and the gradients for the gap
+        model(torch.ones(100 + 2 * 64 + 3 * 40, 64))
+        weight = model[0].weight
+        for _ in range(16):
+            weight @ weight.T @ weight
+    last = {"sample_gradients": 1000, "gradient_evals": 16, "fw_gap": 1.0}
+    result: Any = SimpleNamespace(history=[last] * 3, last=last, labels={"optimizer": "Scion(lr=0.1)"})
+    assert TINY_STUDY.count_flops(result) == counter.get_total_flops()
+
+
+@pytest.mark.slow
+def test_study_takes_longer_than_its_floor() -> None:
+    figures = study.measure_study(1, TINY_STUDY)
+    assert figures["study over its floor"].value == figures["study"].value / figures["floor"].value > 1
 
 
 def _bias(model: nn.Module) -> torch.Tensor:

@@ -21,6 +21,7 @@ from gossipsim.cli.bench import (
     one_node,
     optimizers,
     startup,
+    study,
     whole_jobs,
 )
 from gossipsim.cli.bench.measuring import BackgroundLoad, Figures, describe_bench_machine, warn_background_load
@@ -28,6 +29,7 @@ from gossipsim.world import single_thread_mode
 
 SUITES: dict[str, Callable[[int], Figures]] = {
     "whole_jobs": whole_jobs.measure_whole_jobs,
+    "study": study.measure_study,
     "minimize": functions.measure_minimize,
     "fedavg": federated.measure_fedavg,
     "local_epochs": federated.measure_local_epochs,
