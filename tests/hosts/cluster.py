@@ -16,6 +16,7 @@ ClusterName=gossipsim
 SlurmctldHost={host}(127.0.0.1)
 NodeName={host} NodeAddr=127.0.0.1 CPUs=2 State=UNKNOWN
 PartitionName=cpu Nodes=ALL Default=YES MaxTime=10
+PartitionName=hidden Nodes=ALL Hidden=YES MaxTime=10
 AuthType=auth/none
 CredType=cred/none
 AuthInfo=cred_expire=5
@@ -69,7 +70,7 @@ class SlurmCluster:
                 command = self._inside(daemon, "-D")
                 self._daemons.append(subprocess.Popen(command, env=self._environment(), stdout=log, stderr=log))
         deadline = time.monotonic() + PATIENCE
-        while self.run("sinfo", "--noheader", "--format=%T").stdout.strip() != "idle":
+        while self.run("sinfo", "--partition=cpu", "--noheader", "--format=%T").stdout.strip() != "idle":
             assert time.monotonic() < deadline, self._log.read_text()
             time.sleep(0.1)
 

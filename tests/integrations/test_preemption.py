@@ -1,0 +1,152 @@
+"""Jobs that get SIGTERM or SIGUSR1 in all their processes at a random moment, against undisturbed ones.
+
+`python -m tests.integrations.test_preemption 0 100` runs the trials with these seeds, and prints their count.
+"""
+
+from __future__ import annotations
+
+import importlib
+import itertools
+import os
+import random
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+import torch
+
+from tests import warm
+from tests.integrations.jobs import ROOT
+
+ENTRANCES = ["own_loop", "accelerate", "fabric", "trainer", "lightning", "train_on_ranks", "train", "train_with_forks"]
+STRATEGIES = ["DiLoCo", "GradientTracking"]
+CASES = list(itertools.product([signal.SIGTERM, signal.SIGUSR1], STRATEGIES, ENTRANCES))
+
+PATIENCE = 120
+
+
+def import_job() -> ModuleType:
+    """Importing the frameworks takes seconds, so it waits until a trial runs. The jobs are forked, and share them."""
+    return importlib.import_module("tests.integrations.preempted_job")
+
+
+@contextmanager
+def start_ranks(folder: Path, entrance: str, strategy: str) -> Iterator[list[warm.Popen]]:
+    """Each rank has a process group of its own, as under torchrun."""
+    folder.mkdir(parents=True, exist_ok=True)
+    size = import_job().RANKS
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port = probe.getsockname()[1]
+    common = os.environ | {"CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1", "PYTHONPATH": str(ROOT)}
+    job = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port), "TORCHELASTIC_RUN_ID": "none", "GROUP_RANK": "0"}
+    job |= {"WORLD_SIZE": str(size), "LOCAL_WORLD_SIZE": str(size), "GOSSIPSIM_TIMEOUT": "60"}
+    environments = [common | job | {"RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(size)]
+    if entrance in ("train", "train_with_forks"):
+        environments = [common]
+    command = [sys.executable, import_job().__file__, entrance, strategy]
+    with (folder / "log").open("a") as log:
+        options = {"cwd": folder, "stdout": log, "stderr": log, "start_new_session": True}
+        ranks = [warm.Popen(command, env=environment, **options) for environment in environments]
+    try:
+        yield ranks
+        for rank in ranks:
+            rank.wait(PATIENCE)
+    except (AssertionError, subprocess.TimeoutExpired) as error:
+        error.add_note((folder / "log").read_text())
+        raise
+    finally:
+        for rank in ranks:
+            if rank.poll() is None:
+                os.killpg(rank.pid, signal.SIGKILL)
+                rank.wait()
+
+
+def read_steps(folder: Path, rank: int = 0) -> list[int]:
+    path = folder / f"steps_{rank}"
+    return list(map(int, path.read_text().split())) if path.exists() else []
+
+
+def finish_job(folder: Path, entrance: str, strategy: str) -> torch.Tensor:
+    with start_ranks(folder, entrance, strategy) as ranks:
+        assert [rank.wait(PATIENCE) for rank in ranks] == [0] * len(ranks)
+    return torch.load(folder / "result.pt")
+
+
+def preempt_job(folder: Path, entrance: str, strategy: str, number: int, draws: random.Random) -> None:
+    """The signal reaches the ranks at different times, and in half of the trials twice."""
+    folder.mkdir()
+    (folder / "expects_signal").touch()
+    step = draws.randint(2, import_job().LAST_SIGNAL_STEP)
+    with start_ranks(folder, entrance, strategy) as ranks:
+        watched = ranks[:1] if entrance.startswith("train_") else ranks  # only rank 0 of a run calls callbacks
+        deadline = time.monotonic() + PATIENCE
+        while min(max(read_steps(folder, rank), default=0) for rank in range(len(watched))) < step:
+            assert time.monotonic() < deadline
+            assert all(rank.poll() is None for rank in ranks)
+            time.sleep(0.001)
+        for rank in draws.sample(ranks, len(ranks)) * draws.randint(1, 2):
+            time.sleep(draws.uniform(0, 0.005))
+            with suppress(ProcessLookupError):
+                os.killpg(rank.pid, number)
+        (folder / "expects_signal").unlink()
+
+
+def run_trial(seed: int, folder: Path) -> None:
+    """Trials in one folder share their undisturbed jobs."""
+    number, strategy, entrance = CASES[seed % len(CASES)]
+    undisturbed = folder / f"{entrance}_{strategy}"
+    if not (undisturbed / "result.pt").exists():
+        finish_job(undisturbed, entrance, strategy)
+    job = folder / f"trial_{seed}"
+    preempt_job(job, entrance, strategy, number, random.Random(seed))
+    assert not (job / "result.pt").exists(), "the signal has not stopped the job"
+    last_step = read_steps(job)[-1]
+    (job / "steps_0").unlink()
+    result = finish_job(job, entrance, strategy)
+    assert read_steps(job)[0] >= last_step, f"the job has lost steps: {(job / 'log').read_text()}"
+    torch.testing.assert_close(result, torch.load(undisturbed / "result.pt"), rtol=0, atol=0)
+
+
+def name_trial(seed: int) -> str:
+    number, strategy, entrance = CASES[seed % len(CASES)]
+    return f"{entrance}-{strategy}-{number.name}"
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(0, slow=3)
+@pytest.mark.parametrize("seed", range(len(CASES)), ids=name_trial)
+def test_preempted_job_resumes_to_the_weights_of_an_undisturbed_one(seed: int, tmp_path: Path) -> None:
+    run_trial(seed, tmp_path)
+
+
+def main(first: int, end: int) -> None:
+    from gossipsim.utils.torch_private import import_compiler
+
+    torch.set_num_threads(1)
+    import_compiler()
+    exact = 0
+    with tempfile.TemporaryDirectory() as folder:
+        for seed in range(first, end):
+            started = time.monotonic()
+            try:
+                run_trial(seed, Path(folder))
+                exact += 1
+            except (AssertionError, subprocess.TimeoutExpired):
+                traceback.print_exc()
+            print(f"seed {seed}, {name_trial(seed)}: {time.monotonic() - started:.1f} s", flush=True)
+    print(f"{exact} of {end - first} jobs have resumed exactly")
+    sys.exit(exact < end - first)
+
+
+if __name__ == "__main__":
+    main(*map(int, sys.argv[1:]))
