@@ -63,14 +63,14 @@ class SmallStudy:
             "seeds": [0],
         }
 
-    def count_flops(self, result: Run) -> int:
+    def count_flops(self, result: Run) -> float:
         """The operations in the matrix products of a run that no method can avoid."""
         first_layer = 2 * self.inputs * HIDDEN
         second_layer = 2 * HIDDEN * CLASSES
         forward = first_layer + second_layer
         backward = first_layer + 2 * second_layer  # the inputs need no gradient
         evaluated = [size + (len(result.history) - 1) * min(size, self.eval_samples) for size in self.sizes]
-        flops: int = result.last["sample_gradients"] * (forward + backward) + sum(evaluated) * forward
+        flops = result.last["sample_gradients"] * (forward + backward) + sum(evaluated) * forward
         if "fw_gap" in result.last:
             flops += evaluated[0] * backward
         if result.labels["optimizer"].startswith(("Muon", "Scion")):  # a polar factor takes at least two products
