@@ -280,9 +280,8 @@ def _register_object(value: Any, name: str, factory: Any) -> dict[str, Any]:
     """
     digest, unknown = identify_object(value)
     if unknown:
-        place = re.sub(
-            r"^([^.]*\.\w+).*\..*\.(\w+)$", r"\1, which holds a \2", unknown[0]
-        )  # without a library's insides
+        # The first and the last object of a long path say enough. Those in between are the insides of a library.
+        place = re.sub(r"^([^.]*\.\w+).*\..*\.(\w+)$", r"\1, which holds a \2", unknown[0])
         warnings.warn(f"{name} cannot be identified because of {place}: it trains each time", stacklevel=2)
         job = [os.environ.get(variable) for variable in ("TORCHELASTIC_RUN_ID", "MASTER_PORT")]  # the same on all ranks
         digest = identify_object([digest, job if any(job) else secrets.token_hex()]).digest
