@@ -73,7 +73,7 @@ def _warn_local_update(
 
     oracles = optimizer.oracles
     reason = f"no effect, because {name} never calls nodes.apply"
-    defaults = getattr(spec["class"], "defaults", ())
+    defaults = getattr(spec.get("class"), "defaults", ())
     options = [option for option in optimizer.options if option not in defaults and algorithm.claims.oracle is None]
     if "clip_grad_norm" in spec:
         options.append("clip_grad_norm")
