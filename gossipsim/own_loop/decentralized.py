@@ -20,6 +20,7 @@ from gossipsim.api.arguments import RING
 from gossipsim.api.types import CompressionLike, MixingLike, StrategyLike, TopologyLike
 from gossipsim.caller import warn_caller
 from gossipsim.config import ConfigError
+from gossipsim.execution.python_calls import convert_containers
 from gossipsim.own_loop.asynchronous import AsynchronousMember
 from gossipsim.own_loop.driver import Driver
 from gossipsim.own_loop.member import Call, Member
@@ -121,6 +122,9 @@ class Decentralized:
         max_age: int = 0,
         trace: str | os.PathLike[str] | None = None,
     ) -> None:
+        strategy, topology, mixing, compression, personal = convert_containers(
+            (strategy, topology, mixing, compression, personal)
+        )
         settings = Settings(
             strategy, topology, mixing, compression, steps, seed, on_failure, samples, name, personal, max_age, trace
         )

@@ -200,6 +200,17 @@ def test_built_in_parts_take_lists_of_hydra():
     assert sum(p.numel() for p in gs.models.MLP((4,), 2, hidden=cfg.hidden).parameters()) == 15 + 8 + 6
 
 
+def test_own_loop_takes_a_strategy_from_hydra():
+    cfg = OmegaConf.create({"period": 3, "strategy": {"class": "LocalSGD", "params": {"local_steps": "${period}"}}})
+
+    def describe(strategy):
+        model = net()
+        with gs.Decentralized(model, torch.optim.SGD(model.parameters(), lr=0.1), strategy=strategy) as gossip:
+            return gossip.state_dict()["rank_0"][0]["settings"]
+
+    assert describe(cfg.strategy) == describe({"class": "LocalSGD", "params": {"local_steps": 3}})
+
+
 def test_experiment_can_be_a_dict_config():
     plain = config()
     cfg = OmegaConf.create(plain | {"seeds": ["${network.nodes}"]})
