@@ -1,7 +1,6 @@
 """AD-PSGD, asynchronous: each node averages with one neighbor as soon as its gradient is ready, so gradients are stale.
 
-This is a simulation of asynchrony: on real processes, all ranks still wait for each other. For ranks that do not wait,
-use `Decentralized(max_age=...)`.
+The asynchrony is simulated. For real processes of uneven speed, use `Decentralized(max_age=...)`.
 
 When node i has computed its gradient, with a random neighbor j:
 
