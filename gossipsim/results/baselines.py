@@ -101,8 +101,9 @@ def _list_conditions(
 def _choose_titles(settings: Sequence[Mapping[str, Any]], short_names: Mapping[str, str]) -> dict[str, str]:
     """The column title of each setting that distinguishes cells."""
     titles = {name: name for name in _COMPONENTS if _varies(settings, name)}
-    for path, short in short_names.items():  # a graph's `p` must not replace the p-value
-        titles[path] = path if short in (*LABELS, *REAL_COLUMNS, "n") else short
+    for path, short in short_names.items():
+        if _varies(settings, path):  # a graph's `p` must not replace the p-value
+            titles[path] = path if short in (*LABELS, *REAL_COLUMNS, "n") else short
     return titles or {"cell": "cell"}
 
 

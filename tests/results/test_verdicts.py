@@ -58,6 +58,11 @@ def test_each_method_meets_the_baseline_with_its_settings():
         assert (row.low, row.high, row.p, row.p_holm) == pytest.approx(expected)
 
 
+def test_setting_with_one_value_gets_no_column():
+    frame = build(GRID).where(nodes=4).compare(METRIC, baseline={"strategy": "a"})
+    assert list(frame)[:2] == ["strategy", "difference"]
+
+
 def test_zipped_settings_belong_to_the_method_and_others_must_match():
     zipped = {key: GRID[key] for key in [("a", 4), ("b", 8)]}
     assert build(zipped).compare(METRIC, {"strategy": "a"}).difference[0] == pytest.approx(-0.18)
