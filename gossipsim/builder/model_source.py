@@ -36,7 +36,7 @@ from gossipsim.spec import build
 from gossipsim.spec.build import Spec
 from gossipsim.utils.sharing import copy_sharing
 from gossipsim.utils.streams import save_generators, seeded
-from gossipsim.utils.torch_private import get_gradient_hooks, get_storage_address, pytree
+from gossipsim.utils.torch_private import get_gradient_hooks, get_storage_address, is_tagged_by_compiler, pytree
 from gossipsim.world import release_freed_memory
 
 LARGE_MODEL_BYTES = 32 * MIB
@@ -197,7 +197,7 @@ def _read_state(model: nn.Module) -> _State | None:
     tensors = [*model.parameters(), *model.buffers()]
     if not all(map(_is_plain_tensor, tensors)):
         return None
-    if any(weakref.getweakrefcount(module) > 1 for module in model.modules()):  # one is ours; others are in a registry
+    if any(map(_is_in_registry, model.modules())):
         return None
     memo: dict[int, Any] = {id(tensor): tensor for tensor in tensors}
     try:
@@ -217,6 +217,11 @@ def _read_state(model: nn.Module) -> _State | None:
     classes = tuple(map(type, model.modules()))
     contents = classes, describe_structure(model), tuple(describe_value(tensor.data) for tensor in tensors)
     return _State(contents, objects, leaves)
+
+
+def _is_in_registry(module: nn.Module) -> bool:
+    """Whether a table refers weakly to a module, and would lack its copy. One reference is ours."""
+    return weakref.getweakrefcount(module) > 1 + is_tagged_by_compiler(module)  # the compiler also tags copies
 
 
 def _is_plain_tensor(tensor: Tensor) -> bool:

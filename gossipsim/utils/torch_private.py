@@ -325,6 +325,13 @@ def allows_graph_breaks() -> bool:
 vars(allows_graph_breaks)["_dynamo_marked_constant"] = True  # `assume_constant_result`, which would import Dynamo
 
 
+def is_tagged_by_compiler(module: nn.Module) -> bool:
+    """Whether `torch.compile` refers weakly to a module, as to all that are created after its first use."""
+    with suppress(KeyError, AttributeError):
+        return module in sys.modules["torch._dynamo.mutation_guard"].GenerationTracker.generation_values
+    return False
+
+
 def get_group_store(group: Any) -> Any:
     """The store of a process group. torch 2.7 has no public method for it."""
     if hasattr(group, "get_group_store"):

@@ -94,6 +94,15 @@ def test_copies_equal_new_models(function):
         assert observe(source.build, seed) == observe(function, seed)
 
 
+def test_model_is_copyable_after_the_use_of_torch_compile(monkeypatch):
+    for name in ("__init__", "__setstate__"):
+        monkeypatch.setattr(nn.Module, name, getattr(nn.Module, name))  # restored after the test
+    monkeypatch.setattr(nn.Module, "___needs_generation_tag_patch", True, raising=False)
+    torch._dynamo.mutation_guard.install_generation_tagging_init()  # as any compiled call does
+    assert weakref.getweakrefcount(mlp()) == 1
+    assert inspect_source(mlp).traits.is_copyable
+
+
 SETTINGS, BACKBONE, KEPT, REGISTRY = {"scale": 1.0}, nn.Linear(5, 5), [], weakref.WeakKeyDictionary()
 
 
