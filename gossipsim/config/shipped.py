@@ -1,4 +1,7 @@
-"""Finds experiments by name: ``quickstart`` is quickstart.json in the working directory, or the built-in experiment."""
+"""Finds experiments by name: ``quickstart`` is quickstart.json in the working directory, or the built-in experiment.
+
+``builtin:optimizers_mnist`` names the results of a built-in experiment that come with the package.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,27 @@ from gossipsim.files.paths import resolve_spelling
 MAX_SUGGESTIONS = 3
 """Number of names suggested in an error."""
 
+RESULTS_PREFIX = "builtin:"
+
 
 def list_builtin_experiments() -> dict[str, Path]:
-    """Name -> file of all built-in experiments, sorted by name. In a checkout, `configs` is next to the package."""
+    """Name -> file of all built-in experiments, sorted by name."""
+    return _list_shipped_files("*/*.json")
+
+
+def find_builtin_results(text: str) -> Path:
+    """The archive that "builtin:NAME" stands for. Raises FileNotFoundError if the package has none."""
+    archives = {f"{RESULTS_PREFIX}{name}": file for name, file in _list_shipped_files("results/*.zip").items()}
+    if text not in archives:
+        raise FileNotFoundError(f"{text}: the package has no such results; there are {', '.join(archives)}")
+    return archives[text]
+
+
+def _list_shipped_files(pattern: str) -> dict[str, Path]:
+    """Files in `configs` by name. In a checkout, that folder is next to the package."""
     package = Path(__file__).parents[1]
     folder = package / "configs"
-    files = (folder if folder.is_dir() else package.parent / "configs").glob("*/*.json")
+    files = (folder if folder.is_dir() else package.parent / "configs").glob(pattern)
     return {file.stem: file for file in sorted(files, key=lambda file: file.stem)}
 
 

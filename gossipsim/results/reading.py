@@ -16,6 +16,7 @@ from typing import Any
 from gossipsim.caller import ExperimentWarning
 from gossipsim.config import Figure
 from gossipsim.config.names import shorten_paths
+from gossipsim.config.shipped import RESULTS_PREFIX, find_builtin_results
 from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.results.archive import unpack_archive
 from gossipsim.results.baselines import REAL_COLUMNS
@@ -45,6 +46,7 @@ from gossipsim.results.metrics import (
     select_headline_metrics,
     select_primary_metric,
 )
+from gossipsim.results.protocols import describe_protocol_differences
 from gossipsim.results.selection import Selection, get_target_costs, select_candidates, select_cells, target_columns
 from gossipsim.results.states import RESULT_STATES, get_revision, get_run_state
 from gossipsim.results.within_round import infer_marks
@@ -449,10 +451,11 @@ def load(directory: Path | str, *others: Path | str) -> Results:
     with all other files that have changed since they were written.
 
     Args:
-        directory: An experiment such as "workflow/quickstart/exp_0001", its workflow "workflow/quickstart", or an
-            archive "study.zip" from `gossipsim export`.
+        directory: An experiment such as "workflow/quickstart/exp_0001", its workflow "workflow/quickstart", an
+            archive "study.zip" from `gossipsim export`, or results in the package, such as "builtin:optimizers_mnist".
         others: Further experiments, whose runs are joined with these. Seeds with equal settings form one cell, and a
-            setting in which the experiments differ counts as swept.
+            setting in which the experiments differ counts as swept. Tuned experiments get a warning if their protocols
+            or versions differ.
 
     Returns:
         All runs of the experiment, as the call that made it has returned them.
@@ -504,6 +507,8 @@ def _join_results(parts: list[Results]) -> Results:
         raise ValueError(f"these experiments select their winners by different rules: {rules}; load them one by one")
     swept = list(dict.fromkeys(path for part in parts for path in part.swept))
     runs, swept = join_cells([cell for part in parts for cell in part.cells], swept)
+    for text in describe_protocol_differences(parts, swept):
+        warnings.warn(text, ExperimentWarning, stacklevel=3)
     targets: dict[str, list[float]] = {}
     for part in parts:
         for metric, values in part.targets.items():
@@ -526,7 +531,7 @@ def resolve_experiment(directory: Path | str) -> Path:
     Raises:
         FileNotFoundError: if it is neither.
     """
-    path = Path(directory)
+    path = find_builtin_results(str(directory)) if str(directory).startswith(RESULTS_PREFIX) else Path(directory)
     if (path / "resolved.json").is_file():
         return path
     if path.suffix.lower() == ".zip" and not path.is_dir():
