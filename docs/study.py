@@ -1,0 +1,167 @@
+"""Writes the tables and the figure of optimizers.md from the results in the package: ``python docs/study.py``."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import pandas as pd
+from matplotlib.figure import Figure
+
+import gossipsim as gs
+from gossipsim.results import Cell, Results
+from gossipsim.results.selection import read_tuned_number
+
+PAGE = Path(__file__).with_name("optimizers.md")
+METRIC = "test_accuracy"
+TABLE = re.compile(r"(?<=<!-- table: )(\w+) -->\n.*?(?=<!-- end -->)", re.DOTALL)
+
+
+def format_rows(heads: Sequence[str], rows: Iterable[Sequence[str]], names: int = 1) -> str:
+    """A table in Markdown. Its first `names` columns are aligned to the left."""
+    rule = ["---"] * names + ["--:"] * (len(heads) - names)
+    return "\n".join(f"| {' | '.join(row)} |" for row in (heads, rule, *rows))
+
+
+def format_mean(cell: Cell) -> str:
+    mean, std = cell.statistics(METRIC)
+    return f"{100 * mean:.2f} ± {100 * std:.2f}"
+
+
+def format_differences(frame: pd.DataFrame) -> dict[str, str]:
+    """Rows of `Results.compare` by optimizer: the difference in points, and half of its interval."""
+    texts = {}
+    for row in frame.itertuples():
+        text = f"{100 * row.difference:+.2f} ± {50 * (row.high - row.low):.2f}".replace("-", "−")
+        texts[row.optimizer] = f"**{text}**" if row.p_holm < 0.05 else text
+    return texts
+
+
+def format_columns(columns: Mapping[str, Mapping[str, str]]) -> str:
+    """A table with a row per optimizer."""
+    optimizers = next(iter(columns.values()))
+    rows = [[name, *(column.get(name, "") for column in columns.values())] for name in optimizers]
+    return format_rows(["optimizer", *columns], rows)
+
+
+def name_column(strategy: str, partition: str) -> str:
+    return strategy if partition == "skewed" else f"{strategy}, {partition}"
+
+
+def split_columns(study: Results) -> dict[str, list[Cell]]:
+    """The winners of the first experiment, by strategy and shards."""
+    columns: dict[str, list[Cell]] = {}
+    for cell in study.selected_cells:
+        labels = cell.runs[0].labeled_values
+        columns.setdefault(name_column(labels["strategy"], labels["partition"]), []).append(cell)
+    return columns
+
+
+def format_winner(cell: Cell) -> str:
+    """Its tuned numbers, and V for a radius "auto*V"."""
+    numbers = map(read_tuned_number, cell.runs[0].tuned_values.values())
+    return ", ".join(f"{number:.3g}" for number in numbers if number is not None)
+
+
+def compute_leads(study: Results) -> Results:
+    """The winners, with their accuracy minus that of SGD in the same column and seed."""
+    runs = study.winners.runs
+    of_sgd = {(run.labels["cell"], run.seed): run.last[METRIC] for run in runs if run.labels["optimizer"] == "SGD"}
+    leads = [
+        replace(run, history=[{"step": 0, METRIC: run.last[METRIC] - of_sgd[run.labels["cell"], run.seed]}], tuned=None)
+        for run in runs
+        if run.labels["optimizer"] != "SGD"
+    ]
+    return Results(study.directory, leads, swept=study.swept)
+
+
+def tabulate_optimizers(study: Results) -> dict[str, str]:
+    columns = split_columns(study)
+    skewed = study.where(partition="skewed")
+    to_sgd = study.compare(METRIC, {"optimizer": "SGD"})
+    to_all_reduce = skewed.compare(METRIC, {"strategy": "all-reduce"})
+    to_gossip = study.compare(METRIC, {"strategy": "gossip", "partition": "skewed"})
+    of_leads = compute_leads(skewed).compare(METRIC, {"strategy": "all-reduce"})
+
+    def split(frame: pd.DataFrame) -> dict[str, dict[str, str]]:
+        partitions = frame.get("partition", ["skewed"] * len(frame))
+        names = pd.Series(map(name_column, frame["strategy"], partitions))
+        return {name: format_differences(rows) for name, rows in frame.groupby(names, sort=False)}
+
+    def describe_cells(describe: Callable[[Cell], str]) -> dict[str, dict[str, str]]:
+        return {
+            name: {cell.runs[0].method_labels["optimizer"]: describe(cell) for cell in cells}
+            for name, cells in columns.items()
+        }
+
+    tables = {
+        "accuracy": describe_cells(format_mean),
+        "winners": describe_cells(format_winner),
+        "to_sgd": split(to_sgd),
+        "to_all_reduce": split(to_all_reduce),
+        "to_gossip": split(to_gossip),
+        "leads": split(of_leads),
+    }
+    return {name: format_columns(table) for name, table in tables.items()}
+
+
+def tabulate_networks(study: Results) -> dict[str, str]:
+    """Tables with a row per network, and a column per optimizer."""
+    heads = ["nodes", "graph", "strategy"]
+    networks: dict[tuple[str, ...], list[Cell]] = {}
+    for cell in study.selected_cells:
+        labels = cell.runs[0].labeled_values
+        network = (str(labels["network.nodes"]), labels["network.topology"], labels["strategy"])
+        networks.setdefault(network, []).append(cell)
+
+    def describe_cells(describe: Callable[[Cell], str]) -> str:
+        optimizers = [selection.optimizer for selection in study.selections]
+        rows = [[*network, *map(describe, cells)] for network, cells in networks.items()]
+        return format_rows([*heads, *dict.fromkeys(optimizers)], rows, len(heads))
+
+    def compare(baseline: Mapping[str, str]) -> str:
+        frame = study.compare(METRIC, baseline)
+        groups = frame.groupby(["nodes", "topology", "strategy"], sort=False)
+        rows = [[*map(str, network), *format_differences(group).values()] for network, group in groups]
+        return format_rows([*heads, *frame["optimizer"].unique()], rows, len(heads))
+
+    costs = []
+    for network, cells in networks.items():
+        run = cells[0].runs[0]  # all optimizers send the same
+        megabytes = run.last["bytes_sent"] / run.summary["nodes"] / 1e6
+        costs.append([*network, f"{megabytes:.0f}", f"{run.last['sim_time']:.0f}"])
+    return {
+        "networks": describe_cells(format_mean),
+        "networks_winners": describe_cells(format_winner),
+        "networks_to_sgd": compare({"optimizer": "SGD"}),
+        "networks_to_all_reduce": compare({"strategy": "all-reduce", "topology": "ring"}),
+        "costs": format_rows([*heads, "MB sent per node", "simulated seconds"], costs, len(heads)),
+    }
+
+
+def fill_page(optimizers: Results, networks: Results) -> str:
+    """The page, with the tables of both experiments between their marks."""
+    tables = tabulate_optimizers(optimizers) | tabulate_networks(networks)
+    return TABLE.sub(lambda match: f"{match[1]} -->\n\n{tables[match[1]]}\n\n", PAGE.read_text())
+
+
+def draw_figure(study: Results) -> Figure:
+    skewed = study.where(partition="skewed")
+    axes = skewed.plot(METRIC, x="optimizer")
+    (sgd,) = skewed.where(optimizer="SGD", strategy="all-reduce").selected_cells
+    axes.axhline(sgd.statistics(METRIC)[0], color="0.3", linestyle="--", linewidth=0.7, zorder=1)
+    axes.set_yticks([0.84, 0.86, 0.88, 0.9, 0.92, 0.94, 0.96, 0.98])
+    axes.figure.set_figheight(4)
+    return axes.figure
+
+
+def main() -> None:
+    optimizers = gs.load("builtin:optimizers_mnist")
+    PAGE.write_text(fill_page(optimizers, gs.load("builtin:optimizers_mnist_networks")))
+    draw_figure(optimizers).savefig(PAGE.with_name("assets") / "optimizers.png", dpi=170)
+
+
+if __name__ == "__main__":
+    main()
