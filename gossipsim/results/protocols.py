@@ -31,10 +31,10 @@ def describe_protocol_differences(parts: Sequence[Results], swept: Sequence[str]
 
 
 def _list_differences(first: Results, second: Results, unswept: Sequence[str]) -> Iterator[str]:
-    ours, theirs = (_read_protocol(part, unswept) for part in (first, second))
-    for name, value in ours.items():
-        if name in theirs and theirs[name] != value:
-            yield f"{name}: {value} and {theirs[name]}"
+    of_first, of_second = (_read_protocol(part, unswept) for part in (first, second))
+    for name, value in of_first.items():
+        if name in of_second and of_second[name] != value:
+            yield f"{name}: {value} and {of_second[name]}"
 
     # Widening gives the methods of one experiment different numbers, so only separate ranges show another budget.
     budgets = [sorted(len(selection.candidates) for selection in part.selections) for part in (first, second)]
