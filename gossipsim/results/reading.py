@@ -46,7 +46,7 @@ from gossipsim.results.metrics import (
     select_headline_metrics,
     select_primary_metric,
 )
-from gossipsim.results.protocols import describe_protocol_differences
+from gossipsim.results.protocols import Tuning, describe_protocol_differences
 from gossipsim.results.selection import Selection, get_target_costs, select_candidates, select_cells, target_columns
 from gossipsim.results.states import RESULT_STATES, get_revision, get_run_state
 from gossipsim.results.within_round import infer_marks
@@ -507,7 +507,9 @@ def _join_results(parts: list[Results]) -> Results:
         raise ValueError(f"these experiments select their winners by different rules: {rules}; load them one by one")
     swept = list(dict.fromkeys(path for part in parts for path in part.swept))
     runs, swept = join_cells([cell for part in parts for cell in part.cells], swept)
-    for text in describe_protocol_differences(parts, swept):
+    unswept = [path for path in swept if not any(path in part.swept for part in parts)]
+    tuned = [Tuning(part.name, part.directory, part.selections, part.selection.get("widen", 0)) for part in parts]
+    for text in describe_protocol_differences([tuning for tuning in tuned if tuning.selections], unswept):
         warnings.warn(text, ExperimentWarning, stacklevel=3)
     targets: dict[str, list[float]] = {}
     for part in parts:

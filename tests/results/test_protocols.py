@@ -2,21 +2,21 @@
 
 import json
 import warnings
-from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 import gossipsim as gs
 from gossipsim.caller import ExperimentWarning
-from gossipsim.results.protocols import describe_protocol_differences
+from gossipsim.results.protocols import Tuning, describe_protocol_differences
 from tests.helpers import config
 from tests.results.in_memory import make_candidate, make_results
 
 
-def tune(name, rates=(1, 2), seeds=(0, 1), **fields):
+def tune(name, rates=(1, 2), seeds=(0, 1), widen=0, directory=Path("nowhere")):
     runs = [make_candidate(lr, {"val_loss": lr}, seed=100, stage="tuning") for lr in rates]
     runs += [make_candidate(rates[0], {"val_loss": 1.0}, seed=seed, stage="final") for seed in seeds]
-    return replace(make_results(*runs), name=name, **fields)
+    return Tuning(name, directory, make_results(*runs).selections, widen)
 
 
 def describe(*parts):
@@ -31,7 +31,7 @@ def describe(*parts):
         ({"rates": (1, 2, 3)}, ["candidates per method: 2 and 3"]),
         ({"rates": (1,)}, ["candidates per method: 2 and 1"]),
         ({"seeds": (0,)}, ["seeds: [0, 1] and [0]"]),
-        ({"selection": {"widen": 2}}, ["selection.widen: 0 and 2"]),
+        ({"widen": 2}, ["selection.widen: 0 and 2"]),
     ],
 )
 def test_difference_is_named(changes, expected):
