@@ -6,6 +6,7 @@ import ctypes
 import itertools
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -39,7 +40,7 @@ def obstacle() -> str | None:
     """Why there can be no such hosts here."""
     if os.geteuid() != 0:
         return "network namespaces need root"
-    missing = [name for name in ("ip", "tc", "nft") if shutil.which(name) is None]
+    missing = [name for name in ("ip", "ss", "tc", "nft") if shutil.which(name) is None]
     if missing:
         return f"not installed: {', '.join(missing)}"
     probe = f"gossipsim-{os.getpid()}-probe"
@@ -187,10 +188,27 @@ class Hosts:
 
 
 def read_sent_bytes() -> list[int]:
-    """On a host: the bytes that its kernel has sent to each host, with the headers of IP and TCP."""
+    """On a host: the bytes that its kernel has sent to each host, with the headers of IP and TCP.
+
+    A send returns before its data has left, so this waits for the acknowledgments. Retransmitted data counts once,
+    since a busy machine makes TCP repeat segments that were only late.
+    """
+    deadline = time.monotonic() + 60
+    while _sum_socket_counters(r"^ESTAB +\d+ +(\d+)", f"{SUBNET}.0/24"):  # the column Send-Q
+        assert time.monotonic() < deadline, "the other hosts do not acknowledge"
+        time.sleep(0.01)
     listing = subprocess.run(["nft", "-j", "list", "chain", "ip", "sent", "leaving"], check=True, capture_output=True)
     rules = [item["rule"] for item in json.loads(listing.stdout)["nftables"] if "rule" in item]
-    return [rule["expr"][-1]["counter"]["bytes"] for rule in rules]
+    return [
+        rule["expr"][-1]["counter"]["bytes"] - _sum_socket_counters(r"bytes_retrans:(\d+)", f"{SUBNET}.{host + 1}")
+        for host, rule in enumerate(rules)
+    ]
+
+
+def _sum_socket_counters(pattern: str, destination: str) -> int:
+    """The sum of a number that `ss` prints for each TCP connection to the destination."""
+    listing = subprocess.run(["ss", "-tin", "dst", destination], check=True, capture_output=True, text=True).stdout
+    return sum(map(int, re.findall(pattern, listing, re.MULTILINE)))
 
 
 def wait_for_lines(folder: Path, pattern: str, lines: int, seconds: float) -> None:
