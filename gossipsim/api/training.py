@@ -158,7 +158,7 @@ def train(
         partition: Division of the samples among the nodes: one of :mod:`gossipsim.data` such as `Dirichlet(0.1)`, a
             function (labels, nodes, generator), or the indices of each node, as a list or as {client: indices}.
         personal: Parameters that each node trains but never sends, as shell patterns of their names: `["head.*"]`.
-        merge: Whether to average all nodes once after the last step.
+        merge: Whether to average the present nodes once after the last step.
         privacy: DP-SGD on every node, such as `{"noise_multiplier": 1.0, "max_grad_norm": 1.0, "delta": 1e-5}`.
         byzantine: Malicious nodes, such as `{"nodes": [2, 7], "attack": "sign_flip"}`. The attack can be a function.
             `"on"` says what it forges: the "model" or the "update".

@@ -45,7 +45,9 @@ class FinalMerge(Callback):
 
 
 def merge_nodes(nodes: Nodes, mix: Mix, inputs: Values, shards: Sequence[torch.Tensor], present: Mask | None) -> None:
-    """Gives the present nodes their mean. The others keep their models, and contribute no samples. Collective.
+    """Gives all nodes the mean of the present ones. Collective.
+
+    Absent nodes contribute no parameters, samples or traffic. They get the result, so the run stores one model.
 
     Args:
         inputs: Inputs of the training set.
@@ -53,14 +55,13 @@ def merge_nodes(nodes: Nodes, mix: Mix, inputs: Values, shards: Sequence[torch.T
         present: Mask (N,) of the nodes that take part. None: all.
     """
     mean = mix.merge(nodes.X, COLLECTIVE, present)
-    members = [node for node in range(mix.nodes) if present is None or present[node]]
-    rows = [node - nodes.ids.start for node in members if node in nodes.ids]
-    nodes.X[rows] = mean
+    nodes.X[:] = mean
     if not any(map(is_batch_norm, nodes.template.modules())):
         return
     names = list_batch_norms(initial := nodes.recipe.initial_model(0, nodes.world.device))
     if not names.updated:
         return
+    members = [node for node in range(mix.nodes) if present is None or present[node]]
     samples = torch.cat([shards[node] for node in members])
     model = EvaluationModel(nodes)
     subset = samples[
@@ -84,11 +85,10 @@ def merge_nodes(nodes: Nodes, mix: Mix, inputs: Values, shards: Sequence[torch.T
                 list(norms.values()), model.module, (inputs.index_select(0, part) for part in batches)
             )
         model.module.eval()
-    buffers = nodes.engine.buffers()
-    for row in rows:
+    for buffers in nodes.engine.buffers():
         for prefix, norm in norms.items():
             for name, value in norm.named_buffers(prefix):
-                buffers[row][name].copy_(value)
+                buffers[name].copy_(value)
 
 
 class BatchNorms(NamedTuple):

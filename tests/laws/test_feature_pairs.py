@@ -155,8 +155,7 @@ def check_laws(folder, strategy, *options):
     if "Frank-Wolfe" in options and not any("can be infeasible" in warning for warning in run.summary["warnings"]):
         assert np.abs(run.parameters()).max() <= 0.5 + 1e-12
         testing.feasibility(document, rounds=4)
-    present = np.delete(run.parameters(), [1] if "absence" in options else [], axis=0)
-    assert "merge" not in options or not np.ptp(present, axis=0).any()
+    assert "merge" not in options or not np.ptp(run.parameters(), axis=0).any()
     testing.resume(document, hosted=[(1, document["trainer"]["params"].get("engine", "auto"))] * 3)
     for option in options:
         without = run_or_refuse(folder, configure(strategy, *(other for other in options if other != option)))

@@ -119,9 +119,9 @@ def test_buffers_and_merge_leave_out_absent_nodes(tmp_path, monkeypatch):
     torch.testing.assert_close(plain.model()[0].running_mean, means.mean(0))
     assert plain.last["test_loss"] == pytest.approx(nn.functional.cross_entropy(plain.model()(data[0]), data[1]).item())
     rows = plain.parameters()
-    rows[REMAINING] = rows[REMAINING].mean(0)
+    rows[:] = rows[REMAINING].mean(0)
     torch.testing.assert_close(merged.parameters(), rows)
-    torch.testing.assert_close(merged.model(0).state_dict(), plain.model(0).state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(merged.model(0).state_dict(), merged.model(REMAINING[0]).state_dict(), rtol=0, atol=0)
 
 
 @pytest.mark.slow
