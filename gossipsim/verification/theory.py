@@ -246,9 +246,8 @@ def check_strategy(subject: Subject) -> Iterator[Outcome]:
         "prox": (*gradient_gates, _check_projected_bias),
         "lmo": (_check_oracle_bias,),
     }
-    has_proximal_term = getattr(_build_parts(subject).strategy, "has_proximal_term", False)  # it pulls one node, too
-    if subject.claims.oracle is None and not has_proximal_term:
-        config = _build_config(subject, _HETEROGENEOUS_TASK, steps=12)
+    config = _build_config(subject, _HETEROGENEOUS_TASK, steps=12)
+    if subject.claims.oracle is None and "degenerate" in testing.list_laws(config):
         yield _check_law("one node is a plain PyTorch loop", partial(testing.degenerate, config))
     for gate in gates[subject.claims.oracle]:
         yield from gate(subject)

@@ -62,6 +62,14 @@ def test_builtin_strategies_pass(name: str) -> None:
     assert all(gates.values())
 
 
+@pytest.mark.parametrize(("mu", "is_plain"), [(0.0, True), (0.5, False)])
+def test_one_node_is_compared_with_a_plain_loop_unless_a_proximal_term_pulls_it(mu: float, is_plain: bool) -> None:
+    strategy = {"class": "gossipsim.strategies.FedProx", "params": {"mu": mu, "local_steps": 2}}
+    first = next(check_strategy(build_subject(strategy)))
+    assert first.passed is not False
+    assert (first.gate == "law: one node is a plain PyTorch loop") == is_plain
+
+
 def test_every_builtin_strategy_is_checked() -> None:
     checked = {normalize_spec(spec)["class"] for spec in list_builtin_strategies()}
     ours = {f"gossipsim.strategies.{name}" for name in gossipsim.strategies.__all__ if _is_strategy(name)}
