@@ -25,6 +25,9 @@ BUDGET = 256 * MIB
 DEFAULT_BYTES = BUDGET // 64
 """Assumed size of an entry that is not measured."""
 
+FACT_BYTES = BUDGET // 1024
+"""Assumed size of plain facts. The cells of a study try their candidates in turn, so all of those must fit at once."""
+
 
 class _Entry(NamedTuple):
     value: Any

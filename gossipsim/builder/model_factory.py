@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossipsim.builder.cache import cached, select_specs
+from gossipsim.builder.cache import FACT_BYTES, cached, select_specs
 from gossipsim.builder.data import estimate_task_bytes
 from gossipsim.builder.devices import fit_on_device, move_loss
 from gossipsim.builder.inspection import (
@@ -204,7 +204,8 @@ def follow_optimizer(run: RunSpec, factory: ModelFactory) -> ModelFactory:
 
     build_model = seeded(run.seed, 0, "init")(factory.build_new_model)
     trial = partial(try_optimizer, build_model, lambda model: build_node_optimizer(run.optimizer, model)[0])
-    traits = cached("optimizer traits", [select_specs(run, "model", "optimizer"), str(factory.device)], trial)
+    key = [select_specs(run, "model", "optimizer"), str(factory.device)]
+    traits = cached("optimizer traits", key, trial, lambda _: FACT_BYTES)
     return replace(factory, optimizer_traits=traits)
 
 

@@ -27,7 +27,7 @@ from gossipsim.algorithm.building import (
 from gossipsim.algorithm.checks import check_algorithm
 from gossipsim.algorithm.optimizers import OptimizerFacts, inspect_optimizer
 from gossipsim.algorithm.requirements import PERSONAL, Setting, list_network_settings, list_optimizer_settings
-from gossipsim.builder.cache import BUDGET, cache_key, cached, select_specs
+from gossipsim.builder.cache import BUDGET, FACT_BYTES, cache_key, cached, select_specs
 from gossipsim.builder.checks import find_setting_errors
 from gossipsim.builder.compatibility import (
     BATCH_STATISTICS,
@@ -488,7 +488,7 @@ def _probe_optimizer(run: RunSpec, models: ModelFactory) -> OptimizerFacts:
             return replace(facts, warnings=warnings, emulated_type=find_emulated_step_type(optimizer))
 
     key = [select_specs(run, "model", "optimizer"), str(models.dtype), str(models.device)]
-    return cached("optimizer facts", key, build_and_inspect)
+    return cached("optimizer facts", key, build_and_inspect, lambda _: FACT_BYTES)
 
 
 def _add_personal(
@@ -517,4 +517,4 @@ def _trace_schedule(
             return simulate_schedule(optimizer, scheduler, schedule_steps)
 
     key = [select_specs(run, "model", "optimizer"), schedule_steps, str(models.device)]
-    return cached("schedule", key, step_scheduler)
+    return cached("schedule", key, step_scheduler, lambda trace: FACT_BYTES + 32 * len(trace.rates))  # boxed floats

@@ -11,7 +11,7 @@ import torch
 
 from gossipsim.algorithm import Algorithm
 from gossipsim.algorithm.checks import warn_algorithm, warn_no_exchange
-from gossipsim.builder.cache import MIB, cached
+from gossipsim.builder.cache import FACT_BYTES, cached
 from gossipsim.builder.emulation import list_emulated_types
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inspection import link_run_objects
@@ -261,7 +261,7 @@ def find_stability_limit(algorithm: Algorithm, eigenvalues: list[float]) -> floa
     characteristic = algorithm.claims.characteristic
     assert characteristic is not None
     key = [algorithm.strategy_spec, algorithm.network_spec, eigenvalues]
-    return cached("stability limit", key, lambda: stability_limit(characteristic, eigenvalues), lambda _: MIB)
+    return cached("stability limit", key, lambda: stability_limit(characteristic, eigenvalues), lambda _: FACT_BYTES)
 
 
 def warn_frequent_evaluations(trainer: Any, steps: int | None, samples: int, nodes: int) -> Iterator[str]:

@@ -1,7 +1,9 @@
 """The facts of a run do not depend on the cache or the device, and a trainer of the user gets the released names."""
 
+import sys
 from dataclasses import replace
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -58,6 +60,21 @@ def test_cached_facts_equal_fresh_ones():
     for run, expected in zip(runs, cached, strict=True):
         clear_caches()
         assert describe(run) == expected
+
+
+def test_each_candidate_of_a_large_grid_is_tried_once(monkeypatch):
+    tried = []
+    for name in ("inspect_optimizer", "simulate_schedule"):
+        spy = Mock(wraps=getattr(sys.modules[probe.__module__], name))
+        monkeypatch.setattr(sys.modules[probe.__module__], name, spy)
+        tried.append(spy)
+    rates = [0.001 * k for k in range(1, 71)]
+    optimizer = {"class": "SGD", "schedule": "ConstantLR", "tune": {"lr": rates}}
+    runs = plan(config(optimizer=optimizer, trainer={"steps": 2})).runs
+    clear_caches()
+    for run in runs * 2:
+        probe(run)
+    assert [spy.call_count for spy in tried] == [len(rates)] * 2
 
 
 class NotesDevice(nn.Linear):
