@@ -132,7 +132,9 @@ def _survey_cell(
         **({"phases": certificate["phases"]} if "phases" in certificate else {}),
         "parameters": costs["parameters"],
         "bytes_per_round": costs["bytes_per_round"],
-        "cost": vars(estimator.cost(run, costs, processes)),
+        "claims": _describe_claims(algorithm, facts),
+        "stability_limit": _describe_stability_limit(algorithm),
+        "cost": vars(estimator.cost(objects, facts, processes)),
         "engine": measurement and measurement.engine,
         **({"roles": measurement.roles} if measurement and measurement.roles else {}),
     }
@@ -159,7 +161,7 @@ def print_cells(console: Console, experiment: Experiment, survey: dict[str, Any]
     rows = [row | row["cost"] | {"optimizer": row["method"]} for row in survey["cells"]]
     labels = [name for name in LABELS if name == "optimizer" or len({row[name] for row in rows}) > 1]
     console.print(_build_cost_table(rows, labels))
-    _print_claims(console, experiment)
+    _print_claims(console, rows)
     _print_engines(console, rows, labels)
     _print_roles_and_phases(console, rows)
     if any(count > 1 for count in survey["candidates"].values()):
@@ -206,14 +208,10 @@ def _print_engines(console: Console, rows: list[dict[str, Any]], labels: list[st
         print_plain(console, f"engine {engine}" + (f" [{', '.join(names)}]" if names else ""))
 
 
-def _print_claims(console: Console, experiment: Experiment) -> None:
+def _print_claims(console: Console, rows: list[dict[str, Any]]) -> None:
     """Prints the properties of each strategy in a line."""
-    claimed: dict[str, dict[str, None]] = {}
-    for entry in {entry.directory.parent: entry for entry in experiment.entries}.values():
-        objects, facts = probe(entry.run)
-        sentence = _describe_claims(objects.algorithm, facts)
-        claimed.setdefault(sentence, {}).update(dict.fromkeys(_describe_stability_limits(objects.algorithm)))
-    for sentence, limits in claimed.items():
+    for sentence, members in group_by(rows, lambda row: row["claims"]).items():
+        limits = dict.fromkeys(filter(None, (row["stability_limit"] for row in members)))
         stable = f"; stable for eta h < {', '.join(limits)}" if limits else ""
         print_plain(console, f"{sentence}{stable}")
 
@@ -264,14 +262,14 @@ def _describe_claims(algorithm: Algorithm, facts: Facts) -> str:
     return f"{format_spec(algorithm.strategy_spec)}: {'; '.join(words)}"
 
 
-def _describe_stability_limits(algorithm: Algorithm) -> list[str]:
+def _describe_stability_limit(algorithm: Algorithm) -> str | None:
     """The largest stable product of step size and curvature on this graph, if it is known."""
     claims, network = algorithm.claims, algorithm.network
     eigenvalues = find_stability_eigenvalues(claims, network) if claims.over == "graph" else None
     if eigenvalues is None:
-        return []
+        return None
     limit = find_stability_limit(algorithm, eigenvalues)
-    return [f"{limit:.4g} on {network.certificate()['name'].rpartition('.')[2]}({algorithm.nodes})"]
+    return f"{limit:.4g} on {network.certificate()['name'].rpartition('.')[2]}({algorithm.nodes})"
 
 
 def _print_pending(console: Console, plan: Plan, pending: int, runs: int) -> None:
@@ -462,16 +460,10 @@ class Estimator:
         self._seconds_spent = 0.0
         self.failures: list[str] = []
 
-    def cost(self, run: RunSpec, costs: dict[str, Any], processes: int) -> Cost:
-        """The cost of a run on a number of processes.
-
-        Args:
-            costs: Return value of :meth:`Algorithm.compute_costs`.
-        """
-        objects, facts = probe(run)
+    def cost(self, objects: RunObjects, facts: Facts, processes: int) -> Cost:
+        """The cost of a probed run on a number of processes."""
+        run, trainer, algorithm = objects.run, objects.trainer, objects.algorithm
         measurement = self.measure(run)
-        trainer = objects.trainer
-        algorithm = objects.algorithm
         if not isinstance(trainer, SupervisedTrainer):
             return Cost(None, None, None, None, None)
         length = facts.epoch_length
@@ -483,7 +475,7 @@ class Estimator:
         if rounds is None:
             rounds = int(steps * measurement.rounds_per_step + 1e-9)  # an unfinished last round does not count
         hosted = math.ceil(algorithm.nodes / processes)
-        row = costs["row_bytes"] // algorithm.nodes
+        row = algorithm.compute_costs(facts.optimizer)["row_bytes"] // algorithm.nodes
         node_bytes = 4 * row + (measurement.state + measurement.optimizers) / algorithm.nodes
         memory = round(hosted * node_bytes + row + measurement.data)
         seconds = None

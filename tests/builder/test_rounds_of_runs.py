@@ -12,6 +12,7 @@ import pytest
 
 import gossipsim
 from gossipsim.builder import Parts
+from gossipsim.builder.probe import probe
 from gossipsim.config import plan
 from gossipsim.execution.preview import Estimator
 from tests import helpers
@@ -56,7 +57,7 @@ def _config(steps: int, strategy: str = "LocalThenGossip", topology: str = "ring
 def _planned(config: dict[str, Any]) -> Any:
     (run,) = plan(config).runs
     estimator = Estimator(1, timed=False, jobs=1)
-    return estimator.cost(run, Parts(run).costs(), processes=1)
+    return estimator.cost(*probe(run), processes=1)
 
 
 @pytest.mark.sampled(1, slow=4)

@@ -14,6 +14,7 @@ from scipy.stats import norm, trim_mean
 import gossipsim
 from gossipsim import testing
 from gossipsim.builder.preflight import preflight
+from gossipsim.builder.probe import probe
 from gossipsim.config import ConfigError, plan
 from gossipsim.execution.preview import Estimator
 from gossipsim.network import Schedule
@@ -76,7 +77,7 @@ def test_phases_gamma_and_merge_with_their_planned_traffic() -> None:
     np.testing.assert_allclose(run.parameters(), ALL @ X, atol=1e-14)
     assert np.diff([record["messages"] for record in run.history]).tolist() == [14, 14, 0, 0, 42, 42 + 12]
     assert np.diff([record["sim_time"] for record in run.history]).tolist() == [1, 1, 0, 0, 1, 1 + 12]
-    planned = Estimator(1, timed=True, jobs=1).cost(parts.run, parts.costs(), 1)
+    planned = Estimator(1, timed=True, jobs=1).cost(*probe(parts.run), 1)
     assert planned.bytes_sent == run.history[-1]["bytes_sent"] == 124 * 32
     assert [phase["round"] for phase in run.summary["network"]["phases"]] == [0, 2, 4]
 
