@@ -475,7 +475,7 @@ class Estimator:
         if rounds is None:
             rounds = int(steps * measurement.rounds_per_step + 1e-9)  # an unfinished last round does not count
         hosted = math.ceil(algorithm.nodes / processes)
-        row = algorithm.compute_costs(facts.optimizer)["row_bytes"] // algorithm.nodes
+        row = facts.optimizer.parameters * facts.optimizer.itemsize
         node_bytes = 4 * row + (measurement.state + measurement.optimizers) / algorithm.nodes
         memory = round(hosted * node_bytes + row + measurement.data)
         seconds = None
