@@ -500,7 +500,8 @@ def _add_personal(
         with config_errors_at(PERSONAL.path):
             return select_personal(model, patterns)
 
-    return replace(optimizer, personal=cached("personal", [select_specs(run, "model", "optimizer"), patterns], select))
+    key = [select_specs(run, "model", "optimizer"), patterns]
+    return replace(optimizer, personal=cached("personal", key, select, lambda _: FACT_BYTES))
 
 
 def _trace_schedule(

@@ -64,17 +64,17 @@ def test_cached_facts_equal_fresh_ones():
 
 def test_each_candidate_of_a_large_grid_is_tried_once(monkeypatch):
     tried = []
-    for name in ("inspect_optimizer", "simulate_schedule"):
+    for name in ("inspect_optimizer", "simulate_schedule", "select_personal"):
         spy = Mock(wraps=getattr(sys.modules[probe.__module__], name))
         monkeypatch.setattr(sys.modules[probe.__module__], name, spy)
         tried.append(spy)
     rates = [0.001 * k for k in range(1, 71)]
     optimizer = {"class": "SGD", "schedule": "ConstantLR", "tune": {"lr": rates}}
-    runs = plan(config(optimizer=optimizer, trainer={"steps": 2})).runs
+    runs = plan(config(TASK, partial(nn.Linear, 5, 2), optimizer, trainer={"steps": 2, "personal": ["bias"]})).runs
     clear_caches()
     for run in runs * 2:
         probe(run)
-    assert [spy.call_count for spy in tried] == [len(rates)] * 2
+    assert [spy.call_count for spy in tried] == [len(rates)] * 3
 
 
 class NotesDevice(nn.Linear):
