@@ -111,6 +111,8 @@ def test_buffers_and_merge_leave_out_absent_nodes(tmp_path, monkeypatch):
     data = torch.randn(40, 3), torch.arange(40) % 2
     model = nn.Sequential(nn.BatchNorm1d(3), nn.Linear(3, 2))
     options = {"nodes": N, "steps": 3, "engine": "loop", "test": data, "links": gs.network.Links(**LEAVING)}
+    shards = torch.arange(40).tensor_split(N)
+    options["partition"] = [shard.tolist() for shard in shards]
     results = gs.train(model, data, **options)
     assert "(present nodes)" in str(results)
     (plain,) = results.runs
@@ -122,6 +124,9 @@ def test_buffers_and_merge_leave_out_absent_nodes(tmp_path, monkeypatch):
     rows[:] = rows[REMAINING].mean(0)
     torch.testing.assert_close(merged.parameters(), rows)
     torch.testing.assert_close(merged.model(0).state_dict(), merged.model(REMAINING[0]).state_dict(), rtol=0, atol=0)
+    inputs = data[0][torch.cat([shards[node] for node in REMAINING])]
+    norm = merged.model(0)[0]
+    torch.testing.assert_close((norm.running_mean, norm.running_var), (inputs.mean(0), inputs.var(0)))
 
 
 @pytest.mark.slow
