@@ -20,7 +20,7 @@ class DFedSAM:
         pass
 
     def round(self, nodes, mix):
-        for _ in range(self.local_steps):
+        for _ in range(nodes.limit_steps(self.local_steps)):
             G = nodes.grad()
             ascent = self.rho * G / (G.norm(dim=1, keepdim=True) + 1e-12)
             nodes.apply(nodes.grad(at=nodes.X + ascent))

@@ -36,7 +36,7 @@ class DisPFL:
 
     def round(self, nodes, mix):
         M = nodes.rows("mask")
-        for _ in range(self.local_steps):
+        for _ in range(nodes.limit_steps(self.local_steps)):
             G = nodes.grad()
             nodes.apply(G)
             nodes.X[:] *= M

@@ -26,7 +26,7 @@ class Ditto:
         V = nodes.X
         w = nodes.server("w")
         W = mix.from_server(w, mix.present).repeat(len(V), 1)
-        for _ in range(self.local_steps):
+        for _ in range(nodes.limit_steps(self.local_steps)):
             G = nodes.grad()
             W -= nodes.learning_rates() * nodes.grad(at=W)
             nodes.apply(G + self.lam * (V - w))

@@ -30,7 +30,7 @@ class FedDyn:
         chosen = mix.present & (nodes.uniform("clients", mix.round).argsort().argsort() < self.clients)
         X[:] = mix.from_server(x, chosen)
         with nodes.only(chosen):
-            for _ in range(self.local_steps):
+            for _ in range(nodes.limit_steps(self.local_steps)):
                 nodes.apply(nodes.grad() - L + self.alpha * (X - x))
         L -= self.alpha * (X - x)  # the other clients still have x
         mean = mix.to_server(X, chosen)

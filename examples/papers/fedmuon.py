@@ -31,7 +31,7 @@ class FedMuon:
         nodes.X[:] = mix.from_server(x, chosen)
         correction = mix.from_server(c, chosen) - C
         with nodes.only(chosen):
-            for _ in range(self.local_steps):
+            for _ in range(nodes.limit_steps(self.local_steps)):
                 M += nodes.hosting(chosen) * self.alpha * (nodes.grad() - M)
                 nodes.apply(M + correction)
         x += chosen.mean() * mix.to_server(nodes.X - x, chosen)

@@ -35,6 +35,7 @@ class Algorithm:
         links: Model of message loss, churn and timing; None: a perfect network.
         byzantine: The Byzantine nodes and their attack; None if all nodes are honest.
         steps: Local steps of the run, if they are known.
+        shortens_last_round: Whether the last step ends a round with its exchange, however short that round is.
     """
 
     strategy_spec: Spec
@@ -47,6 +48,7 @@ class Algorithm:
     byzantine: Byzantine | None
     seed: int
     steps: int | None
+    shortens_last_round: bool = False
 
     @property
     def name(self) -> str:
@@ -84,7 +86,9 @@ class Algorithm:
     @cached_property
     def rounds(self) -> int | None:
         """Complete rounds of the run, at least 1; None if its length is unknown."""
-        return None if self.steps is None else count_rounds(self.strategy, self.steps, self.seed)
+        if self.steps is None:
+            return None
+        return count_rounds(self.strategy, self.steps, self.seed, shortens_last_round=self.shortens_last_round)
 
     def has_default(self, setting: Literal["topology", "weights"]) -> bool:
         """Whether the network has the ring, or the Metropolis-Hastings weights, that it gets without a choice."""
@@ -170,7 +174,7 @@ class Algorithm:
         return description
 
 
-def count_rounds(strategy: Strategy, steps: int, seed: int) -> int:
+def count_rounds(strategy: Strategy, steps: int, seed: int, *, shortens_last_round: bool) -> int:
     """The number of complete rounds in `steps` local steps, at least 1."""
-    completed = rounds_within(strategy, steps, seed)
+    completed = rounds_within(strategy, steps, seed, shortens_last_round=shortens_last_round)
     return max(1, steps if completed is None else completed)

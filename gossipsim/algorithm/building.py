@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -81,6 +82,8 @@ def build_algorithm(
     seed: int,
     steps: int | None,
     make_network: Callable[[Spec, int | None, int], Network] = build_network,
+    *,
+    shortens_last_round: bool = False,
 ) -> Algorithm:
     """The algorithm of a run, after :func:`substitute_rounds`.
 
@@ -102,9 +105,21 @@ def build_algorithm(
     strategy, claims = built
     if isinstance(network, ScheduledNetwork) and steps is not None:
         with config_errors_at("strategy"):
-            rounds = count_rounds(strategy, steps, seed)
+            rounds = count_rounds(strategy, steps, seed, shortens_last_round=shortens_last_round)
         network = make_network(network_spec, rounds, seed)
-    return Algorithm(strategy_spec, network_spec, strategy, claims, network, compressor, links, byzantine, seed, steps)
+    return Algorithm(
+        strategy_spec,
+        network_spec,
+        strategy,
+        claims,
+        network,
+        compressor,
+        links,
+        byzantine,
+        seed,
+        steps,
+        shortens_last_round,
+    )
 
 
 def _build_strategy(spec: Spec, seed: int) -> tuple[Strategy, Claims]:
@@ -160,27 +175,36 @@ def has_round_formulas(strategy_spec: Spec, network_spec: Spec, cell: Mapping[st
 
 
 def substitute_rounds(
-    strategy_spec: Spec, network_spec: Spec, cell: Mapping[str, Any], seed: int, steps: int | None
+    strategy_spec: Spec,
+    network_spec: Spec,
+    cell: Mapping[str, Any],
+    seed: int,
+    steps: int | None,
+    *,
+    shortens_last_round: bool = False,
 ) -> tuple[Spec, Spec]:
     """The specs with formulas that depend on the round only. The length of the run thus becomes part of its key."""
     if not has_round_formulas(strategy_spec, network_spec, cell):
         return strategy_spec, network_spec
     constants = dict(cell)
     if "rounds" in find_variables([strategy_spec, network_spec["topology"]]):
-        with seeded_build("strategy", seed):
-            constants["rounds"] = None if steps is None else _solve_rounds(strategy_spec, cell, seed, steps)
+        constants["rounds"] = None
+        if steps is not None:
+            count = partial(count_rounds, steps=steps, seed=seed, shortens_last_round=shortens_last_round)
+            with seeded_build("strategy", seed):
+                constants["rounds"] = _solve_rounds(strategy_spec, cell, steps, count)
     with config_errors_at("network.topology"):
         topology = substitute_constants(network_spec["topology"], constants)
     with config_errors_at("strategy"):
         return substitute_constants(strategy_spec, constants), network_spec | {"topology": topology}
 
 
-def _solve_rounds(spec: Spec, cell: Mapping[str, Any], seed: int, steps: int) -> int:
+def _solve_rounds(spec: Spec, cell: Mapping[str, Any], steps: int, count: Callable[[Strategy], int]) -> int:
     """The number of rounds. If the local steps depend on it, it is the least one that the run does not exceed."""
 
     def count_for(rounds: int) -> int:
         resolved = substitute_constants(spec, {**cell, "rounds": rounds}) if uses_rounds(spec, cell) else spec
-        return count_rounds(build(resolved), steps, seed)
+        return count(build(resolved))
 
     def is_enough(rounds: int) -> bool:
         try:

@@ -290,6 +290,10 @@ def _describe_missing_exchange(algorithm: Algorithm, steps: int) -> str | None:
     name = algorithm.name
     rounds = rounds_within(algorithm.strategy, steps, algorithm.seed)
     every = steps_per_round(algorithm.strategy)
+    if algorithm.shortens_last_round:
+        if rounds != 0:
+            return None
+        return f"the first round of {name} outlasts the {steps} steps of the run, so nodes average only at its end"
     if rounds == 0 and every is None:
         return (
             f"{name} makes no exchange in the {steps} steps of the run with seed {algorithm.seed}, so that nodes never "

@@ -145,6 +145,11 @@ class RoundRunner:
             )
         if not self.draws.is_enabled:  # built-in strategies are tested for the following mistakes
             return warnings
+        if nodes.step_clock.is_within_round and nodes.step >= nodes.step_clock.last_exchange:
+            warnings.append(
+                f"the last epoch ends within a round of {self.name}, before its exchange; take the local steps with "
+                "`for _ in range(nodes.limit_steps(local_steps))`, which shortens the last round"
+            )
         if nodes.holds_anywhere(self.draws.has_drawn):
             warnings.append(describe_global_draws(self.name))
         requests = nodes.world.share_numbers(torch.full((len(nodes), 1), nodes.oracle_requests))

@@ -48,16 +48,12 @@ from gossipsim.given import constant_to_spec, is_instance
 from gossipsim.results import Results
 from gossipsim.spec import is_spec
 from gossipsim.spec.short_names import expand_short_name
+from gossipsim.spec.signature import Default
 
 _DATASET_TASK = "gossipsim.tasks.DatasetTask"
 
-
-class _Default(int):
-    """The value of an argument that was not passed."""
-
-
-_BATCH_SIZE = _Default(32)
-_EVAL_EVERY = _Default(1)
+_BATCH_SIZE = Default(32)
+_EVAL_EVERY = Default(1)
 
 _TRAINER_ARGUMENTS = (
     *("epochs", "steps", "batch_size", "augment", "label_smoothing", "eval_samples", "ema", "initial", "merge"),
@@ -165,7 +161,8 @@ def train(
 
     Evaluation:
         eval_every: Epochs between evaluations (steps if `steps` is set), "auto" for about 20, or "log" for ten per
-            decade. None: only the first and the last state.
+            decade. None: only the first and the last state. By default, an epoch's evaluation waits for the end of its
+            round.
         eval_samples: Size of the subset of each data set that is evaluated during training. None: all samples.
         eval_batch_size: Samples per forward pass in evaluations. None: chosen from the data and the model.
         patience: Evaluations without a better `watch` metric, after which a run stops.
@@ -294,7 +291,7 @@ def _collect_trainer_params(arguments: Mapping[str, Any], grid: Grid) -> dict[st
         values["batch_size"] = int(_BATCH_SIZE)
     params = {key: grid.register(f"trainer.params.{key}", value) for key, value in values.items()}
     params["device"] = "cpu"  # unless the option replaces it
-    passed = {key: value for key, value in params.items() if not isinstance(value, _Default)}
+    passed = {key: value for key, value in params.items() if not isinstance(value, Default)}
     return {key: value for key, value in passed.items() if value is not None or key in ("batch_size", "eval_every")}
 
 

@@ -136,13 +136,15 @@ def _probe(run: RunSpec, device: torch.device) -> tuple[RunObjects, Facts]:
     models, data = _load_models_and_data(run, trainer, device, errors)
     epoch_length = count_epoch_steps(trainer, data, run)
     steps = trainer.total(epoch_length) if trainer is not None and epoch_length is not None else None
+    shortens = steps is not None and trainer.shortens_last_round(run.network["nodes"])
     if _has_length_formulas(run):
         # Algorithm and optimizer cannot be built before their formulas have values.
-        resolved = None if errors else errors.attempt(_evaluate_formulas, run, steps, epoch_length)
+        resolved = None if errors else errors.attempt(_evaluate_formulas, run, steps, epoch_length, shortens)
         if resolved is None:
             raise errors.to_error()
         run = resolved
-    algorithm = errors.attempt(build_algorithm, run.strategy, run.network, run.seed, steps, load_network)
+    build_for_length = partial(build_algorithm, shortens_last_round=shortens)
+    algorithm = errors.attempt(build_for_length, run.strategy, run.network, run.seed, steps, load_network)
 
     task = errors.attempt(_probe_task, run, models) if models else None
     shards = _probe_shards(data) if data else None
@@ -250,12 +252,14 @@ def depends_on_length(run: RunSpec, algorithm: Algorithm) -> bool:
     return _has_length_formulas(run) or isinstance(algorithm.network, ScheduledNetwork)
 
 
-def _evaluate_formulas(run: RunSpec, steps: int | None, epoch_length: int | None) -> RunSpec:
+def _evaluate_formulas(run: RunSpec, steps: int | None, epoch_length: int | None, shortens: bool) -> RunSpec:
     length = {} if steps is None or epoch_length is None else {"steps": steps, "epochs": steps // epoch_length}
     optimizer, problems = eval_length_formulas(run.optimizer, run.cell, length)
     if problems:
         raise ConfigError([Issue(("optimizer", *path), message) for path, message in problems])
-    strategy, network = substitute_rounds(run.strategy, run.network, run.cell, run.seed, steps)
+    strategy, network = substitute_rounds(
+        run.strategy, run.network, run.cell, run.seed, steps, shortens_last_round=shortens
+    )
     return replace(run, optimizer=optimizer, strategy=strategy, network=network)
 
 

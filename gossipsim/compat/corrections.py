@@ -302,6 +302,13 @@ CORRECTIONS = (
         condition=lambda run: _is_foreign(run.spec.optimizer) and run.trainer_params.get("init", "same") == "same",
         detector="draws_weights",
     ),
+    Correction(
+        "whole_rounds",
+        revision=4,
+        text="an epoch's evaluation waits for the end of its round, and the last epoch ends with an exchange",
+        condition=lambda run: run.trainer_params.get("steps") is None and run.spec.network["nodes"] != 1,
+        detector="ends_epochs_within_rounds",
+    ),
 )
 
 

@@ -45,7 +45,7 @@ from gossipsim.optim.roles import (
 )
 from gossipsim.results.metrics import get_node_prefix
 from gossipsim.spec import is_spec
-from gossipsim.strategies import rounds_within, steps_per_round
+from gossipsim.strategies.strategy import steps_per_round, takes_local_steps
 from gossipsim.tasks.chats import is_chat
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.outputs import IGNORE_INDEX
@@ -443,22 +443,42 @@ def _calls_operation(run: RunSpec, name: str) -> bool:
 def evaluates_within_rounds(run: RunSpec) -> bool:
     """Whether an evaluation of several nodes can fall within a round."""
     objects, facts = probe(run)
-    algorithm = objects.algorithm
-    if algorithm.nodes == 1 or algorithm.steps is None or facts.epoch_length is None:
+    if objects.algorithm.nodes == 1 or facts.epoch_length is None:
         return False
+    period = objects.trainer.evaluation_length(facts.epoch_length)
+    return _can_cut_round(run, 1 if period == LOG_SPACED else period, counts_closing=True)
+
+
+def ends_epochs_within_rounds(run: RunSpec) -> bool:
+    """Whether the last step, or an evaluation that waits for the end of its round, can fall within one."""
+    objects, facts = probe(run)
+    if facts.epoch_length is None or not objects.algorithm.shortens_last_round:
+        return False
+    waits = objects.trainer.waits_for_rounds(objects.algorithm.nodes)
+    period = objects.trainer.evaluation_length(facts.epoch_length) if waits else None
+    return _can_cut_round(run, period, counts_closing=False)
+
+
+def _can_cut_round(run: RunSpec, period: int | None, *, counts_closing: bool) -> bool:
+    """Whether the last step or a multiple of `period` can fall within a round.
+
+    Args:
+        counts_closing: Whether a round of one step counts if a gradient follows that step.
+    """
+    algorithm = probe(run)[0].algorithm
+    assert algorithm.steps is not None
 
     def hides_steps() -> bool:
         nodes = _build_trial_nodes(run)
-        return not _try_rounds(run, nodes) or nodes.step != nodes.round + 1 or bool(nodes.step_clock.closing_steps)
+        if not _try_rounds(run, nodes) or nodes.step != nodes.round + 1:
+            return True
+        return counts_closing and bool(nodes.step_clock.closing_steps)
 
     local_steps = steps_per_round(algorithm.strategy)
     if local_steps in (None, 1) and has_user_code(run.strategy):
         return _run_trial(run, hides_steps)
     if local_steps is None:  # a rule or a coin decides, unless each round has one step
-        return rounds_within(algorithm.strategy, algorithm.steps, run.seed) not in (None, algorithm.steps)
-    period = objects.trainer.evaluation_length(facts.epoch_length)
-    if period == LOG_SPACED:
-        period = 1
+        return takes_local_steps(algorithm.strategy, algorithm.steps, run.seed)
     return bool((period or 0) % local_steps or algorithm.steps % local_steps)
 
 

@@ -13,6 +13,7 @@ import json
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -252,8 +253,11 @@ def _read_records(source: Path, seals: Mapping[str, Mapping[str, Any]], snapshot
     if any(_compute_seals(records)[name] != dict(seal) for name, seal in seals.items()):
         raise ValueError(f"{source}: its records have been changed")
     if "nodes" in records:
-        lines = records["nodes"].splitlines(keepends=True)
-        records["nodes"] = b"".join(line for line in lines if snapshots.due(json.loads(line)["step"]))
+        evaluations = [json.loads(line)["step"] for line in records["history"].splitlines()]
+        evaluated_steps = {step: step - previous for previous, step in pairwise(evaluations)}
+        lines = {json.loads(line)["step"]: line for line in records["nodes"].splitlines(keepends=True)}
+        kept_steps = [step for step in lines if snapshots.due(step, evaluated_steps.get(step, 0))]
+        records["nodes"] = b"".join(lines[step] for step in kept_steps)
     return records
 
 

@@ -51,7 +51,13 @@ from gossipsim.execution.progress import (
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import print_plain
 from gossipsim.results import Results, list_recorded_metrics, mean_table
-from gossipsim.results.cells import format_tuned_values, format_verdicts, name_metric
+from gossipsim.results.cells import (
+    explain_cut_rounds,
+    format_tuned_values,
+    format_verdicts,
+    mark_cut_round,
+    name_metric,
+)
 from gossipsim.results.columns import format_column
 from gossipsim.results.metrics import MEAN_SQUARE_DISTANCE, RELATIVE, Mode, mode_of, select_headline_metrics
 from gossipsim.spec import did_you_mean
@@ -322,6 +328,8 @@ def print_summary(console: Console, results: Results) -> None:
     console.print(table)
     if any(row["n"] > 1 for row in rows):
         print_plain(console, "mean ± standard deviation of the last value over n complete seeds")
+    if note := explain_cut_rounds(reported.cells):
+        print_plain(console, note)
     if results.failed:
         console.print(f"{len(results.failed)} run(s) failed; see the error in run.json of each", style="red")
     output = ("report", results.report) if results.report else ("results", results.directory / "results.csv")
@@ -360,7 +368,9 @@ def _build_table(results: Results, rows: Sequence[Mapping[str, Any]], metrics: S
         table.add_column("verdict")
     for cell, row, *row_texts in zip(results.cells, rows, *columns, strict=True):
         diverged = f" (+{row['diverged']} diverged)" if row["diverged"] else ""
-        table.add_row(*row_texts, f"{row['n']}{diverged}", *[format_verdicts(cell.runs)] * has_verdicts)
+        table.add_row(
+            *row_texts, mark_cut_round(f"{row['n']}{diverged}", cell), *[format_verdicts(cell.runs)] * has_verdicts
+        )
     return table
 
 

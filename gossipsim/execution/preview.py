@@ -471,7 +471,7 @@ class Estimator:
         steps = trainer.total(length)
         if measurement is None:
             return Cost(steps, None, None, None, None)
-        rounds = rounds_within(algorithm.strategy, steps, run.seed)
+        rounds = rounds_within(algorithm.strategy, steps, run.seed, shortens_last_round=algorithm.shortens_last_round)
         if rounds is None:
             rounds = int(steps * measurement.rounds_per_step + 1e-9)  # an unfinished last round does not count
         hosted = math.ceil(algorithm.nodes / processes)
@@ -483,7 +483,7 @@ class Estimator:
             work = self._estimate_seconds(trainer, measurement, steps, length) * hosted / algorithm.nodes
             processes_per_core = count_concurrent_runs(self._jobs, processes) * processes / count_cores()
             seconds = measurement.setup + work * max(1.0, processes_per_core)
-        begun = steps_after_rounds(algorithm.strategy, steps) > 0
+        begun = not algorithm.shortens_last_round and steps_after_rounds(algorithm.strategy, steps) > 0
         sent = algorithm.count_bytes_sent(facts.optimizer, rounds, begun=begun)
         sent += rows_sent(COLLECTIVE, algorithm.nodes) * row if trainer.merge else 0
         return Cost(steps, rounds, sent, memory, seconds)

@@ -118,12 +118,20 @@ class Nodes(ResumableNodes):
         self.step_clock.note_apply()
         self.end_step()
 
+    def limit_steps(self, count: int) -> int:
+        """The local steps to take instead of `count`, as in `for _ in range(nodes.limit_steps(5))`.
+
+        They are fewer only in the last round of a run whose length is given in epochs. That round then still has its
+        exchange.
+        """
+        return self.step_clock.limit_steps(count)
+
     def repeat(self, step: Callable[[], None], count: int) -> None:
-        """Takes `count` local steps, as in `nodes.repeat(nodes.descend, 5)`.
+        """Takes :meth:`limit_steps` local steps, as in `nodes.repeat(nodes.descend, 5)`.
 
         `step` must not read the rows. A user's own loop then need not keep a copy of them for every step.
         """
-        for _ in range(count):
+        for _ in range(self.limit_steps(count)):
             step()
 
     def repeat_epochs(self, step: Callable[[], None], epochs: int) -> torch.Tensor:

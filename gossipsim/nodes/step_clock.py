@@ -67,6 +67,7 @@ class StepClock:
         step: Local steps per node so far.
         round: The number of the current round, from 0.
         total: Steps of the run. Early stopping lowers it.
+        last_exchange: The step at which the last round ends early, with its exchange. Infinite if that round is cut.
         is_within_round: Whether a round has begun and not ended. It stays true if the run ends within a round.
         has_applied: Whether the optimizers have stepped since this clock was created.
         closing_steps: The steps after which a round is expected to end with a gradient, or None.
@@ -82,6 +83,7 @@ class StepClock:
         self.step = 0
         self.round = 0
         self.total: float = math.inf
+        self.last_exchange: float = math.inf
         self.phase = Phase.BETWEEN
         self.stepping = Stepping.UNKNOWN
         self.is_within_round = False
@@ -96,6 +98,7 @@ class StepClock:
 
         self._is_step_unseen = False  # by `between_steps`
         self._first_step = 0  # of this round
+        self._is_shortened = False  # only the last round can be
         self._applied_round: int | None = None
         self._has_early_batch = False
         self._idle_rounds = 0
@@ -113,6 +116,14 @@ class StepClock:
         self._undo_closing = _do_nothing
 
     # The calls of a strategy
+
+    def limit_steps(self, count: int) -> int:
+        """`count`, or the steps that remain until :attr:`last_exchange` if they are fewer."""
+        remaining = self.last_exchange - self.step
+        if count <= remaining or self.counts_events or self._joins_updates:  # these updates are only parts of steps
+            return count
+        self._is_shortened = True
+        return int(remaining)
 
     def begin_gradient(self) -> None:
         """Opens a step, unless one is open.
@@ -134,7 +145,9 @@ class StepClock:
     def _turn_to_next_step(self) -> None:
         # After the last step, a gradient either begins a further step or belongs to the end of the round. Only the
         # future could tell, so the previous round decides.
-        is_closing = self.step >= self.total and self.step - self._first_step == self.closing_steps
+        is_closing = False
+        if self.step >= self.total and self.closing_steps is not None:
+            is_closing = self._is_shortened or self.step - self._first_step == self.closing_steps
         if is_closing and self.begin_closing is not None:
             self._undo_closing = self.begin_closing()
             self.phase = Phase.CLOSING

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from gossipsim.results import Cell, Run, is_finite
 from gossipsim.results.metrics import COST_AXES, DERIVED_COUNTERS, LATE_COUNTERS, RELATIVE, Mode, format_label
 from gossipsim.results.selection import read_metric
-from gossipsim.results.within_round import EXCHANGE_AXES, select_for_axis
+from gossipsim.results.within_round import select_for_axis
 
 MAX_POINTS = 1000  # more than a column-width figure can show
 
@@ -111,7 +111,7 @@ def build_curve(cell: Cell, x: str, y: str, *, records: str = "history", best_so
         return None
     points = np.array([[seed[step] for step in steps] for seed in seeds])  # (seeds, records, 2)
     positions, values = points[0, :, 0], points[:, :, 1]
-    if (points[:, :, 0] != positions).any() or (x in EXCHANGE_AXES and not _share_steps(selected)):
+    if (points[:, :, 0] != positions).any() or not _share_steps(selected):
         positions, values = _interpolate_seeds([np.array([seed[step] for step in sorted(seed)]) for seed in seeds])
     if len(positions) < 2:
         return None

@@ -15,6 +15,7 @@ from gossipsim.report.typesetting import (
 )
 from gossipsim.results import Results, target_columns
 from gossipsim.results.baselines import Difference, compare_with_baseline, format_setting
+from gossipsim.results.cells import explain_cut_rounds, mark_cut_round
 from gossipsim.results.tables import format_csv
 
 Names = str | Sequence[str] | None
@@ -53,7 +54,7 @@ def format_table(
         if form == "csv":
             return _differences_to_csv(differences, 100 if metric in table.percent else 1)
         texts = _tabulate_differences(differences, table, metric, spread)
-        note = _explain_differences(baseline, spread)
+        note = f"{_explain_differences(baseline, spread)} {explain_cut_rounds(table.cells)}".rstrip()
         parts.append(format_text_rows(texts, len(differences[0].labels), note, latex=form == "latex"))
     return "\n".join(parts)
 
@@ -125,7 +126,15 @@ def _tabulate_differences(
         if each.p_holm is not None:
             test = [f"[{row['low']:+.3g}, {row['high']:+.3g}]", f"{row['p']:.2g}", f"{each.p_holm:.2g}"]
         seeds = f"{row['n']} ({each.lost_seeds} lost)" if each.lost_seeds else str(row["n"])
-        rows.append([*map(format_setting, each.labels.values()), means[id(each.cell)], difference, *test, seeds])
+        rows.append(
+            [
+                *map(format_setting, each.labels.values()),
+                mark_cut_round(means[id(each.cell)], each.cell),
+                difference,
+                *test,
+                seeds,
+            ]
+        )
     return rows
 
 

@@ -29,7 +29,7 @@ from gossipsim.results import (
     list_recorded_metrics,
     summarize,
 )
-from gossipsim.results.cells import format_seeds, format_tuned_values, label_metric
+from gossipsim.results.cells import explain_cut_rounds, format_seeds, format_tuned_values, label_metric
 from gossipsim.results.metrics import DERIVED_COUNTERS, is_cost
 from gossipsim.utils.containers import group_by
 
@@ -44,13 +44,15 @@ _NOT_RANKED = (*COUNTERS, "consensus", "feasibility", "feasibility_worst")
 class Entry:
     """One entry; ``mark`` is "best", "tie" or "", ``seeds`` is "2 of 3" if one of them has no value.
 
-    ``significant`` is set for a best entry that is significantly better than all others.
+    ``significant`` is set for a best entry that is significantly better than all others, and ``within_round`` for a
+    final value that was taken within a round.
     """
 
     summary: Summary
     mark: str = ""
     seeds: str = ""
     significant: bool = False
+    within_round: bool = False
 
     def to_percent(self) -> Entry:
         n, *values = astuple(self.summary)
@@ -174,7 +176,8 @@ class Table:
             spread: the statistic after ±.
         """
         counts = {len(cell.complete) for cell in self.cells if cell.complete}
-        marked = any(entry and entry.mark for row in self.rows for entry in row.numbers)
+        entries = [entry for row in self.rows for entry in row.numbers]
+        marked = any(entry and entry.mark for entry in entries)
         has_groups = marked and (len({row.block for row in self.rows}) > 1)
         groups_note = "Best values are marked per column and row group." if has_groups else ""
         moment = " over complete seeds"
@@ -185,6 +188,7 @@ class Table:
             f"Columns: {', '.join(self.column_axes)}." if len(self.column_axes) > 1 else "",
             explain_marks(self.cells, best=best if marked else "", star=star, spread=spread + moment),
             groups_note,
+            explain_cut_rounds(self.cells) if any(entry and entry.within_round for entry in entries) else "",
             "Costs cover the seeds that reached the target." if any(map(is_cost, self.metrics)) else "",
             f"n = {format_range(counts)} seed{'s' * (counts != {1})}." if counts else "",
         )
@@ -435,7 +439,8 @@ def _build_entry(cell: Cell, metric: str, mark: str, *, count: bool) -> Entry | 
         return None
     if is_cost(metric) and summary.n < len(cell.complete):
         return Entry(summary, mark, f"{summary.n} of {len(cell.runs)}")
-    return Entry(summary, mark, format_seeds(cell) if count and len(cell.complete) < len(cell.runs) else "")
+    seeds = format_seeds(cell) if count and len(cell.complete) < len(cell.runs) else ""
+    return Entry(summary, mark, seeds, within_round=cell.ends_within_round and not is_summary(metric))
 
 
 def get_ranking_mode(cells: Sequence[Cell], metric: str) -> Mode | None:

@@ -37,6 +37,7 @@ SPREADS = {"std": "standard deviation", "ci95": "half the 95% confidence interva
 _LATEX_ESCAPES = {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}", "|": r"\textbar{}"}
 _LATEX_ESCAPES |= {character: f"\\{character}" for character in "&%$#_{}"} | {"<": "$<$", ">": "$>$", '"': "''"}
 _LATEX_ESCAPES |= {"–": "--", "—": "---", "‘": "`", "’": "'", "“": "``", "”": "''", "…": r"\ldots{}"}
+_LATEX_ESCAPES["†"] = r"\dag{}"
 _MATH_SYMBOLS = {"±": r"\pm", "×": r"\times", "≤": r"\leq", "≥": r"\geq", "∞": r"\infty", "→": r"\to", "·": r"\cdot"}
 _LATIN_END = "\u017f"
 _MISSING_LATIN = "«»ÐÞðþĄąĐđĘęĦħĮįĸĿŀŉŊŋŦŧŲų"  # pdflatex stops at these in its default font encoding
@@ -227,10 +228,11 @@ def table_to_csv(table: Table) -> str:
         row: dict[str, float | str] = dict(zip(table.heads, line.labels, strict=True))
         for title, entry in zip(titles, line.numbers, strict=True):
             if entry is not None:
-                values = asdict(entry.summary) | {"mark": entry.mark}
+                values = asdict(entry.summary) | {"mark": entry.mark, "within_round": entry.within_round or None}
                 row |= {f"{title}_{name}": value for name, value in values.items() if value is not None}
         rows.append(row)
     columns = [f"{title}_{name}" for title in titles for name in ("mean", "std", "ci95", "n", "mark")]
+    columns += [name for title in titles if any((name := f"{title}_within_round") in row for row in rows)]
     return format_csv([*table.heads, *columns], rows)
 
 
@@ -368,14 +370,15 @@ def _format_latex_entry(text: _NumberText | None, entry: Entry | None) -> str:
     inner = text.to_latex().replace("nan", r"\mathrm{nan}").replace("inf", r"\infty")
     inner = rf"\mathbf{{{inner}}}" if text.bold else inner
     star = r"\rlap{$^*$}" if text.starred else ""  # takes no room, so that the numbers stay aligned
-    return f"${inner}${star}" + (f" ({entry.seeds})" if entry.seeds else "")
+    dagger = r"\,$^\dagger$" if entry.within_round else ""
+    return f"${inner}${star}{dagger}" + (f" ({entry.seeds})" if entry.seeds else "")
 
 
 def _format_markdown_entry(text: _NumberText | None, entry: Entry | None) -> str:
     if text is None or entry is None:
         return "–"
     inner = f"**{text.to_text()}**" if text.bold else text.to_text()
-    return inner + r"\*" * text.starred + (f" ({entry.seeds})" if entry.seeds else "")
+    return inner + r"\*" * text.starred + " †" * entry.within_round + (f" ({entry.seeds})" if entry.seeds else "")
 
 
 def _list_titles(table: Table) -> list[tuple[str, str]]:

@@ -214,6 +214,12 @@ class Run:
         last_values = {name: value for record in self.history for name, value in record.items()}
         return {name: value for name, value in last_values.items() if is_number(value)}
 
+    @property
+    def ends_within_round(self) -> bool:
+        """Whether it is complete, and its last steps were not followed by an exchange."""
+        evaluations = (record for record in reversed(self.history) if "step" in record)
+        return self.status == "complete" and bool(next(evaluations, {}).get(WITHIN_ROUND))
+
     @cached_property
     def best(self) -> dict[str, float]:
         """The best finite value of each metric, without counters and metrics of unknown direction."""
@@ -262,6 +268,11 @@ class Cell:
         """The number of runs that have diverged."""
         return sum(run.status == "diverged" for run in self.runs)
 
+    @property
+    def ends_within_round(self) -> bool:
+        """Whether one of its runs does."""
+        return any(run.ends_within_round for run in self.runs)
+
     def values(self, metric: str) -> dict[int, float]:
         """The last value of each complete seed that recorded the metric."""
         return {run.seed: run.last[metric] for run in self.complete if metric in run.last}
@@ -295,6 +306,18 @@ def format_seeds(cell: Cell, *, reasons: bool = False) -> str:
     statuses = Counter(run.status for run in cell.runs if run.status != "complete")
     detail = f" ({', '.join(f'{count} {status}' for status, count in statuses.items())})" if reasons else ""
     return f"{complete} of {planned}{detail}"
+
+
+def mark_cut_round(text: str, cell: Cell) -> str:
+    """An entry of a table, with a dagger if the cell ends within a round."""
+    return f"{text} †" if cell.ends_within_round else text
+
+
+def explain_cut_rounds(cells: Iterable[Cell]) -> str:
+    """The note for a table of these cells; "" if none is marked."""
+    if not any(cell.ends_within_round for cell in cells):
+        return ""
+    return "†: ends within a round, before its exchange."
 
 
 def format_verdicts(runs: Iterable[Run]) -> str:

@@ -23,12 +23,14 @@ from gossipsim.results.baselines import REAL_COLUMNS
 from gossipsim.results.cells import (
     Cell,
     Run,
+    explain_cut_rounds,
     format_seeds,
     format_tuned_values,
     format_verdicts,
     has_records_within_rounds,
     is_number,
     list_recorded_metrics,
+    mark_cut_round,
     name_metric,
 )
 from gossipsim.results.columns import format_column
@@ -197,9 +199,10 @@ class Results:
         last = [f"last_{name}" for name in self.metrics]
         best = [f"best_{name}" for name in self.metrics if name not in RECORDED_COUNTERS]
         verdict = ["verdict"] if any(run.verdict for run in self.runs) else []
+        mark = [WITHIN_ROUND] if any(run.ends_within_round for run in self.runs) else []
         return [
             *(*LABELS, "seed", "status", "key", *self.paths),
-            *(*last, *best, *self.cost_columns, "selected", *verdict),
+            *(*last, *best, *self.cost_columns, "selected", *verdict, *mark),
         ]
 
     @property
@@ -224,6 +227,7 @@ class Results:
             row |= {f"last_{name}": value for name, value in run.last.items()}
             row |= {f"best_{name}": value for name, value in run.best.items()}
             row |= {} if run.verdict is None else {"verdict": run.verdict}
+            row |= {WITHIN_ROUND: True} if run.ends_within_round else {}
             rows.append(row)
         return rows
 
@@ -400,13 +404,15 @@ class Results:
         states = Counter(run.status for run in self.runs)
         counts = ", ".join(f"{count} {status}" for status, count in states.items())
         title = self.name if self.sources else self.directory
-        return "\n".join([f"{title}: {counts}", *("  ".join(row) for row in _pad_columns(self.overview()))])
+        rows = ["  ".join(row) for row in _pad_columns(self.overview())]
+        return "\n".join(filter(None, [f"{title}: {counts}", *rows, explain_cut_rounds(self._select_shown().cells)]))
 
     def _repr_html_(self) -> str:
         head, *rows = self.overview()
         cells = "".join(f"<th>{escape(text)}</th>" for text in head)
         body = "".join(f"<tr>{''.join(f'<td>{escape(text)}</td>' for text in row)}</tr>" for row in rows)
-        return f"<table><thead><tr>{cells}</tr></thead><tbody>{body}</tbody></table>"
+        note = explain_cut_rounds(self._select_shown().cells)
+        return f"<table><thead><tr>{cells}</tr></thead><tbody>{body}</tbody></table>{note}"
 
     def overview(self) -> list[list[str]]:
         """Headings, then a row for each of the :attr:`winners`: the main metrics as mean and standard deviation."""
@@ -422,7 +428,8 @@ class Results:
         for cell, names, *values in zip(cells, labels, *columns, strict=True):
             failed = [run.error["message"] for run in cell.runs if run.error]
             notes = [format_verdicts(cell.runs)] * has_verdicts + failed[:1]
-            rows.append([*(names[head] for head in heads), *values, format_seeds(cell, reasons=True), *notes])
+            seeds = mark_cut_round(format_seeds(cell, reasons=True), cell)
+            rows.append([*(names[head] for head in heads), *values, seeds, *notes])
         return rows
 
     def long(self, records: Records = "history") -> Iterator[dict[str, Any]]:

@@ -39,7 +39,8 @@ def _list_mean_columns(results: Results) -> list[str]:
     columns += [f"{name}_{statistic}" for name in results.metrics for statistic in ("mean", "std", "ci95")]
     targets = results.cost_columns
     columns += [f"{name}_{statistic}" for name in targets for statistic in ("mean", "std", "ci95", "n")]
-    return [*columns, "n", "diverged", "selected"]
+    mark = [WITHIN_ROUND] if WITHIN_ROUND in results.columns else []
+    return [*columns, "n", "diverged", "selected", *mark]
 
 
 def mean_table(results: Results) -> list[dict[str, Any]]:
@@ -62,6 +63,7 @@ def mean_table(results: Results) -> list[dict[str, Any]]:
         for column in cost_columns:
             values = [costs[column] for costs in run_costs if column in costs]
             row |= _summary_to_columns(column, summarize(values)) | {f"{column}_n": len(values)}
+        row |= {WITHIN_ROUND: True} if cell.ends_within_round else {}
         rows.append({**row, "n": len(cell.complete), "diverged": cell.diverged})
     return rows
 

@@ -92,40 +92,25 @@ def _format_advice(cells: Sequence[Cell], problem: str, is_affected: Callable[[R
 
 def _suggest_interval(runs: Sequence[Run]) -> str:
     """An `eval_every` for all runs together, since they usually share it, with about as many evaluations as now."""
+    if all(get_nested(run.spec, "trainer.params.steps") is None for run in runs):
+        return "a new run without eval_every"
     # Runs without a complete round fit no interval, and those with one step per round fit all.
     runs = [run for run in runs if 0 < run.last.get("round", 0) < run.last["step"]]
     lengths = [_find_round_length(run) or 1 for run in runs]  # if unknown, any step may end a round
-    units = [_get_interval_unit(run) for run in runs]
-    switch = ""
-    if any(unit > 1 for unit in units):
-        if 1 not in lengths and (epochs := _find_common_interval(runs, lengths, units)):
-            return f"eval_every={epochs}"
-        totals = {run.last["step"] for run in runs}
-        switch = (
-            f" with steps={totals.pop()} instead of epochs" if len(totals) == 1 else " with steps instead of epochs"
-        )
-    if runs and 1 not in lengths and (steps := _find_common_interval(runs, lengths, [1] * len(runs))):
-        return f"eval_every={steps}{switch}"
-    return f"eval_every={math.gcd(*lengths) or 1}{switch}"  # evaluates the end of every round
+    if runs and 1 not in lengths and (steps := _find_common_interval(runs, math.lcm(*lengths))):
+        return f"eval_every={steps}"
+    return f"eval_every={math.gcd(*lengths) or 1}"  # evaluates the end of every round
 
 
-def _find_common_interval(runs: Sequence[Run], lengths: Sequence[int], units: Sequence[int]) -> int | None:
-    """An interval, in each run's unit, after which all are at the end of a round; None if that is too rare."""
-    period = math.lcm(*(length // math.gcd(length, unit) for length, unit in zip(lengths, units, strict=True)))
+def _find_common_interval(runs: Sequence[Run], period: int) -> int | None:
+    """A multiple of the steps after which all runs are at the end of a round; None if that is too rare."""
     multiples = []
-    for run, unit in zip(runs, units, strict=True):
-        points = int(run.last["step"]) // (period * unit)
+    for run in runs:
+        points = int(run.last["step"]) // period
         if points < _count_needed_points(run):
             return None
         multiples.append(max(1, points // (len(run.history) - 1)))
     return period * min(multiples)
-
-
-def _get_interval_unit(run: Run) -> int:
-    """The steps in one unit of `eval_every`: an epoch, or a step if `steps` is set."""
-    if get_nested(run.spec, "trainer.params.steps") is not None or not run.last.get("epoch"):
-        return 1
-    return round(run.last["step"] / run.last["epoch"])
 
 
 def _find_round_length(run: Run, *, from_records: bool = True) -> int | None:

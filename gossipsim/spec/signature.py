@@ -366,6 +366,10 @@ def keeps_arguments(kind: type[T]) -> type[T]:
     return _keep_arguments(kind, "arguments")
 
 
+class Default(int):
+    """The default of an argument whose meaning differs if it is passed."""
+
+
 def records_arguments(kind: type[T]) -> type[T]:
     """Like :func:`keeps_arguments`, but the arguments do not enter the digest of an object, which stored keys have."""
     return _keep_arguments(kind, RECORDED_ARGUMENTS)

@@ -94,6 +94,7 @@ def train_locally(
         nodes.reset_optimizers()
     if epochs is not None:
         return nodes.repeat_epochs(step, epochs)
+    steps = nodes.limit_steps(steps)
     nodes.repeat(step, steps)
     return steps
 

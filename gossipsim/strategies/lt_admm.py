@@ -59,7 +59,8 @@ class LTADMM:
         pass
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        p, v, steps = nodes.rows("p"), nodes.rows("v"), steps_of(self.local_steps, mix.round)
+        p, v = nodes.rows("p"), nodes.rows("v")
+        steps = nodes.limit_steps(steps_of(self.local_steps, mix.round))
         correction = self.penalty / steps * p / nodes.learning_rates()
         for _ in range(steps):
             nodes.apply(nodes.grad() + correction)

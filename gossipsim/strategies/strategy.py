@@ -43,7 +43,8 @@ class Strategy(Protocol):
     numbers or tensors and identical on every rank. Any other state needs `state_dict()` and `load_state_dict(state)`.
 
     A strategy with several local steps per round has their number, or a rule, as `local_steps`, or a method
-    `rounds_within(steps, seed)`. Runs that end before their first exchange then get a warning.
+    `rounds_within(steps, seed)`. Runs that end before their first exchange then get a warning. It takes these steps
+    with `nodes.repeat` or `nodes.limit_steps`, so that the last epoch ends with an exchange.
     """
 
     claims: Claims
@@ -303,11 +304,17 @@ class Fragments:
 # The steps in the rounds of a strategy, which plans and warnings need before it runs.
 
 
-def rounds_within(strategy: Any, steps: int, seed: int) -> int | None:
+def rounds_within(strategy: Any, steps: int, seed: int, *, shortens_last_round: bool = False) -> int | None:
     """Number of complete rounds, each with its exchange, in a run of `steps` local steps.
 
     None if the strategy has neither a method of this name nor `local_steps`.
+
+    Args:
+        shortens_last_round: Whether the last step ends a round in any case, as it does with `epochs`.
     """
+    if shortens_last_round:
+        earlier_rounds = rounds_within(strategy, steps - 1, seed)
+        return None if earlier_rounds is None else earlier_rounds + 1
     count_rounds = getattr(strategy, "rounds_within", None)
     if callable(count_rounds):
         return int(count_rounds(steps, seed))
@@ -325,6 +332,11 @@ def steps_after_rounds(strategy: Any, steps: int) -> int:
         return 0
     _, remaining_steps = rounds_of(local_steps, steps)
     return remaining_steps
+
+
+def takes_local_steps(strategy: Any, steps: int, seed: int) -> bool:
+    """Whether a strategy declares that a round of this run has several steps."""
+    return rounds_within(strategy, steps, seed) not in (None, steps)
 
 
 def steps_per_round(strategy: Any) -> int | None:

@@ -117,7 +117,7 @@ class StreamingDiLoCo:
         indices = self._places[mix.round % len(self._places)]
         sizes = [shape.numel() for shape in nodes.shapes]
         columns = slice(sum(sizes[: indices.start]), sum(sizes[: indices.stop]))
-        steps = steps_of(self.local_steps, mix.round)
+        steps = nodes.limit_steps(steps_of(self.local_steps, mix.round))
         delay = self.fragments.delay_within(steps)
         nodes.repeat(nodes.descend, steps - delay)
         fragment = nodes.X[:, columns].clone()

@@ -8,7 +8,7 @@ from functools import partial
 
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import select_personal
-from gossipsim.strategies import steps_per_round
+from gossipsim.strategies.strategy import steps_per_round, takes_local_steps
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.trainers.checkpointing import Checkpointing
 from gossipsim.trainers.components import Components
@@ -50,6 +50,8 @@ class ActiveRun:
         shards = [components.shards[i].to(world.device) for i in world.hosted]
         self.nodes = Nodes(world, components.task, components.node_config, shards, train)
         self.nodes.step_clock.closing_steps = steps_per_round(algorithm.strategy)  # until a round has shown them
+        if trainer.shortens_last_round(world.nodes):
+            self.nodes.step_clock.last_exchange = self._count_steps()
         self.mix = algorithm.connect(self.nodes)
         # Mixed state, drift and injected faults use the rows without a call to `catch_up`.
         reads_rows = trainer.mixes_state or "drift" in trainer.frequencies or components.run.faults
@@ -82,6 +84,10 @@ class ActiveRun:
         self.timer = RunTimer(self.nodes, self.mix, traffic, EvaluationCost(trainer.evaluation_rule), emit)
         self._writer = self._build_writer(emit)
 
+    def _count_steps(self) -> int:
+        assert self.components.epoch_length is not None
+        return self.trainer.total(self.components.epoch_length)
+
     def _build_writer(self, emit: Emit) -> RecordWriter:
         trainer = self.trainer
         epoch_length = self.components.epoch_length
@@ -92,9 +98,6 @@ class ActiveRun:
             trainer.snapshots(self.nodes.world.nodes, epoch_length),
             trainer.list_evaluation_fields(),
         )
-        # These options ignore an evaluation within a round, so it is repeated at the round's end.
-        has_targets = self.components.run.has_targets or self.callbacks.targets.has_targets
-        repeats = has_targets or trainer.patience is not None or trainer.keep_best
         return RecordWriter(
             nodes=self.nodes,
             mix=self.mix,
@@ -104,10 +107,20 @@ class ActiveRun:
             divergence=self.divergence,
             timer=self.timer,
             recorder=self.recorder,
-            round_ends=RoundEnds(self.nodes, self.recorder, repeats=repeats),
+            round_ends=self._build_round_ends(),
             emit=emit,
             epoch_length=epoch_length,
         )
+
+    def _build_round_ends(self) -> RoundEnds:
+        trainer = self.trainer
+        algorithm = self.components.algorithm
+        # These options ignore an evaluation that the user has placed within a round, so it is repeated at its end.
+        has_targets = self.components.run.has_targets or self.callbacks.targets.has_targets
+        repeats = has_targets or trainer.patience is not None or trainer.keep_best
+        waits = trainer.waits_for_rounds(algorithm.nodes)
+        has_local_steps = waits and takes_local_steps(algorithm.strategy, self._count_steps(), algorithm.seed)
+        return RoundEnds(self.nodes, self.recorder, waits=waits, repeats=repeats, has_local_steps=has_local_steps)
 
     def train(self, checkpoints: Checkpointing) -> str:
         """Trains from the start, or from the newest checkpoint, to the end. Returns the run's status."""

@@ -67,7 +67,7 @@ class TrainingLoop:
                 try:
                     with charge_algorithm:
                         self.runner.run_round()
-                except OutOfSteps:  # the last round is cut short, without its exchange
+                except OutOfSteps:  # the last round is cut off, without its exchange
                     self._finish_step()
                     break
                 if self.finished_step < clock.step:
@@ -88,7 +88,11 @@ class TrainingLoop:
         self._callbacks.on_step()
         repeats = self._round_ends.owes_evaluation and not clock.is_within_round
         due = self._schedule.find_due(clock.step, clock.total, repeats_evaluation=repeats)
-        if due is not None:
+        if due is None:
+            return
+        if due.evaluation and self._round_ends.postpone_evaluation():
+            due = self._schedule.drop_evaluation(due, clock.step)
+        if due.fields or due.needs_rows:
             self._writer.write(due)
 
     # The hooks, which run inside the strategy's round

@@ -200,9 +200,14 @@ class Snapshots:
     def __bool__(self) -> bool:
         return self.every > 0
 
-    def due(self, step: int) -> bool:
-        """Whether a step has a snapshot. The last step of a run always has one."""
-        return is_due(step, self.every) or is_due(step, self.evaluations)
+    def due(self, step: int, evaluated_steps: int = 1) -> bool:
+        """Whether a step has a snapshot. The last step of a run always has one.
+
+        Args:
+            evaluated_steps: The steps up to this one whose evaluations take place here: more than one if they have
+                waited for the end of the round, and none if this step's evaluation waits.
+        """
+        return is_due(step, self.every) or find_next_due(step - evaluated_steps, self.evaluations) <= step
 
     def is_subset_of(self, others: Snapshots) -> bool:
         """Whether all these steps are also among the others."""
@@ -285,6 +290,11 @@ class RecordSchedule:
             return Due(fields, evaluation, snapshot, is_last)
         return None
 
+    def drop_evaluation(self, due: Due, step: int) -> Due:
+        """The records that remain of a step whose evaluation is postponed."""
+        snapshot = self.snapshots.due(step, evaluated_steps=0)
+        return Due(due.fields - self._evaluation_fields, evaluation=False, snapshot=snapshot, is_last=False)
+
     def _select_fields(self, step: int, total: float) -> frozenset[str]:
         if step >= total:
             return self.fields
@@ -303,9 +313,9 @@ class RecordSchedule:
         """Whether a step has a record in history.jsonl."""
         return step >= total or is_due(step, self._evaluation_period)
 
-    def has_snapshot(self, step: int, *, is_last: bool) -> bool:
-        """Whether a step has a record in nodes.jsonl."""
-        return bool(self.snapshots) if is_last else self.snapshots.due(step)
+    def has_snapshot(self, step: int, *, is_last: bool, evaluated_steps: int = 1) -> bool:
+        """Whether a step has a record in nodes.jsonl; see :meth:`Snapshots.due`."""
+        return bool(self.snapshots) if is_last else self.snapshots.due(step, evaluated_steps)
 
     def needs_loss(self, step: int, total: float) -> bool:
         """Whether the records of a step read the loss of its batch."""

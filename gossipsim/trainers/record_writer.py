@@ -134,6 +134,7 @@ class RecordWriter:
         clock = self.nodes.step_clock
         has_step_record = self.schedule.logs(clock.step, clock.total)  # before a callback lowers the total
         is_scheduled = self._count_as_scheduled(is_last=is_last)
+        evaluated_steps = 1 + clock.step - (self.round_ends.postponed_step or clock.step)
 
         self.timer.begin_evaluation()
         self.round_ends.begin_evaluation(is_marked=self._is_within_round())
@@ -147,7 +148,7 @@ class RecordWriter:
         self.callbacks.on_evaluation(record, is_scheduled=is_scheduled)
         ends_run = stops or clock.step >= clock.total
 
-        if self.schedule.has_snapshot(clock.step, is_last=is_last or ends_run):
+        if self.schedule.has_snapshot(clock.step, is_last=is_last or ends_run, evaluated_steps=evaluated_steps):
             self._write_snapshot(state, local_metrics)
         self.emit({"step": clock.step, "total": clock.total, "metrics": record})
         self.round_ends.write("timing", self.timer.end_evaluation(record.get("sim_time")))
@@ -161,7 +162,8 @@ class RecordWriter:
     def _count_as_scheduled(self, *, is_last: bool) -> bool:
         """Returns False for the evaluation of step 0, and for a repetition at the end of a round."""
         clock = self.nodes.step_clock
-        if clock.step > self._scheduled_step and (is_last or self.schedule.evaluates(clock.step, clock.total)):
+        is_due = self.round_ends.postponed_step is not None or self.schedule.evaluates(clock.step, clock.total)
+        if clock.step > self._scheduled_step and (is_last or is_due):
             self._scheduled_step = clock.step
             return True
         return False

@@ -1,8 +1,10 @@
 """Evaluations within a round.
 
-Between two exchanges, the mean model is an average for which nothing was sent. Its records stay, since papers plot them
-over epochs, but they get the mark `within_round`. Targets, early stopping and the best model ignore them. With one of
-these options, the evaluation is repeated at the end of its round.
+Between two exchanges, the mean model is an average for which nothing was sent, and the nodes' own models have drifted
+for an arbitrary number of steps. So an epoch's evaluation is postponed to the end of its round.
+
+`steps` and `eval_every` place evaluations exactly. Those within a round get the mark `within_round`. Targets, early
+stopping and the best model ignore them. With one of these options, the evaluation is repeated at the end of its round.
 
 A round may end with a gradient, and the trainer records before that gradient. Such a step only looks like one within
 the round. Marked records are therefore held back until the round has shown whether another step follows.
@@ -22,23 +24,42 @@ class RoundEnds:
     """Writes the records of evaluations, and keeps track of those within rounds. Its methods are collective.
 
     Args:
-        repeats: Whether an evaluation within a round is repeated at its end.
+        waits: Whether an evaluation within a round is postponed to its end.
+        repeats: Whether one that is not postponed is repeated there.
+        has_local_steps: Whether the strategy is known to take several steps per round.
 
     Attributes:
         owes_evaluation: Whether the current round must end with an evaluation.
+        postponed_step: The first step of the current round whose evaluation has been postponed, or None.
     """
 
-    def __init__(self, nodes: Nodes, recorder: Recorder, *, repeats: bool) -> None:
+    def __init__(self, nodes: Nodes, recorder: Recorder, *, waits: bool, repeats: bool, has_local_steps: bool) -> None:
         self._nodes = nodes
         self._recorder = recorder
+        self._waits = waits
         self._repeats = repeats
+        self._has_local_steps = has_local_steps
         self.owes_evaluation = False
+        self.postponed_step: int | None = None
         self._held: list[tuple[str, dict[str, Any]]] = []
         self._evaluated_rows: RowsMark | None = None  # None unless records are held back
+
+    def postpone_evaluation(self) -> bool:
+        """Call it if an evaluation is due. Returns whether it waits for the end of the round."""
+        clock = self._nodes.step_clock
+        if not (self._waits and clock.is_within_round and clock.step < clock.total):
+            return False
+        # With no more steps than rounds, this is the round's only step, and a gradient has followed it.
+        if not self._has_local_steps and clock.step <= clock.round + 1:
+            return False
+        self.owes_evaluation = True
+        self.postponed_step = self.postponed_step or clock.step
+        return True
 
     def begin_evaluation(self, *, is_marked: bool) -> None:
         """Call it before the records of an evaluation are written."""
         self.release()
+        self.postponed_step = None
         self.owes_evaluation = is_marked and self._repeats
         if is_marked:
             self._evaluated_rows = RowsMark(self._nodes)

@@ -18,7 +18,7 @@ from gossipsim.engines.privacy import Privacy
 from gossipsim.nodes.personal import read_patterns
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Momentum, Positive, PositiveInt, Probability
-from gossipsim.spec.signature import records_arguments
+from gossipsim.spec.signature import Default, records_arguments
 from gossipsim.trainers.active_run import ActiveRun
 from gossipsim.trainers.callbacks import Callback, UserCallback
 from gossipsim.trainers.checkpointing import Checkpointing
@@ -48,6 +48,8 @@ OptimizerState = Literal["local", "mixed"]
 Monitor = Literal["full", "light"]
 EvaluationRule = Literal["auto", "log"]
 
+_EVAL_EVERY = Default(1)
+
 LARGE_ROWS_BYTES = 64 << 20
 """Rows of at least this many bytes fragment the heap, so the memory is returned when the run ends."""
 
@@ -58,7 +60,8 @@ class SupervisedTrainer:
     """Trains with local steps and rounds of gossip, and records metrics.
 
     Args:
-        epochs: Passes over the data. An epoch has ceil(training samples / (nodes * batch_size)) steps per node.
+        epochs: Passes over the data. An epoch has ceil(training samples / (nodes * batch_size)) steps per node. The
+            last round is shortened to end with them, and has its exchange.
         batch_size: Samples per node and step. null uses the node's whole shard: one step per epoch.
         steps: Local optimizer steps per node. Overrides `epochs`; `eval_every` then counts steps.
         dtype: Type of the parameters: "float32" or "float64".
@@ -69,7 +72,7 @@ class SupervisedTrainer:
             pruning, such as `test_accuracy_pruned_0.9`, are added to the evaluations too.
         eval_every: Epochs between evaluations (steps if `steps` is set). null evaluates only the first and last state.
             "auto": a round number that gives about 20 evaluations. "log": after the steps 1, 2, ..., 8, 10, 13, 16, 20,
-            25, ..., ten per decade.
+            25, ..., ten per decade. By default and with "auto", an epoch's evaluation waits for the end of its round.
         init: Initial parameters: "same" on all nodes, or "independent" draws.
         engine: How a process computes the gradients of its nodes. "loop": one node after the other, with PyTorch's
             bits. "stacked": all nodes at once. "closed" (linear models) and "fast" (neural networks): compiled code,
@@ -130,7 +133,7 @@ class SupervisedTrainer:
         device: str = "cpu",
         log_every: PositiveInt = DEFAULT_LOG_EVERY,
         log: dict[str, int] | None = None,
-        eval_every: PositiveInt | EvaluationRule | None = 1,
+        eval_every: PositiveInt | EvaluationRule | None = _EVAL_EVERY,
         init: Init = "same",
         engine: Engine = "auto",
         augment: list[Callable[..., Any]] | Any = None,
@@ -256,6 +259,15 @@ class SupervisedTrainer:
             return LOG_SPACED
         unit = 1 if self.steps is not None else epoch_length
         return None if self.eval_every is None else self.eval_every * unit
+
+    def waits_for_rounds(self, nodes: int) -> bool:
+        """Whether an evaluation is postponed to the end of its round. It is not if the user has placed it."""
+        is_placed = not isinstance(self.eval_every, Default) and self.evaluation_rule != "auto"
+        return self.shortens_last_round(nodes) and not is_placed
+
+    def shortens_last_round(self, nodes: int) -> bool:
+        """Whether the last step ends a round, with its exchange. With `steps`, that round is cut off instead."""
+        return self.steps is None and nodes > 1
 
     def total(self, epoch_length: int) -> int:
         """Steps of the run."""

@@ -4,10 +4,13 @@ from functools import partial
 
 import pytest
 import torch
+from rich.console import Console
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 import gossipsim as gs
+from gossipsim.execution.display import print_summary
+from gossipsim.report.curves import build_curve
 from tests.clock.methods import EndsWithGradient, MixesAfterGradient
 
 N, LOCAL_STEPS, LR = 3, 4, 0.05
@@ -150,3 +153,145 @@ def test_repetition_at_the_same_step_replaces_the_record(strategy, steps_per_rou
     assert list_marks(run) == [(0, False), (2, False), (4, False), (6, False)]
     assert [record["round"] * steps_per_round for record in run.history] == [0, 2, 4, 6]
     assert [record["step"] for record in run.timing] == [0, 2, 4, 6]
+
+
+# With the whole shard as the batch, an epoch is one step.
+
+
+def mix_after(counts):
+    """Local SGD in plain PyTorch, with these steps in its rounds."""
+    x = torch.zeros(4, dtype=torch.float64)
+    for count in counts:
+        Y = x.repeat(N, 1)
+        for node in range(N):
+            for _ in range(count):
+                Y[node] -= LR * torch.func.grad(compute_loss)(Y[node], node)
+        x = Y.mean(0)
+    return x
+
+
+@pytest.fixture
+def train_epochs(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def train(strategy, epochs=10, batch_size=None, **settings):
+        shards = gs.per_node(list(zip(INPUTS, TARGETS, strict=True)))
+        settings = {
+            "optimizer": partial(torch.optim.SGD, lr=LR),
+            "topology": "complete",
+            "engine": "loop",
+            "batch_size": batch_size,
+        } | settings
+        return gs.train(build_model, shards, loss=nn.MSELoss(), strategy=strategy, epochs=epochs, **settings)
+
+    return train
+
+
+class OwnLocalSteps:
+    def init(self, nodes, mix):
+        pass
+
+    def count_steps(self, nodes):
+        return nodes.limit_steps(LOCAL_STEPS)
+
+    def round(self, nodes, mix):
+        for _ in range(self.count_steps(nodes)):
+            nodes.descend()
+        nodes.X[:] = mix(nodes.X)
+
+
+class NeverShortens(OwnLocalSteps):
+    def count_steps(self, nodes):
+        return LOCAL_STEPS
+
+
+class MixesAfterLastGradient(OwnLocalSteps):
+    def round(self, nodes, mix):
+        nodes.repeat(nodes.descend, LOCAL_STEPS)
+        nodes.grad()
+        nodes.X[:] = mix(nodes.X)
+
+
+def test_epochs_are_evaluated_at_the_ends_of_rounds_and_end_with_an_exchange(train_epochs):
+    (run,) = train_epochs(gs.strategies.LocalThenGossip(LOCAL_STEPS)).runs
+    assert list_marks(run) == [(0, False), (4, False), (8, False), (10, False)]
+    assert [record["bytes_sent"] for record in run.history] == [k * N * (N - 1) * ROW_BYTES for k in range(4)]
+    torch.testing.assert_close(torch.from_numpy(run.parameters()), mix_after([4, 4, 2]).expand(N, 4))
+    assert not run.summary.get("warnings")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", [OwnLocalSteps(), MixesAfterLastGradient()], ids=["loop", "closing gradient"])
+def test_own_strategies_shorten_their_last_round(strategy, train_epochs):
+    (run,) = train_epochs(strategy).runs
+    assert list_marks(run)[-3:] == [(4, False), (8, False), (10, False)]
+    torch.testing.assert_close(torch.from_numpy(run.parameters()), mix_after([4, 4, 2]).expand(N, 4))
+
+
+@pytest.mark.slow
+def test_own_strategy_that_cuts_the_last_epoch_gets_the_remedy(train_epochs):
+    with pytest.warns(gs.ExperimentWarning, match="nodes.limit_steps"):
+        (run,) = train_epochs(NeverShortens()).runs
+    assert run.ends_within_round
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("name", ["SCAFFOLD", "KGT", "LTADMM", "DiLoCo", "StreamingDiLoCo", "FedProx", "ClippedGossip"])
+def test_short_last_round_equals_a_round_with_that_many_steps(name, train_epochs):
+    method = getattr(gs.strategies, name)
+    (shortened,) = train_epochs(method(local_steps=LOCAL_STEPS)).runs
+    (planned,) = train_epochs(method(local_steps="=4-2*(round//2)"), epochs=None, steps=10).runs
+    assert shortened.summary["params_sha256"] == planned.summary["params_sha256"]
+    assert shortened.last["round"] == 3
+
+
+@pytest.mark.slow
+def test_scaffnew_exchanges_after_the_last_epoch_and_its_seeds_share_a_curve(train_epochs):
+    results = train_epochs(gs.strategies.Scaffnew(0.3, over="server"), epochs=20, seeds=[0, 1, 2])
+    for run in results.runs:
+        assert [record["round"] for record in run.history] == list(range(len(run.history)))
+        assert (run.parameters() == run.parameters()[0]).all()
+    steps = {record["step"] for run in results.runs for record in run.history}
+    assert list(build_curve(results.cells[0], "step", "train_loss").x) == sorted(steps)
+
+
+@pytest.mark.slow
+def test_postponed_evaluations_have_their_snapshots_also_in_a_continued_run(train_epochs):
+    train = partial(train_epochs, gs.strategies.LocalThenGossip(3), batch_size=2, val=(INPUTS[0], TARGETS[0]))
+    train(epochs=20)
+    continued, whole = (train(epochs=101, new=new).runs[0] for new in (False, True))
+    assert continued.timing[1] != whole.timing[1]
+    assert continued.history == whole.history
+    assert continued.frames() == whole.frames()
+    evaluated = [frame["step"] for frame in whole.frames() if "local_val_loss" in frame]
+    assert evaluated[:4] == [0, 9, 18, 24]  # every second epoch of four steps
+
+
+@pytest.mark.slow
+def test_eval_every_places_evaluations_exactly(train_epochs):
+    strategy = gs.strategies.LocalThenGossip(LOCAL_STEPS)
+    (run,) = train_epochs(strategy, epochs=5, eval_every=1).runs
+    assert list_marks(run) == [(0, False), (1, True), (2, True), (3, True), (4, False), (5, False)]
+
+
+@pytest.mark.slow
+def test_one_step_per_round_keeps_its_records(train_epochs):
+    default, placed = (
+        train_epochs(EndsWithGradient(), epochs=3, **option).runs[0] for option in ({}, {"eval_every": 1})
+    )
+    assert default.history == placed.history
+
+
+@pytest.mark.slow
+def test_every_table_marks_a_cell_that_ends_within_a_round(train, capsys):
+    results = train(gs.sweep(whole=gs.strategies.FedAvg(2), cut=gs.strategies.FedAvg(4)), steps=6, seeds=[0, 1])
+    print_summary(Console(width=100), results)
+    difference = results.to_markdown("train_loss", baseline={"strategy": "whole"})
+    tables = {"†": [repr(results), results.to_markdown("train_loss"), capsys.readouterr().out, difference]}
+    tables["dagger"] = [results.to_latex("train_loss")]
+    tables["true"] = [(results.directory / name).read_text() for name in ("results.csv", "results_mean.csv")]
+    for mark, texts in tables.items():
+        for text in texts:
+            rows = [line for line in text.splitlines() if "complete " not in line or "," in line]
+            assert any(mark in row for row in rows if "cut" in row), text
+            assert not any(mark in row for row in rows if "whole" in row and "Mean" not in row), text

@@ -191,8 +191,6 @@ def test_a_seed_with_further_evaluations_is_averaged_at_the_common_ones():
     [
         ([25], 7, {"steps": 200, "eval_every": 7}, "eval_every=25"),
         ([4], 7, {"steps": 190, "eval_every": 19}, "eval_every=16"),
-        ([20], 5, {"epochs": 40, "eval_every": 3}, "eval_every=4"),
-        ([25], 469, {"epochs": 10, "eval_every": 1}, "eval_every=450 with steps=4690 instead of epochs"),
         ([1, 4, 6, 1000], 7, {"steps": 240, "eval_every": 23}, "eval_every=12"),
         ([20, 30], 7, {"steps": 100, "eval_every": 7}, "eval_every=10"),
     ],

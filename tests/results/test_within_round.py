@@ -33,8 +33,8 @@ def test_the_mark_is_not_a_metric(marked: Results) -> None:
     run = marked.runs[0]
     assert "within_round" not in {*marked.metrics, *run.last, *run.best, *list_plotted_metrics(marked.cells)}
     assert format_main_metric({"step": 3, "within_round": True}) == ""
-    for name in ("results.csv", "results_mean.csv", "summary.json"):
-        assert "within_round" not in (marked.directory / name).read_text()
+    assert "within_round" not in (marked.directory / "summary.json").read_text()
+    assert [name for name in marked.columns if "within_round" in name] == ["within_round"]
 
 
 def test_data_frames_and_exports_have_the_mark_as_a_boolean_column(marked: Results, tmp_path: Path) -> None:
@@ -56,6 +56,8 @@ def simulate(length, steps, *, epoch=None, marks=True, strategy=None, nodes=4, t
         history.append({"step": step, "round": step // length, "epoch": step / epoch if epoch else 0})
         if marks and step % length:
             history[-1]["within_round"] = True
+    if not (epoch or trainer):
+        trainer = {"params": {"steps": steps[-1]}}
     spec = {"network": {"nodes": nodes}, "trainer": trainer or {}, "strategy": {"params": {"local_steps": length}}}
     if strategy:
         spec["strategy"] = {"class": f"gossipsim.strategies.{strategy}"}
@@ -87,8 +89,7 @@ def test_curves_over_steps_have_all_records():
         ([1, 3, 4, 500], 100, 10, {}, "(3 of 10 for H=3); eval_every=12"),
         ([4, 5], 99, 11, {}, "(1 of 9 for H=5); eval_every=20"),
         ([6, 14], 100, 10, {}, "(1 of 10 for H=14); eval_every=2"),
-        ([6], 200, 40, {"epoch": 10}, "(1 of 5); eval_every=3"),
-        ([7], 100, 10, {"epoch": 10}, "(1 of 10); eval_every=7 with steps=100 instead of epochs"),
+        ([7], 100, 10, {"epoch": 10}, "(1 of 10); a new run without eval_every"),
         ([7], 100, 10, {"epoch": 10, "trainer": {"params": {"steps": 100}}}, "(1 of 10); eval_every=7"),
         ([7], 100, 10, {"strategy": "Mine"}, "(1 of 10); eval_every=7"),
         ([7], 100, 10, {"strategy": "Scaffnew"}, "(1 of 10); eval_every=1"),

@@ -168,7 +168,11 @@ def _format_entry(entry: Entry | None, metric: str) -> str:
         return ""
     if metric == TRAIN_SECONDS:
         return f"{entry.summary.mean:.3g}"
-    return _format_summary(entry.summary, metric) + (f" ({entry.seeds})" if entry.seeds else "")
+    return (
+        _format_summary(entry.summary, metric)
+        + " †" * entry.within_round
+        + (f" ({entry.seeds})" if entry.seeds else "")
+    )
 
 
 def _embed_pictures(directory: Path, plots: Sequence[Plot]) -> dict[Path, Picture]:
