@@ -392,22 +392,23 @@ def _find_largest_root(characteristic: Characteristic, w: float, a: float) -> fl
         return math.inf
     roots = np.roots(coefficients)
     if abs(w - 1) < 1e-9:
-        roots_at_one = np.flatnonzero(np.abs(roots - 1) < 1e-6)
-        roots = np.delete(roots, roots_at_one[:1])  # a second one is an error that does not shrink
+        nearest = np.argsort(np.abs(roots - 1))[:1]  # a second root at 1 is an error that does not shrink
+        roots = np.delete(roots, nearest[np.abs(roots[nearest] - 1) < 1e-6])
     return float(np.abs(roots).max(initial=0.0))
 
 
 def stability_limit(characteristic: Characteristic, eigenvalues: Sequence[float]) -> float:
-    """The largest stable eta h, with relative precision 1e-9: the end of the first stable interval above 0.01.
+    """The largest stable eta h, with relative precision 1e-9: the end of the first stable interval.
 
-    Infinite if eta h = 1000 is still stable, 0 if no step size is.
+    Infinite if eta h = 1000 is still stable, 0 if no step size above 1e-7 is.
     """
 
     def is_stable(a: float) -> bool:
         return convergence_rate(characteristic, eigenvalues, a) < 1
 
     # The stable step sizes need not be one interval, so a grid finds the first one before a bisection refines its end.
-    grid = np.geomspace(0.01, 1000, 400)
+    # It is coarse where limits are rare. Below 1e-7, the rounding errors of double roots would decide.
+    grid = np.concatenate([np.geomspace(1e-7, 0.01, 16, endpoint=False), np.geomspace(0.01, 1000, 400)])
     start = next((k for k in range(len(grid)) if is_stable(grid[k])), None)
     if start is None:
         return 0.0

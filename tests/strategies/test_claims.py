@@ -275,3 +275,12 @@ def test_rate_ignores_one_root_of_the_conserved_mean():
 @pytest.mark.parametrize(("root", "limit"), [(lambda a: a / 30, 30), (lambda a: 0.5, math.inf), (lambda a: 1, 0)])
 def test_stability_limit_is_where_a_root_reaches_one(root, limit):
     assert stability_limit(lambda w, a: (1, -root(a)), [0.5]) == pytest.approx(limit, rel=1e-8)
+
+
+@pytest.mark.parametrize("half", [4, 16, 500])
+def test_small_stability_limits_are_found(half):
+    """DIGing on the complete bipartite graph, whose Metropolis-Hastings weights have three eigenvalues."""
+    smallest = (1 - half) / (1 + half)
+    characteristic = GradientTracking("diging").claims.characteristic
+    limit = stability_limit(characteristic, [1.0, 1 / (1 + half), smallest])
+    assert limit == pytest.approx((1 + smallest) ** 2 / 2, rel=1e-6)
