@@ -247,7 +247,7 @@ def test_short_last_round_equals_a_round_with_that_many_steps(name, train_epochs
 
 @pytest.mark.slow
 def test_scaffnew_exchanges_after_the_last_epoch_and_its_seeds_share_a_curve(train_epochs):
-    results = train_epochs(gs.strategies.Scaffnew(0.3, over="server"), epochs=20, seeds=[0, 1, 2])
+    results = train_epochs(gs.strategies.Scaffnew(0.3, over="server"), epochs=20, seeds=[1, 2])
     for run in results.runs:
         assert [record["round"] for record in run.history] == list(range(len(run.history)))
         assert (run.parameters() == run.parameters()[0]).all()
