@@ -112,6 +112,8 @@ class _RunChecker:
         self._probed = None  # it holds the data of the last cell
         objects, facts = probe(run)
         warnings = _check_run(self._plan, objects, facts)
+        if objects.algorithm.uses_graph:
+            self._plan.graph_users.add(objects.run.communication)
         # The user's classes may draw from the seed when they are built, and the number of rounds may depend on it.
         has_own_parts = has_user_code([run.trainer, run.strategy, run.network])
         if not has_own_parts and not depends_on_length(run, objects.algorithm):

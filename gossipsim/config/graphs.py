@@ -46,6 +46,14 @@ def convert_topology(value: Any) -> Any:
     return value
 
 
+def list_alternating_graphs(topology: Any) -> list[Any]:
+    """The specs of the graphs that a topology takes in turn; [] if it is not such a list."""
+    match topology:
+        case {"class": path, "params": {"graphs": [*graphs]}} if path == _PERIODIC:
+            return graphs
+    return []
+
+
 def _convert_member(value: Any) -> Any:
     """One graph of a list. Inside params, a name or a function is only built if it is a spec."""
     value = expand_short_name("topology", convert_topology(value))
@@ -83,10 +91,8 @@ def count_nodes(topology: Any, weights: Any = None) -> int | None:
             return len(build(topology))
     if hasattr(topology, "nodes") and isinstance(topology, Sized):
         return len(topology)
-    match topology:
-        case {"class": path, "params": {"graphs": [*graphs]}} if path == _PERIODIC:
-            if count := next(filter(None, map(count_nodes, graphs)), None):
-                return count
+    if count := next(filter(None, map(count_nodes, list_alternating_graphs(topology))), None):
+        return count
     matrix = _find_matrix(convert_weights(weights))
     if isinstance(matrix, list | tuple):
         return len(matrix)

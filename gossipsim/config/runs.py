@@ -64,6 +64,11 @@ class RunSpec:
         return self.labels["task"], self.labels["model"], self.labels["cell"], (self.tuned or self.labels)["optimizer"]
 
     @property
+    def communication(self) -> str:
+        """A text that is equal for runs with the same strategy and network."""
+        return to_canonical_json([self.strategy, self.network])
+
+    @property
     def earlier(self) -> tuple[RunSpec, ...]:
         """The same run with the keys that it had in format 1. Empty if they are equal to :attr:`key`."""
         forms: tuple[RunSpec, ...] = get_hook("RunSpec.earlier")(self)
@@ -116,6 +121,7 @@ class Plan:
     own_texts: dict[FilePath, bytes] = field(default_factory=dict)  # see gossipsim.execution.code_folder
     fingerprints: dict[str, dict[str, Any]] = field(default_factory=dict)  # see gossipsim.builder.fingerprints
     changes: dict[str, Any] = field(default_factory=dict)  # by key; see gossipsim.compat.revisions
+    graph_users: set[str] = field(default_factory=set)  # the `communication` of checked runs that use their graph
     study: Study | None = None  # if `selection` has "seeds" or "widen", and something is tuned
 
     @property

@@ -26,9 +26,7 @@ from rich.table import Table
 from rich.text import Text
 
 from gossipsim.config.names import shorten_paths
-from gossipsim.config.runs import Study
 from gossipsim.execution.executor import Observer
-from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.progress import (
     STATUS_STYLES,
     Estimate,
@@ -41,7 +39,6 @@ from gossipsim.execution.progress import (
     find_varying,
     format_duration,
     format_main_metric,
-    format_shared,
     format_speed,
     format_title,
     render_progress,
@@ -114,7 +111,7 @@ class Display:
     """Observer that shows progress: bars on a terminal or in a notebook, otherwise a line per finished run and, for
     long runs, a line every `HEARTBEAT` seconds.
 
-    Bars and lines name only the labels that differ between the runs; :func:`print_shared_labels` prints the others.
+    Bars and lines name only the labels that differ between the runs; the header has the others.
 
     The bars are removed before `breakpoint()` or `input()` in a run of this process uses the terminal.
 
@@ -274,40 +271,6 @@ def print_failure(console: Console, failure: Failure) -> None:
         print_plain(console, failure.traceback.rstrip())
     location = f" at {failure.where()}" if failure.where() else ""
     console.print(f"failed{location}: {failure.message}", markup=False, style="red", soft_wrap=True)
-
-
-def print_header(console: Console, experiment: Experiment, pending: Sequence[RunEntry], *, new: bool = False) -> None:
-    """Prints the number of runs, the experiment directory, and the labels that all runs share.
-
-    Args:
-        new: Whether --exp-id is of no use: with --new, or in a call from Python.
-    """
-    existing = len(experiment.entries) - len(pending)
-    note = f", {existing} already finished" if existing else ""
-    runs = f"{len(experiment.entries)} run{'s' if len(experiment.entries) > 1 else ''}"
-    print_plain(console, f"{experiment.plan.name}: {runs}{note} -> {experiment.directory}")
-    print_shared_labels(console, experiment.entries)
-    if pending and experiment.plan.study is not None:
-        print_plain(console, f"stage: {_describe_stage(experiment.plan.study)}")
-    if not (existing or new) and (suggestion := experiment.suggest_experiment()) is not None:
-        print_plain(console, suggestion)
-    if (changes := experiment.describe_changes(pending)) is not None:
-        print_plain(console, changes)
-
-
-def _describe_stage(study: Study) -> str:
-    if study.is_last_stage:
-        return "final runs of the winners"
-    if study.first_stage is None:
-        return "tuning the candidates"
-    others = "; final runs of the other winners" if study.settled else ""
-    return f"tuning further values, since a winner is at the edge of its grid{others}"
-
-
-def print_shared_labels(console: Console, entries: Sequence[RunEntry]) -> None:
-    """Prints the labels that all runs share, which progress lines and the final table leave out."""
-    if entries and (line := format_shared(entries[0].run.labels, entries[0].run.seed, _find_varying_labels(entries))):
-        print_plain(console, line)
 
 
 def print_warnings(console: Console, warnings: list[str]) -> None:

@@ -48,6 +48,9 @@ FindMore = Callable[[Sequence[RunEntry]], list[RunEntry]]
 class Executor(Protocol):
     """:class:`gossipsim.execution.local.LocalExecutor` or :class:`gossipsim.execution.torchrun.TorchrunExecutor`."""
 
+    def count(self, run: RunSpec) -> int:
+        """Number of ranks of a run."""
+
     def execute(self, entries: list[RunEntry], observer: Observer, find_more: FindMore | None = None) -> None: ...
 
 

@@ -204,12 +204,14 @@ def _check_process_count(plan: Plan, options: Options) -> list[Issue]:
     from gossipsim.execution.local import LocalExecutor
 
     largest = max(run.network["nodes"] for run in plan.runs)
-    allowed = f"the largest cell has {largest} node(s); use 1 to {largest}"
+    nodes = f"{largest} node{'s' * (largest > 1)}"
     if is_under_torchrun():
         size = int(os.environ["WORLD_SIZE"])
-        return [Issue((), f"torchrun started {size} ranks, but {allowed}")] if size > largest else []
+        remedy = f"set network.nodes to {size} or more, or lower --nproc_per_node"
+        return [Issue((), f"torchrun started {size} processes for {nodes}; {remedy}")] if size > largest else []
     if isinstance(options.processes, int) and not 1 <= options.processes <= largest:
-        return [Issue((), f"--processes {options.processes}: {allowed}")]
+        remedy = f"use at most {largest}, or raise network.nodes" if options.processes > largest else "use at least 1"
+        return [Issue((), f"--processes {options.processes} does not fit {nodes}; {remedy}")]
     return LocalExecutor(options.processes, options.jobs).device_problems(plan.runs)
 
 
@@ -542,14 +544,15 @@ def _execute_pending(
     """
     from gossipsim.builder.probe import list_jobs
     from gossipsim.execution.code_folder import store_code
-    from gossipsim.execution.display import Display, print_header, print_warnings
+    from gossipsim.execution.display import Display, print_warnings
     from gossipsim.execution.executor import FailureCollector, ObserverGroup, TotalStepsWriter
     from gossipsim.execution.experiment import Experiment
+    from gossipsim.execution.header import print_header
     from gossipsim.execution.trackers import Tracking
 
     warnings.add(experiment.warnings())
     if pending or not experiment.plan.has_next_stage:
-        print_header(console, experiment, pending, new=options.new or options.reuse)
+        print_header(console, experiment, pending, executor.count, new=options.new or options.reuse)
     if console.quiet and options.reuse and (changes := experiment.describe_changes(pending)):
         print_plain(make_console(), changes)  # like the line about reuse
     for line in filter(None, [*list_jobs(experiment.plan.runs), layout]):

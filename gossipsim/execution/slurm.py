@@ -26,8 +26,9 @@ from rich.console import Console
 
 from gossipsim.builder.inputs import watch_inputs
 from gossipsim.config import ConfigError
-from gossipsim.execution.display import Display, print_shared_labels
+from gossipsim.execution.display import Display
 from gossipsim.execution.experiment import Experiment
+from gossipsim.execution.header import print_shared_labels
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import open_tolerant_stdout

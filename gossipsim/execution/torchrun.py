@@ -81,6 +81,10 @@ class TorchrunExecutor:
         """Broadcasts a JSON value from rank 0. Collective."""
         return json.loads(self.world.broadcast_text(json.dumps(value)))
 
+    def count(self, run: RunSpec) -> int:
+        """Number of ranks of a run: all of the job."""
+        return self.transport.size
+
     def execute(self, entries: list[RunEntry], observer: Observer, find_more: FindMore | None = None) -> None:
         """Executes runs on all ranks together. An error ends the job; the rank where it occurred reports it.
 

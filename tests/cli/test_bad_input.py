@@ -261,7 +261,8 @@ def test_a_swept_mistake_names_the_entry_of_the_grid(place: Workplace) -> None:
 @pytest.mark.parametrize("processes", [5, 64])
 def test_too_many_processes_are_refused(processes: int, place: Workplace) -> None:
     lines = place.refused(config(), processes=processes)
-    assert lines == [f"--processes {processes}: the largest cell has 4 node(s); use 1 to 4"]
+    remedy = "use at most 4, or raise network.nodes" if int(processes) > 4 else "use at least 1"
+    assert lines == [f"--processes {processes} does not fit 4 nodes; {remedy}"]
 
 
 @pytest.mark.parametrize(
@@ -313,7 +314,9 @@ def test_missing_gpu_is_refused(place: Workplace, monkeypatch: pytest.MonkeyPatc
 def test_too_many_torchrun_ranks_are_refused(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {"TORCHELASTIC_RUN_ID": "x", "WORLD_SIZE": "8", "RANK": "0"}.items():
         monkeypatch.setenv(name, value)
-    assert place.refused(config()) == ["torchrun started 8 ranks, but the largest cell has 4 node(s); use 1 to 4"]
+    assert place.refused(config()) == [
+        "torchrun started 8 processes for 4 nodes; set network.nodes to 8 or more, or lower --nproc_per_node"
+    ]
 
 
 @pytest.mark.slow

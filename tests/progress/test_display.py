@@ -17,8 +17,9 @@ from typer.testing import CliRunner
 
 from gossipsim.cli import app
 from gossipsim.config import plan
-from gossipsim.execution.display import HEARTBEAT, Display, print_header, print_summary
+from gossipsim.execution.display import HEARTBEAT, Display, print_summary
 from gossipsim.execution.experiment import Experiment
+from gossipsim.execution.header import print_header
 from gossipsim.execution.progress import Estimate, Line, Overall, Pace, UnderWay, Work, render_progress
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.results import load, mean_table
@@ -165,7 +166,7 @@ SWEEP = {"network.nodes": [4], "network.topology": ["gossipsim.network.ring", "g
 def run_lines(experiment: Experiment, *, terminal: bool = False) -> list[str]:
     """The output of an experiment up to its table."""
     screen, file = console(200, terminal=terminal)
-    print_header(screen, experiment, experiment.entries, new=True)
+    print_header(screen, experiment, experiment.entries, lambda run: 1, new=True)
     display = Display(screen, experiment.entries, experiment.entries)
     for entry in experiment.entries:
         display.started(entry)
@@ -195,7 +196,7 @@ def test_shared_labels_are_printed_once(
 ) -> None:
     experiment = Experiment(plan(config(seeds=seeds) | ({"grid": sweep} if sweep else {})), Path("exp_0001"))
     labels = experiment.entries[0].run.labels
-    _, heading, *lines = run_lines(experiment, terminal=terminal)
+    _, _, heading, *lines = run_lines(experiment, terminal=terminal)
     assert heading == f"{label}: {labels['task']} / {labels['model']} / {labels['optimizer']}{shared}"
     assert lines == [f"{k}/{len(titles)} complete {title} 0.0 s" for k, title in enumerate(titles, 1)]
 

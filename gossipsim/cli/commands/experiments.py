@@ -357,6 +357,7 @@ def slurm(
     from gossipsim.config import ConfigError, plan
     from gossipsim.execution.display import print_warnings
     from gossipsim.execution.experiment import Experiment
+    from gossipsim.execution.header import describe_training
     from gossipsim.execution.local import LocalExecutor, count_required_gpus
     from gossipsim.execution.slurm import Cluster, check_cluster, submit_runs
 
@@ -374,6 +375,7 @@ def slurm(
             parameters["gpus_per_node"] = needed
         cluster = Cluster(experiment.directory, executor, parameters)
         in_job = LocalExecutor(ranks, concurrent_runs, in_process=False)
+        print_plain(make_console(), describe_training(planned, in_job.count))
         submit = partial(submit_runs, executor=in_job, cluster=cluster, job_count=job_count, runs_per_job=runs_per_job)
         raise typer.Exit(_submit_stages(experiment, submit, cluster, wait=wait))
 
@@ -418,7 +420,8 @@ def _parse_minutes(text: str) -> int:
 
 def _finish_experiment(experiment: Experiment) -> int:
     """Makes tables and report, even if jobs have failed. Returns the exit code."""
-    from gossipsim.execution.display import print_shared_labels, print_summary, print_warnings
+    from gossipsim.execution.display import print_summary, print_warnings
+    from gossipsim.execution.header import print_shared_labels
     from gossipsim.report import build, write_readme
     from gossipsim.results.selection import format_edge_warnings
 

@@ -1,0 +1,105 @@
+"""The lines above the progress of an experiment: where its results go, and what trains."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+from rich.console import Console
+
+from gossipsim.config import Plan, RunSpec
+from gossipsim.config.graphs import list_alternating_graphs
+from gossipsim.config.names import format_spec
+from gossipsim.config.runs import Study
+from gossipsim.execution.experiment import Experiment
+from gossipsim.execution.progress import find_varying, format_shared
+from gossipsim.execution.run_entry import RunEntry
+from gossipsim.execution.terminal import print_plain
+
+CountRanks = Callable[[RunSpec], int]
+
+
+def print_header(
+    console: Console, experiment: Experiment, pending: Sequence[RunEntry], count_ranks: CountRanks, *, new: bool = False
+) -> None:
+    """Prints the number of runs, the experiment directory, the network, and the labels that all runs share.
+
+    Args:
+        new: Whether --exp-id is of no use: with --new, or in a call from Python.
+    """
+    existing = len(experiment.entries) - len(pending)
+    note = f", {existing} already finished" if existing else ""
+    runs = f"{len(experiment.entries)} run{'s' if len(experiment.entries) > 1 else ''}"
+    print_plain(console, f"{experiment.plan.name}: {runs}{note} -> {experiment.directory}")
+    print_plain(console, describe_training(experiment.plan, count_ranks))
+    print_shared_labels(console, experiment.entries)
+    if pending and experiment.plan.study is not None:
+        print_plain(console, f"stage: {_describe_stage(experiment.plan.study)}")
+    if not (existing or new) and (suggestion := experiment.suggest_experiment()) is not None:
+        print_plain(console, suggestion)
+    if (changes := experiment.describe_changes(pending)) is not None:
+        print_plain(console, changes)
+
+
+def _describe_stage(study: Study) -> str:
+    if study.is_last_stage:
+        return "final runs of the winners"
+    if study.first_stage is None:
+        return "tuning the candidates"
+    others = "; final runs of the other winners" if study.settled else ""
+    return f"tuning further values, since a winner is at the edge of its grid{others}"
+
+
+def print_shared_labels(console: Console, entries: Sequence[RunEntry]) -> None:
+    """Prints the labels that all runs share, which progress lines and the final table leave out."""
+    varying = find_varying([(entry.run.labels, entry.run.seed) for entry in entries])
+    if entries and (line := format_shared(entries[0].run.labels, entries[0].run.seed, varying)):
+        print_plain(console, line)
+
+
+def describe_training(plan: Plan, count_ranks: CountRanks) -> str:
+    """The network of a checked plan, such as "8 nodes on 2 processes, ring, LocalThenGossip"."""
+    runs = {run.communication: run for run in plan.runs}
+    nodes = _format_count({run.network["nodes"] for run in runs.values()}, "node", "nodes")
+    processes = _format_count(set(map(count_ranks, runs.values())), "process", "processes")
+    parts = [f"{nodes} on {processes}"]
+    topologies = [run.network["topology"] for key, run in runs.items() if key in plan.graph_users]
+    if topologies:
+        parts.append(_name_or_count(map(_name_topology, topologies), "topologies"))
+    if any(run.network["nodes"] > 1 for run in runs.values()):
+        parts.append(_name_or_count((_name_strategy(run) for run in runs.values()), "strategies"))
+    return ", ".join(parts)
+
+
+def _format_count(counts: Collection[int], singular: str, plural: str) -> str:
+    if len(counts) > 1:
+        return f"{min(counts)} to {max(counts)} {plural}"
+    (count,) = counts
+    return f"{count} {singular if count == 1 else plural}"
+
+
+def _name_or_count(names: Iterable[str], plural: str) -> str:
+    distinct = set(names)
+    return distinct.pop() if len(distinct) == 1 else f"{len(distinct)} {plural}"
+
+
+def _name_topology(spec: Mapping[str, Any]) -> str:
+    if graphs := list_alternating_graphs(spec):
+        return f"alternating between {_join_names(graphs)}"
+    return _name_part(spec)
+
+
+def _join_names(graphs: Sequence[Any]) -> str:
+    names = [_name_part(graph) for graph in graphs]
+    return " and ".join(names) if len(set(names)) == len(names) == 2 else f"{len(names)} graphs"
+
+
+def _name_strategy(run: RunSpec) -> str:
+    """The candidates of a tuned strategy are one strategy."""
+    return _name_part(run.strategy | {"params": {}} if run.tuned else run.strategy)
+
+
+def _name_part(spec: Mapping[str, Any]) -> str:
+    """The name that the user has given, or else the class with its params."""
+    has_own_name = spec.get("name") != str(spec["class"]).rpartition(".")[2]
+    return format_spec(spec if has_own_name else {**spec, "name": None})

@@ -1,0 +1,35 @@
+"""The header names the nodes, the processes, the graph and the strategy."""
+
+import pytest
+
+from gossipsim.builder.preflight import preflight
+from gossipsim.config import plan
+from gossipsim.execution.header import describe_training
+from tests.helpers import config
+
+LOCAL = {"class": "LocalThenGossip", "params": {"local_steps": 2}}
+
+
+@pytest.mark.parametrize(
+    ("settings", "ranks", "line"),
+    [
+        ({"network": {"nodes": 8}}, 2, "8 nodes on 2 processes, ring, LocalThenGossip"),
+        ({"network": {"nodes": 1}}, 1, "1 node on 1 process"),
+        ({"strategy": "FedAvg"}, 1, "4 nodes on 1 process, FedAvg"),
+        ({"strategy": LOCAL}, 1, "4 nodes on 1 process, ring, LocalThenGossip(local_steps=2)"),
+        (
+            {"network": {"nodes": 4, "topology": ["ring", "complete"]}},
+            1,
+            "4 nodes on 1 process, alternating between ring and complete, LocalThenGossip",
+        ),
+        (
+            {"grid": {"network.nodes": [2, 4], "network.topology": ["ring", "star"], "strategy": [LOCAL, "FedAvg"]}},
+            2,
+            "2 to 4 nodes on 2 processes, 2 topologies, 2 strategies",
+        ),
+    ],
+)
+def test_header_says_what_trains(settings, ranks, line):
+    planned = plan(config() | {"network": {"nodes": 4}} | settings)
+    preflight(planned)
+    assert describe_training(planned, lambda run: ranks) == line
