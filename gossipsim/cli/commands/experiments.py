@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
     from gossipsim.execution.experiment import Experiment
+    from gossipsim.execution.header import CountRanks
     from gossipsim.execution.progress import Snapshot
     from gossipsim.execution.slurm import Cluster
 
@@ -357,7 +358,6 @@ def slurm(
     from gossipsim.config import ConfigError, plan
     from gossipsim.execution.display import print_warnings
     from gossipsim.execution.experiment import Experiment
-    from gossipsim.execution.header import describe_training
     from gossipsim.execution.local import LocalExecutor, count_required_gpus
     from gossipsim.execution.slurm import Cluster, check_cluster, submit_runs
 
@@ -375,17 +375,22 @@ def slurm(
             parameters["gpus_per_node"] = needed
         cluster = Cluster(experiment.directory, executor, parameters)
         in_job = LocalExecutor(ranks, concurrent_runs, in_process=False)
-        print_plain(make_console(), describe_training(planned, in_job.count))
         submit = partial(submit_runs, executor=in_job, cluster=cluster, job_count=job_count, runs_per_job=runs_per_job)
-        raise typer.Exit(_submit_stages(experiment, submit, cluster, wait=wait))
+        raise typer.Exit(_submit_stages(experiment, submit, cluster, in_job.count, wait=wait))
 
 
 def _submit_stages(
-    experiment: Experiment, submit: Callable[[Experiment], list[Any]], cluster: Cluster, *, wait: bool
+    experiment: Experiment,
+    submit: Callable[[Experiment], list[Any]],
+    cluster: Cluster,
+    count_ranks: CountRanks,
+    *,
+    wait: bool,
 ) -> int:
     """Submits the runs of an experiment, and those of a study stage by stage. Returns the exit code."""
     from gossipsim.execution.display import print_warnings
     from gossipsim.execution.experiment import Experiment
+    from gossipsim.execution.header import describe_training
     from gossipsim.execution.study import plan_next_stage
     from gossipsim.results import load
     from gossipsim.results.states import FINAL_STATES
@@ -393,6 +398,7 @@ def _submit_stages(
     submitted = submit(experiment)
     ids = ", ".join(job.job_id for job in submitted) or "none; every run has a result"
     typer.echo(f"{experiment.plan.name}: jobs {ids} -> {experiment.directory}")
+    typer.echo(describe_training(experiment.plan, count_ranks))
     if not wait:
         typer.echo(f"when all jobs have ended, run: gossipsim report {experiment.directory}")
         return OK
@@ -402,7 +408,7 @@ def _submit_stages(
     if experiment.plan.has_next_stage and all(entry.status() in FINAL_STATES for entry in experiment.entries):
         planned, warnings = plan_next_stage(experiment.plan, load(experiment.directory))
         print_warnings(make_console(), [*map(str, warnings)])
-        return _submit_stages(Experiment(planned, experiment.directory), submit, cluster, wait=True)
+        return _submit_stages(Experiment(planned, experiment.directory), submit, cluster, count_ranks, wait=True)
     with experiment.hold_lock() if experiment.plan.study else nullcontext():  # marks a whole study as finished
         return _finish_experiment(experiment)
 
