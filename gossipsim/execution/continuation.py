@@ -202,7 +202,7 @@ def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> Non
         return
     assert facts.epoch_length is not None
     total = trainer.total(facts.epoch_length)
-    snapshots = trainer.snapshots(objects.algorithm.nodes, facts.epoch_length)
+    snapshots = trainer.snapshots(objects.algorithm.nodes, facts.epoch_length, parameters=facts.optimizer.parameters)
     for source in shorter:
         stored = read_stored_run(source)
         if stored is None:  # its experiment has been deleted since it was chosen

@@ -95,7 +95,7 @@ class ActiveRun:
         schedule = RecordSchedule(
             trainer.frequencies,
             trainer.evaluation_length(epoch_length),
-            trainer.snapshots(self.nodes.world.nodes, epoch_length),
+            trainer.snapshots(self.nodes.world.nodes, epoch_length, parameters=self.nodes.layout.d),
             trainer.list_evaluation_fields(),
         )
         return RecordWriter(

@@ -43,6 +43,12 @@ MAX_SNAPSHOT_NODES = 256
 MAX_SNAPSHOTS = 100
 """Maximum number of evenly spaced snapshots, and of further ones at evaluations."""
 
+LARGE_MODEL_PARAMETERS, LARGE_MODEL_SPACING = 1_000_000, 16
+"""With more parameters, snapshots between evaluations are at least this many steps apart.
+
+Such rows outgrow the cache, and their mean and distances then cost about as much as a round.
+"""
+
 ONLY_AT_ENDS = 1 << 62
 """Steps between snapshots if only the first and the last step have one: a power of two that no run reaches."""
 
@@ -148,8 +154,9 @@ def is_recording_off(frequencies: Mapping[str, int], evaluation: int | None, tot
 class Snapshots:
     """The steps with a snapshot: each node's distance to the mean, and at evaluations its own metrics.
 
-    They depend only on the length of the run, so they are the same for any number of processes. Distances between
-    snapshots are powers of two, so a shorter run has all snapshots of a longer one up to its end.
+    They depend only on the length of the run and the size of the model, so they are the same for any number of
+    processes. Distances between snapshots are powers of two, so a shorter run has all snapshots of a longer one up to
+    its end.
 
     Attributes:
         every: Steps between snapshots; 0 means never.
@@ -168,6 +175,7 @@ class Snapshots:
         total: int,
         evaluation: int | None,
         requested: int | None,
+        parameters: int = 0,
         doubling: bool = True,
         between_evaluations: bool = True,
     ) -> Snapshots:
@@ -178,6 +186,7 @@ class Snapshots:
             total: Steps of the run.
             evaluation: Steps between evaluations, or LOG_SPACED; None without any between start and end.
             requested: Steps between snapshots as set in `log`, if they are.
+            parameters: Length of a row.
             doubling: Round distances up to powers of two. False restores the steps of runs whose checkpoints do not
                 contain them.
             between_evaluations: Whether steps without an evaluation have snapshots, even if none are requested.
@@ -195,7 +204,12 @@ class Snapshots:
         evaluations = evaluation or 0
         if evaluations > 0:
             evaluations *= spacing(-(-total // (evaluations * MAX_SNAPSHOTS)))
-        return cls(spacing(-(-total // MAX_SNAPSHOTS)) if between_evaluations else ONLY_AT_ENDS, evaluations)
+        if not between_evaluations:
+            return cls(ONLY_AT_ENDS, evaluations)
+        every = spacing(-(-total // MAX_SNAPSHOTS))
+        if parameters > LARGE_MODEL_PARAMETERS:
+            every = max(every, LARGE_MODEL_SPACING)
+        return cls(every, evaluations)
 
     def __bool__(self) -> bool:
         return self.every > 0

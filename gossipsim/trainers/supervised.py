@@ -273,8 +273,8 @@ class SupervisedTrainer:
         """Steps of the run."""
         return self.steps if self.steps is not None else (self.epochs or 0) * epoch_length
 
-    def snapshots(self, nodes: int, epoch_length: int, *, doubling: bool = True) -> Snapshots:
-        """The steps with a snapshot in nodes.jsonl; for `doubling` see :meth:`Snapshots.plan`."""
+    def snapshots(self, nodes: int, epoch_length: int, *, parameters: int = 0, doubling: bool = True) -> Snapshots:
+        """The steps with a snapshot in nodes.jsonl; for the options see :meth:`Snapshots.plan`."""
         total, every = self.total(epoch_length), self.evaluation_length(epoch_length)
         is_quiet = self.is_light or (doubling and is_recording_off(self.frequencies, every, total))
         return Snapshots.plan(
@@ -282,6 +282,7 @@ class SupervisedTrainer:
             total=total,
             evaluation=every,
             requested=self.snapshots_every,
+            parameters=parameters,
             doubling=doubling,
             between_evaluations=not is_quiet,
         )

@@ -83,6 +83,15 @@ def test_snapshots_are_thinned_to_at_most_a_hundred(nodes, options, expected):
     assert SupervisedTrainer(**{"steps": 800, "eval_every": 3} | options).snapshots(nodes, 1) == Snapshots(*expected)
 
 
+@pytest.mark.parametrize(
+    ("parameters", "options", "every"),
+    [(10**6, {}, 1), (10**6 + 1, {}, 16), (10**7, {"steps": 6400}, 64), (10**7, {"log": {"nodes": 2}}, 2)],
+)
+def test_large_models_have_fewer_snapshots_unless_they_are_requested(parameters, options, every):
+    trainer = SupervisedTrainer(**{"steps": 50, "eval_every": 25} | options)
+    assert trainer.snapshots(4, 1, parameters=parameters).every == every
+
+
 def test_snapshots_are_a_subset_if_their_periods_are_multiples():
     assert Snapshots(8, 0).is_subset_of(Snapshots(4, 0))
     assert not Snapshots(4, 0).is_subset_of(Snapshots(8, 0))
