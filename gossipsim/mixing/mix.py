@@ -34,6 +34,7 @@ from gossipsim.network import Collective, Mask, Matrix, as_matrix, rows_sent
 from gossipsim.network.clock import Seconds
 from gossipsim.utils.streams import draws
 from gossipsim.world import IncomingRows
+from gossipsim.world.columns import is_long
 
 
 class Mix(MixState):
@@ -195,10 +196,10 @@ class Mix(MixState):
         if isinstance(message, Compressed) and message.payloads is not None:
             exchange.arriving = receive_rows(self.world, plan, message)  # the payloads travel, and receivers decode
         elif plan.sends or plan.receives:
-            if overlaps or by_node is not None or not self.world.transport.uses_network:
+            if overlaps or by_node is not None or not (self.world.transport.uses_network or is_long(X)):
                 exchange.arriving = receive_rows(self.world, plan, X)
             else:
-                # Each row from a network would take the memory of a model. With nothing to overlap, `finish` sends and
+                # Each row in transit would take the memory of a model. With nothing to overlap, `finish` sends and
                 # adds the rows part by part.
                 exchange.unsent_in = self.world
         return exchange

@@ -65,6 +65,7 @@ from gossipsim.trainers.model_metrics import (
 )
 from gossipsim.trainers.presence import Presence
 from gossipsim.utils.streams import generator
+from gossipsim.world.columns import allocate_like
 
 MAX_DIFFERENCES = 1 << 20
 """Maximum size of the differences from the mean that are in memory at a time, in numbers."""
@@ -633,9 +634,9 @@ class Evaluator:
         if self.plan.personal:
             return self._measure_part(mean, self.plan.personal, shared=True)
         max_rows = max(1, MAX_DIFFERENCES // max(len(mean), 1))
-        if len(self.nodes.X) <= max_rows:
+        if self.nodes.X.numel() <= MAX_DIFFERENCES:
             return self._gather_per_node(torch.linalg.vector_norm(self.nodes.X - mean, dim=1))
-        scratch = mean.new_empty(max_rows, len(mean))  # malloc would not reuse a new one for each part
+        scratch = allocate_like(mean, max_rows, len(mean))  # malloc would not reuse a new one for each part
         differences = (torch.sub(rows, mean, out=scratch[: len(rows)]) for rows in torch.split(self.nodes.X, max_rows))
         return self._gather_per_node(torch.cat([torch.linalg.vector_norm(rows, dim=1) for rows in differences]))
 

@@ -1,7 +1,11 @@
 """Reuse of freed memory in glibc's allocator."""
 
 import ctypes
+import mmap
 import sys
+
+MAX_REUSED_BYTES = 32 << 20
+"""By default, glibc takes larger blocks from the system every time."""
 
 
 def warm_up_allocator() -> None:
@@ -27,7 +31,7 @@ def keep_freed_memory() -> None:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None) if sys.platform == "linux" else None
     if mallopt is not None:
         if not mallopt(m_mmap_threshold, 1 << 30):
-            mallopt(m_mmap_threshold, 32 << 20)  # the most that old versions accept
+            mallopt(m_mmap_threshold, MAX_REUSED_BYTES)  # the most that old versions accept
         mallopt(m_trim_threshold, max_kept_bytes)
 
 
@@ -39,3 +43,14 @@ def release_freed_memory() -> None:
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # glibc only
     if trim is not None:
         trim(0)
+
+
+def request_huge_pages(address: int, nbytes: int) -> None:
+    """Asks Linux for huge pages in a new block that is too large to be reused, as numpy does for its arrays.
+
+    Otherwise, the page faults of the first write take several times as long as the write itself.
+    """
+    if nbytes >= MAX_REUSED_BYTES and sys.platform == "linux":
+        skipped = -address % mmap.PAGESIZE
+        start = ctypes.c_void_p(address + skipped)
+        ctypes.CDLL(None).madvise(start, ctypes.c_size_t(nbytes - skipped), mmap.MADV_HUGEPAGE)

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
-from gossipsim.world.columns import get_sum_dtype, split_columns, split_message
+from gossipsim.world.columns import allocate_like, get_sum_dtype, is_long, split_columns, split_message
 from gossipsim.world.transport import Begin, Messages, Transfer, Transport
 
 if TYPE_CHECKING:
@@ -95,21 +95,29 @@ class Collectives:
         senders = [rank for rank, count in enumerate(counts) if count]
         row_bytes = X.shape[1] * X.element_size()
         by_columns = max(counts) == 1 and len(senders) > 1 and row_bytes >= MIN_BLOCK_BYTES * len(senders)
+        total = allocate_like(X, X.shape[1])
         if everywhere and by_columns and self._transport.uses_network:
-            total = X.new_empty(X.shape[1])
             for part in split_message(X):
                 self._sum_by_columns(X[:, part], senders, scaling, total[part])
             return total
         if get_sum_dtype(X.dtype) != X.dtype:
-            rows = self.gather_rows(X, counts, senders[-1:])
-            total = sum_in_order(rows, scaling) if len(rows) else X.new_zeros(X.shape[1])
+            total.zero_()
+            for part in split_message(X, sum(counts)):
+                rows = self.gather_rows(X[:, part], counts, senders[-1:])
+                if len(rows):
+                    sum_in_order(rows, scaling, out=total[part])
             if everywhere:
                 self.broadcast(total, senders[-1])
             return total
         if scaling.weights is not None:
             first = sum(counts[: self._rank])
             scaling = scaling._replace(weights=scaling.weights[first : first + len(X)])
-        return self._sum_as_chain(X, senders, scaling, everywhere=everywhere)
+        if self._transport.uses_network or not is_long(X):
+            self._sum_as_chain(X, senders, scaling, total, everywhere=everywhere)
+            return total
+        for part in split_message(X):  # shared memory keeps a copy of each message
+            self._sum_as_chain(X[:, part], senders, scaling, total[part], everywhere=everywhere)
+        return total
 
     def gather_rows(self, X: Tensor, counts: Sequence[int], receivers: Sequence[int]) -> Tensor:
         """The rows X (n, d) of all ranks in order, on the receivers. Other ranks get no rows."""
@@ -179,9 +187,10 @@ class Collectives:
 
         return send_in_turns
 
-    def _sum_as_chain(self, X: Tensor, senders: Sequence[int], scaling: Scaling, *, everywhere: bool) -> Tensor:
+    def _sum_as_chain(
+        self, X: Tensor, senders: Sequence[int], scaling: Scaling, total: Tensor, *, everywhere: bool
+    ) -> None:
         """`scaling` has the weights of this rank's rows."""
-        total = X.new_empty(X.shape[1]) if len(X) or everywhere else X.new_zeros(X.shape[1])
         chunks, last = self._split_columns(total), senders[-1]
         pipelined = everywhere and (len(chunks) > 1 or self._is_aside)
         if len(X):
@@ -204,7 +213,6 @@ class Collectives:
             self.broadcast(total, last)
         if not everywhere and self._rank != last:
             total.zero_()
-        return total
 
     def _relay(self, chunks: Sequence[Tensor], source: int | None, process: Callable[[int], int | None]) -> None:
         """Receives each chunk from `source`, and sends it to the rank that `process` returns for its index."""
@@ -260,7 +268,7 @@ class BackgroundExchange(Generic[T]):
 
 def sum_in_order(X: Tensor, scaling: Scaling = PLAIN_SUM, out: Tensor | None = None) -> Tensor:
     """The sum (d,) of at least one row (n, d), started from the first. It is written to a contiguous `out` if given."""
-    total = X.new_empty(X.shape[1]) if out is None else out
+    total = allocate_like(X, X.shape[1]) if out is None else out
     dtype = get_sum_dtype(X.dtype)
     if dtype == X.dtype:
         _add_rows(total.fill_(_ZERO), X, scaling.weights)

@@ -7,6 +7,8 @@ import math
 import torch
 from torch import Tensor
 
+from gossipsim.utils.allocator import request_huge_pages
+
 BLOCK_NUMBERS = {"cpu": 1 << 17, "cuda": 1 << 23}
 """Numbers in a block: few enough for a CPU's cache, and enough for a GPU's kernel to outlast its launch."""
 
@@ -28,6 +30,14 @@ def get_sum_dtype(dtype: torch.dtype) -> torch.dtype:
     return torch.float32 if dtype in (torch.bfloat16, torch.float16) else dtype
 
 
+def allocate_like(X: Tensor, *shape: int) -> Tensor:
+    """`X.new_empty(shape)`, for a temporary tensor that can have the size of a large model."""
+    tensor = X.new_empty(shape)
+    if tensor.is_cpu:
+        request_huge_pages(tensor.data_ptr(), tensor.nbytes)
+    return tensor
+
+
 def split_columns(X: Tensor, rows: int | None = None) -> list[slice]:
     """The blocks of columns of X (d,) or (n, d), for arithmetic.
 
@@ -41,10 +51,19 @@ def split_columns(X: Tensor, rows: int | None = None) -> list[slice]:
     return _slice_columns(columns, width)
 
 
-def split_message(X: Tensor) -> list[slice]:
-    """The parts in which rows (n, d) travel over a network. They do not depend on n, so all ranks have the same."""
+def is_long(X: Tensor) -> bool:
+    """Whether rows (n, d) travel in several parts."""
+    return X.shape[1] * X.element_size() >= 2 * MIN_PART_BYTES
+
+
+def split_message(X: Tensor, rows: int = 1) -> list[slice]:
+    """The parts in which rows (n, d) travel. They do not depend on n, so all ranks have the same.
+
+    Args:
+        rows: Number of rows whose parts one rank holds at a time, if that grows with the number of nodes.
+    """
     columns = X.shape[1]
-    count = max(1, min(MAX_PARTS, columns * X.element_size() // MIN_PART_BYTES))
+    count = max(1, min(rows * MAX_PARTS, rows * columns * X.element_size() // MIN_PART_BYTES))
     return _slice_columns(columns, max(1, math.ceil(columns / count)))
 
 

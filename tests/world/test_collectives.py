@@ -99,6 +99,7 @@ def list_inexact_16_bit_means(transport):
 
 @pytest.mark.slow
 def test_means_of_16_bit_rows_are_rounded_once_and_travel_in_16_bits(monkeypatch):
+    monkeypatch.setattr(columns, "MIN_PART_BYTES", ROW_BYTES // 2)
     monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
     inexact, sent = zip(*on_ranks(3, list_inexact_16_bit_means), strict=True)
     assert inexact == ([], [], [])
@@ -123,11 +124,17 @@ def compare_exchanges_in_parts(transport):
     return results
 
 
-@pytest.mark.slow
-def test_rows_that_travel_in_parts_keep_their_bits_and_their_traffic(monkeypatch):
-    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+@pytest.mark.parametrize("way", ["shared", pytest.param("gloo", marks=pytest.mark.slow)])
+def test_rows_that_travel_in_parts_keep_their_bits_and_their_traffic(monkeypatch, way):
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", way)
     monkeypatch.setattr(columns, "MIN_PART_BYTES", ROW_BYTES // 5)
     assert on_ranks(3, compare_exchanges_in_parts) == 3 * [2 * [[True, True, 2.0]]]
+
+
+@pytest.mark.slow
+def test_sums_in_parts_are_exact_through_shared_memory(monkeypatch):
+    monkeypatch.setattr(columns, "MIN_PART_BYTES", ROW_BYTES // 5)
+    assert all(exact for results in on_ranks(RANKS, compare_means) for exact, _ in results.values())
 
 
 @pytest.mark.slow
