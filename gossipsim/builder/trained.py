@@ -40,13 +40,16 @@ from gossipsim.nodes import NodeConfig, RowLayout
 from gossipsim.objects.replicas import forget_original
 from gossipsim.results import Run, read_json, run_to_experiment, write_json
 from gossipsim.results.archive import is_from_archive
+from gossipsim.results.cells import find_parameters
 from gossipsim.results.metrics import PERSONAL_SPREAD
 from gossipsim.spec import BuildError, build, importing_from, is_spec
 from gossipsim.tasks.special_tokens import set_special_tokens
 from gossipsim.tasks.tokenizers import load_tokenizer
 from gossipsim.trainers.buffers import (
+    ATTRIBUTE_PREFIX,
     BEST_NODES_PREFIX,
     BEST_PREFIX,
+    BUFFER_PREFIX,
     SERVER_PREFIX,
     Arrays,
     compute_first_and_mean,
@@ -57,6 +60,7 @@ from gossipsim.trainers.buffers import (
 )
 from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.trainers.interface import TrainerConfig
+from gossipsim.trainers.node_arrays import read_rows
 from gossipsim.utils.sharing import is_peft_model
 from gossipsim.world import World
 
@@ -68,20 +72,21 @@ def load_trained_model(run: Run, node: int | None, best: bool = False) -> nn.Mod
     """See :meth:`gossipsim.results.Run.model`."""
     if is_from_archive(run.directory):
         raise FileNotFoundError("an archive has no parameters; load the folder of the experiment, or train it again")
-    rows, has_nodes = run.parameters(), keeps_nodes(run.spec["trainer"])
+    path = find_parameters(run)
+    has_nodes = keeps_nodes(run.spec["trainer"])
     if node is not None and not has_nodes:
         raise ValueError(f"node {node}: this run has stored only the mean model, because keep_nodes is false")
-    if node is not None and not 0 <= node < len(rows):
-        raise ValueError(f"node {node}: the run has the nodes 0 to {len(rows) - 1}")
-    with np.load(run.directory / "parameters.npz", allow_pickle=False) as stored:
+    if node is not None and not 0 <= node < run.summary["nodes"]:
+        raise ValueError(f"node {node}: the run has the nodes 0 to {run.summary['nodes'] - 1}")
+    with np.load(path, allow_pickle=False) as stored:
         prefix = _choose_prefix(stored.files, node, best=best)
-        names = [name for name in stored if name.startswith(prefix) and name != "params"]
+        names = [name for name in stored if name.startswith((prefix + BUFFER_PREFIX, prefix + ATTRIBUTE_PREFIX))]
         arrays = {name.removeprefix(prefix): stored[name] for name in names}
     if node is None:
         _warn_about_mean(run, has_nodes=has_nodes)
         node = 0 if prefix or not has_nodes else None  # a single model is stored as one row
     with rebuilding(run):
-        return _load_model(run, torch.from_numpy(arrays.get("params", rows)), arrays, node)
+        return _load_model(run, read_rows(path, f"{prefix}params"), arrays, node)
 
 
 def _choose_prefix(names: list[str], node: int | None, *, best: bool) -> str:
@@ -134,25 +139,34 @@ def _describe_remedy(run: Run, problem: str) -> str:
     return f"{location}; if you trust it, repeat the call after: import sys; sys.path.insert(0, {str(folder)!r})"
 
 
-def _load_model(run: Run, rows: torch.Tensor, arrays: Arrays, node: int | None) -> nn.Module:
+def _load_model(run: Run, rows: Iterator[torch.Tensor], arrays: Arrays, node: int | None) -> nn.Module:
     recipe, model = _build_verified(run)
     if node and recipe.init == "independent":
         model = recipe.initial_model(node)
     forget_original(model)
     byzantine = set(run.spec["network"].get("byzantine", {}).get("nodes", ()))
-    nodes = [k for k in range(len(rows)) if k not in byzantine] if node is None else [node]
+    nodes = [k for k in range(run.summary["nodes"]) if k not in byzantine] if node is None else [node]
     layout, node_buffers = RowLayout(model), [read_node_buffers(arrays, k) for k in nodes]
     if layout.frozen and len(nodes) > 1 and recipe.init == "independent":  # what came with the model is not stored
         node_buffers = [
             layout.buffers_of(recipe.initial_model(k)) | buffers for k, buffers in zip(nodes, node_buffers, strict=True)
         ]
-    row = World(len(nodes)).mean(rows[nodes] if byzantine else rows) if node is None else rows[node]
+    row = _average_rows(rows, set(nodes))
     with torch.no_grad():
         for p, view in zip((p for p in model.parameters() if p.requires_grad), layout.views(row), strict=True):
             p.copy_(view)
         _restore_node_buffers(model, layout, node_buffers)
     restore_attributes(model, read_node_attributes(arrays, node or 0))
     return model.eval()
+
+
+def _average_rows(rows: Iterator[torch.Tensor], nodes: set[int]) -> torch.Tensor:
+    """The mean of the rows of some nodes, added in their order as in training."""
+    chosen = (row for node, row in enumerate(rows) if node in nodes)
+    total = next(chosen)
+    for row in chosen:
+        total += row
+    return total.div_(len(nodes))
 
 
 def _build_verified(run: Run) -> tuple[NodeConfig, nn.Module]:

@@ -139,15 +139,7 @@ class Run:
         Raises:
             FileNotFoundError: if the run has no result, or comes from the user's own loop.
         """
-        if self.own_loop:
-            raise FileNotFoundError(
-                f"{self.directory}: gs.Decentralized stores records, but no parameters; save the model in your script, "
-                "for example with torch.save inside `with gossip.mean_model():`"
-            )
-        path = self.directory / "parameters.npz"
-        if not path.exists():
-            raise FileNotFoundError(f"{path}: no final parameters; the status of this run is {self.status!r}")
-        with np.load(path, allow_pickle=False) as archive:
+        with np.load(find_parameters(self), allow_pickle=False) as archive:
             rows: NDArray[Any] = archive["params"]
         return rows
 
@@ -396,3 +388,16 @@ def has_records_within_rounds(runs: Iterable[Run]) -> bool:
 def count_incomplete_plotted(cells: Iterable[Cell]) -> int:
     """The number of runs that have a curve although they are not complete."""
     return sum(len(cell.plotted) for cell in cells if not cell.complete)
+
+
+def find_parameters(run: Run) -> Path:
+    """The path of a run's parameters.npz. Raises FileNotFoundError with the reason if it has none."""
+    if run.own_loop:
+        raise FileNotFoundError(
+            f"{run.directory}: gs.Decentralized stores records, but no parameters; save the model in your script, "
+            "for example with torch.save inside `with gossip.mean_model():`"
+        )
+    path = run.directory / "parameters.npz"
+    if not path.exists():
+        raise FileNotFoundError(f"{path}: no final parameters; the status of this run is {run.status!r}")
+    return path

@@ -164,6 +164,13 @@ class ActiveRun:
             **self.timer.state_dict(),
         }
 
+    def node_states(self) -> list[Tree]:
+        """The state of each hosted node between two rounds."""
+        trees = self.nodes.node_states()
+        if self.callbacks.watcher is not None:
+            self.callbacks.watcher.add_node_models(trees)
+        return trees
+
     def load_state_dict(self, shared: Tree, nodes: list[Tree]) -> None:
         """Restores :meth:`state_dict` and the hosted nodes. Checkpoints of earlier releases lack some entries."""
         runner = self.loop.runner
@@ -183,5 +190,7 @@ class ActiveRun:
         self.divergence.origin = shared["diverged"]
         self.divergence.start_loss = shared.get("start_loss", math.inf)
         self.callbacks.load_state_dict(shared)
+        if self.callbacks.watcher is not None:
+            self.callbacks.watcher.load_node_models(shared["watch"], dict(zip(self.nodes.ids, nodes, strict=True)))
         self.timer.traffic.resume(shared.get("real_traffic", {}))
         self.timer.load_state_dict(shared)

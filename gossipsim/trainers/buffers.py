@@ -13,7 +13,6 @@ from gossipsim.mixing.averaging import average_masked
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.buffers import join_buffers, view_as_real
-from gossipsim.trainers.checkpoints import gather_state
 from gossipsim.world import World
 
 BUFFER_PREFIX = "beside."
@@ -34,25 +33,15 @@ SERVER_PREFIX = "server."
 Arrays = dict[str, NDArray[Any]]
 
 
-def gather_buffer_arrays(nodes: Nodes) -> Arrays:
-    """The arrays for parameters.npz, on rank 0; empty on other ranks. Collective.
+def list_stored_buffers(nodes: Nodes) -> list[dict[str, torch.Tensor]]:
+    """The buffers of each hosted node, by their names in parameters.npz.
 
-    Shapes are (N, ...), or (1, ...) if all nodes have the same values. Frozen parameters are included only if they
-    differ from those that the model is created with.
+    Frozen parameters are included only if they differ from those that the model is created with.
     """
     if not nodes.layout.buffers_of(nodes.template):
-        return {}
-    packed = gather_state(nodes.world, [tree["buffers"] for tree in nodes.engine.node_states()])
-    if packed is None:
-        return {}
-    by_node, arrays = packed.trees(), {}
-    for name, first in by_node[0].items():
-        values = [buffers.get(name) for buffers in by_node]
-        if all(value is not None and value.shape == first.shape for value in values):
-            same = all(torch.equal(value, first) for value in values)
-            rows = torch.stack(values[:1] if same else values)
-            arrays[f"{BUFFER_PREFIX}{name}"] = _to_array(rows)
-    return arrays
+        return [{}] * len(nodes)
+    by_node = [tree["buffers"] for tree in nodes.engine.node_states()]
+    return [{f"{BUFFER_PREFIX}{name}": value for name, value in buffers.items()} for buffers in by_node]
 
 
 def model_to_arrays(tensors: Mapping[str, torch.Tensor], prefix: str = "") -> Arrays:

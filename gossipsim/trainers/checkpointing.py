@@ -30,6 +30,7 @@ from gossipsim.trainers.timing import RunTimer
 from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable
 from gossipsim.world import PeerLost, is_stop_requested
 from gossipsim.world.launcher import Emit
+from gossipsim.world.pieces import exhausting
 
 POLL_SECONDS = 0.2
 """Approximate time between two polls of rank 0."""
@@ -58,8 +59,11 @@ class Resumable(Protocol):
     def state_dict(self) -> Tree:
         """The state that is identical on all processes, and the recorder's files on rank 0. Collective."""
 
+    def node_states(self) -> list[Tree]:
+        """The state of each hosted node."""
+
     def load_state_dict(self, shared: Tree, nodes: list[Tree]) -> None:
-        """Restores a state returned by :meth:`state_dict`, with the states of the hosted nodes."""
+        """Restores the results of :meth:`state_dict` and :meth:`node_states`."""
 
 
 class Checkpointing:
@@ -185,7 +189,7 @@ class Checkpointing:
         started, nodes = time.monotonic(), run.nodes
         try:
             shared = PackedTrees.of([run.state_dict()])
-            rows = gather_state(nodes.world, nodes.node_states())
+            states = gather_state(nodes.world, run.node_states())
         except Unsaveable as error:
             if due:
                 self._frequency = None
@@ -198,9 +202,10 @@ class Checkpointing:
                 raise
             return
         try:
-            self._emit({"saving": True, "durable": due})
-            if rows is not None:
-                self._folder.write(Checkpoint(nodes.step, run.mix.round, shared, rows), durable=due)
+            with exhausting(states.pieces):
+                self._emit({"saving": True, "durable": due})
+                if nodes.world.rank == 0:
+                    self._folder.write(Checkpoint(nodes.step, run.mix.round, shared, states), durable=due)
         except OSError as error:
             self._notify(run, note=f"no checkpoint at step {nodes.step}: {error}")
         frequency.record_save(nodes.step, time.monotonic() - started)

@@ -1,6 +1,7 @@
 """Checkpoints: the state of a run on disk, stored per node, so that any number of processes can read it.
 
-States are converted to bytes without pickle, and stored in files with checksums.
+States are converted to bytes without pickle, and stored in files with checksums. Rank 0 writes and reads the states of
+the nodes piece by piece, so it never holds those of other ranks.
 """
 
 from __future__ import annotations
@@ -10,12 +11,13 @@ import json
 import re
 import shutil
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
+import numpy as np
 import torch
 
 from gossipsim.results import (
@@ -26,12 +28,13 @@ from gossipsim.results import (
     wrap_write_errors,
     write_json,
 )
-from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable, unflatten_tree
+from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable, flatten_tree, unflatten_tree, view_bytes
 from gossipsim.world import World
+from gossipsim.world.pieces import PIECE_BYTES, Bytes, collect_bytes, distribute_bytes
 
 # Checkpoints of a run: the folder `checkpoint` with its two newest states, and when the next one is due.
 #
-#     step_000000120.pt      shared: state that is equal on all ranks; nodes: one row per node
+#     step_000000120.pt      a line of JSON with the skeletons, the bytes that all ranks share, and those of each node
 #     step_000000120.json    its seal: size and SHA-256, the run's key, step, round, format version
 #
 # The seal is written after its file, and the oldest state is removed after the seal, so a usable state remains if the
@@ -44,8 +47,8 @@ CHECKPOINT_FOLDER = "checkpoint"
 LAST_STATES_FOLDER = "last_states"
 """Folder in the directory of an experiment, with a subfolder per run, named by its key."""
 
-FORMAT_VERSION = 1
-"""Version of the format. Other versions are not read."""
+FORMAT_VERSION = 2
+"""Version of the format. Version 1, a file of `torch.save` with a padded row per node, is read too."""
 
 GENERATIONS = 2
 """Checkpoints that are kept."""
@@ -73,17 +76,34 @@ class Seal:
 
 
 @dataclass(frozen=True)
+class NodeStates:
+    """The trees of all N nodes, on their way to or from a file.
+
+    Attributes:
+        skeletons: The distinct skeletons.
+        which: Index of each node's skeleton.
+        sizes: Bytes of each node.
+        pieces: The bytes of all nodes in their order, on rank 0. They can be read once.
+    """
+
+    skeletons: list[str]
+    which: list[int]
+    sizes: list[int]
+    pieces: Iterator[Bytes]
+
+
+@dataclass(frozen=True)
 class Checkpoint:
     """The state of a run between two rounds.
 
     Attributes:
-        shared: A single tree. nodes: One tree per node.
+        shared: A single tree, with the state that is equal on all ranks.
     """
 
     step: int
     round: int
     shared: PackedTrees
-    nodes: PackedTrees
+    nodes: NodeStates
 
 
 class CheckpointFolder:
@@ -107,18 +127,15 @@ class CheckpointFolder:
             OSError: if it cannot be written. Existing checkpoints remain.
         """
         name = f"step_{checkpoint.step:09d}"
-        content = {"shared": _packed_to_dict(checkpoint.shared), "nodes": _packed_to_dict(checkpoint.nodes)}
         with wrap_write_errors(self.path):
             self.path.mkdir(exist_ok=True)
+        digest = hashlib.sha256()
         with replace_atomically(self.path / f"{name}.pt", durable=durable) as file:
-            writer = _HashingWriter(file)
-            try:
-                torch.save(content, writer)  # type: ignore[arg-type]  # a file with these methods is enough
-            except RuntimeError as error:  # torch's error on a full disk
-                raise OSError(str(error).splitlines()[0]) from error
-        seal = Seal(
-            FORMAT_VERSION, self._key, checkpoint.step, checkpoint.round, writer.bytes, writer.sha256.hexdigest()
-        )
+            for piece in _encode(checkpoint):
+                digest.update(piece.data)
+                file.write(piece.data)
+            size = file.tell()
+        seal = Seal(FORMAT_VERSION, self._key, checkpoint.step, checkpoint.round, size, digest.hexdigest())
         write_json(self.path / f"{name}.json", asdict(seal), durable=durable)
         self._remove_all_but([name, *(older for older in self.names() if older != name)][:GENERATIONS])
 
@@ -127,25 +144,25 @@ class CheckpointFolder:
         return sorted((path.stem for path in self.path.glob("step_*.json")), reverse=True)
 
     def read(self, name: str) -> Checkpoint:
-        """Reads a checkpoint.
+        """Verifies a checkpoint and reads its shared state. The bytes of the nodes are read when they are used.
 
         Raises:
             DamagedCheckpoint: if it is incomplete, changed, of another run or of another format version.
         """
         try:
             seal = Seal(**read_json(self.path / f"{name}.json"))
-            if seal.format != FORMAT_VERSION:
+            if seal.format not in (1, FORMAT_VERSION):
                 raise DamagedCheckpoint(
                     f"written in checkpoint format {seal.format}; this version needs format {FORMAT_VERSION}"
                 )
             if seal.key != self._key:
                 raise DamagedCheckpoint("it belongs to a run with another configuration")
-            with (self.path / f"{name}.pt").open("rb") as file:
+            path = self.path / f"{name}.pt"
+            with path.open("rb") as file:
                 if hashlib.file_digest(file, "sha256").hexdigest() != seal.sha256:
                     raise DamagedCheckpoint("checksum mismatch")
-                file.seek(0)
-                content = torch.load(file, weights_only=True)
-            return Checkpoint(seal.step, seal.round, PackedTrees(**content["shared"]), PackedTrees(**content["nodes"]))
+            decode = _decode_format_1 if seal.format == 1 else _decode
+            return Checkpoint(seal.step, seal.round, *decode(path))
         except DamagedCheckpoint:
             raise
         except Exception as error:  # a damaged file can raise anything
@@ -193,25 +210,43 @@ def keeps_nodes(trainer: Mapping[str, Any]) -> bool:
     return trainer["params"].get("keep_nodes") is not False
 
 
-class _HashingWriter:
-    """Writes to a file and computes its size and SHA-256."""
-
-    def __init__(self, file: IO[bytes]) -> None:
-        self._file = file
-        self.sha256, self.bytes = hashlib.sha256(), 0
-
-    def write(self, data: bytes) -> int:
-        self.sha256.update(data)
-        self.bytes += len(data)
-        return self._file.write(data)
-
-    def flush(self) -> None:
-        self._file.flush()
+def _encode(checkpoint: Checkpoint) -> Iterator[Bytes]:
+    """The content of a file."""
+    nodes = checkpoint.nodes
+    (row,) = checkpoint.shared.rows
+    header = {
+        "shared": {"skeletons": checkpoint.shared.skeletons, "size": len(row)},
+        "nodes": {"skeletons": nodes.skeletons, "which": nodes.which, "sizes": nodes.sizes},
+    }
+    yield np.frombuffer(f"{json.dumps(header)}\n".encode(), np.uint8)
+    yield row.numpy()
+    yield from nodes.pieces
 
 
-def _packed_to_dict(packed: PackedTrees) -> dict[str, object]:
-    """Only types that torch.load accepts with `weights_only`."""
-    return {"skeletons": packed.skeletons, "which": packed.which, "rows": packed.rows}
+def _decode(path: Path) -> tuple[PackedTrees, NodeStates]:
+    """The shared state and the nodes of a file."""
+    with path.open("rb") as file:
+        header = json.loads(file.readline())
+        row = torch.empty(1, header["shared"]["size"], dtype=torch.uint8)
+        file.readinto(row.numpy())
+        nodes = NodeStates(**header["nodes"], pieces=_read_pieces(path, file.tell()))
+    return PackedTrees(header["shared"]["skeletons"], torch.zeros(1, 1, dtype=torch.int64), row), nodes
+
+
+def _read_pieces(path: Path, start: int) -> Iterator[Bytes]:
+    with path.open("rb") as file:
+        file.seek(start)
+        while piece := file.read(PIECE_BYTES):
+            yield np.frombuffer(piece, np.uint8)
+
+
+def _decode_format_1(path: Path) -> tuple[PackedTrees, NodeStates]:
+    """Like :func:`_decode`. The rows are mapped, so the system can drop those that have been sent."""
+    content = torch.load(path, weights_only=True, mmap=True)
+    nodes = PackedTrees(**content["nodes"])
+    count, width = nodes.rows.shape
+    states = NodeStates(nodes.skeletons, nodes.which.flatten().tolist(), [width] * count, iter(nodes.rows.numpy()))
+    return PackedTrees(**content["shared"]), states
 
 
 @dataclass
@@ -265,31 +300,35 @@ class CheckpointFrequency:
         self.saved, self._saved_at, self._save_seconds = step, time.monotonic(), seconds
 
 
-def gather_state(world: World, trees: Sequence[Tree]) -> PackedTrees | None:
-    """Gathers the trees of all N nodes on rank 0, from those of the hosted nodes. Returns None on other ranks.
-    Collective.
+def gather_state(world: World, trees: Sequence[Tree]) -> NodeStates:
+    """The trees of all N nodes, from those of the hosted nodes. Collective.
+
+    Their bytes travel while every rank exhausts the `pieces`. The trees must not change until then.
 
     Raises:
         Unsaveable: on every rank, if a tree of any rank cannot be stored.
     """
-    problem, packed = "", PackedTrees([], torch.empty(0, 1, dtype=torch.int64), torch.empty(0, 0, dtype=torch.uint8))
+    problem = ""
+    flat = []
     try:
-        packed = PackedTrees.of(trees)
+        flat = [flatten_tree(tree) for tree in trees]
     except Unsaveable as error:
         problem = str(error)
-    texts = world.all_gather_text(json.dumps([problem, packed.rows.shape[1], packed.skeletons]))
-    headers: list[tuple[str, int, list[str]]] = [tuple(json.loads(text)) for text in texts]
-    if problems := [problem for problem, _, _ in headers if problem]:
-        raise Unsaveable(problems[0])
-    skeletons = list(dict.fromkeys(skeleton for _, _, rank_skeletons in headers for skeleton in rank_skeletons))
-    width = max(width for _, width, _ in headers)
-    indices = torch.tensor([skeletons.index(skeleton) for skeleton in packed.skeletons], dtype=torch.int64)
-    which = world.gather(indices[packed.which])
-    rows = packed.rows
-    if rows.shape[1] < width:
-        rows = torch.nn.functional.pad(rows, (0, width - rows.shape[1]))
-    collected = world.gather(rows)
-    return None if which is None or collected is None else PackedTrees(skeletons, which, collected)
+    own: dict[str, int] = {}
+    entries = [(own.setdefault(text, len(own)), sum(part.nbytes for part in numbers)) for text, numbers in flat]
+
+    skeletons: dict[str, int] = {}
+    which = []
+    sizes = []
+    for rank_problem, texts, rank_entries in world.all_gather_json([problem, list(own), entries]):
+        if rank_problem:
+            raise Unsaveable(rank_problem)
+        for index, size in rank_entries:
+            which.append(skeletons.setdefault(texts[index], len(skeletons)))
+            sizes.append(size)
+    world.finish_background()
+    parts = (view_bytes(part) for _, numbers in flat for part in numbers)
+    return NodeStates(list(skeletons), which, sizes, collect_bytes(world.transport, parts, _sum_by_rank(world, sizes)))
 
 
 def broadcast_state(world: World, packed: PackedTrees | None) -> Tree:
@@ -301,10 +340,16 @@ def broadcast_state(world: World, packed: PackedTrees | None) -> Tree:
     return unflatten_tree(skeleton, row, world.device)
 
 
-def scatter_state(world: World, packed: PackedTrees | None) -> list[Tree]:
+def scatter_state(world: World, states: NodeStates | None) -> list[Tree]:
     """Scatters the trees of all N nodes from rank 0. Returns those of the hosted nodes. Collective."""
-    header = [] if packed is None else [packed.rows.shape[1], packed.skeletons]
-    width, skeletons = json.loads(world.broadcast_text(json.dumps(header)))
-    which = world.scatter(None if packed is None else packed.which, torch.empty(1, dtype=torch.int64))
-    rows = world.scatter(None if packed is None else packed.rows, torch.empty(width, dtype=torch.uint8))
-    return PackedTrees(skeletons, which, rows).trees(world.device)
+    header = [] if states is None else [states.skeletons, states.which, states.sizes]
+    skeletons, which, sizes = json.loads(world.broadcast_text(json.dumps(header)))
+    share = distribute_bytes(world.transport, [] if states is None else states.pieces, _sum_by_rank(world, sizes))
+    rows = torch.split(share, [sizes[node] for node in world.hosted])
+    return [
+        unflatten_tree(skeletons[which[node]], row, world.device) for node, row in zip(world.hosted, rows, strict=True)
+    ]
+
+
+def _sum_by_rank(world: World, sizes: Sequence[int]) -> list[int]:
+    return [sum(sizes[block.start : block.stop]) for block in world.blocks]

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from gossipsim.engines.node import restore_scheduler, scheduler_to_tree
@@ -15,25 +14,21 @@ from gossipsim.results.convergence import get_measure, is_within_tolerance
 from gossipsim.results.metrics import RELATIVE, WITHIN_ROUND, format_unknown_mode
 from gossipsim.results.selection import is_reached
 from gossipsim.spec import did_you_mean
-from gossipsim.trainers.buffers import (
-    BEST_NODES_PREFIX,
-    BEST_PREFIX,
-    Arrays,
-    gather_buffer_arrays,
-    model_to_arrays,
-)
+from gossipsim.trainers.buffers import list_stored_buffers
 from gossipsim.trainers.callbacks import Callback, Training
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.utils.trees import Tree
 
 
-def gather_node_models(evaluator: Evaluator) -> dict[str, Tensor]:
-    """Copies of the tensors of all nodes on rank 0, by their names in parameters.npz; none elsewhere. Collective."""
+def copy_node_models(evaluator: Evaluator) -> list[dict[str, Tensor]]:
+    """Copies of the tensors of each hosted node, by their names in parameters.npz. Collective."""
     nodes = evaluator.nodes
-    rows = nodes.world.gather(nodes.X)
-    buffers = {name: torch.from_numpy(values) for name, values in gather_buffer_arrays(nodes).items()}
     attributes = evaluator.changed_attributes()
-    return {} if rows is None else {"params": rows.to("cpu", copy=True)} | buffers | attributes
+    models = []
+    for node, row, buffers in zip(nodes.ids, nodes.X, list_stored_buffers(nodes), strict=True):
+        model = {"params": row} | buffers | {name: values[node] for name, values in attributes.items()}
+        models.append({name: value.detach().to("cpu", copy=True) for name, value in model.items()})
+    return models
 
 
 class MetricScheduler:
@@ -60,7 +55,7 @@ class MetricWatcher(Callback):
     Attributes:
         best: Its "step" and "value"; empty before the first one.
         model: The arrays of its mean model, if they are kept.
-        node_models: Those of all nodes, if they are kept too: if that model does not stand for the nodes' own.
+        node_models: Those of each hosted node, if they are kept too: if that model does not stand for the nodes' own.
         stale: Evaluations since then.
     """
 
@@ -74,7 +69,7 @@ class MetricWatcher(Callback):
         self._sign = -1 if mode_of(metric, modes) == "max" else 1
         self.best: dict[str, float] = {}
         self.model: dict[str, Tensor] = {}
-        self.node_models: dict[str, Tensor] = {}
+        self.node_models: list[dict[str, Tensor]] = []
         self.stale = 0
 
     def on_evaluation(self, run: Training, record: Mapping[str, Any]) -> None:
@@ -102,12 +97,7 @@ class MetricWatcher(Callback):
             return
         self.model = evaluator.gather_model()
         if self._keeps_nodes and (evaluator.has_personal_models or not evaluator.is_model_mean_of_nodes):
-            self.node_models = gather_node_models(evaluator)
-
-    def to_arrays(self) -> Arrays:
-        """The arrays of the best evaluation for parameters.npz."""
-        of_nodes = {f"{BEST_NODES_PREFIX}{name}": values.numpy() for name, values in self.node_models.items()}
-        return model_to_arrays(self.model, BEST_PREFIX) | of_nodes
+            self.node_models = copy_node_models(evaluator)
 
     def step_schedulers(self, run: Training, record: Mapping[str, Any]) -> None:
         for scheduler in run.nodes.engine.schedulers:
@@ -122,13 +112,24 @@ class MetricWatcher(Callback):
         return math.nan if record[self.metric] is None else float(record[self.metric])
 
     def state_dict(self) -> Tree:
-        return {"best": self.best, "model": self.model, "node_models": self.node_models, "stale": self.stale}
+        return {"best": self.best, "model": self.model, "stale": self.stale}
 
     def load_state_dict(self, state: Tree) -> None:
         self.best = state["best"]
         self.model = state["model"]
         self.stale = state["stale"]
-        self.node_models = state.get("node_models", {})
+
+    def add_node_models(self, trees: Sequence[Tree]) -> None:
+        """Adds :attr:`node_models` to the states of the hosted nodes."""
+        for tree, model in zip(trees, self.node_models, strict=False):
+            tree["best"] = model
+
+    def load_node_models(self, state: Tree, trees: Mapping[int, Tree]) -> None:
+        """Restores :attr:`node_models` from the states of the hosted nodes, by ID."""
+        self.node_models = [tree["best"] for tree in trees.values() if "best" in tree]
+        if stacked := state.get("node_models"):  # checkpoints of format 1 have (N, ...) or (1, ...) in the shared state
+            for node in trees:
+                self.node_models.append({name: rows[node % len(rows)].clone() for name, rows in stacked.items()})
 
 
 class ToleranceStopper(Callback):

@@ -3,20 +3,31 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 import math
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 
 from gossipsim.algorithm.unused import warn_unused_settings
 from gossipsim.results import replace_atomically, write_json
 from gossipsim.results.convergence import Evidence, Verdict
 from gossipsim.trainers.active_run import ActiveRun
-from gossipsim.trainers.buffers import SERVER_PREFIX, gather_buffer_arrays, model_to_arrays
+from gossipsim.trainers.buffers import (
+    BEST_NODES_PREFIX,
+    BEST_PREFIX,
+    BUFFER_PREFIX,
+    SERVER_PREFIX,
+    Arrays,
+    list_stored_buffers,
+    model_to_arrays,
+)
+from gossipsim.trainers.node_arrays import StreamedArray, stream_by_name, stream_rows, write_npz
 from gossipsim.utils.trees import is_tree
 from gossipsim.world import release_freed_memory
+from gossipsim.world.pieces import Bytes, exhausting
 
 
 class ResultWriter:
@@ -33,41 +44,58 @@ class ResultWriter:
             CannotWrite: Names the file.
         """
         run = self._run
+        world = run.nodes.world
         run.mix.catch_up()
+        world.finish_background()  # a run can end in the middle of a round
         with run.nodes.at_averages():
-            rows = run.nodes.world.gather(run.nodes.X)
-            arrays = self._gather_arrays()
             strategy_warnings = run.loop.runner.gather_warnings()
-            if run.nodes.world.rank != 0:
-                return
-            assert rows is not None
-            run.recorder.verify()
+            end_norm = self._measure_end_norm()
+            digest = hashlib.sha256()
+            rows = stream_rows(world, run.nodes.X)
+            rows = rows._replace(pieces=_add_to_digest(digest, rows.pieces))
+            arrays = self._list_arrays(rows)
             release_freed_memory()
-            rows = rows.cpu()
-            if run.trainer.keep_nodes:
-                arrays = {"params": rows.numpy()} | arrays
-            with replace_atomically(directory / "parameters.npz", durable=False) as file:
-                np.savez(file, **arrays)
-            summary = self._summarize(rows) | self._describe(strategy_warnings)
-            write_json(directory / "summary.json", summary, durable=False)
 
-    def _gather_arrays(self) -> dict[str, Any]:
-        """The arrays of parameters.npz, except the rows of the nodes. Collective."""
+            # The rows are hashed even if they are not stored. They then travel last.
+            with exhausting(itertools.chain(*(array.pieces for array in arrays.values()), rows.pieces)):
+                if world.rank == 0:
+                    run.recorder.verify()
+                    with replace_atomically(directory / "parameters.npz", durable=False) as file:
+                        write_npz(file, arrays)
+            if world.rank == 0:
+                summary = self._summarize(digest.hexdigest(), end_norm) | self._describe(strategy_warnings)
+                write_json(directory / "summary.json", summary, durable=False)
+
+    def _list_arrays(self, rows: StreamedArray) -> dict[str, StreamedArray]:
+        """The arrays of parameters.npz, in the same order on all ranks. Collective."""
         run = self._run
         evaluator = run.evaluator
+        world = run.nodes.world
+        arrays = {}
+        single: Arrays  # the arrays that every rank has
         if run.trainer.keep_nodes:
-            arrays = gather_buffer_arrays(run.nodes)
-            arrays |= {name: values.numpy() for name, values in evaluator.changed_attributes().items()}
+            arrays = {"params": rows} | stream_by_name(world, list_stored_buffers(run.nodes), BUFFER_PREFIX)
+            single = {name: values.numpy() for name, values in evaluator.changed_attributes().items()}
             if not evaluator.is_model_mean_of_nodes:  # a reader could not compute it from the rows
-                arrays |= model_to_arrays(evaluator.gather_model(), SERVER_PREFIX)
+                single |= model_to_arrays(evaluator.gather_model(), SERVER_PREFIX)
         else:
-            arrays = model_to_arrays(evaluator.gather_model())
-        if run.callbacks.watcher is not None:
-            arrays |= run.callbacks.watcher.to_arrays()
-        return arrays
+            single = model_to_arrays(evaluator.gather_model())
+        best_nodes = {}
+        if (watcher := run.callbacks.watcher) is not None:
+            single |= model_to_arrays(watcher.model, BEST_PREFIX)
+            best_nodes = stream_by_name(world, watcher.node_models, BUFFER_PREFIX)
+        arrays |= {name: StreamedArray.of(values) for name, values in single.items()}
+        return arrays | {f"{BEST_NODES_PREFIX}{name}": array for name, array in best_nodes.items()}
 
-    def _summarize(self, rows: torch.Tensor) -> dict[str, Any]:
-        """The fields of summary.json that say how the run went, which has ended with these rows (N, d)."""
+    def _measure_end_norm(self) -> float | None:
+        """The norm of the mean model, if the run gets a verdict. Collective."""
+        evaluator = self._run.evaluator
+        if not evaluator.plan.measures_optimality:
+            return None
+        return float(evaluator.mean(self._run.nodes.X).double().norm())
+
+    def _summarize(self, params_sha256: str, end_norm: float | None) -> dict[str, Any]:
+        """The fields of summary.json that say how the run went."""
         run = self._run
         summary = {
             "status": self._status,
@@ -77,27 +105,26 @@ class ResultWriter:
             "rounds": run.mix.round,
             "last": run.recorder.last(),
             "best": run.recorder.best(run.evaluator.modes),
-            "params_sha256": _hash_rows(rows),
+            "params_sha256": params_sha256,
         }
-        if run.evaluator.plan.measures_optimality:
-            summary["verdict"] = self._judge(rows)
+        if end_norm is not None:
+            summary["verdict"] = self._judge(end_norm)
         if run.divergence.origin is not None:
             summary["diverged"] = run.divergence.origin
         if (watcher := run.callbacks.watcher) is not None:
             summary["watch"] = {"metric": watcher.metric, **watcher.best}
         return summary
 
-    def _judge(self, rows: torch.Tensor) -> Verdict:
+    def _judge(self, end_norm: float) -> Verdict:
         if self._status == "diverged":
             return "worse than its start"
         run = self._run
         start = run.nodes.recipe.initial_model(0, run.nodes.world.device).parameters()
         start_norm = math.hypot(*(float(p.detach().double().norm()) for p in start))
-        end_norm = float(run.evaluator.select_reported(rows).double().mean(0).norm())
         regularizer = run.nodes.oracles.regularizer
         has_objective = regularizer is None or regularizer.has_value
         size = max(start_norm, end_norm)
-        epsilon = torch.finfo(rows.dtype).eps
+        epsilon = torch.finfo(run.nodes.X.dtype).eps
         has_estimates = run.trainer.eval_samples is not None
         return Evidence(run.recorder.history, size, epsilon, has_objective, run.trainer.tol, has_estimates).judge()
 
@@ -119,8 +146,7 @@ class ResultWriter:
         return description | {"warnings": warnings}
 
 
-def _hash_rows(rows: torch.Tensor) -> str:
-    digest = hashlib.sha256()
-    for row in rows.numpy():  # rows have gaps between them, so all at once would need a copy
-        digest.update(np.ascontiguousarray(row, dtype=row.dtype.newbyteorder("<")).data)
-    return digest.hexdigest()
+def _add_to_digest(digest: hashlib._Hash, pieces: Iterator[Bytes]) -> Iterator[Bytes]:
+    for piece in pieces:
+        digest.update(piece.data)
+        yield piece

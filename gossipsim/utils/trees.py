@@ -1,10 +1,9 @@
 """Converts a state to text and bytes, to send and store it without pickle.
 
+Terms:
     tree        nested dicts, lists and tuples of tensors, arrays, numbers, strings, booleans and None
     skeleton    the structure, as JSON; equal for trees that differ only in their numbers
     row         the bytes of all numbers, concatenated
-
-The trees of the nodes, padded to the longest, form rows that `gossipsim.world.World` can gather and scatter.
 """
 
 from __future__ import annotations
@@ -111,7 +110,7 @@ def _build_skeleton(tree: Tree, numbers: list[Numbers], path: tuple[int | str, .
         tag = "int" if isinstance(tree, int) else "float"
         numbers.append(np.int64(tree) if tag == "int" else np.float64(tree))
         return [tag]
-    if type(tree) is torch.Tensor and tree.layout is torch.strided:
+    if type(tree) is torch.Tensor and tree.layout is torch.strided and not (tree.is_meta or tree.is_quantized):
         numbers.append(tree.detach())
         return ["tensor", str(tree.dtype).removeprefix("torch."), list(tree.shape), tree.device.type != "cpu"]
     if type(tree) is np.ndarray and tree.dtype.kind in "biufc":
@@ -156,7 +155,7 @@ class PackedTrees:
         for row, (_, numbers) in zip(rows.numpy(), flat, strict=True):
             offset = 0
             for values in numbers:
-                row[offset : offset + values.nbytes] = _view_bytes(values)
+                row[offset : offset + values.nbytes] = view_bytes(values)
                 offset += values.nbytes
         return cls(list(index_by_skeleton), torch.tensor(indices, dtype=torch.int64).reshape(-1, 1), rows)
 
@@ -168,8 +167,9 @@ class PackedTrees:
         ]
 
 
-def _view_bytes(values: Numbers) -> NDArray[np.uint8]:
+def view_bytes(values: Numbers) -> NDArray[np.uint8]:
+    """The bytes of a tensor or a number, without a copy if they are contiguous and on the CPU."""
     if isinstance(values, np.generic):  # several times as fast as a tensor, for the many single numbers of a state
         return np.frombuffer(values.tobytes(), np.uint8)
-    flat = values.cpu().contiguous().reshape(-1)
+    flat = values.detach().cpu().resolve_conj().resolve_neg().contiguous().reshape(-1)
     return flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy()  # a single number can have any stride

@@ -12,7 +12,7 @@ from __future__ import annotations
 import ctypes
 import json
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -20,7 +20,9 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from gossipsim.utils.trees import view_bytes
 from gossipsim.world.collectives import BackgroundExchange, Collectives, Scaling, blocks
+from gossipsim.world.pieces import distribute_bytes
 from gossipsim.world.transport import Loan, Messages, SingleProcessTransport, Transfer, Transport
 
 T = TypeVar("T")
@@ -29,9 +31,6 @@ Addresses = NDArray[np.int64]
 
 RowSelection = torch.Tensor | slice
 """A selection of hosted rows: their indices, or a slice of one row."""
-
-MAX_MESSAGE_BYTES = 1 << 24
-"""Maximum bytes per message when a process sends all its rows, since the transport keeps a copy."""
 
 
 class World:
@@ -156,26 +155,15 @@ class World:
         if background is not None:
             background.wait()
 
-    # All rows in one place, on rank 0.
+    # All rows in one place, on rank 0. Files and records use :mod:`~gossipsim.world.pieces`, which needs less memory.
 
     def gather(self, X: torch.Tensor) -> torch.Tensor | None:
         """All rows (N, d) on rank 0, None elsewhere."""
         if self.size == 1:
             return X
         self.finish_background()  # a run can end in the middle of a round
-        if self.rank != 0:
-            for positions, _ in self._split_transfer(X):
-                if positions:
-                    piece = X[positions.start : positions.stop].contiguous()  # aligned rows can have gaps between them
-                    self.transport.begin([(0, piece)], []).wait()
-            return None
-
-        rows = X.new_empty(self.nodes, X.shape[1])
-        rows[: len(X)] = X
-        for _, remote_pieces in self._split_transfer(X):
-            receives = [(rank, rows[ids.start : ids.stop]) for rank, ids in remote_pieces]
-            self.transport.begin([], receives).wait()
-        return rows
+        rows = self.collectives.gather_rows(X, [len(block) for block in self.blocks], [0])
+        return rows if self.rank == 0 else None
 
     def scatter(self, rows: torch.Tensor | None, like: torch.Tensor) -> torch.Tensor:
         """Distributes all rows (N, d) from rank 0 to the processes that host them: (n, d).
@@ -184,29 +172,11 @@ class World:
             rows: All rows on rank 0, None elsewhere.
             like: A tensor with their width and dtype.
         """
-        if rows is not None and self.size == 1:
-            return rows
         X = like.new_empty(len(self.hosted), like.shape[-1])
-        if rows is None:
-            for positions, _ in self._split_transfer(X):
-                if positions:
-                    self.transport.begin([], [(0, X[positions.start : positions.stop])]).wait()
-            return X
-
-        X.copy_(rows[: len(X)])
-        for _, remote_pieces in self._split_transfer(X):
-            sends = [(rank, rows[ids.start : ids.stop]) for rank, ids in remote_pieces]
-            self.transport.begin(sends, []).wait()
+        sizes = [len(block) * X.shape[1] * X.element_size() for block in self.blocks]
+        share = distribute_bytes(self.transport, [] if rows is None else map(view_bytes, rows), sizes)
+        X.view(-1).view(torch.uint8).copy_(share)
         return X
-
-    def _split_transfer(self, X: torch.Tensor) -> Iterator[tuple[range, list[tuple[int, range]]]]:
-        """Divides transfers to or from rank 0 into pieces: positions in X, and (rank, node IDs) of all other ranks."""
-        row_bytes = max(1, X.shape[1] * X.element_size())
-        rows_per_piece = max(1, MAX_MESSAGE_BYTES // row_bytes)
-        for start in range(0, len(self.blocks[0]), rows_per_piece):  # no block is longer than the first
-            piece = slice(start, start + rows_per_piece)
-            remote_pieces = [(rank, block[piece]) for rank, block in enumerate(self.blocks) if rank and block[piece]]
-            yield range(len(self.hosted))[piece], remote_pieces
 
     # Numbers and texts for all processes: records and decisions.
 

@@ -12,16 +12,16 @@ import pytest
 import torch
 
 from gossipsim.results import CannotWrite
-from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, DamagedCheckpoint
+from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, DamagedCheckpoint, gather_state, scatter_state
 from gossipsim.utils.trees import PackedTrees
+from gossipsim.world import World
 
 KEY = "a key"
 
 
 def checkpoint(step: int) -> Checkpoint:
-    return Checkpoint(
-        step, step // 2, PackedTrees.of([{"step": step}]), PackedTrees.of([{"x": torch.full((50,), float(step))}])
-    )
+    nodes = gather_state(World(1), [{"x": torch.full((50,), float(step))}])
+    return Checkpoint(step, step // 2, PackedTrees.of([{"step": step}]), nodes)
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def test_folder_keeps_the_two_newest_checkpoints(folder: CheckpointFolder) -> No
     found = folder.read("step_000001000")
     assert (found.step, found.round) == (1000, 500)
     assert found.shared.trees() == [{"step": 1000}]
-    assert (found.nodes.trees()[0]["x"] == 1000.0).all()
+    assert (scatter_state(World(1), found.nodes)[0]["x"] == 1000.0).all()
 
 
 def test_rewriting_a_step_replaces_its_checkpoint(folder: CheckpointFolder) -> None:
@@ -83,12 +83,26 @@ def test_invalid_seal_marks_checkpoint_damaged(
         folder.read("step_000001000")
 
 
-def test_reading_never_executes_pickles(folder: CheckpointFolder) -> None:
+def test_format_1_is_read_and_can_be_written_again(folder: CheckpointFolder) -> None:
+    trees = [{"x": [1.0]}, {"x": [2.0, 3.0]}]
+    path = folder.path / "step_000001000.pt"
+    torch.save({"shared": vars(PackedTrees.of([{"step": 7}])), "nodes": vars(PackedTrees.of(trees))}, path)
+    seal = {"format": 1, "key": KEY, "step": 1200, "round": 1, "bytes": path.stat().st_size}
+    path.with_suffix(".json").write_text(json.dumps(seal | {"sha256": hashlib.sha256(path.read_bytes()).hexdigest()}))
+    folder.write(folder.read("step_000001000"))
+    for name in ("step_000001000", "step_000001200"):
+        found = folder.read(name)
+        assert found.shared.trees() == [{"step": 7}]
+        assert scatter_state(World(2), found.nodes) == trees
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_reading_never_executes_pickles(folder: CheckpointFolder, version: int) -> None:
     path = folder.path / "step_000001000.pt"
     torch.save({"shared": threading.Thread}, path)
     seal = folder.path / "step_000001000.json"
     digest = hashlib.sha256(path.read_bytes()).hexdigest()
-    seal.write_text(json.dumps(json.loads(seal.read_text()) | {"sha256": digest}))
+    seal.write_text(json.dumps(json.loads(seal.read_text()) | {"sha256": digest, "format": version}))
     with pytest.raises(DamagedCheckpoint):
         folder.read("step_000001000")
 

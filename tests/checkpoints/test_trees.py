@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -11,9 +12,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossipsim.trainers.checkpoints import broadcast_state, gather_state, scatter_state
+from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, broadcast_state, gather_state, scatter_state
 from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable
-from gossipsim.world import World
+from gossipsim.world import World, pieces
 from gossipsim.world.transport import Transport
 from tests.world.test_world import on_ranks
 
@@ -86,21 +87,26 @@ def _tree_of(node: int) -> Tree:
 
 @pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(("write", "read"), [(1, 7), (2, 3), (7, 1)])
-def test_trees_are_readable_by_any_number_of_processes(write: int, read: int, way: str) -> None:
-    def writes(transport: Transport) -> Any:
-        world = World(NODES, transport)
-        packed = gather_state(world, [_tree_of(node) for node in world.hosted])
-        assert (packed is None) == (world.rank > 0)
-        return packed and [packed.skeletons, packed.which.tolist(), packed.rows.tolist()]
+def test_trees_are_readable_by_any_number_of_processes(
+    write: int, read: int, way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 7)
+    folder = CheckpointFolder(tmp_path, "key")
 
-    skeletons, which, rows = on_ranks(write, writes)[0]
-    packed = PackedTrees(skeletons, torch.tensor(which), torch.tensor(rows, dtype=torch.uint8))
-    assert same(packed.trees(), [_tree_of(node) for node in range(NODES)])
+    def writes(transport: Transport) -> None:
+        world = World(NODES, transport)
+        states = gather_state(world, [_tree_of(node) for node in world.hosted])
+        with pieces.exhausting(states.pieces):
+            if world.rank == 0:
+                folder.write(Checkpoint(1, 1, PackedTrees.of([{"step": torch.ones(3)}]), states))
+
+    on_ranks(write, writes)
 
     def reads(transport: Transport) -> Any:
         world = World(NODES, transport)
-        shared = broadcast_state(world, PackedTrees.of([{"step": torch.ones(3)}]) if world.rank == 0 else None)
-        trees = scatter_state(world, packed if world.rank == 0 else None)
+        checkpoint = folder.read(folder.names()[0]) if world.rank == 0 else None
+        shared = broadcast_state(world, checkpoint and checkpoint.shared)
+        trees = scatter_state(world, checkpoint and checkpoint.nodes)
         return same(trees, [_tree_of(node) for node in world.hosted]) and same(shared, {"step": torch.ones(3)})
 
     assert on_ranks(read, reads) == [True] * read

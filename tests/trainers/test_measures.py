@@ -134,16 +134,18 @@ def test_drift_compares_the_updates_of_the_nodes_that_moved(step, is_measured):
 
 
 @pytest.mark.parametrize("width", [2, 9])
-def test_adapter_error_compares_the_mean_product_with_the_product_of_means(monkeypatch, width):
+@pytest.mark.parametrize("nodes_per_block", [1, 2, 3])
+def test_adapter_error_compares_the_mean_product_with_the_product_of_means(monkeypatch, width, nodes_per_block):
+    monkeypatch.setattr(adapter_error, "BLOCK_NUMBERS", 4 * width * nodes_per_block)
     model = nn.ParameterList([torch.zeros(2, width), torch.zeros(width, 2)])
     monkeypatch.setattr(adapter_error, "iter_factors", lambda model: [(*model, 3.0)])
-    nodes = SimpleNamespace(template=model, layout=RowLayout(model))
-    rows = draw(3, 4 * width)
-    A, B = nodes.layout.stacked_views(rows)
+    nodes = SimpleNamespace(template=model, layout=RowLayout(model), world=World(4), X=draw(4, 4 * width))
+    A, B = nodes.layout.stacked_views(nodes.X[1:])
     product = (B @ A).mean(0)
     expected = (product - B.mean(0) @ A.mean(0)).norm() / product.norm()
-    assert adapter_error._compute_error(nodes, rows) == pytest.approx(expected.item())
-    assert adapter_error._compute_error(nodes, 0 * rows) is None
+    assert adapter_error._compute_error(nodes, np.arange(4) > 0) == pytest.approx(expected.item())
+    nodes.X.zero_()
+    assert adapter_error._compute_error(nodes, None) is None
 
 
 def test_mean_buffers_take_integers_from_the_first_node_of_the_mask():

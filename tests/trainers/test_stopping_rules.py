@@ -33,7 +33,7 @@ def test_patience_counts_ties_and_undefined_values_but_not_the_start(metric, sig
     watcher = MetricWatcher(metric, {}, 2, keeps_model=False, keeps_nodes=True)
     records = [{metric: sign * value} for value in (0, 5, 6, 4, 4)] + [{metric: None}]
     assert show(watcher, records, delay=delay) == 5 + delay
-    assert watcher.state_dict() == {"best": {"step": 3, "value": sign * 4}, "model": {}, "node_models": {}, "stale": 2}
+    assert watcher.state_dict() == {"best": {"step": 3, "value": sign * 4}, "model": {}, "stale": 2}
 
 
 @pytest.mark.parametrize(("patience", "keeps_model", "best"), [(5, False, 1), (None, True, 1), (None, False, 2)])
@@ -46,11 +46,23 @@ def test_records_within_a_round_do_not_decide_the_result(patience, keeps_model, 
 @pytest.mark.parametrize("keeps_nodes", [False, True])
 @pytest.mark.parametrize("models", [{}, {"is_personal": True}, {"is_mean": False}])
 def test_best_nodes_are_kept_if_the_model_does_not_stand_for_them(monkeypatch, keeps_nodes, models):
-    monkeypatch.setattr(early_stopping, "gather_node_models", lambda evaluator: evaluator.gather_model())
+    monkeypatch.setattr(early_stopping, "copy_node_models", lambda evaluator: [evaluator.gather_model()])
     watcher = MetricWatcher("val_loss", {}, None, keeps_model=True, keeps_nodes=keeps_nodes)
     show(watcher, [{"val_loss": value} for value in (3, 1, 2)], **models)
     assert watcher.model == {"step": 1}
-    assert watcher.node_models == ({"step": 1} if keeps_nodes and models else {})
+    assert watcher.node_models == ([{"step": 1}] if keeps_nodes and models else [])
+
+
+def test_best_nodes_are_restored_from_their_own_states_or_from_the_shared_one():
+    stacked = {"params": torch.tensor([4, 5, 6]), "beside.same": torch.tensor([9])}
+    expected = [{"params": 5, "beside.same": 9}, {"params": 6, "beside.same": 9}]
+    watcher = MetricWatcher("val_loss", {}, None, keeps_model=True, keeps_nodes=True)
+    trees = {1: {}, 2: {}}
+    watcher.load_node_models({"node_models": stacked}, trees)
+    assert watcher.node_models == expected
+    watcher.add_node_models(list(trees.values()))
+    watcher.load_node_models(watcher.state_dict(), trees)
+    assert watcher.node_models == expected
 
 
 def test_relative_targets_refer_to_the_start_and_wait_for_the_end_of_a_round():

@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 from gossipsim.mixing import Mix
 from gossipsim.network import Network, exponential, ring, star
 from gossipsim.world import Ranks, World, blocks, wait_for_ranks
-from gossipsim.world import world as rows_of_world
 from gossipsim.world.transport import Transport
 
 NODES, D = 7, 301
@@ -103,16 +102,16 @@ def test_collectives_move_records_rows_and_text(processes: int) -> None:
     assert on_ranks(processes, work) == [[_digest(values), _digest(X), said], *elsewhere]
 
 
-def test_rows_are_gathered_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rows_of_world, "MAX_MESSAGE_BYTES", 2 * D * 4)
+def test_scatter_and_gather_are_inverse() -> None:
     X = _rows()
-    wholes = on_ranks(2, lambda transport: _collected(World(NODES, transport), X))
-    assert wholes == [_digest(X), None]
 
+    def work(transport: Transport) -> Any:
+        world = World(NODES, transport)
+        hosted = world.scatter(X if world.rank == 0 else None, X)
+        rows = world.gather(hosted)
+        return [torch.equal(hosted, _hosted(world, X)), None if rows is None else _digest(rows)]
 
-def _collected(world: World, X: torch.Tensor) -> str | None:
-    rows = world.gather(_hosted(world, X))
-    return None if rows is None else _digest(rows)
+    assert on_ranks(2, work) == [[True, _digest(X)], [True, None]]
 
 
 @pytest.mark.sampled(0, slow=2)
