@@ -36,6 +36,9 @@ OWNERS = {
 }
 """Libraries that only these packages may import."""
 
+COMPETITOR = "gossipsim.cli.bench.rank_script"
+"""The script of a benchmark, with what a user would write without gossipsim."""
+
 CONTRACTS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
 KERNEL = next(contract for contract in CONTRACTS if contract["name"].startswith("The kernel"))
 
@@ -196,6 +199,7 @@ def test_library_is_imported_only_by_its_owner(library: str) -> None:
         str(statement)
         for statement in _list_imports()
         if f"{statement.name}.".startswith(f"{library}.")
+        and statement.importer != COMPETITOR
         and (statement.importer == "gossipsim" or _find_package(statement.importer) not in OWNERS[library])
     ]
     assert elsewhere == []

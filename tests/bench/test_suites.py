@@ -15,7 +15,7 @@ from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from gossipsim.builder import Parts
-from gossipsim.cli.bench import exchange, federated, many_nodes, networks, one_node, optimizers, startup, study
+from gossipsim.cli.bench import exchange, federated, many_nodes, networks, one_node, optimizers, ranks, startup, study
 from gossipsim.cli.bench.jobs import LOGISTIC, MLP, Workers, build_parts, make_images_spec
 from gossipsim.cli.bench.many_nodes import Case, NaiveLoop
 from gossipsim.cli.bench.measuring import Figures
@@ -48,8 +48,6 @@ SMALL: dict[str, tuple[Callable[[], Figures], int]] = {
     "scaling": (lambda: many_nodes.measure_scaling(1, (4, 8), work=160), 1),
     "mixing": (lambda: exchange.measure_mixing(1, ((8, 100),)), 3),
     "exchange": (lambda: exchange.measure_exchange(1, size=3, rounds=2), 2),
-    "ring_step": (lambda: exchange.measure_ring_step(1, size=3, steps=4), 1),
-    "ddp": (lambda: exchange.measure_ddp(1, size=2, steps=4), 2),
     "startup": (lambda: startup.measure_startup(1, {3: 0.6}), 1),
     "many_ranks": (lambda: startup.measure_many_ranks(1, size=4, steps=10), 0),
 }
@@ -95,6 +93,27 @@ def test_fedavg_names_fedlab_in_every_time() -> None:
     times = [figure.value for name, figure in figures.items() if "FedLab" in name]
     assert len(times) == (3 if importlib.util.find_spec("fedlab") else 2)
     assert min(times) > 0
+
+
+def test_ranks_divides_each_cost_by_that_of_the_same_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    costs = {
+        "gossipsim": ranks.Cost(0.002, 330, 300),
+        "ring": ranks.Cost(0.004, 1, 200),
+        "DDP": ranks.Cost(0.001, 1, 1),
+    }
+    monkeypatch.setattr(ranks, "_launch", lambda size, side, model, lengths: costs[side])
+    figures = ranks.measure_ranks(3, steps={"big": (1, 2)}).values()
+    assert [figure.value for figure in figures] == pytest.approx([2, 0.5, 2, 1.1, 1.5])
+    assert [figure.holds for figure in figures] == [None, True, False, True, False]
+
+
+@pytest.mark.slow
+@pytest.mark.takes_turns
+@pytest.mark.parametrize("side", ["gossipsim", "ring", "DDP"])
+def test_each_side_of_ranks_runs_under_torchrun(side: str) -> None:
+    cost = ranks._launch(2, side, "mlp", (2, 4))
+    assert math.isfinite(cost.seconds)
+    assert min(cost.first_mb, cost.other_mb) > 50
 
 
 TINY_STUDY = study.SmallStudy("DigitsSupervisedTask", 64, (512, 100, 40), steps=2, eval_every=1, eval_samples=64)

@@ -20,11 +20,13 @@ from gossipsim.cli.bench import (
     networks,
     one_node,
     optimizers,
+    ranks,
     startup,
     study,
     whole_jobs,
 )
 from gossipsim.cli.bench.measuring import BackgroundLoad, Figures, describe_bench_machine, warn_background_load
+from gossipsim.utils.aliases import warn_deprecated
 from gossipsim.world import single_thread_mode
 
 SUITES: dict[str, Callable[[int], Figures]] = {
@@ -43,8 +45,7 @@ SUITES: dict[str, Callable[[int], Figures]] = {
     "scaling": many_nodes.measure_scaling,
     "mixing": exchange.measure_mixing,
     "exchange": exchange.measure_exchange,
-    "ring_step": exchange.measure_ring_step,
-    "ddp": exchange.measure_ddp,
+    "ranks": ranks.measure_ranks,
     "startup": startup.measure_startup,
     "many_ranks": startup.measure_many_ranks,
     "optimizer_rounds": optimizers.measure_optimizer_rounds,
@@ -53,6 +54,12 @@ SUITES: dict[str, Callable[[int], Figures]] = {
     "polar_factor": optimizers.measure_polar_factor,
     "gpu": gpu.measure_gpu,
 }
+
+DEFAULT_SUITES = [name for name in SUITES if name not in ("gpu", "ranks")]
+"""`ranks` alone takes longer than all of these."""
+
+REPLACED_SUITES = {"ring_step": "ranks", "ddp": "ranks"}
+"""Deprecated name -> the benchmark that runs instead."""
 
 
 def run_benchmarks(
@@ -64,7 +71,7 @@ def run_benchmarks(
     """Runs benchmarks. Times are medians over `repeats`, ratios are medians of the ratios of consecutive runs.
 
     Args:
-        suites: Names of the benchmarks. None: all but "gpu".
+        suites: Names of the benchmarks. None: all but "gpu" and "ranks".
         on_start: Called with the name of each benchmark before it starts.
         on_result: Called after each benchmark with all results so far.
 
@@ -80,7 +87,7 @@ def run_benchmarks(
     measured: dict[str, Any] = {"machine": {}, "caution": None, "repeats": repeats, "suites": {}}
     with single_thread_mode():
         measured["machine"] = describe_bench_machine()
-        for name in suites or [name for name in SUITES if name != "gpu"]:
+        for name in resolve_suites(suites or DEFAULT_SUITES):
             on_start(name)
             load = BackgroundLoad()
             started = time.perf_counter()
@@ -91,6 +98,14 @@ def run_benchmarks(
             measured["caution"] = warn_background_load(others, measured["machine"]["cores"])
             on_result(measured)
     return measured
+
+
+def resolve_suites(names: list[str]) -> list[str]:
+    """The current names of some benchmarks, each once. Warns about deprecated ones."""
+    for name in names:
+        if name in REPLACED_SUITES:
+            warn_deprecated(f"the benchmark {name}", REPLACED_SUITES[name])
+    return list(dict.fromkeys(REPLACED_SUITES.get(name, name) for name in names))
 
 
 def describe_suite(name: str) -> str:

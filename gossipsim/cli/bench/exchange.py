@@ -1,25 +1,19 @@
-"""Cost of an exchange between real ranks, alone and within a training step."""
+"""Cost of an exchange between real ranks, and of a mix in one process."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from functools import partial
 
 import torch
-from torch import nn
 
 from gossipsim.builder import Parts
 from gossipsim.cli.bench.jobs import (
-    LR,
     MLP,
     Work,
     Workers,
     build_parts,
-    compare_on_ranks,
     make_images_spec,
-    make_no_gossip_spec,
-    time_on_ranks,
 )
 from gossipsim.cli.bench.measuring import Figure, Figures, Interleaved, time_calls, time_wall
 from gossipsim.mixing import Mix
@@ -57,39 +51,6 @@ def measure_exchange(repeats: int, size: int = RANKS, rounds: int = 40) -> Figur
     }
 
 
-def measure_ring_step(repeats: int, size: int = RANKS, steps: int = 120) -> Figures:
-    """A training step of an MLP with an exchange, compared with a step without one."""
-    build_run = partial(build_parts, make_images_spec(), MLP, steps, size, log_every=steps // 2)
-    work = {"ring": time_on_ranks(build_run()), "alone": time_on_ranks(build_run(strategy=make_no_gossip_spec()))}
-    timings = compare_on_ranks(size, work, repeats)
-    return {
-        f"{size} ranks: step alone": Figure(timings.median("alone") * 1e3, "ms"),
-        f"{size} ranks: step and exchange on a ring": Figure(timings.median("ring") * 1e3, "ms"),
-        f"{size} ranks: ring over alone": Figure(timings.ratio("ring", "alone"), "x", at_most=1.8),
-    }
-
-
-def measure_ddp(repeats: int, size: int = RANKS, steps: int = 60) -> Figures:
-    """AllReduce and gossip on a complete graph, compared with PyTorch's DistributedDataParallel over gloo."""
-    build_run = partial(build_parts, make_images_spec(), MLP, steps, size, log_every=steps // 2)
-    all_reduce = {"class": "gossipsim.strategies.AllReduce"}
-    runs = {"all_reduce": build_run(strategy=all_reduce), "complete": build_run("complete")}
-    gossipsim_work = {name: time_on_ranks(parts) for name, parts in runs.items()}
-    ddp_work = partial(time_ddp_step, runs["complete"], max(steps // 4, 2))
-    with Workers(size, {"ddp": ddp_work}, "gloo") as gloo, Workers(size, gossipsim_work) as default:
-        timings = Interleaved(
-            {"ddp": gloo.max_over_ranks("ddp")} | {name: default.max_over_ranks(name) for name in runs},
-            repeats,
-        )
-    step_times = {name: Figure(timings.median(name) * 1e3, "ms") for name in ("ddp", "all_reduce", "complete")}
-    return {f"{size} ranks: step of {name}": figure for name, figure in step_times.items()} | {
-        f"{size} ranks: AllReduce, times as fast as DDP": Figure(timings.ratio("ddp", "all_reduce"), "x", at_least=4),
-        f"{size} ranks: complete graph, times as fast as DDP": Figure(
-            timings.ratio("ddp", "complete"), "x", at_least=4
-        ),
-    }
-
-
 def _build_exchange(parts: Parts, transport: Transport) -> Callable[[], object]:
     """An exchange of gossipsim with the same parameters."""
     d = sum(p.numel() for p in parts.model().parameters())
@@ -102,24 +63,6 @@ def _measure_cpu_seconds(action: Callable[[], object], transport: Transport, rou
     action()
     transport.gather(torch.zeros(1))
     return time_calls(action, rounds)
-
-
-def time_ddp_step(parts: Parts, steps: int, transport: Transport, warm_up: int = 3) -> float:
-    """Wall time of a step of DistributedDataParallel, with batches of 32. Requires a gloo process group."""
-    torch.manual_seed(0)
-    model = nn.parallel.DistributedDataParallel(parts.model())
-    optimizer = torch.optim.SGD(model.parameters(), lr=LR)
-    inputs, targets = parts.task.train.tensors
-    shard = parts.shards[transport.rank]
-
-    def step() -> None:
-        batch = shard[torch.randint(len(shard), (32,))]
-        optimizer.zero_grad()
-        torch.autograd.backward(parts.task.loss_fn(model(inputs[batch]), targets[batch]))
-        optimizer.step()
-
-    time_calls(step, warm_up)
-    return time_calls(step, steps, time.perf_counter)
 
 
 # `mix(X)`, compared with copying X, which reads and writes all rows once.

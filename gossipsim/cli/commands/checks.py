@@ -218,7 +218,9 @@ def replay(
 
 
 def bench(
-    suites: Annotated[list[str] | None, typer.Argument(help="Benchmarks to run. Default: all but gpu.")] = None,
+    suites: Annotated[
+        list[str] | None, typer.Argument(help="Benchmarks to run. Default: all but gpu and ranks.")
+    ] = None,
     repeats: Annotated[int, typer.Option(min=1, help="Interleaved repetitions; the table shows medians.")] = 5,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     output: Annotated[
@@ -228,9 +230,10 @@ def bench(
     listing: Annotated[bool, typer.Option("--list", help="List the benchmarks and exit.")] = False,
 ) -> None:
     """Measure speed on this machine, compared with plain PyTorch loops: gossipsim bench --repeats 7"""
-    from gossipsim.cli.bench import SUITES, build_table, describe_suite, run_benchmarks
+    from gossipsim.cli.bench import SUITES, build_table, describe_suite, resolve_suites, run_benchmarks
 
-    if unknown := sorted(set(suites or ()) - set(SUITES)):
+    suites = resolve_suites(suites or [])
+    if unknown := sorted(set(suites) - set(SUITES)):
         exit_with_error(f"unknown benchmark {', '.join(unknown)}; available: {', '.join(SUITES)}")
     if plot is not None and plot.suffix not in (".png", ".pdf", ".svg"):
         exit_with_error(f"--plot {plot}: the file name must end in .png, .pdf or .svg")
@@ -241,7 +244,7 @@ def bench(
         for name in suites or SUITES:
             typer.echo(f"{name:18} {describe_suite(name)}")
         return
-    _select_devices(suites or [])
+    _select_devices(suites)
     stderr = Console(stderr=True)
 
     def save_results(measured: dict[str, Any]) -> None:
