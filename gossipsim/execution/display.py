@@ -47,7 +47,7 @@ from gossipsim.execution.progress import (
 )
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import print_plain
-from gossipsim.results import Results, list_recorded_metrics, mean_table
+from gossipsim.results import Cell, Results, list_recorded_metrics, mean_table
 from gossipsim.results.cells import (
     explain_cut_rounds,
     format_tuned_values,
@@ -56,7 +56,8 @@ from gossipsim.results.cells import (
     name_metric,
 )
 from gossipsim.results.columns import format_column
-from gossipsim.results.metrics import MEAN_SQUARE_DISTANCE, RELATIVE, Mode, mode_of, select_headline_metrics
+from gossipsim.results.methods import group_rivals
+from gossipsim.results.metrics import MEAN_SQUARE_DISTANCE, RELATIVE, select_headline_metrics
 from gossipsim.spec import did_you_mean
 from gossipsim.world import Failure
 
@@ -321,8 +322,8 @@ def _build_table(results: Results, rows: Sequence[Mapping[str, Any]], metrics: S
         heading = name_metric(metric, results.runs).replace("_", " ")
         values = format_column([(row.get(f"{metric}_mean"), row.get(f"{metric}_std")) for row in rows])
         width = max(len(heading), len(values[0]))  # padded here: rich drops trailing spaces when it justifies
-        best = _find_best_row(rows, f"{metric}_mean", mode_of(metric, results.cells[0].modes))
-        styles = ["bold green" if row is best else "" for row in rows]
+        best = [_find_best_cell(rivals, metric) for rivals in group_rivals(results.cells).values()]
+        styles = ["bold green" if any(cell is winner for winner in best) else "" for cell in results.cells]
         table.add_column(Text(heading.rjust(width)), no_wrap=True)
         columns.append([Text(text.rjust(width), style) for text, style in zip(values, styles, strict=True)])
     table.add_column("n", no_wrap=True)
@@ -337,12 +338,13 @@ def _build_table(results: Results, rows: Sequence[Mapping[str, Any]], metrics: S
     return table
 
 
-def _find_best_row(rows: Sequence[Mapping[str, Any]], column: str, mode: Mode | None) -> Mapping[str, Any] | None:
-    """The row with the best value. None if all are equal, or it is unknown whether higher is better."""
-    candidates = [row for row in rows if row.get(column) is not None]
-    if mode is None or len({row[column] for row in candidates}) < 2:
+def _find_best_cell(cells: Sequence[Cell], metric: str) -> Cell | None:
+    """The cell with the best mean. None if all are equal, or it is unknown whether higher is better."""
+    means = {index: mean for index, cell in enumerate(cells) if (mean := cell.statistics(metric)[0]) is not None}
+    mode = cells[0].mode(metric)
+    if mode is None or len(set(means.values())) < 2:
         return None
-    return (max if mode == "max" else min)(candidates, key=lambda row: row[column])
+    return cells[(max if mode == "max" else min)(means, key=means.__getitem__)]
 
 
 def warn_undefined_metrics(results: Results) -> list[str]:

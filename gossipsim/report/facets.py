@@ -1,7 +1,8 @@
 """Panels: which swept settings get a panel per value, and which are compared within a panel.
 
 Methods are compared under equal conditions, so graphs and other conditions form the panels, and strategies and
-optimizers the lines. Tables use the same order for their columns and rows.
+optimizers the lines. If no method is swept, the graphs are the lines. Tables use the same order for their
+columns and rows.
 """
 
 from __future__ import annotations
@@ -12,16 +13,16 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from gossipsim.report.style import TOPOLOGY, Composition, Styles
+from gossipsim.report.style import Composition, Styles
 from gossipsim.results import Cell
+from gossipsim.results.methods import METHODS, TOPOLOGY
 
 MAX_UNSPLIT_CURVES = 8  # curves in one panel
 MAX_PANEL_CURVES = 12  # curves that a panel of several may hold
 MAX_LINES = 48  # in any panel; more cannot be told apart
 MAX_PANELS = 9
 MAX_COLUMNS = 4
-METHODS = ("optimizer", "strategy")
-_MIN_REPEATS = 1.5  # panels per line, on average; settings that are zipped have 1
+_MIN_REPEATS = 1.5  # panels per line, and lines per panel, on average; settings that are zipped have 1
 
 Setting = Callable[[Cell], str]
 """The value of a cell in one setting, as text."""
@@ -82,12 +83,13 @@ def read_setting(path: str, styles: Styles, parts: Composition, cell: Cell) -> s
 def list_settings(
     cells: Sequence[Cell], styles: Styles, parts: Composition, without: Collection[str] = ()
 ) -> dict[str, Setting]:
-    """The settings in which cells differ: the topology, other conditions, then methods; those with few values first."""
+    """The settings in which cells differ: conditions, the topology first, then methods; those with few values first."""
     excluded = {TOPOLOGY if path.startswith(f"{TOPOLOGY}.") else path for path in without}
     paths = [path for path in (TOPOLOGY, "task", "model", "optimizer", *parts.paths()) if path not in excluded]
     settings: dict[str, Setting] = {path: partial(read_setting, path, styles, parts) for path in paths}
     counts = {path: count_values(cells, [setting]) for path, setting in settings.items()}
-    order = sorted(paths, key=lambda path: (path != TOPOLOGY, path in METHODS, counts[path]))
+    methods = (TOPOLOGY,) if styles.compares_topologies else METHODS
+    order = sorted(paths, key=lambda path: (path in methods, path != TOPOLOGY, counts[path]))
     return {path: settings[path] for path in order if counts[path] > 1}
 
 
@@ -106,9 +108,10 @@ def add_dependent(cells: Sequence[Cell], settings: Mapping[str, Setting], paths:
 
 
 def is_crossed(cells: Sequence[Cell], settings: Mapping[str, Setting], paths: Collection[str]) -> bool:
-    """Whether the values of the other settings recur for different values of those at `paths`, as in a grid."""
+    """Whether the values at `paths` and those of the other settings recur in several combinations, as in a grid."""
+    own = count_values(cells, [settings[path] for path in paths])
     others = count_values(cells, [setting for path, setting in settings.items() if path not in paths])
-    return others > 1 and count_values(cells, settings.values()) >= _MIN_REPEATS * others
+    return others > 1 and count_values(cells, settings.values()) >= _MIN_REPEATS * max(own, others)
 
 
 def choose_facets(
@@ -134,6 +137,8 @@ def choose_facets(
     choices = [
         add_dependent(curves, settings, paths) for count in counts for paths in itertools.combinations(settings, count)
     ]
+    if styles.compares_topologies:
+        choices = [titled for titled in choices if TOPOLOGY not in titled]
     candidates = [titled for titled in choices if is_crossed(curves, settings, titled)]
     if crowded and not candidates:  # panels then only separate the curves
         candidates = choices

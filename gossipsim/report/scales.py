@@ -62,14 +62,19 @@ def prefers_log_cost(x: str, ends: Sequence[float]) -> bool:
 def trim_untrained_range(
     curves: Sequence[Curve], low: float, high: float, *, bands: bool, hidden: bool
 ) -> tuple[float, float]:
-    """The range without the untrained model, if that takes most of it or is `hidden` (a log axis has no zero)."""
+    """The range without the untrained model, if that takes most of it or is `hidden` (a log axis has no zero).
+
+    Without it, a curve needs two further points to be a line.
+    """
     trained_values = []
     for line in curves:
         trained = line.x > 0
         spread = line.std[trained] if bands and line.std is not None else 0.0
         trained_values += [line.mean[trained] - spread, line.mean[trained] + spread]
     values = np.concatenate(trained_values)
-    if not values.size or (np.ptp(values) >= _MIN_TRAINED_FRACTION * (high - low) and not hidden):
+    if hidden and values.size:
+        return float(values.min()), float(values.max())
+    if any((line.x > 0).sum() < 2 for line in curves) or np.ptp(values) >= _MIN_TRAINED_FRACTION * (high - low):
         return low, high
     padding = max(0.0, _MIN_RANGE_FRACTION * (high - low) - float(np.ptp(values))) / 2
     return max(low, float(values.min()) - padding), min(high, float(values.max()) + padding)

@@ -2,7 +2,7 @@
 
 Colors are those of Okabe and Ito, safe for color-blind readers, then the most distinct further ones. An optimizer has a
 color, a topology a dash pattern, other swept values a marker, so figures also work in grayscale. With a single
-optimizer, the other swept values get the colors too. Well-known optimizers and topologies look the same in all
+optimizer, the method gets the colors too. Well-known optimizers and topologies look the same in all
 experiments if possible. A single topology is drawn solid. If each topology has its own panel, dashes follow the colors,
 so that lines that coincide stay visible.
 """
@@ -21,6 +21,7 @@ from gossipsim.config.sweep import is_spec_path
 from gossipsim.report.labels import is_name
 from gossipsim.results import Cell, Results, Run
 from gossipsim.results.labels import Label
+from gossipsim.results.methods import TOPOLOGY, compares_topologies
 from gossipsim.spec import is_spec
 from gossipsim.spec.topologies import TOPOLOGIES, find_topology_family
 
@@ -106,6 +107,7 @@ class Styles:
     groups: Mapping[str, str] = field(default_factory=dict)
     paired: Mapping[str, str] = field(default_factory=dict)
     titled: frozenset[str] = frozenset()
+    compares_topologies: bool = False
 
     @classmethod
     def from_results(cls, results: Results) -> Styles:
@@ -119,6 +121,7 @@ class Styles:
             families=parts.families,
             groups=parts.groups,
             paired={run.labels["cell"]: run.labels["optimizer"] for run in zipped},
+            compares_topologies=compares_topologies(results.cells),
         )
 
     def __call__(self, optimizer: str, cell: str) -> Style:
@@ -152,6 +155,10 @@ class Styles:
     def topology(self, cell: str) -> str:
         return self.topologies.get(cell, "")
 
+    def mark_topology(self, name: str) -> str:
+        """The marker of a topology, in figures whose markers show topologies."""
+        return MARKERS[self._slots["topology"][name] % len(MARKERS)]
+
     def rest(self, cell: str) -> str:
         """The swept values of a cell other than its topology."""
         return self.rests.get(cell, cell)
@@ -164,7 +171,9 @@ class Styles:
 
     @property
     def color_dimension(self) -> str:
-        """The meaning of colors: optimizers if there are several, else the rest, else topologies."""
+        """The meaning of colors: topologies if they are the method, else optimizers, the rest, or topologies."""
+        if self.compares_topologies and self._varies("topology"):
+            return "topology"
         if self._rest_implies_optimizer:
             return "rest"
         unvaried = "rest" if "optimizer" in self.titled else "optimizer"
@@ -235,7 +244,6 @@ def _assign_slots(names: Iterable[str], preferred: Mapping[str, int], families: 
 
 # The topology and the other swept values of each cell, as text.
 
-TOPOLOGY = "network.topology"
 _LABELED_PARTS = ("task", "model", "optimizer")  # have labels of their own
 
 

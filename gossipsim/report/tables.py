@@ -9,13 +9,13 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import astuple, dataclass, replace
+from dataclasses import astuple, dataclass, field, replace
 from pathlib import Path
 
 from gossipsim.config.models import AXIS_ALIASES
 from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
-from gossipsim.report.facets import METHODS, Setting, add_dependent, count_values, is_crossed
+from gossipsim.report.facets import Setting, add_dependent, count_values, is_crossed
 from gossipsim.report.labels import format_range, join_labels, split_shared_labels
 from gossipsim.results import (
     COUNTERS,
@@ -30,7 +30,8 @@ from gossipsim.results import (
     summarize,
 )
 from gossipsim.results.cells import explain_cut_rounds, format_seeds, format_tuned_values, label_metric
-from gossipsim.results.metrics import DERIVED_COUNTERS, is_cost
+from gossipsim.results.methods import METHODS, group_rivals
+from gossipsim.results.metrics import DERIVED_COUNTERS, GRAPH_PROPERTIES, is_cost
 from gossipsim.utils.containers import group_by
 
 TRAIN_SECONDS = "train_seconds"
@@ -53,6 +54,7 @@ class Entry:
     seeds: str = ""
     significant: bool = False
     within_round: bool = False
+    cell: Cell | None = field(default=None, compare=False, repr=False)
 
     def to_percent(self) -> Entry:
         n, *values = astuple(self.summary)
@@ -202,7 +204,7 @@ def build_cell_table(
     heads: Sequence[str] | None = None,
     rank_by: str | None = None,
 ) -> Table:
-    """A row per cell, best first, and a column per metric.
+    """A row per cell, best first among its rivals, and a column per metric.
 
     Args:
         metrics: default: the main ones.
@@ -221,7 +223,7 @@ def build_cell_table(
         heads = [*heads, "tuned"]
     rank_by = next(iter(column_metrics), "") if rank_by is None else rank_by
     rows = []
-    for block, members in group_by(cells, get_task_and_model).items():
+    for block, members in group_rivals(cells).items():
         ordered = report_metrics.rank_cells(members, rank_by) if rank_by else members
         entries = [_build_entries(ordered, metric) for metric in column_metrics]
         for position, cell in enumerate(ordered):
@@ -232,10 +234,14 @@ def build_cell_table(
     return Table([*heads, "n"], titles, column_metrics, rows, list(cells))
 
 
-def build_report_table(cells: Sequence[Cell]) -> Table:
+def build_report_table(cells: Sequence[Cell], *, with_seconds: bool = True) -> Table:
     """The cells of one task and model with all their metrics, ranked by the main one."""
     metrics = report_metrics.select_column_metrics(cells)
-    if not all(run.own_loop for cell in cells for run in cell.runs):  # whose seconds include more than training
+    if len({cell.statistics(GRAPH_PROPERTIES[0])[0] for cell in cells} - {None}) > 1:
+        metrics[1:1] = GRAPH_PROPERTIES
+    if with_seconds and not all(
+        run.own_loop for cell in cells for run in cell.runs
+    ):  # whose seconds include more than training
         metrics.append(TRAIN_SECONDS)
     return build_cell_table(
         cells, metrics, heads=("optimizer", "cell"), rank_by=report_metrics.select_ranking_metric(cells) or ""
@@ -402,8 +408,8 @@ def is_summary(name: str) -> bool:
 def _resolve_metrics(metrics: Sequence[str], cells: Sequence[Cell]) -> list[str]:
     """The metrics with short names replaced. Raises ValueError for one that is neither recorded nor derived."""
     added = [name for cell in cells for record in cell.runs[0].history[-1:] for name in record if is_summary(name)]
-    known = list(dict.fromkeys([*list_recorded_metrics(cells), *added, *DERIVED_COUNTERS]))
-    resolved = [name if name in known else AXIS_ALIASES.get(name, name) for name in metrics]
+    known = list(dict.fromkeys([*list_recorded_metrics(cells), *added, *DERIVED_COUNTERS, *GRAPH_PROPERTIES]))
+    resolved = [name if name in known else AXIS_ALIASES.get(name, name.removeprefix("network.")) for name in metrics]
     for metric in resolved:
         if metric not in known:
             raise ValueError(f"no complete run has recorded {metric!r}; there are {', '.join(known)}")
@@ -438,9 +444,12 @@ def _build_entry(cell: Cell, metric: str, mark: str, *, count: bool) -> Entry | 
     if summary is None:
         return None
     if is_cost(metric) and summary.n < len(cell.complete):
-        return Entry(summary, mark, f"{summary.n} of {len(cell.runs)}")
+        return Entry(summary, mark, f"{summary.n} of {len(cell.runs)}", cell=cell)
+    if metric in GRAPH_PROPERTIES:  # it has a spread only if each seed has its own graph
+        is_shared = len(set(cell.values(metric).values())) == 1
+        return Entry(replace(summary, std=None, ci95=None) if is_shared else summary, cell=cell)
     seeds = format_seeds(cell) if count and len(cell.complete) < len(cell.runs) else ""
-    return Entry(summary, mark, seeds, within_round=cell.ends_within_round and not is_summary(metric))
+    return Entry(summary, mark, seeds, within_round=cell.ends_within_round and not is_summary(metric), cell=cell)
 
 
 def get_ranking_mode(cells: Sequence[Cell], metric: str) -> Mode | None:

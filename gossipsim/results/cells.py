@@ -22,6 +22,7 @@ from gossipsim.results.convergence import Verdict
 from gossipsim.results.files import read_jsonl
 from gossipsim.results.labels import Label
 from gossipsim.results.metrics import (
+    GRAPH_PROPERTIES,
     LATE_COUNTERS,
     RECORDED_COUNTERS,
     WITHIN_ROUND,
@@ -266,8 +267,12 @@ class Cell:
         return any(run.ends_within_round for run in self.runs)
 
     def values(self, metric: str) -> dict[int, float]:
-        """The last value of each complete seed that recorded the metric."""
-        return {run.seed: run.last[metric] for run in self.complete if metric in run.last}
+        """The last value of each complete seed that recorded the metric, or its `spectral_gap` or `max_degree`."""
+        values = {run.seed: run.last[metric] for run in self.complete if metric in run.last}
+        if values or metric not in GRAPH_PROPERTIES:
+            return values
+        networks = {run.seed: run.summary.get("network") or {} for run in self.complete}
+        return {seed: network[metric] for seed, network in networks.items() if is_number(network.get(metric))}
 
     def summary(self, metric: str) -> Summary | None:
         """Mean, standard deviation and 95% confidence interval of the last values; None without values."""

@@ -52,6 +52,8 @@ KNOWN_METRICS: dict[str, MetricInfo] = {
     "rank": MetricInfo("rank", None, "score"),
     "epsilon": MetricInfo("privacy loss ε", None, "setting"),
     "learning_rate": MetricInfo("learning rate", None, "setting"),
+    "spectral_gap": MetricInfo("spectral gap", None, "setting"),
+    "max_degree": MetricInfo("largest degree", None, "setting"),
     "epoch": MetricInfo("epoch", None, "counter"),
     "step": MetricInfo("step", None, "counter"),
     "round": MetricInfo("round", None, "counter"),
@@ -77,6 +79,9 @@ LATE_COUNTERS = ("function_evals", "hvp_evals")
 """Counters that history.jsonl has only from their first call on."""
 
 RECORDED_COUNTERS = tuple(name for name in COUNTERS if name not in DERIVED_COUNTERS)
+
+GRAPH_PROPERTIES = ("spectral_gap", "max_degree")
+"""Fields of a run's network in summary.json that tables and plots take like final values."""
 
 PRIMARY_METRICS = (
     *("test_accuracy", "val_accuracy", "accuracy"),

@@ -253,7 +253,8 @@ class Results:
         Args:
             metric: a recorded metric, such as "test_accuracy".
             x: a counter, such as "step", "sample_gradients", "lmo_calls", "projections", "bits" or "seconds";
-                or a swept setting as in :meth:`where`, such as "strategy" or "optimizer".
+                or a swept setting as in :meth:`where`, such as "strategy" or "optimizer"; or a property of the graph,
+                "spectral_gap" or "max_degree".
             ax: axes on which all lines are drawn, without panels; None creates a figure.
             best_so_far: draw the best value of each seed up to each point.
             panels: a swept setting, such as "strategy", to get a panel per value. True chooses it as the report does.
@@ -304,7 +305,7 @@ class Results:
         """The table of the :attr:`winners` that `gossipsim table` prints, as a ``tabular`` for booktabs.
 
         Args:
-            metrics: Metrics, or columns of results.csv. Default: the main ones.
+            metrics: Metrics, columns of results.csv, "spectral_gap" or "max_degree". Default: the main ones.
             rows: The settings in the rows, with `columns`. Default: "optimizer".
             columns: The settings in the columns, for a table of one metric. The first of two groups the columns.
             percent: Show accuracies and other scores in percent.

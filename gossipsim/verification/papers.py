@@ -16,8 +16,8 @@ from gossipsim.config.shipped import list_builtin_experiments
 from gossipsim.execution.launch import Planned, launch, make_plan
 from gossipsim.execution.options import Options
 from gossipsim.network import exact_after
-from gossipsim.report.figures.frame import shorten_name
 from gossipsim.report.figures.lines import MAX_LEGEND_LENGTH
+from gossipsim.report.figures.names import shorten_name
 from gossipsim.results import Results, Run, is_number
 from gossipsim.spec import locate
 from gossipsim.spec.signature import read_accepted_params

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -96,14 +97,15 @@ def test_lines_use_configured_names_colors_and_labels(experiment: Path) -> None:
 
 @pytest.mark.slow
 def test_titles_and_notes_appear_only_on_request(experiment: Path) -> None:
-    plain, bare = drawn(experiment), drawn(experiment, title="", note="", width=5)
+    by_graph = partial(drawn, experiment, panels="network.topology")
+    plain, bare = by_graph(), by_graph(title="", note="", width=5)
     own = drawn(experiment, name="Figure 4", title="Loss", note="Three seeds each.", width=2.5)
     assert set(texts(plain)) == set(texts(bare))
     assert not any(text == "f" or "seeds" in text for text in texts(plain))
     assert {"Loss", "Three seeds each."} <= set(texts(own))
     assert "Figure 4" not in texts(own)
     assert [figure.get_figwidth() for figure in (plain, bare, own)] == [3.5, 5, 2.5]
-    assert plain.get_figheight() < drawn(experiment, title="Loss").get_figheight()
+    assert plain.get_figheight() < by_graph(title="Loss").get_figheight()
 
 
 def test_where_includes_optimizers_whose_equal_names_were_numbered(tmp_path: Path) -> None:

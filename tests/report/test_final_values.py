@@ -2,16 +2,20 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import combinations
 from pathlib import Path
 
 import numpy as np
 import pytest
 from matplotlib.axes import Axes
+from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from scipy import stats
 
 from gossipsim import config
+from gossipsim.report.facets import Facets
 from gossipsim.report.figures.compose import build_custom_figure
+from gossipsim.report.figures.dots import build_strips, merge_sparse_panels
 from gossipsim.report.style import Composition, Styles
 from gossipsim.results import Results, Run
 
@@ -98,5 +102,24 @@ def test_figures_can_ask_for_final_values() -> None:
 
 @pytest.mark.slow
 def test_report_opens_with_the_final_values(directory: Path) -> None:
-    summary = (directory / "report.html").read_text().partition('id="summary"')[2].partition("</section>")[0]
+    summary = (directory / "report.html").read_text().partition('id="section-0"')[2].partition("<h3>All metrics")[0]
     assert 'final_test_accuracy_vs_optimizer.png" title="open the file"><img' in summary
+
+
+def test_remarks_cover_neither_data_nor_each_other() -> None:
+    axes = plot(VALUES | {("SGD", "gossip"): [0.96, 0.11, None, 0.97], ("Muon", "gossip"): [0.944, None, 0.95, 0.96]})
+    renderer = FigureCanvasAgg(axes.figure).get_renderer()
+    boxes = [text.get_window_extent(renderer) for text in axes.texts]
+    lowest = np.nanmin([y for line in axes.lines for y in line.get_ydata()])
+    assert len(boxes) == 3
+    assert max(box.y1 for box in boxes) < axes.transData.transform((0, lowest))[1]
+    assert not any(first.overlaps(second) for first, second in combinations(boxes, 2))
+
+
+def test_combinations_that_were_not_run_take_no_place() -> None:
+    results = build_results({key: values for key, values in VALUES.items() if key != ("Muon", "tracking")})
+    facets = Facets(Styles.from_results(results), ("optimizer",), (lambda cell: cell.labels["optimizer"],))
+    strips = build_strips(results.cells, "strategy", facets, Composition.from_results(results), lambda run: 1.0)
+    strips, facets = merge_sparse_panels(strips, facets)
+    assert [strip.place for strip in strips] == ["gossip, SGD", "gossip, Muon", "tracking, SGD"]
+    assert facets.arrange(results.cells) == ([""], 1)

@@ -24,19 +24,19 @@ def test_plot_returns_the_first_of_panels_that_share_their_axes(tmp_path):
     first.set_ylim(1e-9, 1)
     panels = first.figure.axes
     assert [(axes.get_title(), axes.get_ylim()) for axes in panels] == [
-        ("cycle_graph", (1e-9, 1)),
-        ("complete_graph", (1e-9, 1)),
+        ("nodes=4", (1e-9, 1)),
+        ("nodes=8", (1e-9, 1)),
     ]
-    assert [text.get_text() for text in first.figure.legends[0].texts] == ["nodes=4", "nodes=8"]
+    assert [text.get_text() for text in first.figure.legends[0].texts] == ["cycle_graph", "complete_graph"]
     seeds = [run.history for run in results.runs if run.labels["cell"] == "nodes=8, complete_graph"]
     expected = np.mean([[record["consensus"] for record in history[1:]] for history in seeds], axis=0)
     np.testing.assert_allclose(panels[1].lines[1].get_ydata(), [np.nan, *expected])  # no spike from zero
-    assert [axes.get_title() for axes in results.plot("consensus", panels="nodes").figure.axes] == [
-        "nodes=4",
-        "nodes=8",
+    assert [axes.get_title() for axes in results.plot("consensus", panels="topology").figure.axes] == [
+        "cycle_graph",
+        "complete_graph",
     ]
     assert len(results.plot("consensus").lines) == 4
-    with pytest.raises(ValueError, match=r"'node' is not swept.*topology, nodes"):
+    with pytest.raises(ValueError, match=r"'node' is not swept.*nodes, topology"):
         results.plot("consensus", panels="node")
     pyplot.close("all")
 

@@ -1,6 +1,7 @@
 """What a reader needs to see: names that differ, tick labels apart from each other, and curves that fill their axes."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -16,13 +17,12 @@ from gossipsim.report.curves import Curve
 from gossipsim.report.facets import choose_facets
 from gossipsim.report.figures import draw, final_values
 from gossipsim.report.figures.axes import scale_horizontally, scale_vertically
-from gossipsim.report.figures.frame import (
-    MAX_NAME_LENGTH,
-    build_legend_handles,
-    shorten_names,
-)
+from gossipsim.report.figures.compose import draw_panels
+from gossipsim.report.figures.frame import build_legend_handles
+from gossipsim.report.figures.lines import Line
+from gossipsim.report.figures.names import MAX_NAME_LENGTH, shorten_names
 from gossipsim.report.figures.settings import configure_matplotlib
-from gossipsim.report.style import Composition, Styles
+from gossipsim.report.style import Composition, Style, Styles
 from gossipsim.results import load
 from tests.results import fake_experiment
 
@@ -146,3 +146,23 @@ def test_flat_accuracy_is_not_magnified() -> None:
     assert 0.04 < high - low < 0.2
     assert low < 0.9999
     assert high > 1.0
+
+
+def draw_accuracy(curve: Curve, x: str = "epoch", **options: Any) -> Any:
+    axes = Figure().add_subplot()
+    lines = [Line.from_curve("", "", Style("red", "-", "o"), each) for each in (curve, *options.pop("others", ()))]
+    draw_panels({axes: lines}, [], "test_accuracy", x, **options)
+    return axes
+
+
+def test_a_short_run_has_no_vertical_line() -> None:
+    np.testing.assert_array_equal(draw_accuracy(accuracy(0.1, 0.9, 0.94)).lines[0].get_ydata(), [np.nan, 0.9, 0.94])
+    axes = draw_accuracy(accuracy(0.1, 0.9))
+    assert axes.get_ylim()[0] < axes.lines[0].get_ydata()[0] == 0.1
+
+
+def test_limits_leave_out_what_a_log_axis_cannot_show() -> None:
+    cheap = accuracy(0.1, 0.95, 0.96)
+    axes = draw_accuracy(cheap, "bytes_sent", others=[replace(cheap, x=100 * cheap.x)], start=True)
+    assert axes.get_xscale() == "log"
+    assert axes.get_ylim() == pytest.approx((0.9495, 0.9605))

@@ -63,8 +63,9 @@ def scale_vertically(
         return lowest
     axes.set_yscale("linear")
     low, high = float(values.min()), float(values.max())
-    if not start:
-        low, high = trim_untrained_range(curves, low, high, bands=bands, hidden=axes.get_xscale() == "log")
+    hides_start = axes.get_xscale() == "log" and any(line.x[0] == 0 for line in curves)
+    if hides_start or not start:
+        low, high = trim_untrained_range(curves, low, high, bands=bands, hidden=hides_start)
     if low == high == 0 and report_metrics.is_never_negative(metric):
         high = 1.0
     axes.set_ylim(add_margin(low, high))

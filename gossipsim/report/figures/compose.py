@@ -30,6 +30,7 @@ from gossipsim.report.figures.dots import (
     build_strips,
     compose_strips,
     describe_strips,
+    merge_sparse_panels,
 )
 from gossipsim.report.figures.final_values import prefers_log_axis, set_numeric_ticks
 from gossipsim.report.figures.frame import MUTED, NEUTRAL, build_frame
@@ -172,6 +173,7 @@ def _draw_curves(axes: Axes, lines: Sequence[Line], *, bands: bool = True, lowes
     zero throughout, like the consensus error of a single node, is drawn at the edge.
     """
     edge = get_zero_level(axes)
+    bottom, top = sorted(axes.get_ylim())
     crowded = len(lines) > 4
     size = mpl.rcParams["font.size"] / FONT_SIZE  # lines grow with the user's text
     for index, line in enumerate(lines):
@@ -182,6 +184,8 @@ def _draw_curves(axes: Axes, lines: Sequence[Line], *, bands: bool = True, lowes
             places = (0.2 * (index + 0.5) / len(lines), 0.2)
         mean = np.where(line.mean < lowest, edge, line.mean)
         mean[: find_start(line.curve, lowest)] = np.nan
+        if axes.get_yscale() == "linear" and line.x[0] == 0 and len(mean) > 2 and not bottom <= mean[0] <= top:
+            mean[0] = np.nan  # the way up from an untrained model beyond the axis would look like a vertical line
         color = line.style.color
         axes.plot(
             line.x,
@@ -395,6 +399,8 @@ def _compose_side_by_side(
     strips = build_strips(cells, figure.over, layout, parts, build_measure(figure, results.targets))
     if not any(strip.values for strip in strips):
         return None
+    if figure.panels is None:
+        strips, layout = merge_sparse_panels(strips, layout)
     note = describe_strips(strips)
     if captioned:
         figure = figure.model_copy(update={"title": figure.title or figure.name, "note": figure.note or note})

@@ -4,12 +4,11 @@ One setting forms the horizontal axis, and the others get colors or panels. A ce
 has a hollow mean, and says how many it has lost.
 """
 
-import re
-import textwrap
+import itertools
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import matplotlib as mpl
 import matplotlib.figure
@@ -24,8 +23,9 @@ from gossipsim.config.names import format_swept_value
 from gossipsim.report.curves import Curve
 from gossipsim.report.facets import Facets, count_values, list_settings
 from gossipsim.report.figures.axes import LABEL_GAP, apply_axis_config, measure_width, scale_vertically
-from gossipsim.report.figures.frame import build_frame, shorten_names
+from gossipsim.report.figures.frame import build_frame
 from gossipsim.report.figures.lines import MIN_SAMPLES
+from gossipsim.report.figures.names import fit_names
 from gossipsim.report.figures.settings import FONT_SIZE
 from gossipsim.report.labels import format_range
 from gossipsim.report.metrics import clamp_rounding_error
@@ -39,7 +39,9 @@ _STRIP_WIDTH = 0.14  # inches, for the mean and the dots of a cell
 _MIN_PLACE_WIDTH = 0.5  # inches, for a word below the axis
 _LETTER_WIDTH = 0.0085  # inches per point of the font size
 _MAX_LABEL_LINES = 3
-_WORD_BOUNDARY = re.compile(r"(?<=[a-z])(?=[A-Z])")  # of a class name
+_WRAPPED_LETTER_WIDTH = 0.022  # inches per letter of a label in three lines, which are not all full
+_REMARK_SIZE = 0.75  # of the font size
+MAX_PLACES = 12
 _OUTLIER_RANGES = 10  # a value this far from the better three quarters would squeeze them into a tenth of the axis
 
 
@@ -114,10 +116,31 @@ def _name_cells(cells: Sequence[Cell], path: str, facets: Facets, parts: Composi
     return names
 
 
+def merge_sparse_panels(strips: list[Strip], facets: Facets) -> tuple[list[Strip], Facets]:
+    """If a panel would be half empty, one panel with a place for each combination that was run."""
+    combinations = {(strip.panel, strip.place) for strip in strips}
+    fewest = min(Counter(panel for panel, _ in combinations).values())
+    if 2 * fewest > len({strip.place for strip in strips}) or len(combinations) > MAX_PLACES:
+        return strips, facets
+    return [replace(strip, panel="", place=f"{strip.place}, {strip.panel}") for strip in strips], Facets(facets.styles)
+
+
+def _count_slots(strips: Sequence[Strip]) -> int:
+    """The most strips at one place, and one empty slot that separates the places."""
+    return max(map(len, _list_names_by_place(strips).values())) + 1
+
+
+def _list_names_by_place(strips: Sequence[Strip]) -> dict[str, list[str]]:
+    names = list(dict.fromkeys(strip.name for strip in strips))
+    by_place = group_by(strips, lambda strip: strip.place)
+    return {place: sorted({strip.name for strip in group}, key=names.index) for place, group in by_place.items()}
+
+
 def estimate_panel_width(strips: Sequence[Strip]) -> float:
     """The inches that a panel needs."""
-    place_width = _STRIP_WIDTH * (len({strip.name for strip in strips}) + 1)
-    return len({strip.place for strip in strips}) * max(place_width, _MIN_PLACE_WIDTH)
+    places = {strip.place for strip in strips}
+    label_width = _WRAPPED_LETTER_WIDTH * max(map(len, places))
+    return len(places) * max(_STRIP_WIDTH * _count_slots(strips), label_width, _MIN_PLACE_WIDTH)
 
 
 def build_handles(strips: Sequence[Strip]) -> list[Line2D]:
@@ -125,7 +148,7 @@ def build_handles(strips: Sequence[Strip]) -> list[Line2D]:
     styles = {strip.name or "—": strip.style for strip in strips}
     if len(styles) == 1:
         return []
-    labels = shorten_names(styles)
+    labels = fit_names(styles)
     return [
         Line2D([], [], color=style.color, marker=style.marker, linestyle="", label=labels[name])
         for name, style in styles.items()
@@ -170,21 +193,25 @@ def draw_strips(panels: Mapping[str, Axes], strips: Sequence[Strip], figure: Fig
         replace(strip, values=[clamp_rounding_error(value, figure.metric) for value in strip.values])
         for strip in strips
     ]
-    places = list(dict.fromkeys(strip.place for strip in strips))
-    names = list(dict.fromkeys(strip.name for strip in strips))
-    step = 1 / (len(names) + 1)  # one empty slot separates the places
+    names = _list_names_by_place(strips)
+    places = list(names)
+    step = 1 / _count_slots(strips)
+    remarks: dict[Axes, list[_Remark]] = {}
     for title, members in group_by(strips, lambda strip: strip.panel).items():
         axes = panels[title]
         _scale_values(axes, strips, figure)
         _label_places(axes, places)
         axes.set_xlabel(figure.x.label or figure.over.rpartition(".")[2].replace("_", " "))
-        if len(names) > 1:
+        if step < 1 / 2:
             for index in range(1, len(places), 2):
                 axes.axvspan(index - 0.5, index + 0.5, color="#808080", alpha=0.07, linewidth=0, zorder=0)
+        remarks[axes] = []
         for strip in members:
-            x = places.index(strip.place) + (names.index(strip.name) - (len(names) - 1) / 2) * step
+            neighbors = names[strip.place]
+            x = places.index(strip.place) + (neighbors.index(strip.name) - (len(neighbors) - 1) / 2) * step
             _draw_strip(axes, strip, x, step)
-            _annotate_strip(axes, strip, x, step)
+            remarks[axes] += _list_remarks(axes, strip, x)
+    _write_remarks(remarks)
 
 
 def _scale_values(axes: Axes, strips: Sequence[Strip], figure: Figure) -> None:
@@ -227,18 +254,8 @@ def _label_places(axes: Axes, places: Sequence[str]) -> None:
         return
     size *= 0.85
     letters = max(2, int(room / (size * _LETTER_WIDTH)))
-    spaced = [_WORD_BOUNDARY.sub(" ", place) if len(place) > letters else place for place in places]
-    short = shorten_names(spaced, _MAX_LABEL_LINES * letters)
-    axes.set_xticks(range(len(places)), [_wrap_label(short[place], letters) for place in spaced])
+    axes.set_xticks(range(len(places)), list(fit_names(places, letters, _MAX_LABEL_LINES).values()))
     axes.tick_params(axis="x", labelsize=size, pad=1.5)
-
-
-def _wrap_label(text: str, letters: int) -> str:
-    """Breaks between words if possible, else wherever a line is full."""
-    lines = textwrap.wrap(text, letters)
-    if len(lines) > _MAX_LABEL_LINES:
-        lines = [text[begin : begin + letters] for begin in range(0, len(text), letters)]
-    return "\n".join(lines)
 
 
 def _draw_strip(axes: Axes, strip: Strip, x: float, step: float) -> None:
@@ -246,18 +263,20 @@ def _draw_strip(axes: Axes, strip: Strip, x: float, step: float) -> None:
         return
     size = mpl.rcParams["font.size"] / FONT_SIZE  # marks grow with the user's text
     color = strip.style.color
+    bottom, top = axes.get_ylim()
     if len(strip.values) > 1:
         # Each seed has its own offset, so that equal values stay visible.
         offsets = min(step, 0.25) * np.linspace(0.25, 0.55, len(strip.values))
-        axes.plot(x + offsets, strip.values, ".", color=color, markersize=4 * size, markeredgewidth=0, alpha=0.6)
+        dots = [value if bottom <= value <= top else np.nan for value in strip.values]
+        axes.plot(x + offsets, dots, ".", color=color, markersize=4 * size, markeredgewidth=0, alpha=0.6)
     if strip.interval:
-        low, high = strip.interval
+        low, high = np.clip(strip.interval, bottom, top)
         axes.vlines(x, low, high, color=color, linewidth=size)
     mean = np.mean(strip.values)
-    bottom, top = axes.get_ylim()
     if not bottom <= mean <= top:  # an arrowhead points to it
         arrow: Any = CARETDOWN if mean < bottom else CARETUP
         axes.plot([x], [np.clip(mean, bottom, top)], marker=arrow, color=color, markersize=5 * size)
+        return
     axes.plot(
         [x],
         [mean],
@@ -271,31 +290,64 @@ def _draw_strip(axes: Axes, strip: Strip, x: float, step: float) -> None:
     )
 
 
-def _annotate_strip(axes: Axes, strip: Strip, x: float, step: float) -> None:
-    """States the seeds without a dot: those without a value, and those beyond the axis."""
+class _Remark(NamedTuple):
+    """A text about the seeds of a strip that have no dot."""
+
+    text: str
+    x: float
+    color: str
+    is_above: bool
+
+
+def _list_remarks(axes: Axes, strip: Strip, x: float) -> list[_Remark]:
+    """The seeds without a value, and those beyond the axis."""
     low, high = axes.get_ylim()
-    remarks = []
+    texts = {}
     if strip.lost:
         reason = "diverged" if strip.lost == strip.cell.diverged else "missing"
-        remarks.append(f"{strip.lost}/{len(strip.cell.runs)} {reason}")
+        texts[f"{strip.lost}/{len(strip.cell.runs)} {reason}"] = False
     if below := [value for value in strip.values if value < low]:
-        remarks.append(f"{format_count(len(below), 'seed')} ≤ {max(below):.3g}")
+        texts[f"{format_count(len(below), 'seed')} ≤ {max(below):.3g}"] = False
     if above := [value for value in strip.values if value > high]:
-        remarks.append(f"{format_count(len(above), 'seed')} ≥ {min(above):.3g}")
-    if not remarks:
+        texts[f"{format_count(len(above), 'seed')} ≥ {min(above):.3g}"] = True
+    return [_Remark(text, x, strip.style.color, is_above) for text, is_above in texts.items()]
+
+
+def _write_remarks(remarks: Mapping[Axes, Sequence[_Remark]]) -> None:
+    """Extends the vertical axis of all panels by empty rows for the remarks, so that these cover no data."""
+    if not any(remarks.values()):
         return
-    # The text goes to the end of the axis that the dots leave free.
-    middle = np.sqrt(low * high) if axes.get_yscale() == "log" else (low + high) / 2
-    visible = [value for value in strip.values if low <= value <= high]
-    at_top = np.median(visible) < middle if visible else bool(above)
-    axes.text(
-        x + 0.1 * min(step, 0.25),
-        0.98 if at_top else 0.02,
-        ", ".join(remarks),
-        transform=axes.get_xaxis_transform(),
-        color=strip.style.color,
-        fontsize=0.75 * mpl.rcParams["font.size"],
-        rotation=90,
-        ha="left",
-        va="top" if at_top else "bottom",
-    )
+    size = _REMARK_SIZE * mpl.rcParams["font.size"]
+    placed = {axes: _place_remarks(axes, own, size) for axes, own in remarks.items()}
+    row_counts = [
+        max((row + 1 for own in placed.values() for remark, row in own if remark.is_above == side), default=0)
+        for side in (False, True)
+    ]
+    first = next(iter(remarks))
+    row_height = 1.4 * size / 72 * first.figure.dpi / first.bbox.height  # as a fraction of the axis
+    row_height = min(row_height, 0.5 / sum(row_counts))  # the data keep half of it
+    scale = first.yaxis.get_transform()
+    low, high = scale.transform(np.array(first.get_ylim()))
+    extension = row_height * (high - low) / (1 - row_height * sum(row_counts))
+    limits = scale.inverted().transform(np.array([low - extension * row_counts[0], high + extension * row_counts[1]]))
+    for axes, own in placed.items():
+        axes.set_ylim(*limits)
+        for remark, row in own:
+            y = (row + 0.5) * row_height
+            position = remark.x, 1 - y if remark.is_above else y
+            style: dict[str, Any] = {"color": remark.color, "fontsize": size, "ha": "center", "va": "center"}
+            axes.text(*position, remark.text, transform=axes.get_xaxis_transform(), **style)
+
+
+def _place_remarks(axes: Axes, remarks: Sequence[_Remark], size: float) -> list[tuple[_Remark, int]]:
+    """Each remark within the panel, in the first row that has room for it."""
+    left, right = axes.get_xlim()
+    row_ends: dict[tuple[bool, int], float] = {}
+    placed = []
+    for remark in sorted(remarks, key=lambda remark: remark.x):
+        half_width = len(remark.text) * size * _LETTER_WIDTH / measure_width(axes) * (right - left) / 2
+        x = min(max(remark.x, left + half_width), right - half_width)
+        row = next(row for row in itertools.count() if row_ends.get((remark.is_above, row), -np.inf) < x - half_width)
+        row_ends[remark.is_above, row] = x + half_width
+        placed.append((remark._replace(x=x), row))
+    return placed

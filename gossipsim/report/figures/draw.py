@@ -17,10 +17,11 @@ from gossipsim.config.models import Axis
 from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve, build_curve, choose_x_axis, list_extra_axes
-from gossipsim.report.facets import METHODS, choose_facets
+from gossipsim.report.facets import choose_facets
 from gossipsim.report.figures.compose import collect_texts, compose_figure, draw_custom_figures, draw_panels
 from gossipsim.report.figures.final_values import draw_finals
 from gossipsim.report.figures.frame import GUIDE_DASH, MUTED, Frame, build_frame
+from gossipsim.report.figures.graph_properties import draw_spectral_gap
 from gossipsim.report.figures.lines import (
     MIN_SAMPLES,
     AxisPositions,
@@ -45,6 +46,7 @@ from gossipsim.report.tables import group_by_folder
 from gossipsim.report.tuning import sweep_candidates
 from gossipsim.results import COUNTERS, Cell, Results, safe_name
 from gossipsim.results.cells import count_incomplete_plotted, label_metric, list_plotted_metrics
+from gossipsim.results.methods import METHODS
 
 MAX_METRICS = 14  # per task and model
 MAX_STEP_METRICS = 6
@@ -70,6 +72,7 @@ def _iter_plots(results: Results, provenance: Provenance) -> Iterator[Plot]:
     for directory, cells in group_by_folder(results.winners, "plots").items():
         yield from _draw_metrics(directory, cells, styles, parts, provenance)
         yield from draw_finals(directory, cells, styles, parts, settings, provenance)
+        yield from draw_spectral_gap(directory, cells, styles, parts, provenance)
         yield from draw_costs(directory, cells, styles, parts, results.swept, results.targets, provenance)
     yield from _draw_tuning(results, provenance)
     for placement in select_drawable(collect_placements(results)):

@@ -30,7 +30,14 @@ from gossipsim.report.figures.axes import (
     set_log_ticks,
     thin_ticks,
 )
-from gossipsim.report.figures.dots import build_strips, compose_strips, describe_strips, read_place
+from gossipsim.report.figures.dots import (
+    MAX_PLACES,
+    build_strips,
+    compose_strips,
+    describe_strips,
+    merge_sparse_panels,
+    read_place,
+)
 from gossipsim.report.figures.frame import build_frame
 from gossipsim.report.figures.lines import (
     LineGroup,
@@ -46,7 +53,6 @@ from gossipsim.report.style import Composition, Style, Styles
 from gossipsim.results import Cell, safe_name
 from gossipsim.results.cells import label_metric
 
-MAX_CATEGORIES = 12  # side by side
 _MIN_LOG_RATIO = 7.0  # ratio of the largest to the smallest value from which the small ones need a log axis
 
 
@@ -93,12 +99,13 @@ def draw_finals(
             layout = choose_facets(with_values, styles, parts, without=(path, *parts.find_dependent_paths(path)))
             groups, not_shown = limit_lines(group_lines(with_values, positions, layout))
             image = _compose_series(groups, layout, metric, short, is_tuning=bool(tuned_by))
-            notes = [_format_note(with_values), *format_missing_note(len(cells) - len(with_values)), *not_shown]
-        elif 1 < place_count <= MAX_CATEGORIES:
+            notes = [describe_seeds(with_values), *format_missing_note(len(cells) - len(with_values)), *not_shown]
+        elif 1 < place_count <= MAX_PLACES:
             layout = choose_facets(cells, styles, parts, without=(path, *parts.find_dependent_paths(path)))
             strips = build_strips(cells, path, layout, parts, lambda run: run.last.get(metric))
             if not any(strip.values for strip in strips) or len({strip.name for strip in strips}) > MAX_LINES:
                 continue
+            strips, layout = merge_sparse_panels(strips, layout)
             image = compose_strips(Figure(name=kind, metric=metric, over=path), strips, layout)
             notes = [describe_strips(strips)]
         else:
@@ -151,7 +158,8 @@ def build_series(groups: Sequence[LineGroup], metric: str) -> list[Series]:
     return lines
 
 
-def _format_note(cells: Sequence[Cell]) -> str:
+def describe_seeds(cells: Sequence[Cell]) -> str:
+    """The caption of means with bars and a dot per seed."""
     seeds = {len(cell.complete) for cell in cells}
     note = "One seed."
     if max(seeds) > 1:

@@ -3,12 +3,9 @@
 The space for tick labels and the legend is computed here, since matplotlib's layout engine draws everything twice.
 """
 
-import itertools
-import re
 import textwrap
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from os.path import commonprefix
 from typing import Any
 
 from matplotlib.axes import Axes
@@ -19,11 +16,10 @@ from matplotlib.lines import Line2D
 from matplotlib.text import Text
 from matplotlib.textpath import text_to_path
 
-from gossipsim.config.names import number_duplicates
 from gossipsim.report.facets import Facets
+from gossipsim.report.figures.names import MAX_NAME_LENGTH, fit_names, shorten_name
 from gossipsim.report.style import Style, Styles
 from gossipsim.results import Cell
-from gossipsim.utils.containers import group_by
 
 # Inches. The default width is a column of a two-column paper; three or four panels in a row take both.
 WIDTH = 3.5
@@ -34,6 +30,7 @@ _LEFT, _RIGHT, _TOP, _UNTITLED, _BOTTOM = 0.6, 0.1, 0.24, 0.08, 0.4
 _PANEL_TITLE, _COLUMN_GAP = 0.22, 0.2  # the title of a panel; between two columns
 _NOTE_LETTERS = 76  # of a note, in a line of the default width
 _ENTRY, _NOTE = 0.15, 0.1
+_LINE = 0.125  # a further line of a name
 _HANDLE, _DOT, _CHARACTER = 0.42, 0.2, 0.054  # a piece of line, a marker alone, a letter
 _ENTRY_GAP = 0.1  # between an entry and the next
 _MAX_HALF_PANEL_CURVES = 6  # curves in a panel of half the width, of two
@@ -80,7 +77,7 @@ class _LegendBlock:
     @property
     def columns(self) -> list[float]:
         """Widths of the columns, entries running along the rows."""
-        letters = (len(str(handle.get_label())) for handle in self.handles)
+        letters = (max(map(len, str(handle.get_label()).split("\n"))) for handle in self.handles)
         widths = [self.handle + _CHARACTER * (count + 1) + _ENTRY_GAP for count in letters]
         for count in dict.fromkeys(-(-len(widths) // rows) for rows in range(1, len(widths))):  # rows of equal length
             columns = [max(widths[index::count]) for index in range(count)]
@@ -89,22 +86,32 @@ class _LegendBlock:
         return [max(widths)]
 
     @property
+    def row_heights(self) -> list[float]:
+        breaks = [str(handle.get_label()).count("\n") for handle in self.handles]
+        count = len(self.columns)
+        return [_ENTRY + _LINE * max(breaks[first : first + count]) for first in range(0, len(breaks), count)]
+
+    @property
     def height(self) -> float:
-        return _ENTRY * -(-len(self.handles) // len(self.columns))
+        return sum(self.row_heights)
 
     def draw(self, figure: Figure, top: float) -> None:
         """Rows from `top` (inches) down. A Legend would take a third of the time of the whole figure."""
         x_scale, y_scale = 1 / self.width, 1 / figure.get_figheight()
         columns = self.columns
+        heights = self.row_heights
         left = max(0.0, (self.width - sum(columns)) / 2)
         for index, handle in enumerate(self.handles):
             row, column = divmod(index, len(columns))
-            x, y = left + sum(columns[:column]), (top - (row + 0.5) * _ENTRY) * y_scale
+            x = left + sum(columns[:column])
+            y = (top - sum(heights[:row]) - heights[row] / 2) * y_scale
             begin, middle, end = (x + offset * self.handle for offset in (0.1, 0.45, 0.8))
             handle.set_data([begin * x_scale, middle * x_scale, end * x_scale], [y, y, y])
             handle.set(transform=figure.transFigure, markevery=[1])
             figure.add_artist(handle)
-            figure.text((x + self.handle) * x_scale, y, str(handle.get_label()), fontsize=7, va="center_baseline")
+            label = str(handle.get_label())
+            alignment = "center" if "\n" in label else "center_baseline"
+            figure.text((x + self.handle) * x_scale, y, label, fontsize=7, va=alignment)
 
 
 def build_frame(
@@ -135,7 +142,8 @@ def build_frame(
     below = _BOTTOM + sum(block.height + 0.04 for block in blocks) + _NOTE * len(lines) + (0.08 if lines else 0.02)
     rows = -(-len(names) // columns)
     plot_height = _choose_plot_height(len(names), rows, columns)
-    above = _PANEL_TITLE if any(names) else 0.0
+    titles = fit_names(names, int(_measure_panel_width(width, columns) / _CHARACTER))
+    above = _PANEL_TITLE + _LINE * max(text.count("\n") for text in titles.values()) if any(names) else 0.0
     panels_height = rows * (plot_height + above)
     margin = 0.0 if above else _UNTITLED
     if title:
@@ -144,7 +152,7 @@ def build_frame(
 
     figure = Figure(figsize=(width, height))
     FigureCanvasAgg(figure)
-    panels = _add_panels(figure, names, columns, top=below + panels_height, plot_height=plot_height, above=above)
+    panels = _add_panels(figure, titles, columns, top=below + panels_height, plot_height=plot_height, above=above)
     # Labels at fixed places: to find places, matplotlib measures every tick label again.
     middle = (_LEFT + width - _RIGHT) / 2 / width
     x_label = figure.text(middle, (below - 0.29) / height, "", fontsize=8, ha="center", va="center_baseline")
@@ -206,15 +214,18 @@ def _arrange_panels(
     return names, max(1, min(columns, int(room / (panel_width + _COLUMN_GAP))))
 
 
+def _measure_panel_width(width: float, columns: int) -> float:
+    return (width - _LEFT - _RIGHT - (columns - 1) * _COLUMN_GAP) / columns
+
+
 def _add_panels(
-    figure: Figure, names: Sequence[str], columns: int, *, top: float, plot_height: float, above: float
+    figure: Figure, titles: Mapping[str, str], columns: int, *, top: float, plot_height: float, above: float
 ) -> dict[str, Axes]:
     """Adds rows of axes from `top` down, with `above` for each title. All lengths are inches."""
     width, height = figure.get_figwidth(), figure.get_figheight()
-    panel_width = (width - _LEFT - _RIGHT - (columns - 1) * _COLUMN_GAP) / columns
-    titles = shorten_names(names, int(panel_width / _CHARACTER))
+    panel_width = _measure_panel_width(width, columns)
     panels = {}
-    for index, name in enumerate(names):
+    for index, name in enumerate(titles):
         row, column = divmod(index, columns)
         left = _LEFT + column * (panel_width + _COLUMN_GAP)
         bottom = top - (row + 1) * (plot_height + above)
@@ -222,10 +233,10 @@ def _add_panels(
         axes.grid(visible=True, which="major")
         for axis in (axes.xaxis, axes.yaxis):
             axis.set_label_coords(0, 0)  # empty labels, whose position need not be computed
-        axes.tick_params(labelleft=column == 0, labelbottom=index + columns >= len(names))
+        axes.tick_params(labelleft=column == 0, labelbottom=index + columns >= len(titles))
         if above:
             position = (left + panel_width / 2) / width, (bottom + plot_height + 0.05) / height
-            size = _fit_font_size(titles[name], 8, panel_width + _RIGHT)
+            size = min(_fit_font_size(line, 8, panel_width + _RIGHT) for line in titles[name].split("\n"))
             figure.text(*position, titles[name], fontsize=size, ha="center", va="baseline")
         panels[name] = axes
     return panels
@@ -258,7 +269,7 @@ def build_legend_handles(cells: Sequence[Cell], facets: Facets) -> list[list[Lin
             used.setdefault(styles.describe(cell.labels["optimizer"], cell.labels["cell"])[dimension], styles.of(cell))
         names_method = dimension == "optimizer" or (bool(styles.paired) and dimension == styles.color_dimension)
         if dimension not in styles.titled and (len(used) > 1 or names_method):
-            short = shorten_names(styles.names(dimension))  # the same in all figures, whichever names are in them
+            short = fit_names(styles.names(dimension))  # the same in all figures, whichever names are in them
             present = [name for name in short if name in used]
             blocks.append([_build_handle(dimension, short[name], used[name], styles) for name in present])
     return blocks
@@ -280,92 +291,3 @@ def _build_handle(dimension: str, name: str, style: Style, styles: Styles) -> Li
         marker=style.marker if marked else "",
         label=name or "—",
     )
-
-
-# Shortens names to the available space, keeping them distinct.
-
-MAX_NAME_LENGTH = 48  # characters in the width of a figure
-_SUFFIX_LENGTH = 5  # characters of " #12"
-_WORD = re.compile(r"[^\s,;:=(/_-]*[\s,;:=(/_-]+|[^\s,;:=(/_-]+")
-_SEPARATORS = " ,;"  # what may go beside an ellipsis
-
-
-def shorten_name(text: str, max_length: int = MAX_NAME_LENGTH) -> str:
-    """One line of at most `max_length` characters, with the middle left out.
-
-    >>> shorten_name("a name that is long", 12)
-    'a name…long'
-    """
-    text = " ".join(text.split())
-    half = max_length // 2
-    return text if len(text) <= max_length else f"{text[:half].rstrip()}…{text[1 - half :].lstrip()}"
-
-
-def shorten_names(names: Iterable[str], max_length: int = MAX_NAME_LENGTH) -> dict[str, str]:
-    """Each name in at most `max_length` characters; names that would become equal keep the parts in which they differ.
-
-    >>> names = ["momentum SGD, lr=0.1, no weight decay", "momentum SGD, lr=0.2, no weight decay"]
-    >>> list(shorten_names(names, 24).values())
-    ['momentum SGD, lr=0.1…', 'momentum SGD, lr=0.2…']
-    """
-    short_names = {name: shorten_name(name, max_length) for name in names}
-    for group in _find_collisions(short_names):
-        short_names |= dict(zip(group, _keep_differences(group, max_length), strict=True))
-    for group in _find_collisions(short_names):  # they differ in more than there is room for
-        short_names |= {name: shorten_name(name, max_length - _SUFFIX_LENGTH) for name in group}
-    return dict(zip(short_names, number_duplicates(list(short_names.values())), strict=True))
-
-
-def shorten_compound_names(rows: Sequence[Sequence[str]], max_length: int = MAX_NAME_LENGTH) -> list[str]:
-    """Names of several parts, such as an optimizer and a topology; long parts use the space that short ones leave.
-
-    >>> shorten_compound_names([["momentum SGD, lr=0.1, no weight decay", "ring"], ["Adam", "ring"]], 30)
-    ['momentum SGD…eight decay, ring', 'Adam, ring']
-    """
-    columns = [list(dict.fromkeys(column)) for column in zip(*rows, strict=True)]
-    chars_left, short = max_length - 2 * (len(columns) - 1), dict[int, dict[str, str]]()
-    widest = {index: max(map(len, column)) for index, column in enumerate(columns)}
-    for done, index in enumerate(sorted(widest, key=widest.__getitem__)):
-        share = min(widest[index], chars_left // (len(columns) - done))
-        short[index] = shorten_names(columns[index], share)
-        chars_left -= share
-    return [", ".join(filter(None, (short[index][part] for index, part in enumerate(row)))) for row in rows]
-
-
-def _find_collisions(short_names: dict[str, str]) -> list[list[str]]:
-    return [group for group in group_by(short_names, short_names.get).values() if len(group) > 1]
-
-
-def _keep_differences(names: Sequence[str], max_length: int) -> list[str]:
-    """The words in which names differ, the word before each, and as much of the beginning as fits."""
-    rows = _align_words([_WORD.findall(" ".join(name.split())) for name in names])
-    columns = range(len(rows[0]))
-    kept_columns = {column for column in columns if len({row[column] for row in rows}) > 1}
-
-    def fits(column: int) -> bool:
-        return all(len(_join_with_ellipses(row, kept_columns | {column})) <= max_length for row in rows)
-
-    kept_columns |= {column - 1 for column in sorted(kept_columns) if column and fits(column - 1)}
-    for column in itertools.takewhile(fits, columns):
-        kept_columns.add(column)
-    return [shorten_name(_join_with_ellipses(row, kept_columns), max_length) for row in rows]
-
-
-def _align_words(rows: list[list[str]]) -> list[list[str]]:
-    """Rows with equal numbers of words: if they differ, everything between the common ends counts as one word."""
-    if len(set(map(len, rows))) == 1:
-        return rows
-    start = len(commonprefix(rows))  # noqa: RUF071  of lists, word by word
-    end = len(commonprefix([row[start:][::-1] for row in rows]))  # noqa: RUF071
-    return [[*row[:start], "".join(row[start : len(row) - end]), *row[len(row) - end :]] for row in rows]
-
-
-def _join_with_ellipses(words: Sequence[str], kept_columns: set[int]) -> str:
-    """The kept words, an ellipsis for each stretch of others."""
-    text = ""
-    for index, word in enumerate(words):
-        if index in kept_columns:
-            text += word.lstrip(_SEPARATORS) if text.endswith("…") else word
-        elif not text.endswith("…"):
-            text = f"{text.rstrip(_SEPARATORS)}…"
-    return text.strip()

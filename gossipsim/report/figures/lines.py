@@ -19,12 +19,13 @@ from gossipsim.config import Figure
 from gossipsim.config.names import shorten_paths
 from gossipsim.report.curves import Curve, build_curve, explain_missing_axis
 from gossipsim.report.facets import MAX_LINES, Facets
-from gossipsim.report.figures.frame import shorten_compound_names, shorten_name
+from gossipsim.report.figures.names import shorten_compound_names, shorten_name
 from gossipsim.report.labels import name_lines
 from gossipsim.report.provenance import format_count
-from gossipsim.report.style import PALETTE, TOPOLOGY, Composition, Style
+from gossipsim.report.style import PALETTE, Composition, Style
 from gossipsim.results import Cell, Run, get_metric_value, is_number, summarize
 from gossipsim.results.matching import run_matches_all
+from gossipsim.results.methods import TOPOLOGY
 from gossipsim.results.selection import Targets
 from gossipsim.results.within_round import advise_on_axis
 from gossipsim.utils.containers import group_by

@@ -24,14 +24,17 @@ from gossipsim.report.figures.dots import (
     build_strips,
     draw_strips,
     estimate_panel_width,
+    merge_sparse_panels,
 )
-from gossipsim.report.figures.frame import shorten_names
+from gossipsim.report.figures.graph_properties import build_property_handles, draw_over_property, select_drawable_cells
 from gossipsim.report.figures.lines import Line
+from gossipsim.report.figures.names import fit_names
 from gossipsim.report.labels import name_lines
 from gossipsim.report.style import Composition, Styles, make_distinct
 from gossipsim.results import COUNTERS, Cell, Results
 from gossipsim.results.files import LABELS
-from gossipsim.results.metrics import DERIVED_COUNTERS, format_label, format_unknown_mode
+from gossipsim.results.methods import TOPOLOGY
+from gossipsim.results.metrics import DERIVED_COUNTERS, GRAPH_PROPERTIES, format_label, format_unknown_mode
 from gossipsim.results.within_round import advise_on_axis
 from gossipsim.spec import did_you_mean
 
@@ -54,7 +57,7 @@ def plot(
 ) -> Axes:
     """Draws a metric against `x`: a line for each cell, the mean over its seeds, in a band of one standard deviation.
 
-    If `x` is a setting, draws the final values instead.
+    If `x` is a setting or a property of the graph, draws the final values instead.
 
     Returns:
         The axes of the first panel. All panels share its limits and scales.
@@ -68,6 +71,8 @@ def plot(
     if path := _list_axis_settings(results).get(x):
         if best_so_far:
             raise ValueError(f"best_so_far needs a counter such as x='step'; x={x!r} shows final values")
+        if path in GRAPH_PROPERTIES:
+            return _plot_over_property(results, metric, path, ax, panels)
         return _plot_final_values(results, metric, path, ax, panels)
     x, cells = _resolve_axis(results, x), results.cells
     facets = _choose_panels(results, panels)
@@ -98,9 +103,24 @@ def plot(
 
 def _list_axis_settings(results: Results) -> dict[str, str]:
     """The paths of the settings by their names. A counter keeps its name, such as "bits"."""
-    paths = dict(zip(shorten_paths(results.paths), results.paths, strict=True))
+    paths = {name: name for name in GRAPH_PROPERTIES if name not in results.metrics}
+    paths |= dict(zip(shorten_paths(results.paths), results.paths, strict=True))
     paths |= {path: path for path in (*LABELS, *results.paths)}
     return {name: path for name, path in paths.items() if AXIS_ALIASES.get(name, name) not in COUNTERS}
+
+
+def _plot_over_property(results: Results, metric: str, x: str, ax: Axes | None, panels: str | bool) -> Axes:
+    cells = select_drawable_cells(results.cells, metric, x)
+    if not cells:
+        raise ValueError(f"no complete run has both a final value of {metric} and a graph")
+    facets = _choose_panels(results, panels, without=[TOPOLOGY])
+    all_axes = _create_axes(*facets.arrange(cells)) if ax is None else {"": ax}
+    draw_over_property(all_axes, cells, facets, metric, x)
+    first, *others = all_axes.values()
+    if others:
+        _keep_outer_labels([first, *others])
+    _add_legend(first, build_property_handles(cells, facets), below=ax is None, handle_length=2.0)
+    return first
 
 
 def _plot_final_values(results: Results, metric: str, path: str, ax: Axes | None, panels: str | bool) -> Axes:
@@ -109,6 +129,8 @@ def _plot_final_values(results: Results, metric: str, path: str, ax: Axes | None
     strips = build_strips(results.cells, path, facets, parts, lambda run: run.last.get(metric))
     if not any(strip.values for strip in strips):
         raise ValueError(f"no complete run has a final value of {metric}")
+    if panels is True:
+        strips, facets = merge_sparse_panels(strips, facets)
     if ax is None:
         width = min(max(_MIN_WIDTH, 1.25 * estimate_panel_width(strips)), _MAX_WIDTH)  # for 10 points instead of 8
         titles, columns = facets.arrange(results.cells)
@@ -142,7 +164,7 @@ def _build_lines(
 ) -> tuple[list[Line], list[str]]:
     """The lines, and the names of cells without one, with the reason. Namesakes look the same in all panels."""
     names = _name_in_panels(cells, facets) if facets.paths else name_lines([cell.labels for cell in cells])
-    short_names = shorten_names(names)
+    short_names = fit_names(names)
     styles = {name: facets.styles.of(cell) for name, cell in zip(names, cells, strict=True)}
     looks = dict(zip(styles, make_distinct(list(styles.values())), strict=True))
     lines = []
@@ -208,7 +230,7 @@ def _create_axes(titles: Sequence[str], columns: int, width: float | None = None
     if width or len(titles) > 1:
         size = ((width or _PANEL_WIDTH) * columns + _MARGIN, _PANEL_HEIGHT * rows + _MARGIN)
     figure = pyplot.figure(figsize=size, layout="constrained")
-    short_titles = shorten_names(titles, _MAX_TITLE_LENGTH)
+    short_titles = fit_names(titles, _MAX_TITLE_LENGTH)
     panels: dict[str, Axes] = {}
     for index, title in enumerate(titles):
         first = next(iter(panels.values()), None)
@@ -241,7 +263,9 @@ def _add_legend(axes: Axes, handles: Sequence[Artist], *, below: bool, handle_le
         return
     figure = axes.figure
     assert isinstance(figure, Figure)
-    entry_width = _HANDLE_WIDTH + _LETTER_WIDTH * max(len(str(handle.get_label())) for handle in handles)
+    entry_width = _HANDLE_WIDTH + _LETTER_WIDTH * max(
+        len(line) for handle in handles for line in str(handle.get_label()).split("\n")
+    )
     rows = -(-len(handles) // max(1, int(figure.bbox.width / figure.dpi / entry_width)))
     figure.set_figheight(figure.get_figheight() + _ENTRY_HEIGHT * (rows - 1))  # the margin holds one row
     figure.legend(loc="outside lower center", ncols=-(-len(handles) // rows), **options)

@@ -1,0 +1,147 @@
+"""Final values over a property of the graph, such as its spectral gap.
+
+Each cell is a point: the mean over its seeds, with a bar of one standard deviation. Its marker names the graph. A line
+joins the graphs that share all other settings.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.lines import Line2D
+from numpy.typing import NDArray
+
+from gossipsim.report import metrics as report_metrics
+from gossipsim.report.curves import Curve
+from gossipsim.report.facets import Facets, choose_facets
+from gossipsim.report.figures.axes import scale_vertically, set_log_ticks, thin_ticks
+from gossipsim.report.figures.final_values import describe_seeds, prefers_log_axis
+from gossipsim.report.figures.frame import MUTED, build_frame
+from gossipsim.report.figures.names import fit_names
+from gossipsim.report.figures.settings import Plot, save_plot
+from gossipsim.report.provenance import Provenance
+from gossipsim.report.scales import add_margin
+from gossipsim.report.style import DASHES, Composition, Styles
+from gossipsim.results import LABELS, Cell, safe_name
+from gossipsim.results.cells import label_metric
+from gossipsim.results.methods import TOPOLOGY
+from gossipsim.utils.containers import group_by
+
+
+def draw_spectral_gap(
+    directory: Path, cells: Sequence[Cell], styles: Styles, parts: Composition, provenance: Provenance
+) -> Iterator[Plot]:
+    """The figure of the ranking metric, if these cells of one task and model have several topologies."""
+    x = "spectral_gap"
+    metric = report_metrics.select_ranking_metric(cells) or ""
+    cells = select_drawable_cells(cells, metric, x)
+    if len({styles.topology(cell.labels["cell"]) for cell in cells}) < 2:
+        return
+    facets = choose_facets(cells, styles, parts, without=[TOPOLOGY], only_if_crowded=True)
+    frame = build_frame(cells, facets, handles=build_property_handles(cells, facets))
+    draw_over_property(frame.panels, cells, facets, metric, x)
+    frame.label()
+    labels = cells[0].labels
+    title = f"final {label_metric(metric, cells)} against the spectral gap"
+    png = directory / f"final_{safe_name(metric)}_vs_{x}.png"
+    plot = Plot(labels["task"], labels["model"], "final", title, x, png, describe_seeds(cells))
+    save_plot(frame.figure, plot, provenance)
+    yield plot
+
+
+def select_drawable_cells(cells: Sequence[Cell], metric: str, x: str) -> list[Cell]:
+    """The cells that have finite values of both."""
+    return [cell for cell in cells if _read_seeds(cell, metric, x).size]
+
+
+def _read_seeds(cell: Cell, metric: str, x: str) -> NDArray[np.float64]:
+    """The point of each seed, (seeds, 2)."""
+    positions = cell.values(x)
+    values = cell.values(metric)
+    points = np.array(
+        [
+            (positions[seed], report_metrics.clamp_rounding_error(values[seed], metric))
+            for seed in values
+            if seed in positions
+        ]
+    ).reshape(-1, 2)
+    return points[np.isfinite(points).all(axis=1)]
+
+
+def draw_over_property(panels: Mapping[str, Axes], cells: Sequence[Cell], facets: Facets, metric: str, x: str) -> None:
+    """Draws each cell on the axes of its panel."""
+    seeds = {id(cell): _read_seeds(cell, metric, x) for cell in cells}
+    all_positions, all_values = np.concatenate(list(seeds.values())).T
+    curves = [Curve("", "", np.ones_like(all_values), np.sort(all_values), None)]
+    for index, members in enumerate(_group_lines(cells, facets).values()):
+        for title, line in group_by(members, facets.get_title).items():
+            means = sorted(tuple(seeds[id(cell)].mean(axis=0)) for cell in line)
+            color = _find_shared_color(members, facets.styles)
+            panels[title].plot(*zip(*means, strict=True), color=color, linestyle=_pick_dash(index), linewidth=0.8)
+    for cell in cells:
+        axes = panels[facets.get_title(cell)]
+        points = seeds[id(cell)]
+        position, mean = points.mean(axis=0, keepdims=True).T
+        std = points[:, 1].std(ddof=1, keepdims=True) if len(points) > 1 else None
+        curves.append(Curve("", "", np.ones(1), mean, std))
+        color = facets.styles.of(cell).color
+        marker = facets.styles.mark_topology(facets.styles.topology(cell.labels["cell"]))
+        axes.errorbar(position, mean, std, color=color, marker=marker, markersize=4.2, elinewidth=0.8, zorder=3)
+        axes.scatter(*points.T, s=4, color=color, linewidths=0, alpha=0.6)
+    for axes in panels.values():
+        _scale_positions(axes, all_positions, x)
+        scale_vertically(axes, curves, metric, cells, bands=True)
+
+
+def _scale_positions(axes: Axes, positions: NDArray[np.float64], x: str) -> None:
+    axes.set_xlabel(report_metrics.format_label(x))
+    low, high = float(positions.min()), float(positions.max())
+    if not prefers_log_axis([low, high]):
+        axes.set_xlim(add_margin(low, high))
+        return
+    axes.set_xscale("log")
+    axes.set_xlim(*np.exp(add_margin(np.log(low), np.log(high))))
+    set_log_ticks(axes.xaxis, *axes.get_xlim())
+    thin_ticks(axes)
+
+
+def build_property_handles(cells: Sequence[Cell], facets: Facets) -> list[Line2D]:
+    """The legend: the lines if there are several, then the markers of the graphs."""
+    styles = facets.styles
+    lines = _group_lines(cells, facets)
+    by_graph = group_by(cells, lambda cell: styles.topology(cell.labels["cell"]))
+    labels = fit_names([*lines, *by_graph])
+    handles = []
+    for index, (name, members) in enumerate(lines.items() if len(lines) > 1 else ()):
+        color = _find_shared_color(members, styles)
+        handles.append(Line2D([], [], color=color, linestyle=_pick_dash(index), linewidth=0.8, label=labels[name]))
+    for name, members in by_graph.items():
+        color = _find_shared_color(members, styles)
+        marker = styles.mark_topology(name)
+        handles.append(Line2D([], [], color=color, marker=marker, markersize=4.2, linestyle="", label=labels[name]))
+    return handles
+
+
+def _group_lines(cells: Sequence[Cell], facets: Facets) -> dict[str, list[Cell]]:
+    """The cells that differ only in their graph or their panel, by the name of their line."""
+    rows = [
+        {key: "" if key in facets.paths else cell.labels[key] for key in LABELS[:3]}
+        | {"rest": facets.styles.rest(cell.labels["cell"])}
+        for cell in cells
+    ]
+    differing = [key for key in rows[0] if len({row[key] for row in rows}) > 1]
+    names = {id(cell): ", ".join(row[key] for key in differing) for cell, row in zip(cells, rows, strict=True)}
+    lines = group_by(cells, lambda cell: names[id(cell)])
+    return lines if len(lines) < len(cells) else {"": list(cells)}  # such as graphs that each have their own size
+
+
+def _find_shared_color(cells: Sequence[Cell], styles: Styles) -> str:
+    """The color that all these cells have, else gray."""
+    colors = {styles.of(cell).color for cell in cells}
+    return colors.pop() if len(colors) == 1 else MUTED
+
+
+def _pick_dash(index: int) -> Any:
+    return DASHES[index % len(DASHES)]
