@@ -1,200 +1,185 @@
 """The effect of each swept setting on one metric, for the headline of the report.
 
-For each combination of the other settings, the best value of a setting is compared with its worst. Since these two are
-picked from k values, the p-value of their t-test is multiplied by the k (k - 1) / 2 pairs (Bonferroni). They also
-differ if the best value is significantly better than each of the others, which is the asterisk of the tables.
+Each pair of cells that differ only in this setting has the t-test of :func:`gossipsim.results.compare`. Among many
+pairs, some pass it by chance. So a pair counts only if the values of the setting differ as a whole at that combination
+of the other settings (Fisher's protected test), with Bonferroni's correction for the number of combinations.
 """
 
 import itertools
 import math
-import statistics
-from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from gossipsim.config.names import shorten_paths
-from gossipsim.report.facets import METHODS, Setting, add_dependent
-from gossipsim.report.labels import join_words
-from gossipsim.report.metrics import clamp_rounding_error, format_number, rank_cells
+from gossipsim.report.facets import Setting, add_dependent
+from gossipsim.report.metrics import clamp_rounding_error, rank_cells
 from gossipsim.report.provenance import format_count
 from gossipsim.report.tables import get_ranking_mean, get_ranking_mode, has_clear_winner
 from gossipsim.results import Cell, compare
-from gossipsim.results.statistics import LEVEL, ROUNDING
+from gossipsim.results.methods import METHODS, TOPOLOGY, compares_topologies
+from gossipsim.results.statistics import LEVEL, ROUNDING, Comparison, compute_anova_p
 from gossipsim.utils.containers import group_by
 
-MAX_NAMED = 4  # combinations that a sentence names
-_MIN_NARROWING = 2.0  # ratio of two gaps from which it is worth a sentence
+MAX_EXTREMES = 8
+"""Of many values, only this many of the best and of the worst are tested, since pairs grow quadratically."""
 
 
 @dataclass(frozen=True)
-class Contrast:
-    """The values of one setting at one combination of the others, the ``context``.
+class Gap:
+    """Two values of a setting at one combination of the others, the ``context``.
 
-    ``names`` and ``means`` are ordered from best to worst. ``p`` compares the two ends; None if they are ``untested``,
-    which is the reason. ``is_clear``: the best is significantly better than each of the others. ``lost_seeds`` counts
-    the runs without a value, also in cells that are left out.
+    ``comparison`` is the higher of the two cells minus the lower one, so its difference is positive.
     """
 
     context: str
-    names: list[str]
-    means: list[float]
-    p: float | None
-    untested: str = ""
-    is_clear: bool = False
-    lost_seeds: int = 0
+    better: str
+    worse: str
+    cells: tuple[Cell, Cell]
+    comparison: Comparison
 
     @property
-    def gap(self) -> float:
-        return 0.0 if self.is_equal else abs(self.means[0] - self.means[-1])
+    def size(self) -> float:
+        return self.comparison.difference
 
-    @property
-    def is_equal(self) -> bool:
-        return math.isclose(self.means[0], self.means[-1], rel_tol=ROUNDING)
-
-    @property
-    def is_significant(self) -> bool:
-        return not self.is_equal and (self.is_clear or (self.p is not None and self.p < LEVEL))
-
-    @property
-    def winner(self) -> str | None:
-        """The best value, unless another one is equal to it."""
-        return None if math.isclose(*self.means[:2], rel_tol=ROUNDING) else self.names[0]
-
-    @property
-    def verdict(self) -> str:
-        lost = f"{format_count(self.lost_seeds, 'seed')} lost" if self.lost_seeds else ""
-        return "; ".join(filter(None, (self._describe_test(), lost)))
-
-    def _describe_test(self) -> str:
-        if self.p is None or self.is_equal:
-            return ""
-        if self.is_clear and len(self.names) > 2:
-            return "significantly better than each of the others"
-        p_text = "p < 0.001" if self.p < 0.001 else f"p = {self.p:.2g}"
-        return f"{'significant' if self.is_significant else 'not significant'}, {p_text}"
+    def describe(self, verb: str, label: str = "") -> str:
+        """Such as "tracking beats gossip by 0.042 in test accuracy (ring; 95% interval: 0.011 to 0.073)"."""
+        text = f"{self.better} {verb} {self.worse} by {_format_size(self.size)}"
+        if label:
+            text += f" in {label}"
+        remarks = [self.context] if self.context else []
+        if self.comparison.low is not None and self.comparison.high is not None:
+            remarks.append(f"95% interval: {_format_size(self.comparison.low)} to {_format_size(self.comparison.high)}")
+        return f"{text} ({'; '.join(remarks)})" if remarks else text
 
 
 @dataclass(frozen=True)
 class Effect:
-    """One swept setting, or several that are zipped."""
+    """One swept setting, or several that are zipped.
+
+    Attributes:
+        gaps: The pairs whose means differ, largest first.
+        pairs: The number of all pairs.
+        cells: The number of cells in them.
+        p_values: For each context, the p-value of "all values are equal".
+        has_clear_winners: Whether in each context, the best value is significantly better than each of the others.
+        level: The level for all contexts together.
+    """
 
     setting: str
-    contrasts: list[Contrast]
-    is_method: bool = False
+    gaps: list[Gap]
+    pairs: int
+    cells: int
+    p_values: Mapping[str, float]
+    has_clear_winners: bool
+    is_method: bool
+    level: float = LEVEL
 
     @property
-    def size(self) -> float:
-        """The mean distance between two of its values. Unlike the gap, it does not grow with their number."""
-        pairs = (pair for contrast in self.contrasts for pair in itertools.combinations(contrast.means, 2))
-        return statistics.fmean(abs(first - second) for first, second in pairs)
+    def significant(self) -> Gap | None:
+        """The largest significant gap."""
+        for gap in self.gaps:
+            is_protected = self.has_clear_winners or self.p_values[gap.context] * len(self.p_values) < self.level
+            if gap.comparison.significant and is_protected:
+                return gap
+        return None
 
     @property
-    def summary(self) -> str:
-        """One sentence for all contrasts: the value that is best most often, and the size of the gaps."""
-        wins = Counter(contrast.winner for contrast in self.contrasts if contrast.winner).most_common(1)
-        leader = "".join(f"{name} is best in {count} of {len(self.contrasts)} cases. " for name, count in wins)
-        gaps = [contrast.gap for contrast in self.contrasts]
-        significant = sum(contrast.is_significant for contrast in self.contrasts)
-        tests = f", significant in {significant}" if any(c.p is not None for c in self.contrasts) else ""
-        return f"{leader}Gaps: {min(gaps):.2g} to {max(gaps):.2g}{tests}."
+    def stated(self) -> Gap | None:
+        """The gap in its sentence: the largest significant one, else the largest."""
+        return self.significant or next(iter(self.gaps), None)
+
+    def describe(self, label: str = "") -> str:
+        """One sentence, with the `label` of the metric if it is given."""
+        if significant := self.significant:
+            return f"{significant.describe('beats', label)}."
+        metric = f" in {label}" if label else ""
+        if not self.gaps:
+            return f"No difference{metric}."
+        largest = self.gaps[0]
+        if largest.comparison.p is None:
+            return f"{largest.describe('leads', label)}, but {_UNTESTED[largest.comparison.untested]}."
+        text = f"No significant difference{metric}. The largest: {largest.describe('leads')}"
+        if largest.comparison.significant:
+            text += f", which can be chance among {format_count(self.pairs, 'pair')}"
+        return f"{text}."
+
+
+_UNTESTED = {
+    "one seed only": "with one seed, that may be chance",
+    "no variance": "there is no test without variance between the seeds",
+    "lost seeds": "there is no test with lost seeds",
+}
+
+
+def _format_size(value: float) -> str:
+    return "−" * (value < 0) + f"{abs(value):.3g}"
 
 
 def measure_effects(cells: Sequence[Cell], settings: Mapping[str, Setting], metric: str) -> list[Effect]:
-    """The effect of each setting, methods first. Cells with diverged seeds or without a value are left out."""
+    """The effect of each setting: methods before conditions, significant ones first, then the largest.
+
+    Cells with lost seeds or without a value are left out.
+    """
     if get_ranking_mode(cells, metric) is None:
         return []
-    usable = [cell for cell in cells if get_ranking_mean(cell, metric) is not None]
+    methods = (TOPOLOGY,) if compares_topologies(cells) else METHODS
     short_names = dict(zip(settings, shorten_paths(list(settings)), strict=True))
     effects: dict[frozenset[str], Effect] = {}
     for path in reversed(list(settings)):
         varied = add_dependent(cells, settings, [path])
-        name_context = partial(_name, {other: key for other, key in settings.items() if other not in varied})
-        groups = group_by(rank_cells(usable, metric), name_context)
-        contexts = dict.fromkeys(map(name_context, usable))  # in configuration order
-        whole = group_by(cells, name_context)
-        contrasts = [
-            _contrast(name, groups[name], whole[name], varied, metric) for name in contexts if len(groups[name]) > 1
-        ]
-        if contrasts:
-            title = " and ".join(map(short_names.__getitem__, varied))
-            is_method = any(name.startswith(METHODS) for name in varied)
-            effects.setdefault(frozenset(varied), Effect(title, contrasts, is_method))
-    return list(effects.values())
+        others = {other: key for other, key in settings.items() if other not in varied}
+        contexts = group_by(cells, partial(_name, others))
+        title = " and ".join(map(short_names.__getitem__, varied))
+        effect = _measure_effect(title, contexts, varied, metric, any(name.startswith(methods) for name in varied))
+        if effect.pairs:
+            effects.setdefault(frozenset(varied), effect)
+
+    # The headline is the largest of the methods' effects, so these share the level.
+    rivals = sum(effect.is_method for effect in effects.values()) or len(effects)
+    return sorted((replace(effect, level=LEVEL / rivals) for effect in effects.values()), key=_rank_effect)
 
 
-def order_effects(effects: Sequence[Effect]) -> list[Effect]:
-    """Methods and their parameters before graphs, data and other conditions; within each, the largest effect first."""
-    return sorted(effects, key=lambda effect: (not effect.is_method, -effect.size))
+def _rank_effect(effect: Effect) -> tuple[bool, bool, float]:
+    return not effect.is_method, effect.significant is None, -effect.stated.size if effect.stated else 0.0
 
 
 def _name(settings: Mapping[str, Setting], cell: Cell) -> str:
     return ", ".join(filter(None, (key(cell) for key in settings.values())))
 
 
-def _contrast(
-    context: str, ranked: Sequence[Cell], cells: Sequence[Cell], varied: Mapping[str, Setting], metric: str
-) -> Contrast:
-    """`cells` are all cells of the context, even those that cannot be `ranked`."""
-    comparison = compare(ranked[0], ranked[-1], metric)
-    p = None if comparison is None or comparison.p is None else min(1.0, math.comb(len(ranked), 2) * comparison.p)
-    means = [clamp_rounding_error(cell.statistics(metric)[0] or 0.0, metric) for cell in ranked]
-    return Contrast(
-        context,
-        [_name(varied, cell) for cell in ranked],
-        means,
-        p,
-        untested=comparison.untested if comparison else "",
-        is_clear=has_clear_winner(cells, metric),
-        lost_seeds=sum(len(cell.runs) - len(cell.values(metric)) for cell in cells),
-    )
+def _measure_effect(
+    title: str, contexts: Mapping[str, Sequence[Cell]], varied: Mapping[str, Setting], metric: str, is_method: bool
+) -> Effect:
+    gaps = []
+    pairs = compared = 0
+    p_values = {}
+    are_clear = []
+    for context, cells in contexts.items():
+        ranked = rank_cells([cell for cell in cells if get_ranking_mean(cell, metric) is not None], metric)
+        if len(ranked) < 2:
+            continue
+        count = math.comb(len(ranked), 2)
+        pairs += count
+        compared += len(ranked)
+        p_anova = compute_anova_p([cell.values(metric) for cell in ranked])
+        are_clear.append(has_clear_winner(cells, metric))
+        del ranked[MAX_EXTREMES:-MAX_EXTREMES]
+        own = [
+            gap for pair in itertools.combinations(ranked, 2) if (gap := _measure_gap(context, *pair, varied, metric))
+        ]
+        gaps += own
+
+        # The analysis of variance is strong with few seeds, and Bonferroni's bound if one cell has a large spread.
+        p_values[context] = min([p_anova, *(count * gap.comparison.p for gap in own if gap.comparison.p is not None)])
+    return Effect(title, sorted(gaps, key=lambda gap: -gap.size), pairs, compared, p_values, all(are_clear), is_method)
 
 
-def describe_winners(effect: Effect, label: str, extreme: str) -> str:
-    """Which value of a setting is best, and for which values of the others; `extreme` is "highest" or "lowest"."""
-    wins: dict[str, list[str]] = {}
-    for contrast in effect.contrasts:
-        if contrast.winner is not None:
-            wins.setdefault(contrast.winner, []).append(contrast.context)
-    total = len(effect.contrasts)
-    if not wins:
-        return f"No single {effect.setting} has the {extreme} mean {label}."
-    clauses: list[str] = []
-    for name, contexts in sorted(wins.items(), key=lambda item: -len(item[1]))[:MAX_NAMED]:
-        is_short = total <= MAX_NAMED and not any(", " in context for context in contexts)
-        cases = f"with {join_words(contexts)}" if is_short else f"in {len(contexts)} of {total} cases"
-        clauses.append(f"{name} {cases}" if clauses else f"{name} has the {extreme} mean {label} {cases}")
-    return f"{'; '.join(clauses)}."
-
-
-def describe_narrowing(effect: Effect, metric: str, label: str, extreme: str) -> str:
-    """A sentence if one method depends much less on this setting than another, by improving its worst case; else ""."""
-    by_gap = sorted(effect.contrasts, key=lambda contrast: contrast.gap)
-    narrow = by_gap[0]
-    wide = by_gap[-1]
-    improves = narrow.means[-1] > wide.means[-1] if extreme == "highest" else narrow.means[-1] < wide.means[-1]
-    if not improves or wide.gap < _MIN_NARROWING * narrow.gap or wide.is_equal or {*narrow.names} != {*wide.names}:
-        return ""
-    before, after = (format_number(contrast.gap, metric) for contrast in (wide, narrow))
-    return (
-        f"{narrow.context} narrows the gap in {label} between the best and the worst "
-        f"{effect.setting} from {before} ({wide.context}) to {after}."
-    )
-
-
-def describe_significance(effects: Sequence[Effect]) -> str:
-    """How often the best and the worst value of the first setting differ, and how often the best beats all others."""
-    first = effects[0]
-    if all(contrast.p is None for contrast in first.contrasts):
-        reasons = {contrast.untested for effect in effects for contrast in effect.contrasts if not contrast.is_equal}
-        if "one seed only" in reasons:
-            return "With one seed, these differences may be chance."
-        return "Differences without variance between seeds have no test." if "no variance" in reasons else ""
-    count = sum(contrast.is_significant for contrast in first.contrasts)
-    cases = format_count(len(first.contrasts), "case")
-    text = (
-        f"The gap between the best and the worst {first.setting} is significant at the 5% level in {count} of {cases}"
-    )
-    if count and any(len(contrast.names) > 2 for contrast in first.contrasts):
-        text += f", and the lead over each of the others in {sum(contrast.is_clear for contrast in first.contrasts)}"
-    return f"{text} (not corrected for the number of cases)."
+def _measure_gap(context: str, better: Cell, worse: Cell, varied: Mapping[str, Setting], metric: str) -> Gap | None:
+    """None if the means are equal up to rounding, or if the seeds that both have do not confirm their order."""
+    means = [clamp_rounding_error(cell.statistics(metric)[0] or 0.0, metric) for cell in (better, worse)]
+    higher, lower = (better, worse) if better.mode(metric) == "max" else (worse, better)
+    comparison = compare(higher, lower, metric)
+    if comparison is None or comparison.difference <= 0 or math.isclose(*means, rel_tol=ROUNDING):
+        return None
+    return Gap(context, _name(varied, better), _name(varied, worse), (better, worse), comparison)

@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Literal
 
+from gossipsim.report.costs import build_cost_table
 from gossipsim.report.facets import list_settings
 from gossipsim.report.style import Composition, Styles
 from gossipsim.report.tables import (
@@ -23,6 +24,7 @@ from gossipsim.report.tables import (
     Table,
     build_cell_table,
     build_comparison_table,
+    build_report_table,
     get_ranking_mode,
     group_by_folder,
 )
@@ -33,6 +35,7 @@ from gossipsim.spec import escape_markdown
 
 Spread = Literal["std", "ci95"]
 
+ALL_METRICS, TARGET_COSTS = "all_metrics", "target_costs"  # files in the folder of a model
 SPREADS = {"std": "standard deviation", "ci95": "half the 95% confidence interval (Student's t)"}
 _LATEX_ESCAPES = {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}", "|": r"\textbar{}"}
 _LATEX_ESCAPES |= {character: f"\\{character}" for character in "&%$#_{}"} | {"<": "$<$", ">": "$>$", '"': "''"}
@@ -50,6 +53,7 @@ def write_paper_tables(results: Results) -> list[Path]:
     """Writes ``tables/<task>/<model>.tex`` and ``.md``: the main metrics of the selected cells.
 
     If settings form a grid, these files have the metric that ranks, and ``<model>/<metric>.tex`` the others.
+    That folder also has the report's tables of all metrics and of the costs of targets.
     ``tables/protocol`` and ``tables/winners``, in both formats, describe the tuning.
     """
     results = results.winners
@@ -60,7 +64,11 @@ def write_paper_tables(results: Results) -> list[Path]:
         by_cell, settings = build_cell_table(cells), list_settings(cells, styles, parts)
         pivots = [pivot for metric in by_cell.metrics if (pivot := build_comparison_table(cells, settings, metric))]
         first, *others = pivots or [by_cell]
-        for path, table in {stem: first, **{stem / safe_name(other.pivot_metric): other for other in others}}.items():
+        tables = {stem: first, stem / ALL_METRICS: build_report_table(cells, with_seconds=False)}
+        tables |= {stem / safe_name(other.pivot_metric): other for other in others}
+        if costs := build_cost_table(cells, results.targets):
+            tables[stem / TARGET_COSTS] = costs
+        for path, table in tables.items():
             path.parent.mkdir(parents=True, exist_ok=True)
             for suffix, text in ((".tex", format_latex(table, origin=origin)), (".md", format_markdown(table))):
                 written.append(path.with_name(path.name + suffix))  # with_suffix would take part of a name with a dot

@@ -7,6 +7,7 @@ value has neither a standard deviation nor an interval. All tables, sentences an
 
 Source: Welch, "The generalization of Student's problem when several different population variances are involved",
 Biometrika 34, 1947. Holm, "A simple sequentially rejective multiple test procedure", Scand. J. Statist. 6, 1979.
+Greenhouse and Geisser, "On methods in the analysis of profile data", Psychometrika 24, 1959.
 """
 
 import math
@@ -189,6 +190,30 @@ def compute_p_beyond(comparison: Comparison, tolerance: float) -> float | None:
         return None
     error = (comparison.high - comparison.difference) / compute_t_quantile(comparison.dof)
     return _compute_p(max(abs(comparison.difference) - tolerance, 0) / error, comparison.dof)
+
+
+def compute_anova_p(samples: Sequence[Mapping[int, float]]) -> float:
+    """The p-value of "all samples have the same mean", from their values by seed; 1 without a test.
+
+    This is the analysis of variance for repeated measures on the shared seeds, with the correction of Greenhouse and
+    Geisser for unequal variances. For two samples, it is the paired t-test.
+    """
+    from scipy import special
+
+    seeds = [seed for seed in samples[0] if all(seed in sample for sample in samples)]
+    if len(seeds) < 2:
+        return 1.0
+    values = np.array([[sample[seed] for sample in samples] for seed in seeds])  # (seeds, samples)
+    values /= np.abs(values).max() or 1.0  # fourth powers could underflow
+    values -= values.mean(axis=1, keepdims=True)
+    effects = values.mean(axis=0)
+    residuals = values - effects
+    if np.abs(residuals).max() <= ROUNDING:
+        return 1.0
+    error = np.square(residuals).sum()
+    dof = error**2 / np.square(residuals @ residuals.T).sum()
+    ratio = len(seeds) * (len(seeds) - 1) * np.square(effects).sum() / error
+    return float(special.fdtrc(dof, dof * (len(seeds) - 1), ratio))
 
 
 def adjust_holm(p_values: Sequence[float | None]) -> list[float | None]:

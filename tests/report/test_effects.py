@@ -4,10 +4,12 @@ import html
 import re
 from pathlib import Path
 
+import numpy as np
 import pytest
-from scipy import stats
+from scipy import linalg, stats
 
 from gossipsim import report
+from gossipsim.results.statistics import compute_anova_p
 from tests.results import fake_experiment
 
 ACCURACIES = {
@@ -33,17 +35,11 @@ def build_headline(folder: Path, accuracies: dict[tuple[str, str], tuple[float, 
     return " ".join(html.unescape(re.sub("<.*?>", "", article)).split())
 
 
-@pytest.mark.slow
-def test_headline_states_each_effect_with_its_significance(tmp_path: Path) -> None:
-    text = build_headline(tmp_path, ACCURACIES)
-    assert "tracking has the highest mean test accuracy with ring and star." in text
-    assert "tracking narrows the gap in test accuracy" in text
-    assert "between the best and the worst topology from 0.2000 (gossip) to 0.0200." in text
-    assert "complete: no difference (0.9100)" in text
-    p = stats.ttest_rel(ACCURACIES["star", "tracking"], ACCURACIES["star", "gossip"]).pvalue
-    assert f"star: tracking (0.8900), gossip (0.7900) not significant, p = {p:.2g}" in text
-    assert "ring: tracking (0.9000), gossip (0.7100) significant" in text
-    assert "strategy is significant at the 5% level in 1 of 3 cases" in text
+def test_headline_states_the_largest_significant_difference_with_its_interval(tmp_path: Path) -> None:
+    text = build_headline(tmp_path, ACCURACIES | {("star", "gossip"): (0.10, 0.89, 0.88)})
+    low, high = stats.ttest_rel(ACCURACIES["ring", "tracking"], ACCURACIES["ring", "gossip"]).confidence_interval()
+    assert f"M tracking beats gossip by 0.19 in test accuracy (ring; 95% interval: {low:.3g} to {high:.3g})." in text
+    assert "A larger difference is not significant: tracking leads gossip by 0.267 (star; 95% interval: −" in text
 
 
 @pytest.mark.slow
@@ -55,36 +51,45 @@ def test_headline_begins_with_the_methods(tmp_path: Path, by_graph: float, by_me
         for j, method in enumerate(["gossip", "tracking"])
     }
     text = build_headline(tmp_path, accuracies, seeds=1)
-    assert text.startswith("digits · M tracking has the highest mean test accuracy")
-    assert text.index("Effect of strategy") < text.index("Effect of topology")
+    assert text.startswith(f"digits · M tracking leads gossip by {by_method} in test accuracy")
+    assert f"topology: star leads ring by {by_graph}" in text
 
 
 @pytest.mark.slow
-def test_best_and_worst_of_three_are_corrected_for_three_pairs(tmp_path: Path) -> None:
+def test_one_pair_of_three_is_not_significant_by_itself(tmp_path: Path) -> None:
     accuracies = {("ring", "a"): (0.5, 0.6, 0.7), ("ring", "b"): (0.7, 0.7, 0.7), ("ring", "c"): (0.8, 0.8, 0.88)}
     p = stats.ttest_rel(accuracies["ring", "c"], accuracies["ring", "a"]).pvalue
     assert p < 0.05 < 3 * p
-    assert "significantly better than each of the others" in build_headline(tmp_path / "starred", accuracies)
-    accuracies["ring", "b"] = (0.7, 0.8, 0.7)
-    assert f"not significant, p = {3 * p:.2g}" in build_headline(tmp_path / "tied", accuracies)
+    assert "c beats a by 0.227" in build_headline(tmp_path / "starred", accuracies)
+    accuracies["ring", "b"] = (0.7, 0.9, 0.5)
+    text = build_headline(tmp_path / "tied", accuracies)
+    assert "No significant difference in test accuracy. The largest: c leads a by 0.227" in text
+    assert "can be chance among 3 pairs" in text
+
+
+def test_analysis_of_variance_equals_the_textbook() -> None:
+    values = np.random.default_rng(0).normal([0, 1, 1.5, 0.2], [1, 0.3, 2, 1], size=(6, 4))
+    samples = [dict(enumerate(column)) for column in values.T]
+    assert compute_anova_p(samples[:2]) == pytest.approx(stats.ttest_rel(*values.T[:2]).pvalue)
+    residuals = values - values.mean(0) - values.mean(1, keepdims=True) + values.mean()
+    ratio = 6 * values.mean(0).var(ddof=1) / (np.square(residuals).sum() / 15)
+    eigenvalues = np.linalg.eigvalsh(linalg.helmert(4) @ np.cov(values.T) @ linalg.helmert(4).T)
+    epsilon = eigenvalues.sum() ** 2 / (3 * np.square(eigenvalues).sum())
+    assert compute_anova_p(samples) == pytest.approx(stats.f.sf(ratio, 3 * epsilon, 15 * epsilon))
 
 
 def test_equal_differences_of_all_seeds_are_not_taken_for_certainty(tmp_path: Path) -> None:
     accuracies = {("ring", "a"): (0.90, 0.92, 0.94), ("ring", "b"): (0.91, 0.93, 0.95)}
-    p = stats.ttest_ind(*accuracies.values(), equal_var=False).pvalue
-    assert f"not significant, p = {p:.2g}" in build_headline(tmp_path, accuracies)
+    _, high = stats.ttest_ind(*reversed(accuracies.values()), equal_var=False).confidence_interval()
+    text = build_headline(tmp_path, accuracies)
+    assert "No significant difference" in text
+    assert f"to {high:.3g})" in text
 
 
 def test_one_seed_claims_no_significance(tmp_path: Path) -> None:
     text = build_headline(tmp_path, ACCURACIES, seeds=1)
     assert "may be chance" in text
     assert "significant" not in text
-
-
-@pytest.mark.slow
-def test_a_method_that_is_bad_everywhere_closes_no_gap(tmp_path: Path) -> None:
-    accuracies = {key: (0.1, 0.1, 0.1) if "tracking" in key else values for key, values in ACCURACIES.items()}
-    assert "narrows" not in build_headline(tmp_path, accuracies)
 
 
 @pytest.mark.slow

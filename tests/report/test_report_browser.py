@@ -156,6 +156,35 @@ def test_filters_leave_the_curves_that_have_the_values(tab: Any) -> None:
     wait_for_lines(tab, 4)
 
 
+def test_the_reader_chooses_panels_and_colors(tab: Any) -> None:
+    tab.locator(f"{EXPLORER} .split").select_option(label="optimizer")
+    tab.locator(f"{EXPLORER} .paint").select_option(label="topology")
+    wait_for_lines(tab, 7)
+    assert [each["text"] for each in axis(tab, "annotations")] == ["SGD", "StochasticFrankWolfe"]
+    lines = tab.evaluate("document.querySelector('#section-0 .chart').data.filter((one) => one.name)")
+    assert len({(line["xaxis"], line["name"].startswith("SGD")) for line in lines}) == 2
+    assert len({(line["line"]["color"], "cycle" in line["name"]) for line in lines}) == 2
+    assert len({(line["xaxis"], line["line"]["color"], line["line"]["dash"]) for line in lines}) == 7
+    samples = tab.locator(f"{EXPLORER} .sample").evaluate_all("(all) => all.map((one) => one.style.cssText)")
+    assert len(set(samples)) == 2
+    tab.locator(f"{EXPLORER} .split").select_option("none")
+    wait_for_lines(tab, 7)
+    assert tab.locator(f"{EXPLORER} .subplot").count() == 1
+
+
+def test_filters_act_on_the_tables_which_copy_as_rows_and_columns(tab: Any) -> None:
+    tab.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    for name in ("cycle_graph", "StochasticFrankWolfe"):
+        tab.locator(f"{EXPLORER} .pill", has_text=name).click()
+    wait_for_lines(tab, 2)
+    assert tab.locator("#section-0 table.ranked tbody tr:visible").count() == 2
+    tab.locator("#section-0 .comparison .copy").click()
+    tab.locator("#section-0 .comparison .copy", has_text="Copied").wait_for()
+    head, *rows = (line.split("\t") for line in tab.evaluate("navigator.clipboard.readText()").strip().splitlines())
+    assert head == ["nodes", "optimizer", "complete_graph"]
+    assert [(len(row), *row[:2]) for row in rows] == [(3, "4", "SGD"), (3, "8", "SGD")]
+
+
 def test_metric_axis_and_scale_can_be_chosen(tab: Any) -> None:
     assert axis(tab, "xaxis3")["title"]["text"] == "epoch"
     assert axis(tab, "yaxis")["type"] == "linear"

@@ -179,7 +179,7 @@ def test_tuned_optimizers_are_shown_with_their_candidates(tmp_path: Path) -> Non
     ]
     assert "2 candidates with 2 seeds each" in tuning
     ranked = page.split('<table class="sortable ranked">')[1].split("</table>")[0]
-    assert ranked.count("<tr>") == 2  # the head, and the one that was chosen
+    assert ranked.count("</tr>") == 2  # the head, and the one that was chosen
 
 
 def test_every_link_leads_somewhere(page: Page, directory: Path) -> None:
@@ -209,7 +209,7 @@ def test_page_reports_states_errors_and_provenance(page: Page) -> None:
 
 def test_diverged_cells_are_ranked_last(page: Page) -> None:
     body = page.source.split("sortable ranked")[1].split("</tbody>")[0]
-    last = body.split("<tr>")[-1]
+    last = body.split("<tr")[-1]
     assert "0 of 2 (2 diverged)" in last
     assert "best" not in last
 

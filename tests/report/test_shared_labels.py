@@ -38,7 +38,7 @@ def test_headline_and_tables_print_shared_labels_once(tmp_path: Path) -> None:
     page = build_page(tmp_path, optimizers=(SGD,), cells=CELLS)
     assert re.search(r"of 3 cells: <b>alpha=\d</b>", find_headline(page))
     tables = find_label_tables(page)
-    assert len(tables) == 3  # ranking, costs, runs
+    assert len(tables) == 4  # the main metric, all metrics, costs, runs
     paper_tables = [(tmp_path / "tables" / "digits" / name).read_text() for name in ("M.md", "M.tex")]
     for text in (find_headline(page), *tables, *paper_tables):
         assert (text.count(SGD), text.count("nodes=4")) == (1, 1)

@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from gossipsim.report.page.sections import build_headline
-from gossipsim.report.tables import Axes, Entry, Row, Table, build_cell_table, build_pivot_table, build_report_table
+from gossipsim.report.page.headline import build_headline
+from gossipsim.report.tables import Axes, Entry, Row, Table, build_cell_table, build_pivot_table
 from gossipsim.report.typesetting import (
     SPREADS,
     escape_latex,
@@ -84,7 +84,7 @@ def test_latex_has_the_spread_that_its_note_names(results: Results, spread: Any)
 
 def test_the_headline_has_the_standard_deviation_and_the_interval_of_the_best(results: Results) -> None:
     cells = [cell for cell in results.selected_cells if cell.labels["cell"] == "nodes=4, complete_graph"]
-    found = build_headline(cells, build_report_table(cells), {})
+    found = build_headline(cells, {})
     raw = {name: ends(results, "test_accuracy", optimizer=name, cell="nodes=4, complete_graph") for name in NAMES}
     best = max(raw.values(), key=lambda values: float(np.mean(values)))
     mean, std = np.mean(best), np.std(best, ddof=1)
@@ -192,7 +192,7 @@ def test_latex_table_names_the_engine_it_needs() -> None:
 
 def test_paper_tables_are_written_as_latex_and_markdown(results: Results) -> None:
     written = write_paper_tables(results)
-    names = ("M_1", "M_1/train_loss", "M_1/consensus")
+    names = ("M_1", "M_1/all_metrics", "M_1/train_loss", "M_1/consensus")
     assert [path.relative_to(results.directory).as_posix() for path in written] == [
         f"tables/digits/{name}{suffix}" for name in names for suffix in (".tex", ".md")
     ]

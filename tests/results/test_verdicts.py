@@ -84,7 +84,7 @@ def test_every_view_carries_a_diverged_seed():
     assert "3 of 4 (1 diverged)" in repr(results)
     assert "3 (1 lost)" in results.to_markdown(baseline={"strategy": "m0"})
     assert "rlap" not in results.to_latex()
-    assert measure_contrasts(results)[0].verdict.endswith("1 seed lost")
+    assert [(gap.better, gap.worse) for gap in list_effects(results)[0].gaps] == [("m0", "m2")]
 
 
 def test_command_prints_the_same_comparison(tmp_path):
@@ -144,9 +144,8 @@ def test_holm_equals_statsmodels():
         assert adjust_holm(list(p)) == pytest.approx(multipletests(p, method="holm")[1], rel=1e-14)
 
 
-def measure_contrasts(results):
-    effects = measure_effects(results.cells, {"strategy": lambda cell: cell.swept["strategy"]}, METRIC)
-    return [contrast for effect in effects for contrast in effect.contrasts]
+def list_effects(results):
+    return measure_effects(results.cells, {"strategy": lambda cell: cell.swept["strategy"]}, METRIC)
 
 
 def count_claims(methods, seeds, noise, trials, lead=0.0):
@@ -168,7 +167,7 @@ def count_claims(methods, seeds, noise, trials, lead=0.0):
             "pair": pair is not None and pair.significant,
             "baseline": any(each.p_holm is not None and each.p_holm < 0.05 for each in differences),
             "asterisk": any(entry and entry.significant for entry in entries),
-            "headline": any(contrast.is_significant for contrast in measure_contrasts(a)),
+            "headline": any(effect.significant for effect in list_effects(a)),
             "gate": any(each.worse for each in compare_experiments(a, b, METRIC).pairs),
         }
         assert claims["headline"] or not claims["asterisk"]

@@ -3,6 +3,7 @@
 The numbers contain no names, which could otherwise be taken for code. The script refers to curves by position.
 """
 
+import itertools
 import json
 import math
 import re
@@ -19,7 +20,7 @@ from gossipsim.report.facets import MAX_LINES, Facets
 from gossipsim.report.labels import is_name, join_labels
 from gossipsim.report.page import svg
 from gossipsim.report.scales import compute_limits, shows_start, spans_decades
-from gossipsim.report.style import Style
+from gossipsim.report.style import DASHES, MARKERS, PALETTE, Style
 from gossipsim.results import COUNTERS, LABELS, Cell, is_finite
 from gossipsim.results.cells import count_incomplete_plotted, label_metric, list_plotted_metrics
 from gossipsim.results.labels import Label
@@ -39,6 +40,7 @@ class Filter:
     """A dimension in which curves differ, and its values in order of appearance."""
 
     title: str
+    path: str
     values: list[str]
 
 
@@ -89,6 +91,10 @@ class Explorer:
     columns: int
     incomplete: int = 0
 
+    def tag(self, cell: Cell) -> list[int]:
+        """The positions of a cell's values in the filters."""
+        return _tag_cell(cell, self.filters)
+
     @property
     def items(self) -> int:
         return sum(len(group.items) for group in self.groups)
@@ -124,13 +130,15 @@ def build_explorer(cells: Sequence[Cell], facets: Facets, swept: Sequence[str], 
 
     axes = _list_axes(plotted_cells, payload)
     cell_styles = [facets.styles.of(cell) for cell in plotted_cells]
-    filters, groups = _build_legend(plotted_cells, cell_styles, swept, facets)
+    filters = _build_filters(cells, swept)
+    groups = _build_legend(plotted_cells, cell_styles, filters, facets)
     panels, columns = facets.arrange(plotted_cells)
-    looks = [
-        _style_to_json(style, cell) | {"panel": panels.index(facets.get_title(cell))}
+    curves_json = [
+        _style_to_json(style) | {"panel": panels.index(facets.get_title(cell)), "seeds": len(cell.plotted)}
         for style, cell in zip(cell_styles, plotted_cells, strict=True)
     ]
-    data = format_script_json(arrays=pool.arrays, metrics=payload, curves=looks)
+    looks = [_style_to_json(Style(*look)) for look in zip(PALETTE, itertools.cycle(DASHES), itertools.cycle(MARKERS))]
+    data = format_script_json(arrays=pool.arrays, metrics=payload, curves=curves_json, looks=looks)
     return Explorer(choices, axes, filters, groups, left_out, data, panels, columns, count_incomplete_plotted(cells))
 
 
@@ -272,49 +280,58 @@ def _pool_heights(line: Curve, pool: _ArrayPool, points: int, *, start: bool) ->
     return pool.add(round_values(line.mean[indices].tolist())), std, pool.add(ends)
 
 
-def _style_to_json(style: Style, cell: Cell) -> dict[str, Any]:
-    dash, symbol = style.plotly_dash, style.plotly_symbol
-    return {"colour": svg.to_css_color(style.color), "dash": dash, "symbol": symbol, "seeds": len(cell.plotted)}
+def _style_to_json(style: Style) -> dict[str, Any]:
+    return {
+        "colour": svg.to_css_color(style.color),
+        "dash": style.plotly_dash,
+        "symbol": style.plotly_symbol,
+        "sample": svg.draw_pattern(style),
+    }
+
+
+def _build_filters(cells: Sequence[Cell], swept: Sequence[str]) -> list[Filter]:
+    """A filter for each setting in which the cells differ."""
+    filters = []
+    for path, title in {"optimizer": "optimizer", **name_dimensions(swept)}.items():
+        values = list(dict.fromkeys(_read_value(cell, path) for cell in cells))
+        if len(values) > 1:
+            filters.append(Filter(title, path, values))
+    return filters
+
+
+def _read_value(cell: Cell, path: str) -> str:
+    if path == "optimizer":
+        return cell.labels[path]
+    return format_swept_value(cell.runs[0].labeled_values[path]) if path in cell.swept else "–"
+
+
+def _tag_cell(cell: Cell, filters: Sequence[Filter]) -> list[int]:
+    return [each.values.index(_read_value(cell, each.path)) for each in filters]
 
 
 def _build_legend(
-    cells: Sequence[Cell], cell_styles: Sequence[Style], swept: Sequence[str], facets: Facets
-) -> tuple[list[Filter], list[LegendGroup]]:
-    """The filters, and the curves in the order of the configuration, grouped by optimizer or else by panel."""
-    titles = name_dimensions(swept)
-    values = [
-        {"optimizer": cell.labels["optimizer"]}
-        | {
-            title: format_swept_value(cell.runs[0].labeled_values[path])
-            for path, title in titles.items()
-            if path in cell.swept
-        }
-        for cell in cells
-    ]
-    filters = []
-    for title in ["optimizer", *titles.values()]:
-        distinct = list(dict.fromkeys(cell_values.get(title, "–") for cell_values in values))
-        if len(distinct) > 1:
-            filters.append(Filter(title, distinct))
+    cells: Sequence[Cell], cell_styles: Sequence[Style], filters: Sequence[Filter], facets: Facets
+) -> list[LegendGroup]:
+    """The curves in the order of the configuration, grouped by optimizer or else by panel."""
     present = {cell.labels["optimizer"] for cell in cells}
     optimizers = [optimizer for optimizer in facets.styles.optimizers if optimizer in present]
     by_panel = bool(facets.paths) and len(optimizers) == 1
     groups = {name: LegendGroup(name, []) for name in (facets.arrange(cells)[0] if by_panel else optimizers)}
-    differing = [cell_values.title for cell_values in filters if cell_values.title != "optimizer"]
-    for index, (cell, style, value) in enumerate(zip(cells, cell_styles, values, strict=True)):
+    differing = [each for each in filters if each.path != "optimizer"]
+    for index, (cell, style) in enumerate(zip(cells, cell_styles, strict=True)):
         optimizer, label = cell.labels["optimizer"], cell.labels["cell"]
-        parts = [_format_filter_value(title, value.get(title, "–")) for title in differing]
+        parts = [_format_filter_value(each.title, _read_value(cell, each.path)) for each in differing]
         parts = [facets.name_line(cell)] if by_panel else parts
         item = LegendItem(
             index,
             " · ".join(parts) or (label if len(cells) > len(optimizers) else ""),
             join_labels([optimizer, label]),
             svg.draw_legend_sample(style),
-            [dimension.values.index(value.get(dimension.title, "–")) for dimension in filters],
+            _tag_cell(cell, filters),
             index < MAX_LINES,
         )
         groups[facets.get_title(cell) if by_panel else optimizer].items.append(item)
-    return filters, list(groups.values())
+    return list(groups.values())
 
 
 def _format_filter_value(title: str, value: str) -> str:

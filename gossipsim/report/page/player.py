@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve
 from gossipsim.report.figures.topology import SHADES
-from gossipsim.report.labels import join_labels
+from gossipsim.report.labels import join_labels, split_shared_labels
 from gossipsim.report.page import svg
 from gossipsim.report.page.explorer import format_script_json, round_values
 from gossipsim.report.scales import compute_distance_limits, compute_limits
@@ -65,7 +65,8 @@ def build_player(results: Results) -> Player | None:
     drawings: list[str] = []
     metrics: list[str] = []
     bytes_left, runs = MAX_BYTES, _find_playable_runs(results)
-    for run in runs:
+    _, distinct = split_shared_labels([{key: run.labels[key] for key in ("optimizer", "cell")} for run in runs])
+    for run, names in zip(runs, distinct, strict=True):
         frames = run.frames()
         encoded = _encode_run(run, _thin_frames(frames), metrics)
         bytes_left -= len(format_script_json(film=encoded))
@@ -78,9 +79,9 @@ def build_player(results: Results) -> Player | None:
             graphs[graph_key] = len(drawings)
             drawings.append(svg.draw_graph(nodes, graph["edges"], directed=graph["directed"]))
         data.append({"graph": graphs[graph_key], **encoded})
-        labels = run.labels
-        group = " · ".join((labels["task"], labels["model"], labels["optimizer"]))
-        films.append(PlayableRun(len(films), group, join_labels([labels["cell"], f"seed {run.seed}"])))
+        group = join_labels([run.labels["task"], run.labels["model"]])
+        title = join_labels([*(name for name in names.values() if name != "default"), f"seed {run.seed}"])
+        films.append(PlayableRun(len(films), group, title))
     if not films:
         return None
     shades = [to_hex(shade) for shade in SHADES(np.linspace(0, 1, 10))]

@@ -15,30 +15,34 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined, Template
 from markupsafe import Markup
 
 from gossipsim.report import metrics as report_metrics
-from gossipsim.report.facets import choose_facets, list_settings
+from gossipsim.report.costs import build_cost_table, build_traffic_table, has_network_traffic
+from gossipsim.report.facets import Setting, choose_facets, list_settings
 from gossipsim.report.figures.partition import Placement, collect_placements
 from gossipsim.report.figures.settings import Plot, is_wide
 from gossipsim.report.labels import join_labels, split_shared_labels
 from gossipsim.report.page import sections, svg
 from gossipsim.report.page.explorer import MAX_NUMBERS, Explorer, build_explorer
+from gossipsim.report.page.headline import Headline, build_headline
 from gossipsim.report.page.player import build_player
-from gossipsim.report.page.sections import Headline, build_headline
 from gossipsim.report.provenance import Provenance, count_states, format_count
 from gossipsim.report.style import Composition, Styles
 from gossipsim.report.tables import (
     TRAIN_SECONDS,
     Entry,
     Table,
+    build_cell_table,
     build_comparison_table,
     build_report_table,
     get_task_and_model,
+    group_by_folder,
 )
-from gossipsim.results import Results, Summary, read_json
+from gossipsim.report.typesetting import ALL_METRICS, TARGET_COSTS
+from gossipsim.results import Cell, Results, Summary, read_json
 from gossipsim.results.cells import format_seeds, format_verdicts, label_metric
 from gossipsim.results.metrics import COST_AXES
 from gossipsim.results.selection import format_edge_warnings
 from gossipsim.results.within_round import advise_on_axis, advise_on_targets
-from gossipsim.utils.containers import flatten_nested, group_by
+from gossipsim.utils.containers import flatten_nested
 
 # These keep the page below 8 MB, whatever the experiment; what is beyond them is linked, or in the CSV files.
 MAX_EMBEDDED_BYTES = 2_400_000  # bytes of images
@@ -62,7 +66,7 @@ class Picture:
 
 @dataclass(frozen=True)
 class Section:
-    """One task and model: headline, curves, table and figures."""
+    """One task and model: headline, tables, curves and figures. ``files`` is the stem of its tables' paths."""
 
     anchor: str
     title: str
@@ -77,6 +81,8 @@ class Section:
     colors: list[str]
     pictures: list[Picture]
     advice: list[str]
+    files: str
+    shares_random_graph: bool
 
 
 @dataclass(frozen=True)
@@ -130,6 +136,7 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance)
         runs=results.runs[:MAX_RUNS],
         run_names=[join_labels(labels.values()) for labels in run_labels],
         shared_by_runs=shared_by_runs,
+        table_files={"all": ALL_METRICS, "costs": TARGET_COSTS},
         primary=report_metrics.select_primary_metric(
             results.metrics, results.cells[0].modes if results.cells else None
         ),
@@ -188,38 +195,50 @@ def _embed_pictures(directory: Path, plots: Sequence[Plot]) -> dict[Path, Pictur
 
 def _build_sections(results: Results, plots: Sequence[Plot], pictures: Mapping[Path, Picture]) -> list[Section]:
     styles, parts = Styles.from_results(results), Composition.from_results(results)
-    groups = group_by(results.cells, get_task_and_model)
+    groups = group_by_folder(results, "tables")
     page_sections = []
-    for index, ((task, model), cells) in enumerate(groups.items()):
-        table, settings = build_report_table(cells), list_settings(cells, styles, parts)
-        metric = report_metrics.select_ranking_metric(cells)
+    for index, (files, cells) in enumerate(groups.items()):
+        task, model = get_task_and_model(cells[0])
+        table = build_report_table(cells)
+        settings = list_settings(cells, styles, parts)
         facets = choose_facets([cell for cell in cells if cell.plotted], styles, parts)
         own_plots = [plot for plot in plots if (plot.task, plot.model) == (task, model)]
-        opening = _choose_opening(own_plots)
+        opening = _choose_opening(own_plots, styles)
         page_sections.append(
             Section(
                 anchor=f"section-{index}",
                 title=f"{task} · {model}",
-                headline=build_headline(cells, table, settings),
+                headline=build_headline(cells, settings),
                 opening=pictures[opening.png] if opening else None,
                 explorer=build_explorer(cells, facets, results.swept, max_numbers=MAX_NUMBERS // len(groups)),
-                comparison=build_comparison_table(cells, settings, metric) if metric else None,
+                comparison=_build_small_table(cells, settings),
                 table=table.drop_shared_labels().split_cell_labels(),
-                costs=sections.build_cost_table(cells, results.targets),
-                traffic=sections.build_traffic_table(cells),
-                used_network=sections.has_network_traffic(cells),
+                costs=build_cost_table(cells, results.targets),
+                traffic=build_traffic_table(cells),
+                used_network=has_network_traffic(cells),
                 colors=[facets.styles.of(row.cell).color for row in table.rows if row.cell],
                 pictures=[pictures[plot.png] for plot in own_plots if plot is not opening],
                 advice=advise_on_axis(cells, "round") + advise_on_targets(cells, results.targets),
+                files=files.relative_to(results.directory).as_posix(),
+                shares_random_graph=any(map(sections.shares_random_graph, cells)),
             )
         )
     return page_sections
 
 
-def _choose_opening(plots: Sequence[Plot]) -> Plot | None:
-    """The figure at the top of the page: the final values, by method if methods are compared."""
+def _build_small_table(cells: Sequence[Cell], settings: Mapping[str, Setting]) -> Table | None:
+    """The metric that ranks the cells, if there are several."""
+    metric = report_metrics.select_ranking_metric(cells)
+    if metric is None or len(cells) < 2:
+        return None
+    return build_comparison_table(cells, settings, metric) or build_cell_table(cells, [metric]).condense()
+
+
+def _choose_opening(plots: Sequence[Plot], styles: Styles) -> Plot | None:
+    """The figure next to the first table: the final values by method."""
+    axes = ("spectral_gap", "topology") if styles.compares_topologies else ("strategy", "optimizer")
     finals = [plot for plot in plots if plot.section == "final"]
-    return min(finals, key=lambda plot: (plot.x != "strategy", plot.x != "optimizer"), default=None)
+    return min(finals, key=lambda plot: [plot.x != axis for axis in axes], default=None)
 
 
 def _build_shards(results: Results, pictures: Mapping[Path, Picture]) -> list[Shards]:

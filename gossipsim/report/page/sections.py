@@ -1,30 +1,18 @@
-"""The text sections of report.html: setup, networks, data, tuning, problems, and headlines."""
+"""The text sections of report.html: setup, networks, data, and problems."""
 
 import json
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from markupsafe import Markup
 
 from gossipsim.config.names import format_phases
-from gossipsim.report import metrics as report_metrics
-from gossipsim.report.effects import (
-    Effect,
-    describe_narrowing,
-    describe_significance,
-    describe_winners,
-    measure_effects,
-    order_effects,
-)
-from gossipsim.report.facets import Setting
 from gossipsim.report.figures.partition import Placement
-from gossipsim.report.labels import join_labels, split_shared_labels
+from gossipsim.report.labels import join_labels
 from gossipsim.report.page import svg
 from gossipsim.report.page.explorer import format_swept_value, name_dimensions
-from gossipsim.report.tables import TRAIN_SECONDS, Entry, Row, Table
-from gossipsim.results import Cell, Results, Run, get_target_costs, summarize, target_columns
-from gossipsim.results.cells import label_metric
+from gossipsim.results import Cell, Results, Run
 from gossipsim.utils.containers import get_nested, group_by
 
 MAX_DRAWINGS = 16
@@ -165,69 +153,6 @@ def compute_shades(placement: Placement) -> list[list[float]] | None:
     return [[round(count / max(largest, 1), 2) for count in row] for row in placement.counts]
 
 
-def build_cost_table(cells: Sequence[Cell], targets: Mapping[str, Sequence[float]]) -> Table | None:
-    """The cost of each target, with a row per cell in the order given; None if no target is set or reached."""
-    costs = [(cell, [get_target_costs(run, targets) for run in cell.complete]) for cell in cells]
-    names = [name for name in target_columns(targets) if not name.startswith("bits_")]  # bytes say it, with a unit
-    return _tabulate_costs(costs, {name: "bytes_sent" if name.startswith("bytes_") else "" for name in names})
-
-
-def _tabulate_costs(costs: Sequence[tuple[Cell, list[dict[str, float]]]], units: Mapping[str, str]) -> Table | None:
-    """A row per cell, from the values of its runs, and a column for each name in `units` that has a value."""
-    columns = [name for name in units if any(name in values for _, runs in costs for values in runs)]
-    if not columns:
-        return None
-    rows = []
-    for cell, runs in costs:
-        entries = [_build_cost_entry(runs, name) for name in columns]
-        rows.append(Row([cell.labels["optimizer"], cell.labels["cell"]], entries, cell=cell))
-    cells = [cell for cell, _ in costs]
-    titles = [label_metric(name, cells) for name in columns]
-    return Table(["optimizer", "cell"], titles, [units[name] for name in columns], rows, cells).condense()
-
-
-def _build_cost_entry(runs: Sequence[Mapping[str, float]], column: str) -> Entry | None:
-    summary = summarize(run[column] for run in runs if column in run)
-    if summary is None:
-        return None
-    return Entry(summary, seeds="" if summary.n == len(runs) else f"{summary.n} of {len(runs)}")
-
-
-_TRAFFIC_COLUMNS = {  # title -> unit, and the fields that add up to it
-    "bytes sent": ("bytes_sent", ["bytes_sent"]),
-    "algorithm": ("bytes_sent", ["algorithm_bytes"]),
-    "monitoring": ("bytes_sent", ["monitoring_bytes"]),
-    "over network": ("bytes_sent", ["network_algorithm_bytes", "network_monitoring_bytes"]),
-    "simulated (s)": (TRAIN_SECONDS, ["sim_time"]),
-    "training (s)": (TRAIN_SECONDS, ["train_seconds"]),
-    "evaluation (s)": (TRAIN_SECONDS, ["eval_seconds"]),
-}
-
-
-def build_traffic_table(cells: Sequence[Cell]) -> Table | None:
-    """Real bytes and seconds next to simulated ones, for runs on several processes; None without such runs."""
-    measured = [(cell, runs) for cell in cells if (runs := _list_traffic_totals(cell))]
-    return _tabulate_costs(measured, {title: unit for title, (unit, _) in _TRAFFIC_COLUMNS.items()})
-
-
-def has_network_traffic(cells: Sequence[Cell]) -> bool:
-    """Whether processes sent bytes over a network, not only through shared memory."""
-    return any(totals.get("over network") for cell in cells for totals in _list_traffic_totals(cell))
-
-
-def _list_traffic_totals(cell: Cell) -> list[dict[str, float]]:
-    """The values of _TRAFFIC_COLUMNS for each complete run that had several processes."""
-    records = [run.last | run.timing[-1] for run in cell.complete if run.timing and "algorithm_bytes" in run.timing[-1]]
-    return [
-        {
-            title: sum(record[name] for name in fields)
-            for title, (_, fields) in _TRAFFIC_COLUMNS.items()
-            if all(record.get(name) is not None for name in fields)
-        }
-        for record in records
-    ]
-
-
 def list_failures(runs: Sequence[Run]) -> list[Failure]:
     all_failures = [
         Failure(
@@ -241,6 +166,12 @@ def list_failures(runs: Sequence[Run]) -> list[Failure]:
         if run.error
     ]
     return all_failures[:MAX_FAILURES]
+
+
+def shares_random_graph(cell: Cell) -> bool:
+    """Whether several seeds of a cell have trained on the same draw of a random graph."""
+    runs = [run for run in cell.runs if (run.summary.get("network") or {}).get("random")]
+    return len(runs) > 1 and all(run.summary.get("graph") == runs[0].summary.get("graph") for run in runs)
 
 
 def count_warnings(runs: Sequence[Run]) -> list[tuple[str, int]]:
@@ -264,83 +195,3 @@ def format_property(value: object) -> str:
 
 def _key_to_label(key: str) -> str:
     return key.replace("_", " ")
-
-
-# The summary per task and model: the effect of each swept setting, or the best cell, its uncertainty and its ties.
-
-MAX_TIES = 3  # that are named
-
-
-@dataclass(frozen=True)
-class Headline:
-    """``best`` is None if no cell has a result; ``others`` is the number of cells compared with it.
-
-    ``spread`` is the standard deviation over seeds, ``interval`` the 95% confidence interval of the mean; both are None
-    for a single seed. ``tied`` is the number of cells that do not differ significantly from the best; ``ties`` are the
-    first of them. Cells are named by what differs between them; ``shared`` is what they all have in common.
-    ``findings`` are the sentences that replace the best cell if several settings have ``effects``.
-    """
-
-    metric: str
-    extreme: str
-    best: str | None
-    value: str
-    spread: str | None
-    interval: str | None
-    seeds: int
-    others: int
-    ties: list[str]
-    tied: int
-    diverged: int
-    shared: str = ""
-    effects: Sequence[Effect] = ()
-    findings: Sequence[str] = ()
-
-
-def build_headline(cells: Sequence[Cell], table: Table, settings: Mapping[str, Setting]) -> Headline:
-    """The effects of the `settings`, and the best cell and its ties, in the metric that ranks the table."""
-    metric = report_metrics.select_ranking_metric(cells) or ""
-    ranked = [cell for cell in report_metrics.rank_cells(cells, metric) if cell.summary(metric)] if metric else []
-    diverged = sum(cell.diverged > 0 for cell in cells)
-    extreme = "highest" if cells and cells[0].mode(metric) == "max" else "lowest"
-    if not ranked:
-        return Headline(report_metrics.format_label(metric), extreme, None, "", None, None, 0, 0, [], 0, diverged)
-    best = ranked[0]
-    summary = best.summary(metric)
-    assert summary is not None
-    value, _, spread = report_metrics.format_with_spread(summary.mean, summary.std, metric).partition(" ± ")
-    half = summary.ci95
-    ends = (
-        [] if half is None else [report_metrics.format_number(summary.mean + sign * half, metric) for sign in (-1, 1)]
-    )
-    column = table.metrics.index(metric)
-    shared, distinct = split_shared_labels([{key: cell.labels[key] for key in ("optimizer", "cell")} for cell in cells])
-    cell_names = {id(cell): join_labels(labels.values()) for cell, labels in zip(cells, distinct, strict=True)}
-    ties = [cell_names[id(row.cell)] for row in table.rows if (entry := row.numbers[column]) and entry.mark == "tie"]
-    effects = measure_effects(cells, settings, metric)
-    return Headline(
-        metric=label_metric(metric, cells),
-        extreme=extreme,
-        best=cell_names[id(best)],
-        value=value,
-        spread=spread or None,
-        interval=" to ".join(ends) or None,
-        seeds=len(best.complete),
-        others=len(ranked) - 1,
-        ties=ties[:MAX_TIES],
-        tied=len(ties),
-        diverged=diverged,
-        shared=shared,
-        effects=order_effects(effects),
-        findings=_list_findings(effects, metric, label_metric(metric, cells), extreme),
-    )
-
-
-def _list_findings(effects: Sequence[Effect], metric: str, label: str, extreme: str) -> list[str]:
-    """The winners of the first two effects, significance, and how a method changes an effect; [] for one setting."""
-    if len(effects) < 2:
-        return []
-    narrowing = describe_narrowing(effects[1], metric, label, extreme) if len(effects) == 2 else ""
-    ordered = order_effects(effects)
-    winners = [describe_winners(effect, label, extreme) for effect in ordered[:2]]
-    return list(filter(None, (*winners, describe_significance(ordered), narrowing)))

@@ -44,16 +44,20 @@ def _to_svg_coordinates(shapes: Points) -> list[list[int]]:
 
 def draw_legend_sample(style: Style) -> Markup:
     """A piece of a curve for the legend: its color, dashes and marker."""
+    return Markup(
+        f'<svg class="sample" viewBox="0 0 36 12" style="--curve:{to_css_color(style.color)}" aria-hidden="true">'
+        f"{draw_pattern(style)}</svg>"
+    )
+
+
+def draw_pattern(style: Style) -> str:
+    """The SVG elements of a legend sample."""
     dashed = ""
     if style.plotly_dash != "solid":  # the marker at 18 lies on a dash, so that it hides no gap
         dashes = style.plotly_dash.replace("px", "")
         offset = float(dashes.split(",")[0]) / 2 - 18
         dashed = f' stroke-dasharray="{escape(dashes)}" stroke-dashoffset="{offset:g}"'
-    return Markup(
-        f'<svg class="sample" viewBox="0 0 36 12" style="--curve:{to_css_color(style.color)}" aria-hidden="true">'
-        f'<path class="line" d="M0 6H36"{dashed}/>'
-        f'<path class="marker" d="{_outline_marker(style.plotly_symbol)}"/></svg>'
-    )
+    return f'<path class="line" d="M0 6H36"{dashed}/><path class="marker" d="{_outline_marker(style.plotly_symbol)}"/>'
 
 
 def to_css_color(color: str) -> str:

@@ -3,15 +3,19 @@
 function explorer(element) {
   const find = (selector) => element.querySelector(selector);
   const all = (selector) => [...element.querySelectorAll(selector)];
-  const { arrays, metrics, curves } = JSON.parse(find(".numbers").textContent);
+  const { arrays, metrics, curves, looks } = JSON.parse(find(".numbers").textContent);
   const [metric, axis, band, chart] = [".metric", ".axis", ".band", ".chart"].map(find);
+  const section = element.closest("section");
+  const opening = section.querySelector(".opening");
+  const tagsOf = (node) => (node.dataset.tags === "" ? [] : node.dataset.tags.split(",").map(Number));
   const items = all(".item").map((button) => ({
-    button, curve: Number(button.dataset.curve), title: button.title,
-    tags: button.dataset.tags === "" ? [] : button.dataset.tags.split(",").map(Number),
-    on: button.dataset.first === "1",
+    button, curve: Number(button.dataset.curve), title: button.title, tags: tagsOf(button), on: button.dataset.first === "1",
   }));
   const scales = all(".scale");
-  const titles = all(".panels span").map((span) => span.textContent);
+  const dimensions = all(".filters fieldset").map((fieldset) => ({
+    title: fieldset.querySelector("legend").textContent, values: [...fieldset.querySelectorAll(".pill span")].map((span) => span.textContent),
+  }));
+  let titles, preferredColumns; // of the panels
   let scale = null; // null: that of the metric
   let drawn = false;
 
@@ -20,27 +24,76 @@ function explorer(element) {
   const lineOf = (item) => chosen().lines[axis.value]?.[item.curve];
   const visible = () => items.filter((item) => item.on && passes(item) && lineOf(item));
 
+  // Gives each curve its panel and its look: those of the figures, unless the reader has chosen a setting for either.
+  const assign = () => {
+    const [split, paint] = [".split", ".paint"].map((selector) => find(selector)?.value ?? "auto");
+    const chosenPanels = dimensions[split]?.values.map((value) => (/^\p{L}/u.test(value) ? value : `${dimensions[split].title}=${value}`));
+    titles = split === "auto" ? all(".panels span").map((span) => span.textContent) : chosenPanels ?? [""];
+    preferredColumns = split === "auto" ? Number(find(".panels").dataset.columns) : Math.ceil(titles.length / Math.ceil(titles.length / 4));
+    for (const item of items) item.panel = split === "auto" ? curves[item.curve].panel : item.tags[split] ?? 0;
+
+    // Colors and patterns show the settings that vary within a panel.
+    const varies = (k) => new Set(items.map((item) => [item.panel, item.tags[k]].join())).size > new Set(items.map((item) => item.panel)).size;
+    const free = dimensions.map((_, k) => k).filter(varies);
+    const number = (settings) => {
+      const keys = items.map((item) => settings.map((k) => item.tags[k]).join());
+      const distinct = [...new Set(keys)];
+      return keys.map((key) => looks[distinct.indexOf(key) % looks.length]);
+    };
+    const colours = number(paint === "auto" ? free : [Number(paint)]);
+    const patterns = number(paint === "auto" ? [] : free.filter((k) => k !== Number(paint)));
+    items.forEach((item, index) => {
+      item.look = split === "auto" && paint === "auto" ? curves[item.curve] : { ...patterns[index], colour: colours[index].colour };
+      const sample = item.button.querySelector(".sample");
+      sample.style.setProperty("--curve", item.look.colour);
+      sample.innerHTML = item.look.sample;
+    });
+  };
+
+  // Filters hide the entries of tables, and the rows and columns that are left without one.
+  const filterTables = () => {
+    const fails = (node) => !passes({ tags: tagsOf(node) });
+    const isEmptied = (nodes) => {
+      const tagged = nodes.filter((node) => node.dataset.tags !== undefined);
+      return tagged.length > 0 && tagged.every(fails);
+    };
+    opening.style.minHeight = `${opening.offsetHeight}px`; // or the filters below it would move away from the pointer
+    for (const table of section.querySelectorAll("table")) {
+      const rows = [...table.rows];
+      rows.forEach((row) => { row.hidden = isEmptied([row, ...row.cells]); });
+      [...rows[0].cells].forEach((_, column) => {
+        const cells = rows.map((row) => row.cells[column]);
+        const hidden = isEmptied(cells);
+        cells.forEach((cell) => { cell.hidden = hidden; cell.classList.toggle("filtered", isEmptied([cell])); });
+      });
+    }
+  };
+
   // Limits of each curve are computed by scales.py: linear, linear with band, log, log with band.
   const range = (lines, log, bands) => {
     const at = 4 * log + 2 * bands;
     const known = lines.map((line) => arrays[line[3]].slice(at, at + 2)).filter(([low]) => low !== null);
     if (!known.length) return undefined;
     const ends = [Math.min(...known.map(([low]) => low)), Math.max(...known.map(([, high]) => high))];
-    return log ? ends.map(Math.log10) : ends;
+    const margin = 0.02 * (ends[1] - ends[0]); // the margin of a flat curve has no room for its markers
+    return log ? ends.map(Math.log10) : [ends[0] - margin, ends[1] + margin];
   };
 
   // The panels that have a curve, in as many columns as fit. All of them follow the axes of the first.
   const PANEL_WIDTH = 230, PANEL_HEIGHT = 250, GAP = 22, TITLE = 34; // pixels
   const width = () => (printing ? PAPER : chart.clientWidth);
-  const fitting = () => Math.max(1, Math.min(Number(find(".panels").dataset.columns), Math.floor(width() / (printing ? 150 : PANEL_WIDTH))));
+  const fitting = () => Math.max(1, Math.min(preferredColumns, Math.floor(width() / (printing ? 150 : PANEL_WIDTH))));
   const suffix = (place) => (place ? String(place + 1) : "");
   const arrange = (panels, xaxis, yaxis) => {
     const columns = Math.min(panels.length, fitting()), rows = Math.ceil(panels.length / columns);
     const height = rows * (columns > 1 && rows === 1 ? 1.3 : 0.8) * PANEL_HEIGHT + 74;
     chart.style.height = titles.length > 1 ? `${height}px` : "";
-    if (titles.length === 1) return { xaxis, yaxis };
-    const across = GAP / width(), down = TITLE / height;
-    const layout = { height, annotations: [] };
+    if (titles.length === 1) return { xaxis, yaxis, ...(printing ? {} : { height: chart.clientHeight }) };
+    const letters = Math.floor(width() / columns / 8.5);
+    const wrapped = titles.map((title) => title.match(new RegExp(`.{1,${letters}}(?:$|(?<=[ _(,]))|.{1,${letters}}`, "gsu")) ?? []);
+    const extra = 17 * (Math.max(...wrapped.map((lines) => lines.length)) - 1);
+    const across = GAP / width(), down = (TITLE + extra) / height;
+    const layout = { height, annotations: [], margin: { ...chartStyle().margin, t: 28 + extra } };
     panels.forEach((panel, place) => {
       const column = place % columns, row = Math.floor(place / columns), id = suffix(place);
       const x = [(column * (1 + across)) / columns, Math.min(1, ((column + 1) * (1 + across)) / columns - across)];
@@ -49,7 +102,7 @@ function explorer(element) {
       layout[`xaxis${id}`] = { ...xaxis, domain: x, anchor: `y${id}`, ...(place ? { matches: "x" } : {}), ...(place + columns < panels.length ? inner : {}) };
       layout[`yaxis${id}`] = { ...yaxis, domain: y, anchor: `x${id}`, ...(place ? { matches: "y" } : {}), ...(column ? inner : {}) };
       layout.annotations.push({
-        text: safe(titles[panel]), x: (x[0] + x[1]) / 2, y: y[1], xref: "paper", yref: "paper", xanchor: "center", yanchor: "bottom",
+        text: wrapped[panel].map(safe).join("<br>"), x: (x[0] + x[1]) / 2, y: y[1], xref: "paper", yref: "paper", xanchor: "center", yanchor: "bottom",
         showarrow: false, font: { size: 13.5, color: variable("--text") },
       });
     });
@@ -61,21 +114,22 @@ function explorer(element) {
     const names = { x: axis.selectedOptions[0].text, y: metric.selectedOptions[0].text };
     for (const item of shown) {
       const [xs, means, stds, own] = lineOf(item).map((at) => (at === null ? null : arrays[at]));
-      const look = curves[item.curve], colour = ink(look.colour);
-      const id = suffix(panels.indexOf(look.panel)), axes = { xaxis: `x${id}`, yaxis: `y${id}` };
-      const start = log ? means.findIndex((value) => value >= own[4]) : 0; // nodes begin equal, up to rounding
+      const { look } = item, colour = ink(look.colour);
+      const id = suffix(panels.indexOf(item.panel)), axes = { xaxis: `x${id}`, yaxis: `y${id}` };
+      // Nodes begin equal, up to rounding. An untrained model beyond a linear axis would give a vertical line.
+      const start = log ? means.findIndex((value) => value >= own[4]) : Number(xs[0] === 0 && (means[0] < limits[0] || means[0] > limits[1]));
       if (bands && stds) {
         const floor = log && limits ? 10 ** (limits[0] - 2) : -Infinity;
-        const known = means.map((_, k) => k).filter((k) => means[k] !== null && !(log && (means[k] <= 0 || k < start)));
+        const known = means.map((_, k) => k).filter((k) => means[k] !== null && k >= start && !(log && means[k] <= 0));
         areas.push({
           x: [...known.map((k) => xs[k]), ...known.toReversed().map((k) => xs[k])],
           y: [...known.map((k) => means[k] + (stds[k] ?? 0)), ...known.toReversed().map((k) => Math.max(floor, means[k] - (stds[k] ?? 0)))],
           type: "scatter", mode: "lines", line: { width: 0 }, fill: "toself", fillcolor: faded(colour, 0.14), hoverinfo: "skip", ...axes,
         });
       }
-      const seeds = look.seeds === 1 ? "one seed" : `${look.seeds} seeds`;
+      const seeds = curves[item.curve].seeds === 1 ? "one seed" : `${curves[item.curve].seeds} seeds`;
       lines.push({
-        x: xs, y: log ? means.map((value, k) => (value > 0 && k >= start ? value : null)) : means, name: item.title,
+        x: xs, y: means.map((value, k) => (k >= start && !(log && value <= 0) ? value : null)), name: item.title,
         type: "scatter", mode: "lines+markers", connectgaps: true,
         line: { color: colour, width: 2, dash: look.dash }, opacity: 0.95,
         marker: { symbol: look.symbol, size: 6.5, color: colour, maxdisplayed: 7 },
@@ -103,6 +157,10 @@ function explorer(element) {
     const absent = items.filter((item) => passes(item) && !lineOf(item) && chosen().lines.step?.[item.curve]).length;
     const remark = absent ? `; ${absent} without ${axis.selectedOptions[0].text} (zero or not recorded)` : "";
     find(".shown").textContent = `${shown.length} of ${items.length} curves${remark}`;
+    const title = `${metric.selectedOptions[0].text} against ${axis.selectedOptions[0].text}`;
+    const file = [...section.querySelectorAll(".pdf")].find((link) => link.dataset.title === title);
+    Object.assign(find(".file"), { hidden: !file, href: file?.getAttribute("href") ?? "" });
+    filterTables();
     const limits = range(lines, log, bands);
     const decades = log && limits ? limits[1] - limits[0] : 0;
     const xaxis = {
@@ -114,11 +172,11 @@ function explorer(element) {
       ...axisStyle(), title: { text: safe(metric.selectedOptions[0].text), standoff: 10 }, type, range: limits,
       ...(log ? logTicks(decades) : { exponentformat: "e" }),
     };
-    const used = titles.map((_, panel) => panel).filter((panel) => shown.some((item) => curves[item.curve].panel === panel));
+    const used = titles.map((_, panel) => panel).filter((panel) => shown.some((item) => item.panel === panel));
     const panels = used.length ? used : [0];
     const layout = {
       ...chartStyle(), hovermode: "closest", dragmode: touch ? false : "zoom",
-      uirevision: [metric.value, axis.value, type].join(), ...arrange(panels, xaxis, yaxis),
+      uirevision: [metric.value, axis.value, type, titles].join(), ...arrange(panels, xaxis, yaxis),
     };
     const P = await plotly();
     await P.react(chart, traces(shown, panels, log, bands, limits), layout, chartOptions);
@@ -132,6 +190,7 @@ function explorer(element) {
   metric.addEventListener("change", () => { scale = null; offer(); draw(); });
   axis.addEventListener("change", draw);
   band.addEventListener("change", draw);
+  all(".split, .paint").forEach((select) => select.addEventListener("change", () => { assign(); draw(); }));
   scales.forEach((button) => button.addEventListener("click", () => { scale = button.value; draw(); }));
   all(".filter").forEach((box) => {
     box.addEventListener("change", draw);
@@ -157,9 +216,10 @@ function explorer(element) {
     draw();
   }));
   offer();
+  assign();
   inView(chart, draw);
   let columns = fitting();
-  addEventListener("resize", () => { if (columns !== fitting()) { columns = fitting(); if (drawn) draw(); } });
+  addEventListener("resize", () => { opening.style.minHeight = ""; if (columns !== fitting()) { columns = fitting(); if (drawn) draw(); } });
   redraws.push(() => { if (drawn) draw(); });
 }
 document.querySelectorAll(".explorer").forEach(explorer);

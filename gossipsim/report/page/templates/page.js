@@ -120,6 +120,15 @@ for (const table of document.querySelectorAll("table.sortable")) {
   });
 }
 
+// The text of a table has tabs between its columns, and leaves out what the filters hide.
+for (const button of document.querySelectorAll(".copy")) {
+  button.addEventListener("click", async () => {
+    await navigator.clipboard.writeText(button.closest("p").previousElementSibling.querySelector("table").innerText);
+    button.textContent = "Copied";
+    setTimeout(() => { button.textContent = "Copy"; }, 1500);
+  });
+}
+
 // Paper is white, and has nothing that unfolds.
 let onScreen;
 const unfold = () => {
