@@ -12,7 +12,7 @@ from rich.console import Console
 
 import gossipsim as gs
 from gossipsim.execution.convergence import warn_not_converged
-from gossipsim.execution.display import print_summary
+from gossipsim.execution.summary import print_summary
 from gossipsim.optim import regularizers
 from gossipsim.report import build
 

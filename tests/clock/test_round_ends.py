@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector
 
 import gossipsim as gs
-from gossipsim.execution.display import print_summary
+from gossipsim.execution.summary import print_summary
 from gossipsim.report.curves import build_curve
 from tests.clock.methods import EndsWithGradient, MixesAfterGradient
 

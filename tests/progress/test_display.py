@@ -17,11 +17,12 @@ from typer.testing import CliRunner
 
 from gossipsim.cli import app
 from gossipsim.config import plan
-from gossipsim.execution.display import HEARTBEAT, Display, print_summary
+from gossipsim.execution.display import HEARTBEAT, Display
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.header import print_header
 from gossipsim.execution.progress import Estimate, Line, Overall, Pace, UnderWay, Work, render_progress
 from gossipsim.execution.run_entry import RunEntry
+from gossipsim.execution.summary import print_summary
 from gossipsim.results import load, mean_table
 from gossipsim.results.columns import format_column
 from tests.helpers import config

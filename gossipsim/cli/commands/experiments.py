@@ -145,7 +145,7 @@ def run_experiment(options: Options) -> int:
         return report_interrupt(interrupt)
     if results is None:
         return OK
-    from gossipsim.execution.display import print_summary
+    from gossipsim.execution.summary import print_summary
 
     print_summary(console, results)
     return FAILED if results.failed or (options.report and results.report is None) else OK
@@ -426,8 +426,9 @@ def _parse_minutes(text: str) -> int:
 
 def _finish_experiment(experiment: Experiment) -> int:
     """Makes tables and report, even if jobs have failed. Returns the exit code."""
-    from gossipsim.execution.display import print_summary, print_warnings
+    from gossipsim.execution.display import print_warnings
     from gossipsim.execution.header import print_shared_labels
+    from gossipsim.execution.summary import print_summary
     from gossipsim.report import build, write_readme
     from gossipsim.results.selection import format_edge_warnings
 
