@@ -9,6 +9,7 @@ To add a correction, add a row to :data:`CORRECTIONS`. All corrections of a rele
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -309,6 +310,13 @@ CORRECTIONS = (
         condition=lambda run: run.trainer_params.get("steps") is None and run.spec.network["nodes"] != 1,
         detector="ends_epochs_within_rounds",
     ),
+    Correction(
+        "file_edges",
+        revision=4,
+        text="in a graph file, neither a weight of 0 nor a first line with the counts is an edge",
+        condition=lambda run: list_graph_files(run.spec),
+        detector="lists_other_edges",
+    ),
 )
 
 
@@ -324,6 +332,12 @@ def _has_own_graph(run: Settings) -> bool:
     specs = iter_specs([run.spec.network.get("topology"), run.spec.network.get("weights")])
     plain = ("gossipsim.network.", "networkx.", "gossipsim.given.Graph_", "gossipsim.given.DiGraph_")
     return any(not spec["class"].startswith(plain) for spec in specs)
+
+
+def list_graph_files(run: RunSpec) -> list[Mapping[str, Any]]:
+    """The params of each `edge_list` in the topology of a run."""
+    specs = iter_specs(run.network.get("topology"))
+    return [spec["params"] for spec in specs if re.fullmatch(r"gossipsim\.network\..*edge_list", spec["class"])]
 
 
 def _may_leave_out_nodes(run: Settings) -> bool:

@@ -23,6 +23,7 @@ from gossipsim.builder.fingerprints import Fingerprint, try_runs
 from gossipsim.builder.inspection import has_user_code, link_run_objects
 from gossipsim.builder.model_factory import build_node_optimizer
 from gossipsim.builder.probe import probe
+from gossipsim.compat.corrections import list_graph_files
 from gossipsim.config import ConfigError, RunSpec
 from gossipsim.data.columns import Entries
 from gossipsim.data.problem import Problem
@@ -30,6 +31,8 @@ from gossipsim.engines.layout import have_same_values
 from gossipsim.given import find_object_paths
 from gossipsim.mixing.messages import Compressed, Compression
 from gossipsim.models.lora import skips_tied_layers
+from gossipsim.network.graph_files.contents import is_edge
+from gossipsim.network.graph_files.reading import read_edges
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.buffers import read_persistent_buffers
 from gossipsim.nodes.personal import Personal
@@ -134,6 +137,15 @@ def draws_or_reads_attributes(run: RunSpec) -> bool:
         if any((phase.matrix(t) - other.matrix(t)).nnz for t in phase._rounds):
             return True
         if phase._uses_attributes(phase.graph(0), []):
+            return True
+    return False
+
+
+def lists_other_edges(run: RunSpec) -> bool:
+    """Whether a graph file begins with its counts, or has a weight of 0 between two nodes."""
+    for params in list_graph_files(run):
+        edges = read_edges(params["path"], params.get("format"))
+        if edges.has_counts or any(u != v and not is_edge(data) for u, v, data in edges.links):
             return True
     return False
 

@@ -182,7 +182,8 @@ def edge_list(
 ) -> Graph:
     """A graph from a file: an edge list, an adjacency matrix or list, or a format such as GML or GraphML.
 
-    Nodes are numbered in the order of their names if all are integers, else in order of appearance.
+    Nodes are numbered in the order of their names if all are integers, else in order of appearance. A weight of 0
+    means no edge.
 
     Args:
         path: The file, of at most 128 MB. Relative paths start in the working directory.
@@ -192,7 +193,7 @@ def edge_list(
         format: The layout of a text table. None: recognized by its contents.
 
     Raises:
-        ValueError: If the file cannot be read, is ambiguous, or has no nodes.
+        ValueError: If the file cannot be read, is ambiguous, contradicts itself, or has no nodes.
     """
     from gossipsim.network.graph_files.graphs import build_full_graph, build_plain_graph
     from gossipsim.network.graph_files.reading import read_edges

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -30,6 +30,7 @@ class Edges:
         hint: Another way to read the first line, for errors about the size or the components of the graph.
         directed: Whether the file declares directions; None if it declares nothing.
         parsed: The graph that networkx read, with the attributes of the nodes.
+        has_counts: Whether the first line of an edge list is read as its numbers of nodes and edges.
     """
 
     nodes: list[str]
@@ -38,6 +39,7 @@ class Edges:
     hint: str = ""
     directed: bool | None = None
     parsed: Graph | None = None
+    has_counts: bool = False
 
 
 @dataclass(frozen=True)
@@ -95,6 +97,12 @@ def sort_nodes(names: Iterable[str]) -> list[str]:
     return nodes
 
 
+def is_edge(attributes: Mapping[str, Any]) -> bool:
+    """Whether a listed pair of nodes is an edge. As in a matrix, a weight of 0 means that it is not."""
+    return "weight" not in attributes or parse_value(str(attributes["weight"])) != 0
+
+
 def note_weights(weights: Iterable[str]) -> list[str]:
-    """A note if the weights differ."""
-    return [IGNORED_WEIGHTS] if len(set(weights)) > 1 else []
+    """A note if the weights of the edges differ."""
+    distinct = [weight for weight in set(weights) if parse_value(weight) != 0]
+    return [IGNORED_WEIGHTS] if len(distinct) > 1 else []

@@ -80,7 +80,8 @@ def _name_attributes(heading: Sequence[str], ends: tuple[int, int]) -> dict[str,
 
 def _require_weights(cells: Cells, start: int, index: int) -> None:
     rows = cells.rows
-    if _has_weights([row[index:] for row in rows[start:] if len(row) > 1]):
+    first = start + (len(rows[0]) == 2 and not start)  # a first line without a weight may count the nodes and edges
+    if _has_weights([row[index:] for row in rows[first:] if len(row) > 1]):
         return
     row = next(row for row in range(start, len(rows)) if len(rows[row]) > 2)
     raise cells.make_error(

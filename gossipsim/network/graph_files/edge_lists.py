@@ -31,19 +31,26 @@ def read_edge_list(cells: Cells, text: str, *, is_edge_list: bool = False) -> Ed
     start = columns.start
     entries = [_read_endpoints(cells, row, columns) for row in range(start, len(cells.rows))]
     notes = note_weights(_list_weights(cells, columns)) or note_weights(re.findall(_WEIGHT_ATTRIBUTE, text))
-    if _starts_with_node_count(entries):
+    lines = text.split("\n")
+    has_counts = start == 0 and _starts_with_counts(cells, entries, lines)
+    if has_counts and _continues_first_line(entries):
+        has_counts = False
+        notes.append(f"line {cells.lines[0]} is read as an edge; if it counts the nodes and edges, begin it with #")
+    if has_counts:
+        notes.append(f"line {cells.lines[0]} is read as the numbers of nodes and edges; if it is an edge, move it down")
+    if has_node_count := _starts_with_node_count(entries):
         notes.append(f"line {cells.lines[start]} is read as the number of nodes; if it is a node, move it down")
+    if has_counts or has_node_count:
         entries = entries[1:]
         start += 1
     hint = _suggest_header(cells.lines[start], entries) if entries else ""
     names = _name_nodes(cells, entries, start, notes)
-    lines = text.split("\n")
     links = []
     for row, ends in enumerate(entries, start):
         if len(ends) == 2:
             attributes = _read_attributes(cells.rows[row], columns) | _read_dictionary(lines[cells.lines[row] - 1])
             links.append((names[ends[0]], names[ends[1]], attributes))
-    edges = Edges(list(dict.fromkeys(names.values())), links, notes, hint)
+    edges = Edges(list(dict.fromkeys(names.values())), links, notes, hint, has_counts=has_counts)
     return _declare_directions(edges, text)
 
 
@@ -112,6 +119,23 @@ def _starts_with_node_count(rows: Sequence[Sequence[str]]) -> bool:
         return False
     nodes = {normalize_number(name) or name for row in rows[1:] for name in row}
     return normalize_number(rows[0][0]) == str(len(nodes)) and str(len(nodes)) not in nodes
+
+
+def _starts_with_counts(cells: Cells, entries: Sequence[Sequence[str]], lines: Sequence[str]) -> bool:
+    """Whether the first line has only the numbers of nodes and edges below it. These may be listed from both ends."""
+    if len(entries) < 2 or len(list(filter(None, cells.rows[0]))) != 2 or "{" in lines[cells.lines[0] - 1]:
+        return False
+    node_count, edge_count = cells.rows[0][:2]
+    if node_count != str(len({name for ends in entries[1:] for name in ends})):
+        return False
+    edges = [frozenset(ends) for ends in entries[1:] if len(ends) == 2]
+    return edge_count in (str(len(edges)), str(len(set(edges))))
+
+
+def _continues_first_line(entries: Sequence[Sequence[str]]) -> bool:
+    """Whether such counts are rather an edge: a ring or a path that is listed backward begins with "6 5" and "5 4"."""
+    node_count, edge_count = map(int, entries[0])
+    return edge_count < node_count and not set(entries[0]).isdisjoint(entries[1])
 
 
 def _suggest_header(line: int, rows: Sequence[Sequence[str]]) -> str:

@@ -9,7 +9,7 @@ from typing import Any
 import networkx as nx
 
 from gossipsim.caller import ExperimentWarning
-from gossipsim.network.graph_files.contents import IGNORED_WEIGHTS, Edges, normalize_name, parse_value
+from gossipsim.network.graph_files.contents import IGNORED_WEIGHTS, Edges, is_edge, normalize_name, parse_value
 from gossipsim.network.topologies import Graph, build_directed, build_undirected
 
 
@@ -18,7 +18,7 @@ def build_plain_graph(path: str, edges: Edges, *, directed: bool) -> Graph:
     index = {name: position for position, name in enumerate(edges.nodes)}
     links = edges.links if edges.parsed is None else edges.parsed.to_directed().edges(data=True)
     build = build_directed if directed else build_undirected
-    graph = build(len(index), ((index[str(u)], index[str(v)]) for u, v, _ in links))
+    graph = build(len(index), ((index[str(u)], index[str(v)]) for u, v, data in links if is_edge(data)))
     _attach_notes(graph, edges.notes, edges.hint)
     if ignored := _list_ignored(edges, directed):
         # A note would be part of the graph, and so change the keys of its runs.
@@ -31,7 +31,7 @@ def _list_ignored(edges: Edges, directed: bool) -> list[str]:
     ignored = []
     if edges.directed and not directed:
         ignored.append("the directions")
-    entries = (entry for *_, data in edges.links for entry in data.items())
+    entries = (entry for *_, data in edges.links if is_edge(data) for entry in data.items())
     names = {name for name, value in entries if isinstance(value, int | float) and value != 1}
     names.discard("id")
     if IGNORED_WEIGHTS in edges.notes:
@@ -67,7 +67,7 @@ def build_full_graph(path: str, edges: Edges, *, directed: bool | None) -> Graph
 
 
 def _convert_weights(path: str, edges: Edges) -> Edges:
-    """The edges with finite numbers as their weights."""
+    """The edges with finite numbers other than 0 as their weights."""
     links = []
     for u, v, data in edges.links:
         weight = parse_value(str(data.get("weight", 1)))
@@ -76,7 +76,8 @@ def _convert_weights(path: str, edges: Edges) -> Edges:
                 f"edge_list: {path}: the edge from {u!r} to {v!r} has the weight {data['weight']!r}; write a finite "
                 "number without thousands separators"
             )
-        links.append((u, v, data | {"weight": weight} if "weight" in data else data))
+        if is_edge(data):
+            links.append((u, v, data | {"weight": weight} if "weight" in data else data))
     return replace(edges, links=links)
 
 

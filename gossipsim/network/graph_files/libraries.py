@@ -1,9 +1,13 @@
-"""Reads the formats of graph libraries, such as GML, GraphML and Matrix Market, with networkx and scipy."""
+"""Reads the formats of graph libraries, such as GML, GraphML and Matrix Market, with networkx and scipy.
+
+A graph must agree with the extension, the counts and the sections of its file. Otherwise the file is refused.
+"""
 
 from __future__ import annotations
 
 import io
 import json
+import os
 import re
 from collections.abc import Callable
 
@@ -29,24 +33,57 @@ _FORMAT_PATTERNS = {
 }
 """Beginning of a file in each format, after blanks."""
 
-_REMEDY = "write it with networkx.write_edgelist(G, path, data=False)"
+_COMMENTED_PAJEK = r"\s*(%.*\n\s*)+" + _FORMAT_PATTERNS["Pajek"]
+
+_EXTENSIONS = {
+    "mtx": "Matrix Market",
+    "graphml": "GraphML",
+    "gexf": "GEXF",
+    "gml": "GML",
+    "paj": "Pajek",
+    "dot": "DOT",
+    "gv": "DOT",
+    "json": "JSON",
+    "metis": "METIS",
+    "tgf": "TGF",
+}
+"""The extensions that declare a format. Plain edge lists are also named .net and .graph."""
+
+_CONVERSIONS = {
+    "Pajek": "pass the graph igraph.Graph.Read_Pajek(path).to_networkx()",
+    "DOT": "pass the graph networkx.nx_pydot.read_dot(path)",
+}
+
+_METIS_HEADER = re.compile(
+    rb"(?:%.*\n)*[ \t]*(?P<nodes>\d+)[ \t]+(?P<edges>\d+)(?P<weights>(?:[ \t]+\d+){0,2})[ \t]*\r?\n"
+)
 
 
-def detect_format(content: bytes) -> str | None:
-    """The name of the format; None for an edge list.
+def detect_format(path: str, content: bytes) -> str | None:
+    """The format that the beginning of a file declares, or else its extension; None for a text table.
 
-    >>> detect_format(b"graph [\\n  node [\\n"), detect_format(b"0 1\\n1 2\\n")
-    ('GML', None)
+    >>> detect_format("a.txt", b"graph [\\n"), detect_format("a.gml.gz", b"# note\\n"), detect_format("a", b"0 1\\n")
+    ('GML', 'GML', None)
     """
     start = content[:_DETECTION_BYTES]
     try:
         text = start.decode("latin-1") if start.startswith(b"%%MatrixMarket") else decode_text(start)
     except ValueError:
         return None
-    matches = (
-        name for name, form in _FORMAT_PATTERNS.items() if re.match(r"\s*" + form, text, re.IGNORECASE | re.DOTALL)
-    )
-    return next(matches, "METIS" if len(content) > 3 and _is_metis(content) else None)
+    for name, form in _FORMAT_PATTERNS.items():
+        if re.match(r"\s*" + form, text, re.IGNORECASE | re.DOTALL):
+            return name
+    # Below comments, a *Matrix is read as a text table with titles. Stored runs have that graph.
+    if re.match(_COMMENTED_PAJEK, text, re.IGNORECASE) and not re.search(rb"(?im)^\*matrix", content):
+        return "Pajek"
+    extension = _get_extension(path)
+    if _is_metis(content) or (extension == "graph" and _has_metis_weights(content)):
+        return "METIS"
+    return _EXTENSIONS.get(extension)
+
+
+def _get_extension(path: str) -> str:
+    return os.path.splitext(re.sub(r"\.(gz|bz2|xz)$", "", path.lower()))[1][1:]
 
 
 def read_graph(path: str, content: bytes, file_format: str) -> Edges:
@@ -55,12 +92,15 @@ def read_graph(path: str, content: bytes, file_format: str) -> Edges:
     Raises:
         FileError: if it cannot be read.
     """
+    remedy = _CONVERSIONS.get(file_format, 'save it as a .txt file with a line "u v" per edge')
+    source = "extension" if _EXTENSIONS.get(_get_extension(path)) == file_format else "beginning"
+    declaration = f"{path}: its {source} declares the format {file_format}"
     if file_format not in _READERS:
-        raise FileError(f"{path}: is in the format {file_format}; {_REMEDY}")
+        raise FileError(f"{declaration}, which is not supported; {remedy}")
     try:
         graph = _READERS[file_format](content)
     except Exception as error:  # whatever the parsers of networkx raise
-        raise FileError(f"{path}: is no {file_format} that networkx reads ({error}); {_REMEDY}") from error
+        raise FileError(f"{declaration}, but it cannot be read as such ({error}); {remedy}") from error
     links = [(str(sender), str(receiver), data) for sender, receiver, data in graph.edges(data=True)]
     notes = note_weights(str(data.get("weight", 1.0)) for *_, data in links)
     directed: bool | None = graph.is_directed()
@@ -72,12 +112,44 @@ def read_graph(path: str, content: bytes, file_format: str) -> Edges:
 
 def _parse_pajek(content: bytes) -> Graph:
     """Reads arcs and edges separately: networkx treats all sections like the first."""
-    nodes, *sections = re.split(r"(?im)^(?=\*(?:arcs|edges)\b)", decode_text(content))
-    graphs = [nx.parse_pajek(nodes + section) for section in sections]
+    text = re.sub(r"(?m)^[ \t]*(%.*)?(\n|\Z)", "", decode_text(content))  # networkx takes comments for edges
+    sections = re.split(r"(?m)^(?=[ \t]*\*)", text)
+    start = 3 if text.lower().startswith("*network") else 2
+    nodes = "".join(sections[:start])
+    node_count = _check_pajek_sections(sections[start - 1 :])
+    if (labels := len(nx.parse_pajek(nodes))) != node_count:
+        raise ValueError(f"its {node_count} vertices have only {labels} different labels")
+    graphs = [nx.parse_pajek(nodes + section) for section in sections[start:]]
+    if any(len(graph) != node_count for graph in graphs):
+        raise ValueError(f"an edge ends outside of its {node_count} vertices")
     graphs = [graph for graph in graphs if graph.size()] or [nx.parse_pajek(nodes)]
     if len(graphs) == 1:
         return graphs[0]
     return nx.compose_all(graph.to_directed() for graph in graphs)
+
+
+def _check_pajek_sections(sections: list[str]) -> int:
+    """The number of vertices. Raises a ValueError for sections that networkx would misread."""
+    headings = [section.partition("\n")[0].lower().rstrip() for section in sections]
+    vertices = re.fullmatch(r"\*vertices\s+(\d+)", headings[0]) if headings else None
+    if vertices is None:
+        raise ValueError("it does not begin with *Vertices and one number")
+    node_count = int(vertices[1])
+    # networkx reads a matrix or a list only if no other section has edges.
+    known = r"\*(arcs|edges|arcslist|edgeslist|matrix)\b" if len(sections) == 2 else r"\*(arcs|edges)\b"
+    for heading in headings[1:]:
+        if not re.match(known, heading):
+            raise ValueError(f"the section {heading!r} is not supported here")
+    for heading, section in zip(headings, sections, strict=True):
+        name, *counts = heading.split()
+        widths = [width for line in section.split("\n")[1:] if (width := len(line.split())) > 1]
+        if counts and counts[0].isdecimal() and int(counts[0]) != len(widths):
+            raise ValueError(f"the section {heading!r} lists {len(widths)}")
+        if name == "*matrix" and widths != [node_count] * node_count:
+            raise ValueError(f"the section {heading!r} does not have {node_count} rows and columns")
+        if name.endswith("list") and max(widths, default=0) > 2:
+            raise ValueError(f"the section {heading!r} has several neighbors in a line")
+    return node_count
 
 
 def _parse_gml(content: bytes) -> Graph:
@@ -98,9 +170,15 @@ def _parse_matrix_market(content: bytes) -> Graph:
 
 def _parse_json(content: bytes) -> Graph:
     document = json.loads(content)
+    if not isinstance(document, dict) or "nodes" not in document:
+        raise ValueError('it has no "nodes", unlike the result of networkx.node_link_data')
     if "adjacency" in document:
-        return nx.adjacency_graph(document)
-    return nx.node_link_graph(document, edges="links" if "links" in document else "edges")
+        graph: Graph = nx.adjacency_graph(document)
+    else:
+        graph = nx.node_link_graph(document, edges="links" if "links" in document else "edges")
+    if document["nodes"] and len(graph) != len(document["nodes"]):
+        raise ValueError(f"it lists {len(document['nodes'])} nodes, but its ids and edges name {len(graph)}")
+    return graph
 
 
 def _parse_adjacency_list(content: bytes, kind: type[Graph] = nx.Graph) -> Graph:
@@ -112,6 +190,10 @@ def _parse_adjacency_list(content: bytes, kind: type[Graph] = nx.Graph) -> Graph
 
 
 def _parse_metis(content: bytes) -> Graph:
+    if _has_metis_weights(content):
+        raise ValueError("its first line declares weights, which are not supported")
+    if not _is_metis(content):
+        raise ValueError("its lines do not list the nodes and edges that the first line counts")
     rows = _split_metis_rows(content)
     neighbors = [list(map(int, row.split())) for row in rows[1:]]
     graph: Graph = nx.empty_graph(int(rows[0].split()[0]))
@@ -123,17 +205,25 @@ def _split_metis_rows(content: bytes) -> list[str]:
     return [line for line in decode_text(content).rstrip().split("\n") if not line.startswith("%")]
 
 
+def _has_metis_weights(content: bytes) -> bool:
+    """Whether the first line has the number of the other lines, that of the edges, and a code for weights."""
+    header = _METIS_HEADER.match(content)
+    if header is None or not header["weights"].strip(b"0 \t"):
+        return False
+    return len(_split_metis_rows(content)) == int(header["nodes"]) + 1
+
+
 def _is_metis(content: bytes) -> bool:
     """Whether the first line has the numbers of nodes and edges, and each other line the neighbors of a node."""
-    header = re.match(rb"(?:%.*\n)*[ \t]*(\d+)[ \t]+(\d+)[ \t]*\r?\n", content)
-    if header is None or content.count(b"\n") < int(header[1]):
+    header = _METIS_HEADER.match(content)
+    if header is None or header["weights"].strip(b"0 \t") or content.count(b"\n") < int(header["nodes"]):
         return False
     rows = _split_metis_rows(content)[1:]
-    if len(rows) > int(header[1]) or not all(re.fullmatch(r"[\d\s]*", row) for row in rows):
+    if len(rows) > int(header["nodes"]) or not all(re.fullmatch(r"[\d\s]*", row) for row in rows):
         return False
-    rows += [""] * (int(header[1]) - len(rows))
+    rows += [""] * (int(header["nodes"]) - len(rows))
     edges = {(node, int(other)) for node, row in enumerate(rows, 1) for other in row.split()}
-    return len(edges) == 2 * int(header[2]) > 0 and all((other, node) in edges for node, other in edges)
+    return len(edges) == 2 * int(header["edges"]) > 0 and all((other, node) in edges for node, other in edges)
 
 
 _READERS: dict[str, Callable[[bytes], Graph]] = {

@@ -1,4 +1,4 @@
-"""Checks the size of a graph file, and chooses its reader by its contents."""
+"""Checks the size of a graph file, and chooses its reader by its contents and its extension."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _count_first_nodes(path: str) -> int:
     with require_file(path).open("rb") as file:
         content = file.read(_PREVIEW_BYTES).rpartition(b"\n")[0]
     text = decode_text(content)
-    if detect_format(content) or split_marked_lines(text):
+    if detect_format(path, content) or split_marked_lines(text):
         return 0
     return len(read_edge_list(Cells.from_text(path, text), text).nodes)
 
@@ -52,7 +52,7 @@ def read_edges(path: str, text_format: str | None = None) -> Edges:
     content = _read_within_limit(path)
     if text_format in (None, "matrix") and content.startswith(b"\x93NUMPY"):
         return read_matrix(path, read_array(path))
-    if text_format is None and (file_format := detect_format(content)):
+    if text_format is None and (file_format := detect_format(path, content)):
         return read_graph(path, content, file_format)
     try:
         text = decode_text(content)
