@@ -25,6 +25,7 @@ from typing import Any, ParamSpec, TypeVar
 from gossipsim.introspection.identity import have_same_identity, identify_object
 from gossipsim.spec.build import iter_nested
 from gossipsim.spec.built import AnnotatedPath, BuiltPath, check_unchanged
+from gossipsim.spec.formulas import is_formula, uses_seed
 from gossipsim.spec.signature import RECORDED_ARGUMENTS, find_signature_problems
 from gossipsim.utils.hooks import get_hook
 
@@ -170,7 +171,10 @@ def _partial_to_spec(partial: functools.partial[Any]) -> dict[str, Any]:
     factory = functools.partial(partial)
     if hasattr(partial.func, "for_model") and not partial.args:
         vars(factory)["for_model"] = functools.partial(partial.func.for_model, **partial.keywords)
-    return _register_object(partial, _format_call(_format_name(partial.func), labels), factory)
+    spec = _register_object(partial, _format_call(_format_name(partial.func), labels), factory)
+    # Formulas are only evaluated in params, whose values replace those of the keywords.
+    formulas = {name: value for name, value in partial.keywords.items() if is_formula(value) and uses_seed(value)}
+    return spec | {"params": formulas}
 
 
 def _find_import_path(value: Any) -> str | None:

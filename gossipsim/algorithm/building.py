@@ -15,12 +15,12 @@ from gossipsim.compression import Compressor
 from gossipsim.config import ConfigError, Issue
 from gossipsim.config.build_errors import BuildErrors, config_errors_at
 from gossipsim.network import Byzantine, Links, Network, Schedule
+from gossipsim.network.generators import build_topology
 from gossipsim.network.network import FieldMessage, check_growth
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.spec import build, build_callable
 from gossipsim.spec.build import Spec
 from gossipsim.spec.formulas import find_variables, substitute_constants, uses_rounds
-from gossipsim.spec.kinds import NODE_COUNT_PARAMS
 from gossipsim.strategies import Claims, Strategy, claims_of
 from gossipsim.utils.streams import seeded
 
@@ -64,16 +64,18 @@ def to_network_issue(message: str) -> Issue:
 def build_network(spec: Spec, rounds: int | None = None, seed: int = 0) -> Network:
     """The graph with its mixing weights. `rounds` is the length of the run, for a schedule of graphs."""
     nodes = spec["nodes"]
-    with seeded_build("network.topology"):
+    with config_errors_at("network.topology"):
         check_growth(spec["topology"]["class"], spec["topology"]["params"], nodes)
-        topology = build(spec["topology"], seed=0, **dict.fromkeys(NODE_COUNT_PARAMS, nodes))
+        topology, draw = build_topology(spec["topology"], nodes, seed)
     with seeded_build("network.weights"):
         weights = build_callable(spec["weights"])
     with network_errors():
         if isinstance(topology, Schedule):
             with seeded(0, None, "building network.topology"):  # a phase may draw its static graph
                 return ScheduledNetwork(nodes, topology, weights, rounds, seed)
-        return Network(nodes, topology, weights, name=spec["topology"]["class"], seed=seed)
+        network = Network(nodes, topology, weights, name=spec["topology"]["class"], seed=seed)
+    network.draw = draw
+    return network
 
 
 def build_algorithm(
@@ -171,7 +173,7 @@ def _build_compressor(network_spec: Spec) -> Compressor | None:
 
 def has_round_formulas(strategy_spec: Spec, network_spec: Spec, cell: Mapping[str, Any]) -> bool:
     """Whether :func:`substitute_rounds` has anything to do. `cell` has the swept values."""
-    return uses_rounds(strategy_spec, cell) or bool(find_variables(network_spec["topology"]))
+    return uses_rounds(strategy_spec, cell) or bool(find_variables(network_spec["topology"]) - {"seed"})
 
 
 def substitute_rounds(

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeVar
 from gossipsim.config import ConfigError, RunSpec
 from gossipsim.data.untouched import release_datasets
 from gossipsim.objects.groups import release_objects
+from gossipsim.spec.formulas import uses_seed
 from gossipsim.world.isolation import fork_problems
 
 T = TypeVar("T")
@@ -68,6 +69,8 @@ def cached(
 
 def select_specs(run: RunSpec, *names: str) -> list[object]:
     """The key of a result that depends on the task, the number of nodes, and the named fields of a run."""
+    if "network" in names and uses_seed(run.network["topology"]):
+        names = (*names, "seed")
     return [run.task, run.network["nodes"], *(getattr(run, name) for name in names)]
 
 

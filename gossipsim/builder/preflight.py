@@ -31,6 +31,7 @@ from gossipsim.introspection.identity import identify_object
 from gossipsim.results import COUNTERS, LABELS, Run, is_number, run_matches, target_columns
 from gossipsim.results.metrics import KNOWN_METRICS, RELATIVE, get_base_metric, is_cost
 from gossipsim.spec import did_you_mean
+from gossipsim.spec.formulas import uses_seed
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.world import single_thread_mode
 from gossipsim.world.hosting import Hosting
@@ -112,11 +113,14 @@ class _RunChecker:
         self._probed = None  # it holds the data of the last cell
         objects, facts = probe(run)
         warnings = _check_run(self._plan, objects, facts)
+        has_own_graph = uses_seed(run.network["topology"])
         if objects.algorithm.uses_graph:
             self._plan.graph_users.add(objects.run.communication)
+            if objects.algorithm.network.draw is not None and not has_own_graph:
+                self._plan.shared_draws.add(objects.run.communication)
         # The user's classes may draw from the seed when they are built, and the number of rounds may depend on it.
         has_own_parts = has_user_code([run.trainer, run.strategy, run.network])
-        if not has_own_parts and not depends_on_length(run, objects.algorithm):
+        if not has_own_parts and not has_own_graph and not depends_on_length(run, objects.algorithm):
             self._cell = cell
             self._probed = objects, facts
         return objects.run, warnings

@@ -65,7 +65,7 @@ from gossipsim.nodes.personal import Personal, select_personal
 from gossipsim.optim.constraints.stacks import collect_guesses
 from gossipsim.spec import build, locate
 from gossipsim.spec.build import Spec
-from gossipsim.spec.formulas import eval_length_formulas, has_formulas
+from gossipsim.spec.formulas import eval_length_formulas, has_formulas, uses_seed
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.tasks.metrics import build_metrics, resolve_metric_modes
@@ -266,9 +266,10 @@ def _evaluate_formulas(run: RunSpec, steps: int | None, epoch_length: int | None
 def load_network(spec: Spec, rounds: int | None, seed: int) -> Network:
     """A network that runs share, with its spectrum once that is computed. Seeds share it unless it may draw."""
     build_for_seed = partial(build_network, spec, rounds, seed)
-    network = cached("network", [spec, rounds], build_for_seed, lambda _: BUDGET // 16)
-    if network.seed == seed or not network.calls_user_code:
-        return network
+    if not uses_seed(spec["topology"]):
+        network = cached("network", [spec, rounds], build_for_seed, lambda _: BUDGET // 16)
+        if network.seed == seed or not network.calls_user_code:
+            return network
     return cached("network", [spec, rounds, seed], build_for_seed, lambda _: BUDGET // 16)
 
 

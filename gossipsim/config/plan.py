@@ -87,7 +87,7 @@ from gossipsim.spec import (
     use_import_path,
 )
 from gossipsim.spec.build import Spec, forwards_arguments
-from gossipsim.spec.formulas import broadcast_formulas, eval_cell_formulas, stub_formulas
+from gossipsim.spec.formulas import broadcast_formulas, eval_cell_formulas, stub_formulas, stub_seed
 from gossipsim.spec.kinds import KINDS, Kind
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import describe_unknown_name, expand_short_name
@@ -241,7 +241,8 @@ class _SectionPlanner:
                     self.errors.add(origins.anchor(("network", "nodes")), message)
                 for part in NETWORK_SPECS:
                     if value.get(part) is not None:
-                        self.check_spec(part, value[part], origins, ("network", part))
+                        spec = stub_seed(value[part]) if part == "topology" else value[part]
+                        self.check_spec(part, spec, origins, ("network", part))
                 if value.get("byzantine") is not None and has_valid_keys:
                     self.check_attack(value["byzantine"], origins)
 

@@ -103,6 +103,9 @@ def _build_params_definitions(parts: Mapping[str, list[BuiltinPart]]) -> dict[st
     for part in (*parts["optimizer"], *parts["schedule"]):
         if (schema := schemas[_name_params_definition(part)]) is not None:
             schema["properties"] = {name: _allow_formulas(param) for name, param in schema["properties"].items()}
+    for part in parts["topology"]:
+        if (schema := schemas[_name_params_definition(part)]) is not None and "seed" in schema.get("properties", {}):
+            schema["properties"]["seed"] = _allow_formulas(schema["properties"]["seed"])
     return {name: schema for name, schema in schemas.items() if schema is not None}
 
 

@@ -15,6 +15,8 @@ from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.progress import find_varying, format_shared
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import print_plain
+from gossipsim.spec.formulas import SEED_FORMULA
+from gossipsim.utils.containers import group_by
 
 CountRanks = Callable[[RunSpec], int]
 
@@ -32,6 +34,8 @@ def print_header(
     runs = f"{len(experiment.entries)} run{'s' if len(experiment.entries) > 1 else ''}"
     print_plain(console, f"{experiment.plan.name}: {runs}{note} -> {experiment.directory}")
     print_plain(console, describe_training(experiment.plan, count_ranks))
+    if (shared_graphs := describe_shared_graphs(experiment.plan)) is not None:
+        print_plain(console, shared_graphs)
     print_shared_labels(console, experiment.entries)
     if pending and experiment.plan.study is not None:
         print_plain(console, f"stage: {_describe_stage(experiment.plan.study)}")
@@ -69,6 +73,20 @@ def describe_training(plan: Plan, count_ranks: CountRanks) -> str:
     if any(run.network["nodes"] > 1 for run in runs.values()):
         parts.append(_name_or_count((_name_strategy(run) for run in runs.values()), "strategies"))
     return ", ".join(parts)
+
+
+def describe_shared_graphs(plan: Plan) -> str | None:
+    """A line if several seeds of a checked plan train on the same random graph."""
+    if not plan.shared_draws:
+        return None
+    names = []
+    for key, runs in group_by(plan.runs, lambda run: run.communication).items():
+        if key in plan.shared_draws and len({run.seed for run in runs}) > 1:
+            names.append(_name_topology(runs[0].network["topology"]))
+    if not names:
+        return None
+    remedy = f'for a graph per seed, pass seed="{SEED_FORMULA}" to the generator'
+    return f"all seeds share one random graph ({_name_or_count(names, 'topologies')}); {remedy}"
 
 
 def _format_count(counts: Collection[int], singular: str, plural: str) -> str:

@@ -120,7 +120,7 @@ def geometric(n: PositiveInt, radius: float | None = None, seed: int = 0) -> Gra
         min_radius = float(minimum_spanning_tree(distances).max())
         raise ValueError(
             f"geometric: {n} nodes drawn with seed {seed} are not connected at radius {radius:.6g}; "
-            f"take a radius of at least {math.ceil(min_radius * 1e4) / 1e4:.4f}, or another seed"
+            f"take a radius of at least {math.ceil(min_radius * 1e4) / 1e4:.4f}, or pass another seed to geometric"
         )
     return graph
 

@@ -33,6 +33,7 @@ import numpy as np
 from scipy.linalg import eigh
 from scipy.sparse.csgraph import connected_components
 
+from gossipsim.network.generators import Draw
 from gossipsim.network.spectrum import (
     DENSE_LIMIT,
     TOLERANCE,
@@ -104,6 +105,9 @@ class Network:
     Raises:
         ValueError: If `topology` is neither, or its graph of round 0 does not have exactly `nodes` nodes.
     """
+
+    draw: Draw | None = None
+    """The origin of the topology, if it is a static random graph."""
 
     def __init__(
         self, nodes: int, topology: Any, weights: Weights | None = None, name: str | None = None, seed: int = 0
@@ -186,7 +190,7 @@ class Network:
 
         `edges` counts the edges of all rounds together (directed graphs: arcs). `max_degree` is the largest degree in
         any round (directed graphs: the larger of in- and out-degree). `connected` means strongly connected for directed
-        graphs, and over a whole period for graphs that change.
+        graphs, and over a whole period for graphs that change. `random` is present if a static graph is a random draw.
 
         Time-varying networks: `slem` is the mean per round, ``slem_period ** (1 / rounds)``, of the product over one
         period; `slem_rounds` has the value of each round; `exact_after` is the number of rounds that give the exact
@@ -223,6 +227,8 @@ class Network:
             certificate["slem_rounds"] = [contraction([W]) for W in matrices]
             if self.nodes <= MAX_NODES_EXACT:
                 certificate["exact_after"] = exact_after(matrices) if self._slem_period == 0 else None
+        if self.draw is not None:
+            certificate["random"] = True
         if self.period is None:
             certificate["rounds_examined"] = len(self._rounds)
         if self._expected_slem is not None:
@@ -380,11 +386,11 @@ class Network:
             self.period, f" over its period of {self.period} rounds"
         )
         sizes = ", ".join(map(str, self._component_sizes[:5])) + (", ..." if len(self._component_sizes) > 5 else "")
+        advice = "add edges" if self.draw is None else self.draw.advise_connection()
         return (
             self._describe_field("topology") + f" is not {'strongly ' if self._union.is_directed() else ''}"
             f"connected{when}: {len(self._component_sizes)} components of {sizes} nodes cannot reach a common average; "
-            "add edges (random graphs: increase the density or change the seed), or use a connected topology such as "
-            f"{PACKAGE}ring{_format_header_hint(self.topology)}"
+            f"{advice}, or use a connected topology such as {PACKAGE}ring{_format_header_hint(self.topology)}"
         )
 
     def _describe_ignored_attributes(self) -> list[str]:

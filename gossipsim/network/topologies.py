@@ -1,6 +1,7 @@
 """Topologies. Each function returns a networkx graph with exactly `n` nodes.
 
-A directed edge u -> v means that u sends to v. Random graphs depend only on `seed`. With one node there are no edges.
+A directed edge u -> v means that u sends to v. With one node there are no edges. Random graphs depend only on `seed`.
+All runs of an experiment share one draw, unless `seed` is the formula "=seed".
 
 A topology that changes from round to round is an object with ``graph(round)``; its graphs repeat if it has a
 ``period``. :class:`OnePeerExponential` is an example.

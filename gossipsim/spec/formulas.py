@@ -3,7 +3,7 @@
 Arithmetic and a few functions, evaluated from the syntax tree: nothing is run as Python. A name is the last part of a
 swept path, or as much of the path as makes it unique. In an optimizer and its schedule, `steps` and `epochs` are the
 length of the run, swept or not: ``"T_max": "=steps"``. In a strategy or a topology, `round` is the current round and
-`rounds` their number: ``"gamma": "=1-round/rounds"``.
+`rounds` their number: ``"gamma": "=1-round/rounds"``. In a topology, `seed` is the seed of the run.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import math
 import operator
 import re
 from collections.abc import Callable, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 from numbers import Real
 from typing import Any, Protocol, get_args
 
@@ -53,6 +53,8 @@ _VARIABLE = re.compile(r"(?<![\w.])[A-Za-z_][\w.]*+(?!\s*\()")
 
 LENGTH_VARIABLES = ("steps", "epochs")
 """Names of the length of a run."""
+
+SEED_FORMULA = "=seed"
 
 Swept = Mapping[str, Any]
 """Swept path -> value."""
@@ -109,8 +111,12 @@ def _eval_node(node: ast.AST, swept: Swept) -> Any:
     )
 
 
+def _select_numbers(swept: Swept) -> Swept:
+    return {path: value for path, value in swept.items() if type(value) in (int, float)}
+
+
 def _look_up_variable(name: str, swept: Swept) -> float:
-    numbers = {path: value for path, value in swept.items() if type(value) in (int, float)}
+    numbers = _select_numbers(swept)
     matches = [path for path in numbers if f".{path}".endswith(f".{name}")]
     if len(matches) == 1:
         return float(numbers[matches[0]])
@@ -138,7 +144,8 @@ def eval_cell_formulas(
             evaluated[location] = value  # evaluated when the number of rounds is known
         else:
             annotation = _find_annotation(path, swept, sections)
-            evaluated[location] = _eval_nested(value, swept, annotation, problems, location)
+            keeps_seed = path.partition(".")[0] == "network" and not _is_swept("seed", _select_numbers(swept))
+            evaluated[location] = _eval_nested(value, swept, annotation, problems, location, keeps_seed=keeps_seed)
     return evaluated, problems
 
 
@@ -199,8 +206,34 @@ def uses_rounds(value: object, swept: Swept) -> bool:
     return any(not _is_swept(name, swept) for name in find_variables(value) & {"round", "rounds"})
 
 
+def uses_seed(value: object) -> bool:
+    """Whether a value has a formula that uses the seed of the run."""
+    return "seed" in find_variables(value)
+
+
+def substitute_seed(value: Any, seed: int) -> Any:
+    """A copy in which the formulas of the seed are evaluated, as integers.
+
+    Raises:
+        ValueError: if one of them is invalid.
+
+    >>> substitute_seed({"seed": "=seed+100", "gamma": "=1/(1+round)"}, 3)
+    {'seed': 103, 'gamma': '=1/(1+round)'}
+    """
+
+    def evaluate(formula: str) -> object:
+        return round(eval_formula(formula, {"seed": seed})) if uses_seed(formula) else formula
+
+    return _replace_formulas(value, evaluate)
+
+
+def stub_seed(value: Any) -> Any:
+    """A copy with 0 for each formula of the seed, to check the rest."""
+    return _replace_formulas(value, lambda formula: 0 if uses_seed(formula) else formula)
+
+
 def substitute_constants(value: Any, known: Swept) -> Any:
-    """A copy whose formulas have numbers instead of all names but `round`.
+    """A copy whose formulas have numbers instead of all names but `round` and the `seed` of the run.
 
     Raises:
         ValueError: for an unknown name.
@@ -210,7 +243,9 @@ def substitute_constants(value: Any, known: Swept) -> Any:
     """
 
     def substitute(name: re.Match[str]) -> str:
-        return "round" if name[0] == "round" else f"({_look_up_variable(name[0], known)})"
+        if name[0] == "round" or (name[0] == "seed" and not _is_swept("seed", _select_numbers(known))):
+            return name[0]
+        return f"({_look_up_variable(name[0], known)})"
 
     return _replace_formulas(value, lambda formula: _VARIABLE.sub(substitute, formula))
 
@@ -235,33 +270,37 @@ def _is_swept(name: str, swept: Swept) -> bool:
     return any(f".{path}".endswith(f".{name}") for path in swept)
 
 
-def _eval_nested(value: Any, known: Swept, annotation: Any, problems: list[Problem], path: Path = ()) -> Any:
+def _eval_nested(
+    value: Any, known: Swept, annotation: Any, problems: list[Problem], path: Path = (), *, keeps_seed: bool = False
+) -> Any:
     """A copy with formulas evaluated at any depth; 1 for an invalid formula.
 
     Args:
         annotation: Annotation of the parameter that gets the value.
         path: Path of the value, for errors.
+        keeps_seed: Whether formulas of the seed stay, to be evaluated for each run.
     """
-    if is_formula(value):
+    if is_formula(value) and not (keeps_seed and uses_seed(value)):
         try:
             number = eval_formula(value, known)
         except ValueError as error:
             problems.append((path, str(error)))
             return 1
         return round(number) if is_count(annotation) or float(number).is_integer() else number
+    evaluate = partial(_eval_nested, keeps_seed=keeps_seed)
     if isinstance(value, list):
         item_annotation = (*get_args(annotation), Any)[0]
-        return [_eval_nested(item, known, item_annotation, problems, (*path, i)) for i, item in enumerate(value)]
+        return [evaluate(item, known, item_annotation, problems, (*path, i)) for i, item in enumerate(value)]
     if not isinstance(value, Mapping) or not isinstance(value.get("params", {}), Mapping):
         return value
     hints = read_hints(value.get("class"))
     params = {
-        name: _eval_nested(item, known, hints.get(name, Any), problems, (*path, "params", name))
+        name: evaluate(item, known, hints.get(name, Any), problems, (*path, "params", name))
         for name, item in value.get("params", {}).items()
     }
     evaluated = {**value, "params": params} if "params" in value else dict(value)
     if "schedule" in value:
-        evaluated["schedule"] = _eval_nested(value["schedule"], known, Any, problems, (*path, "schedule"))
+        evaluated["schedule"] = evaluate(value["schedule"], known, Any, problems, (*path, "schedule"))
     return evaluated
 
 
