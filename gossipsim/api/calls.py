@@ -32,8 +32,8 @@ from gossipsim.api.types import (
 )
 from gossipsim.caller import preserve_process, warn_caller
 from gossipsim.config import ConfigError, Issue
-from gossipsim.config.choices import Sweep
-from gossipsim.config.graphs import count_nodes
+from gossipsim.config.choices import Sweep, expand_inner_sweeps, unfold
+from gossipsim.config.graphs import list_node_counts
 from gossipsim.config.json_source import to_json
 from gossipsim.config.models import SECTION_ADAPTERS, find_shape_errors
 from gossipsim.config.plan import MAX_RUNS, describe_too_many_runs
@@ -177,14 +177,17 @@ class Call:
                 for path, message in find_shape_errors(SECTION_ADAPTERS["network"], network):
                     raise ConfigError([Issue(("network", *path), message)])
 
-    def count_nodes(self) -> int | None:
-        """The number of nodes that the topology or the mixing matrix fixes; in a sweep, the first such number."""
-        pairs = itertools.product(expand_sweep(self.options["topology"]), expand_sweep(self.options["mixing"]))
-        counts = (count_nodes(split_name(topology)[0], split_name(mixing)[0]) for topology, mixing in pairs)
-        return next((count for count in counts if count is not None), None)
+    def list_node_counts(self) -> list[int]:
+        """The distinct numbers of nodes that the topologies and the mixing matrices fix."""
+        topologies = []
+        for option in expand_sweep(self.options["topology"]):
+            for topology, _ in expand_inner_sweeps(unfold(split_name(option)[0])):
+                topologies.append(to_json(convert_topology(topology), ("network", "topology"), []))
+        return list_node_counts(topologies, [split_name(option)[0] for option in expand_sweep(self.options["mixing"])])
 
     def make_network_spec(self, nodes: Any) -> dict[str, Any]:
-        network = {"nodes": self.grid.register("network.nodes", nodes)}
+        """The section "network". If `nodes` is None, the graph of each cell sets it."""
+        network = {} if nodes is None else {"nodes": self.grid.register("network.nodes", nodes)}
         if self.options["topology"] is not RING or self.options["mixing"] is None:
             network["topology"] = self.grid.register("network.topology", self.options["topology"], convert_topology)
         return network

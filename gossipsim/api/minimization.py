@@ -141,7 +141,10 @@ def minimize(
             values for values in (functions, data, grad, getattr(x0, "data", None)) if isinstance(values, list | tuple)
         ]
         if nodes is None and not lists:
-            nodes = call.count_nodes()
+            nodes, *others = call.list_node_counts() or [1]
+            if others:
+                problem = f"the graphs have {nodes} and {others[0]} nodes, whose number defines the problem"
+                raise ConfigError([f"topology: {problem}; call minimize once for each size"])
         # An optimizer takes either lr or step_size, so their sweeps are not crossed.
         rates = max(lr, step_size, key=lambda value: len(value.values) if isinstance(value, Sweep) else 0)
         crossed = [strategy, optimizer, rates, schedule, steps, tol, batch_size, eval_every]

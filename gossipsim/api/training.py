@@ -272,13 +272,14 @@ def _list_models(model: Any, optimizer: Any) -> list[Any]:
     return [convert_named(value, defer_to_task) for value in expand_sweep(model)]
 
 
-def _count_nodes(arguments: Mapping[str, Any], call: Call) -> int:
-    """The number of nodes that the other arguments imply."""
+def _count_nodes(arguments: Mapping[str, Any], call: Call) -> int | None:
+    """The number of nodes that the other arguments imply; None if swept graphs differ in it."""
     listed = [arguments[name].data for name in ("train", "initial") if _is_per_node(arguments[name])]
     for by_node in (*listed, arguments["partition"]):
         if isinstance(by_node, list | tuple):
             return len(by_node)
-    return call.count_nodes() or 8
+    counts = call.list_node_counts() or [8]
+    return counts[0] if len(counts) == 1 else None
 
 
 def _collect_trainer_params(arguments: Mapping[str, Any], grid: Grid) -> dict[str, Any]:

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import inspect
+import itertools
 import os
-from collections.abc import Sized
+from collections.abc import Iterable, Sized
 from contextlib import suppress
 from numbers import Real
 from pkgutil import resolve_name
 from typing import Any
 from weakref import WeakSet
 
+from gossipsim.config.models import MAX_NODES
 from gossipsim.given import ObjectPath, constant_to_spec, object_to_spec
-from gossipsim.spec import Path, build, is_spec
-from gossipsim.spec.build import BuildError
+from gossipsim.spec import Path, expand_class_paths, is_spec, normalize_spec
+from gossipsim.spec.build import BuildError, Spec
+from gossipsim.spec.formulas import stub_seed
+from gossipsim.spec.kinds import NODE_COUNT_PARAMS
+from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import expand_short_name
+from gossipsim.spec.signature import find_shape_problems, find_signature_problems, read_hints
 from gossipsim.spec.topologies import PACKAGE
 
 _ADJACENCY = f"{PACKAGE}adjacency"
@@ -84,11 +91,17 @@ def derive_topology(weights: Any) -> dict[str, Any] | None:
 
 
 def count_nodes(topology: Any, weights: Any = None) -> int | None:
-    """The number of nodes that a topology or a mixing matrix fixes; None if they take any number."""
-    topology = _get_object(convert_topology(topology))
-    if is_spec(topology) and topology["class"] in (_ADJACENCY, _FILE):
-        with suppress(BuildError, ValueError):  # reported when the network is built
-            return len(build(topology))
+    """The number of nodes that a topology or a mixing matrix fixes; None if they take any number.
+
+    Raises:
+        BuildError, ValueError: If the graph cannot be built.
+    """
+    topology = expand_short_name("topology", convert_topology(topology))
+    if (spec := _find_fixed_generator(topology)) is not None:
+        count: int | None = resolve_name(f"{PACKAGE}forms:count_fixed_nodes")(spec, MAX_NODES)
+        if count is not None:
+            return count
+    topology = _get_object(topology)
     if hasattr(topology, "nodes") and isinstance(topology, Sized):
         return len(topology)
     if count := next(filter(None, map(count_nodes, list_alternating_graphs(topology))), None):
@@ -97,6 +110,31 @@ def count_nodes(topology: Any, weights: Any = None) -> int | None:
     if isinstance(matrix, list | tuple):
         return len(matrix)
     return next(iter(getattr(matrix, "shape", ())), None)
+
+
+def list_node_counts(topologies: Iterable[Any], weights: Iterable[Any]) -> list[int]:
+    """The distinct numbers of nodes that the cells of a sweep fix, in order."""
+    counts = []
+    for topology, matrix in itertools.product(topologies, weights):
+        with suppress(BuildError, ValueError):  # reported for its cell
+            counts.append(count_nodes(topology, matrix))
+    return list(dict.fromkeys(filter(None, counts)))
+
+
+def _find_fixed_generator(topology: Any) -> Spec | None:
+    """The normalized spec of a valid call of a function that is not given the number of nodes; otherwise None."""
+    spec = {"class": topology} if isinstance(topology, str) else topology
+    if not is_spec(spec) or find_shape_problems(spec):
+        return None
+    function = locate_or_none(spec["class"])
+    if not callable(function) or inspect.isclass(function):
+        return None
+    given = {*spec.get("params", {}), *getattr(function, "keywords", ())}
+    if (read_hints(spec["class"]).keys() - given) & set(NODE_COUNT_PARAMS):
+        return None
+    spec = normalize_spec(expand_class_paths(spec))
+    # Nothing may be built that the checks of the plan refuse.
+    return None if find_signature_problems(stub_seed(spec), offered=["seed"]) else spec
 
 
 def _get_object(spec: Any) -> Any:

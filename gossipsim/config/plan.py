@@ -8,6 +8,7 @@ import math
 import os
 from collections.abc import Mapping, Sequence, Sized
 from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path as FilePath
 from typing import Any, cast
 
@@ -29,7 +30,7 @@ from gossipsim.config.expansion import (
     list_combinations,
 )
 from gossipsim.config.faults import Fault
-from gossipsim.config.graphs import convert_at_path, count_nodes, derive_topology
+from gossipsim.config.graphs import convert_at_path, count_nodes, derive_topology, list_node_counts
 from gossipsim.config.json_source import Source, to_json
 from gossipsim.config.models import (
     COMPONENT_ADAPTERS,
@@ -86,7 +87,7 @@ from gossipsim.spec import (
     make_printable,
     use_import_path,
 )
-from gossipsim.spec.build import Spec, forwards_arguments
+from gossipsim.spec.build import BuildError, Spec, forwards_arguments
 from gossipsim.spec.formulas import broadcast_formulas, eval_cell_formulas, stub_formulas, stub_seed
 from gossipsim.spec.kinds import KINDS, Kind
 from gossipsim.spec.locate import locate_or_none
@@ -105,7 +106,7 @@ def plan(
     seeds: Sequence[int] | None = None,
     allow: Sequence[str] = (),
 ) -> Plan:
-    """Reads and checks a configuration, and lists its runs. Builds and writes nothing.
+    """Reads and checks a configuration, and lists its runs. Writes nothing, and builds only graphs that set the size.
 
     `overrides` maps dotted paths to values and is applied first; an override of a swept path ends that sweep,
     and one below a swept path holds in every cell. `seeds` replaces those of the configuration. Class paths are
@@ -194,13 +195,21 @@ class _Cell:
     labels: dict[str, str]  # as `swept_labels` of a run
 
 
-def _complete_network(network: dict[str, Any], origins: Origins) -> None:
+def _convert_written(value: Any, part: str) -> Any:
+    """The spec for a path or a matrix that a JSON file has as its "topology" or its "weights"."""
+    return to_json(value, ("network", part), []) if isinstance(value, str | list) else value
+
+
+def _complete_network(network: dict[str, Any], origins: Origins, errors: ErrorCollector) -> None:
     """Adds the graph and the number of nodes that the other settings imply, in place."""
     for part in ("topology", "weights"):
-        if isinstance(network[part], str | list):  # a path or a matrix in a JSON file
-            network[part] = to_json(network[part], ("network", part), [])
-    if network.get("nodes") is None and (nodes := count_nodes(network["topology"], network["weights"])):
-        network["nodes"] = nodes
+        network[part] = _convert_written(network[part], part)
+    if network.get("nodes") is None:
+        try:
+            network["nodes"] = count_nodes(network["topology"], network["weights"]) or None
+        except (BuildError, ValueError) as error:
+            errors.add(origins.anchor(("network", "topology")), str(error))
+            network["nodes"] = 1  # so that it is not reported as missing
     if not any(origins.is_written(("network", "topology", *key)) for key in ((), ("class",))):
         network["topology"] = derive_topology(network["weights"]) or network["topology"]
 
@@ -224,7 +233,7 @@ class _SectionPlanner:
                 origins = origins.replaced(assignment.parts, assignment.anchor)
         fill_defaults(sections, network_is_used=True)
         if isinstance(sections["network"], dict):
-            _complete_network(sections["network"], origins)
+            _complete_network(sections["network"], origins, self.errors)
         expand_section_names(sections)
         if not any(origins.is_written(("network", "weights", *key)) for key in ((), ("class",))):
             use_topology_weights(sections["network"])
@@ -453,6 +462,8 @@ class _Planner(_SectionPlanner):
                 if error:
                     self.errors.add(anchor, error)
                 elif isinstance(values, list) and values:
+                    if path in ("network.topology", "network.weights"):
+                        values = [_convert_written(value, path.rpartition(".")[2]) for value in values]
                     if is_spec_path(path):
                         values = [expand_short_name(path.rpartition(".")[2], value) for value in values]
                     if isinstance(written, dict):
@@ -493,6 +504,8 @@ class _Planner(_SectionPlanner):
         cell_count = count_cells(grid, paired)
         run_count = cell_count * self.count_runs_per_cell(self.task_entries)
         built_cells = []
+        swept_parts = [(grid | paired).get(f"network.{part}", [None]) for part in ("topology", "weights")]
+        list_sizes = cache(lambda: list_node_counts(*swept_parts))
         for written in iter_cells(grid, paired) if run_count <= MAX_RUNS else ():
             origins = self.document.origins
             choice, problems = eval_cell_formulas(written, self.document.value)
@@ -506,6 +519,8 @@ class _Planner(_SectionPlanner):
             sections, origins = self.build_sections(
                 [assignment for assignment in assignments if assignment.parts[0] in SECTION_ADAPTERS]
             )
+            if isinstance(sections["network"], dict) and sections["network"].get("nodes") is None:
+                sections["network"]["nodes"] = next(iter(list_sizes()), None)  # as in a ring beside a graph file
             listed = Component.as_listed("strategy", sections["strategy"], origins.anchor(("strategy",)))
             listed = replace(listed, assigned=origins.list_assigned("strategy"))
             strategies = self.strategy_budget.expand([listed])

@@ -1,4 +1,4 @@
-"""Topologies from an adjacency matrix, a mixing matrix, or a list of graphs."""
+"""Topologies from an adjacency matrix, a mixing matrix, or a list of graphs, and the size of a fixed graph."""
 
 from __future__ import annotations
 
@@ -8,8 +8,11 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
+from gossipsim.network.generators import build_topology
+from gossipsim.network.network import check_growth
 from gossipsim.network.spectrum import as_matrix
 from gossipsim.network.topologies import Graph
+from gossipsim.spec.build import Spec
 
 
 def adjacency(matrix: Any) -> Graph:
@@ -66,3 +69,10 @@ def find_needed_graph(mixing: Any) -> Graph | None:
     if np.isin(abs(receivers - senders), (0, 1, W.shape[0] - 1)).all():
         return None
     return adjacency(W.T.astype(bool))
+
+
+def count_fixed_nodes(spec: Spec, max_nodes: int) -> int | None:
+    """The size of the graph of a function that does not take the number of nodes; None unless it is a static graph."""
+    check_growth(spec["class"], spec["params"], max_nodes)
+    topology, _ = build_topology(spec, max_nodes, seed=0)
+    return len(topology) if isinstance(topology, nx.Graph) else None
