@@ -9,6 +9,7 @@ from typing import Any
 from gossipsim.config.runs import strip_names, to_canonical_json
 from gossipsim.config.sweep import get_tuned_path, is_spec_path
 from gossipsim.spec import is_spec, make_printable
+from gossipsim.spec.formulas import SEED_FORMULA
 
 _MAX_NAME_LENGTH = 60
 _MAX_VALUE_LENGTH = 24
@@ -33,7 +34,7 @@ def format_spec(spec: str | Mapping[str, Any]) -> str:
     for key, value in arguments.items():
         if value is None and key in spec:
             continue
-        text = f"{key}={_format_value(value)}"
+        text = f"{key} per run" if value == SEED_FORMULA else f"{key}={_format_value(value)}"
         if len(", ".join([*pieces, text])) + len(class_name) > _MAX_NAME_LENGTH:
             pieces.append("...")
             break
