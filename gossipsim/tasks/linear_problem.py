@@ -188,6 +188,10 @@ _MAX_WORK = 2e11
 _MIN_PRODUCTS = 300
 """Minimum number of products with the data. If _MAX_WORK does not allow them, the problem is not started."""
 
+_MAX_DOUBTFUL_PRODUCTS = 250
+"""Products after which the search ends if f may have no minimizer, and the outputs still move. Most problems that have
+one are close to it by then."""
+
 _STEP_PRECISION = 0.1
 """Relative precision of a Newton step."""
 
@@ -281,6 +285,7 @@ def _run_newton(problem: Problem, preconditioner: _Preconditioner, x: Tensor) ->
     if budget < _MIN_PRODUCTS:
         return None
     attained = problem.l2 > 0 or problem.objective.name in ("least_squares", "huber")
+    doubtful_from = budget - _MAX_DOUBTFUL_PRODUCTS
     z = problem.apply(x)
     g, value = problem.gradient(x, z), problem.value(x, z)
     grad_norm = preconditioner.measure(g)
@@ -305,6 +310,8 @@ def _run_newton(problem: Problem, preconditioner: _Preconditioner, x: Tensor) ->
         if budget <= 0:
             return None
         last_change = step * float(change.abs().max())
+        if not attained and budget < doubtful_from and last_change >= _MAX_FINAL_CHANGE:
+            return None
         x, z, g, value, grad_norm = x_ahead, z_ahead, g_ahead, new_value, grad_norm_ahead
         if old_budget - budget > _ADAPT_AFTER_PRODUCTS:
             preconditioner.adapt(problem, z)

@@ -10,8 +10,9 @@ from gossipsim.data import Dirichlet
 from gossipsim.data.sparse import SparseRows
 from gossipsim.models import MLP, LogisticRegression, Vector
 from gossipsim.optim.constraints import L1, L2
-from gossipsim.tasks import LogisticTask, TableTask
+from gossipsim.tasks import LogisticTask, TableTask, linear_problem
 from gossipsim.tasks import table as table_module
+from gossipsim.tasks.objectives import Objective
 from gossipsim.utils.streams import generator
 
 NODES = 4
@@ -141,3 +142,20 @@ def test_optimum_is_none_for_nonlinear_models_and_separable_data(paths, tmp_path
     assert task.optimum(MLP((5,), 2, [3]).double(), shards_of(task)) is None
     task = TableTask(paths["hinge"], objective="hinge")
     assert task.optimum(linear(task, intercept=False), shards_of(task)) is None
+
+
+def test_search_for_a_missing_optimum_gives_up_early(monkeypatch):
+    """Some rare categories have a single label, so their weights grow without bound."""
+    draws = torch.Generator().manual_seed(0)
+    categories = (torch.randn(2000, 6, generator=draws).abs() ** 2 * 3).long()
+    features = torch.nn.functional.one_hot(categories.clamp(max=39), 40).flatten(1).double()
+    targets = (torch.rand(2000, generator=draws) < 0.3).double()
+    problem = linear_problem.Problem(
+        Objective("logistic"), features, targets, torch.full((2000,), 1 / 2000).double(), 0.0
+    )
+    monkeypatch.setattr(linear_problem, "_MAX_DOUBTFUL_PRODUCTS", 20)  # without a limit, this search takes over 200
+    products = []
+    transpose = linear_problem.Problem.apply_transpose
+    monkeypatch.setattr(linear_problem.Problem, "apply_transpose", lambda *args: products.append(1) or transpose(*args))
+    assert linear_problem.find_optimum(problem) is None
+    assert len(products) < 80
