@@ -35,6 +35,9 @@ from gossipsim.strategies import (
 from gossipsim.strategies.fedavg import count_clients
 from gossipsim.strategies.named import COMPANIONS
 
+VARIANT_WARNING = "{} is the published method only with"
+"""The start of the warning about a strategy without the optimizer or graph of its paper."""
+
 
 def check_algorithm(algorithm: Algorithm, optimizer: OptimizerFacts | None) -> None:
     """Checks that the parts of an algorithm fit each other, and the optimizer unless that is invalid.
@@ -197,8 +200,7 @@ def _warn_optimizer(algorithm: Algorithm, optimizer: OptimizerFacts, *, is_homog
         if expected not in actual:
             yield Issue.at(
                 "strategy",
-                f"{algorithm.name} is the published method only with the {section} {expected}, "
-                f"but this run has {actual}",
+                f"{VARIANT_WARNING.format(algorithm.name)} the {section} {expected}, but this run has {actual}",
             )
 
 

@@ -55,6 +55,7 @@ from gossipsim.trainers.metrics import MetricValues, list_tensors
 from gossipsim.trainers.supervised import SupervisedTrainer
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.streams import seeded
+from gossipsim.utils.waiting import explain_wait
 from gossipsim.world import deterministic_mode, single_thread_mode
 from gossipsim.world.isolation import call_isolated
 
@@ -97,7 +98,8 @@ def _try_or_recall(plan: Plan, runs: Sequence[RunSpec]) -> dict[RunSpec, Fingerp
     by_parts = group_by([*plan.first_stage.runs, *plan.runs], _describe_user_parts)
     witnesses = {run: by_parts[_describe_user_parts(run)][0].key for run in runs}
     stored = _read_fingerprints(plan, [run for run in runs if run.key != witnesses[run]])
-    fingerprints = try_runs([run for run in runs if run not in stored])
+    with explain_wait("taking trial steps with your code, to recognize stored runs"):
+        fingerprints = try_runs([run for run in runs if run not in stored])
     known = plan.fingerprints | {run.key: fingerprint for run, fingerprint in fingerprints.items()}
     digests = {key: _compute_digest(key, known.get(key, {}).get("digests")) for key in set(witnesses.values())}
     for run, fingerprint in stored.items():

@@ -18,6 +18,7 @@ from gossipsim.nodes.oracles import Oracles
 from gossipsim.tasks.least_squares import LeastSquares
 from gossipsim.tasks.task import Optimum
 from gossipsim.utils.streams import seeded
+from gossipsim.utils.waiting import explain_wait
 
 
 def find_optimum(objects: RunObjects) -> Optimum | None:
@@ -32,6 +33,7 @@ def find_optimum(objects: RunObjects) -> Optimum | None:
     return cached("optimum", key, lambda: _ask_task(objects, optimum))
 
 
+@explain_wait("computing the optimum, for the metric suboptimality")
 def _ask_task(objects: RunObjects, optimum: Callable[..., Any]) -> Optimum | None:
     """Calls the task's `optimum` with the arguments that it names."""
     task = objects.data.task

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from gossipsim.algorithm.checks import check_algorithm
+from gossipsim.algorithm.checks import VARIANT_WARNING, check_algorithm
 from gossipsim.builder.build import CELL, collect_warnings
 from gossipsim.builder.cache import cached, clear_caches, select_specs
 from gossipsim.builder.checks import find_errors, find_target_error
@@ -63,6 +63,7 @@ def preflight(plan: Plan, *, is_addition: bool = False) -> list[Issue]:
         warnings += map(plan.runs[0].origins.locate, _warn_about_selection(plan))
     for run in plan.runs:  # runs share their task, so its objects are copied for all of them at once
         link_run_objects(run)
+    published: set[str] = set()
     errors = BuildErrors()
     loader = TaskLoader(plan.runs)
     with single_thread_mode(), limit_memory():
@@ -71,11 +72,21 @@ def preflight(plan: Plan, *, is_addition: bool = False) -> list[Issue]:
             if errors.attempt(loader.load_task, run) and (checked := errors.attempt(checker.check, run)):
                 plan.runs[index], run_warnings = checked
                 warnings += run_warnings
+                variant = VARIANT_WARNING.format(run.strategy["class"])
+                if not any(warning.message.startswith(variant) for warning in run_warnings):
+                    published.add(variant)
         if plan.figures:
             errors.extend(errors.attempt(find_figure_errors, plan) or ())
     if errors:
         raise errors.to_error(sort_issues)
-    return list({str(warning): warning for warning in warnings}.values())
+
+    # Next to the published method, a variant of it is a deliberate control.
+    plan.expected_warnings.update(each.message for each in warnings if each.message.startswith(tuple(published)))
+    distinct: dict[tuple[object, str], Issue] = {}
+    for warning in warnings:
+        if warning.message not in plan.expected_warnings:
+            distinct.setdefault((warning.path, warning.message), warning)
+    return list(distinct.values())
 
 
 def _warn_about_selection(plan: Plan) -> Iterator[Issue]:

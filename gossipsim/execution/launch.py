@@ -33,6 +33,7 @@ from gossipsim.execution.terminal import describe_restart, is_main_process, is_u
 from gossipsim.given import is_instance
 from gossipsim.introspection.loaded_code import describe_edited_modules
 from gossipsim.spec import explain_shadowing, format_error_line
+from gossipsim.utils.waiting import explain_wait
 
 if TYPE_CHECKING:
     from gossipsim.config import Issue, Plan, RunSpec
@@ -63,7 +64,7 @@ def run(
     new: bool = False,
     track: str | Sequence[str] | None = None,
 ) -> Results:
-    """Runs an experiment and returns its results.
+    """Runs an experiment, shows its progress, and returns its results.
 
     Args:
         config: Experiment file, name of a built-in experiment, or the content of a file as a dict or a
@@ -117,7 +118,7 @@ def run(
         render=render_in_python,
     )
     with render_errors(render_in_python, on_error):
-        results = launch(options)
+        results = launch(options, make_console(quiet=not is_main_process()))
     if report and results.report is None:
         warn(f"the report could not be made; `gossipsim report {results.directory}` shows the reason", stacklevel=2)
     return results
@@ -150,6 +151,7 @@ def _reduce_garbage_collection() -> Iterator[None]:
 
 
 @_reduce_garbage_collection()
+@explain_wait("loading PyTorch and the data, and checking the experiment")
 def make_plan(options: Options) -> Planned:
     """Reads and checks the configuration without writing anything. Returns the plan and warnings.
 
@@ -231,7 +233,7 @@ class _WarningReporter:
         self._console = console
         self._render = render
         self._to_python = to_python
-        self._seen: dict[Issue, None] = {}
+        self._seen: set[tuple[object, str]] = set()  # by setting and text, wherever the setting was written
         self._pending: list[str] = []
         self._outputs: set[Path] = set()
 
@@ -245,13 +247,13 @@ class _WarningReporter:
         from gossipsim.execution.display import print_warnings
 
         issues = [Issue((), warning) if isinstance(warning, str) else warning for warning in warnings]
-        unseen = dict.fromkeys(issue for issue in issues if issue not in self._seen)
-        self._seen |= unseen
+        unseen = [issue for issue in issues if (issue.path, issue.message) not in self._seen]
+        self._seen.update((issue.path, issue.message) for issue in unseen)
         lines = list(dict.fromkeys(str(self._render(issue)) for issue in unseen))
         self._pending += lines
         print_warnings(self._console, lines)
 
-    def add_from_results(self, results: Results) -> None:
+    def add_from_results(self, results: Results, plan: Plan) -> None:
         """Prints the new warnings of runs, targets and selections."""
         from gossipsim.execution.convergence import warn_not_converged
         from gossipsim.execution.display import warn_undefined_metrics
@@ -259,7 +261,7 @@ class _WarningReporter:
         from gossipsim.results.within_round import advise_on_targets
 
         # Stored runs repeat the warnings of their plan, after the file and line of that time.
-        known = tuple(issue.message for issue in self._seen)
+        known = (*(message for _, message in self._seen), *plan.expected_warnings)
         stored = [text for run in results.runs for text in run.summary.get("warnings", ())]
         self.add([text for text in _merge_projection_warnings(stored) if not text.endswith(known)])
         self.add(
@@ -339,7 +341,7 @@ def launch(
             warnings.add(warn_about_stored_metrics(plan, results))
             if is_main_process():
                 warnings.add(warn_about_conflicts(plan, results))
-            warnings.add_from_results(results)
+            warnings.add_from_results(results, plan)
         warnings.issue()
         return results
 

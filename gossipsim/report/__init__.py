@@ -8,6 +8,7 @@ from pathlib import Path
 from gossipsim.report.provenance import Provenance, write_readme
 from gossipsim.results import Results, write_text
 from gossipsim.results.reading import load_whole
+from gossipsim.utils.waiting import explain_wait
 
 __all__ = ["Provenance", "build", "plots", "write_readme"]
 
@@ -20,6 +21,7 @@ def plots(source: Path | str | Results) -> list[Path]:
     return [plot.png for plot in draw_plots(results, Provenance.of(results))]
 
 
+@explain_wait("drawing the figures and the report")
 def build(source: Path | str | Results, *, figures: bool = True) -> Path:
     """Draws ``plots/``, writes ``tables/`` and the self-contained ``report.html`` of an experiment.
 

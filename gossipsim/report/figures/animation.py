@@ -39,6 +39,7 @@ from gossipsim.results import Mode, Results, Run, is_finite, safe_name
 from gossipsim.results.cells import Cell
 from gossipsim.results.files import write_bytes
 from gossipsim.results.within_round import select_for_axis
+from gossipsim.utils.waiting import explain_wait
 
 FORMATS = (".gif", ".mp4")
 DISTANCE = "distance"
@@ -72,6 +73,7 @@ class AnimationOptions:
     fps: float = 12.0
 
 
+@explain_wait("drawing the animation")
 def animate(results: Results, run: Run, path: Path | None = None, options: AnimationOptions | None = None) -> Path:
     """Writes the animation of a run and returns its path, by default `animations/*.gif` in the experiment.
 
