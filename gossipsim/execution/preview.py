@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
@@ -14,8 +14,6 @@ from typing import Any
 
 from rich.console import Console
 from rich.filesize import decimal
-from rich.markup import escape
-from rich.table import Table
 
 from gossipsim.algorithm import Algorithm
 from gossipsim.builder.devices import choose_probe_device
@@ -34,7 +32,8 @@ from gossipsim.execution.layout import choose_layout
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.options import Options
 from gossipsim.execution.run_entry import RunEntry
-from gossipsim.execution.terminal import print_plain
+from gossipsim.execution.summary import list_label_columns
+from gossipsim.execution.terminal import print_plain, print_table
 from gossipsim.network import rows_sent
 from gossipsim.nodes import Nodes
 from gossipsim.optim.roles import record_assignments
@@ -44,7 +43,9 @@ from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.evaluation import ConsensusState, EvaluationPlan, Evaluator, select_evaluated_nodes
 from gossipsim.trainers.merging import COLLECTIVE
 from gossipsim.utils.containers import group_by
+from gossipsim.utils.text_table import Column
 from gossipsim.utils.torch_private import defer_compiler
+from gossipsim.utils.waiting import explain_wait
 from gossipsim.world import read_synced_clock, select_gpu, single_thread_mode
 from gossipsim.world.processes import count_cores
 
@@ -81,6 +82,7 @@ def print_runs(console: Console, experiment: Experiment, pending: list[RunEntry]
     _print_pending(console, experiment.plan, len(pending), len(experiment.entries))
 
 
+@explain_wait("measuring a few rounds of each kind of run")
 def survey_cells(experiment: Experiment, pending: list[RunEntry], options: Options, *, timed: bool) -> dict[str, Any]:
     """All cells as JSON values, with their finished runs and estimated costs."""
     cells = group_by(experiment.entries, lambda entry: entry.directory.parent)
@@ -160,7 +162,7 @@ def print_cells(console: Console, experiment: Experiment, survey: dict[str, Any]
     """
     rows = [row | row["cost"] | {"optimizer": row["method"]} for row in survey["cells"]]
     labels = [name for name in LABELS if name == "optimizer" or len({row[name] for row in rows}) > 1]
-    console.print(_build_cost_table(rows, labels))
+    print_table(console, _list_cost_columns(rows))
     _print_claims(console, rows)
     _print_engines(console, rows, labels)
     _print_roles_and_phases(console, rows)
@@ -177,17 +179,19 @@ def print_cells(console: Console, experiment: Experiment, survey: dict[str, Any]
         print_plain(console, f"estimated time: {_format_duration(survey['seconds'])}, plus the report{extrapolated}")
 
 
-def _build_cost_table(rows: list[dict[str, Any]], labels: Sequence[str]) -> Table:
-    table = Table(*labels, "done", *_COLUMNS)
-    for names, members in group_by(rows, lambda row: tuple(row[name] for name in labels)).items():
-        figures = []
-        for name, to_text in _COLUMNS.values():
-            known = [row[name] for row in members if row[name] is not None]
-            figures.append(to_text(max(known)) if known else "-")
-        complete = sum(row["complete"] for row in members)
-        missing = sum(row["missing"] for row in members)
-        table.add_row(*map(escape, names), f"{complete}/{complete + missing}", *figures)
-    return table
+def _list_cost_columns(rows: list[dict[str, Any]]) -> list[Column]:
+    groups = group_by(rows, lambda row: tuple(row[name] for name in LABELS))
+    swept = list(dict.fromkeys(path for row in rows for path in row["swept"]))
+    columns = list_label_columns([members[0] for members in groups.values()], swept)
+    if len({row["optimizer"] for row in rows}) == 1:
+        columns.insert(0, Column("optimizer", [rows[0]["optimizer"]] * len(groups), is_label=True))
+    complete = [sum(row["complete"] for row in members) for members in groups.values()]
+    missing = [sum(row["missing"] for row in members) for members in groups.values()]
+    columns.append(Column("done", [f"{done}/{done + more}" for done, more in zip(complete, missing, strict=True)]))
+    for title, (name, to_text) in _COLUMNS.items():
+        known = [[row[name] for row in members if row[name] is not None] for members in groups.values()]
+        columns.append(Column(title, [to_text(max(values)) if values else "-" for values in known]))
+    return columns
 
 
 def _print_roles_and_phases(console: Console, rows: list[dict[str, Any]]) -> None:
@@ -229,11 +233,11 @@ _COLUMNS: dict[str, tuple[str, Callable[[Any], str]]] = {
     "λ2": ("lambda_2", _format_number),
     "SLEM": ("slem", _format_number),
     "parameters": ("parameters", "{:,}".format),
-    "sent/round": ("bytes_per_round", decimal),
+    "sent per round": ("bytes_per_round", decimal),
     "rounds": ("rounds", "{:,}".format),
-    "sent/run": ("bytes_sent", decimal),
-    "memory/process": ("memory", decimal),
-    "time/run": ("seconds", _format_duration),
+    "sent per run": ("bytes_sent", decimal),
+    "memory per process": ("memory", decimal),
+    "time per run": ("seconds", _format_duration),
 }
 """Heading -> the field of a cell or of its cost, and its format."""
 

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from rich.console import Console
-from rich.measure import Measurement
-from rich.table import Table
-from rich.text import Text
 
 from gossipsim.config.names import shorten_paths
 from gossipsim.execution.progress import (
@@ -17,8 +12,8 @@ from gossipsim.execution.progress import (
     split_labels,
     strip_swept_names,
 )
-from gossipsim.execution.terminal import print_plain
-from gossipsim.results import Cell, Results, list_recorded_metrics, mean_table
+from gossipsim.execution.terminal import print_plain, print_table
+from gossipsim.results import Cell, Results, list_recorded_metrics
 from gossipsim.results.cells import (
     explain_cut_rounds,
     format_tuned_values,
@@ -29,6 +24,7 @@ from gossipsim.results.cells import (
 from gossipsim.results.columns import format_column
 from gossipsim.results.methods import group_rivals
 from gossipsim.results.metrics import select_headline_metrics
+from gossipsim.utils.text_table import Column
 
 MAX_METRICS = 4
 """Maximum number of metrics in the final table. Fewer are shown if the terminal is too narrow."""
@@ -37,15 +33,13 @@ MAX_METRICS = 4
 def print_summary(console: Console, results: Results) -> None:
     """Prints the final table (mean and standard deviation over seeds), failures, and the path of the report."""
     reported = results.winners if results.winners.runs else results
-    rows = mean_table(reported)
     metrics = select_headline_metrics(list_recorded_metrics(reported.cells), reported.cells[0].modes)[:MAX_METRICS]
-    table = _build_table(reported, rows, metrics)
-    unlimited = console.options.update_width(sys.maxsize)
-    while len(metrics) > 1 and Measurement.get(console, unlimited, table).maximum > console.width:
-        metrics = metrics[:-1]
-        table = _build_table(reported, rows, metrics)
-    console.print(table)
-    if any(row["n"] > 1 for row in rows):
+    if metrics:
+        labels = list_label_columns([cell.labels for cell in reported.cells], reported.swept)
+        if reported.selections:
+            labels.append(Column("tuned", list(map(format_tuned_values, reported.cells)), is_label=True))
+        print_table(console, [*labels, *_list_numbers(reported, metrics)])
+    if any(len(cell.complete) > 1 for cell in reported.cells):
         print_plain(console, "mean ± standard deviation of the last value over n complete seeds")
     if note := explain_cut_rounds(reported.cells):
         print_plain(console, note)
@@ -55,42 +49,37 @@ def print_summary(console: Console, results: Results) -> None:
     print_plain(console, f"{output[0]}: {output[1]}")
 
 
-def _build_table(results: Results, rows: Sequence[Mapping[str, Any]], metrics: Sequence[str]) -> Table:
-    """A row per cell, with the labels that differ between cells, the metrics, and the number of seeds."""
-    table = Table(show_edge=False, pad_edge=False)
-    varying = find_varying([(row, 0) for row in rows])
-    shared, distinct = zip(*(split_labels(row, varying) for row in rows), strict=True)
-    columns: list[list[Text]] = []
+def list_label_columns(rows: Sequence[Mapping[str, str]], swept: Sequence[str]) -> list[Column]:
+    """The labels that differ between rows. The names of the `swept` paths go into the heading."""
+    varying = find_varying([(labels, 0) for labels in rows])
+    shared, distinct = zip(*(split_labels(labels, varying) for labels in rows), strict=True)
+    columns = []
     for name in distinct[0]:
+        title = name
+        texts = [labels[name] for labels in distinct]
         if name == "cell":
             constants = f", {shared[0].get('cell', '')}"  # swept parameters with the same value in all cells
-            swept = [path for path in shorten_paths(results.swept) if f", {path}=" not in constants]
-            table.add_column(Text(", ".join(swept) or "cell"))
-            columns.append([Text(strip_swept_names(labels[name])) for labels in distinct])
-        else:
-            table.add_column(Text(name))
-            columns.append([Text(labels[name]) for labels in distinct])
-    if results.selections:
-        table.add_column("tuned")
-        columns.append([Text(format_tuned_values(cell)) for cell in results.cells])
+            title = ", ".join(path for path in shorten_paths(swept) if f", {path}=" not in constants) or name
+            texts = list(map(strip_swept_names, texts))
+        columns.append(Column(title, texts, is_label=True))
+    return columns
+
+
+def _list_numbers(results: Results, metrics: Sequence[str]) -> list[Column]:
+    """The metrics, of which only the first must fit, and the number of seeds."""
+    cells = results.cells
+    columns = []
     for metric in metrics:
-        heading = name_metric(metric, results.runs).replace("_", " ")
-        values = format_column([(row.get(f"{metric}_mean"), row.get(f"{metric}_std")) for row in rows])
-        width = max(len(heading), len(values[0]))  # padded here: rich drops trailing spaces when it justifies
-        best = [_find_best_cell(rivals, metric) for rivals in group_rivals(results.cells).values()]
-        styles = ["bold green" if any(cell is winner for winner in best) else "" for cell in results.cells]
-        table.add_column(Text(heading.rjust(width)), no_wrap=True)
-        columns.append([Text(text.rjust(width), style) for text, style in zip(values, styles, strict=True)])
-    table.add_column("n", no_wrap=True)
-    has_verdicts = any(run.verdict for run in results.runs)
-    if has_verdicts:
-        table.add_column("verdict")
-    for cell, row, *row_texts in zip(results.cells, rows, *columns, strict=True):
-        diverged = f" (+{row['diverged']} diverged)" if row["diverged"] else ""
-        table.add_row(
-            *row_texts, mark_cut_round(f"{row['n']}{diverged}", cell), *[format_verdicts(cell.runs)] * has_verdicts
-        )
-    return table
+        best = [_find_best_cell(rivals, metric) for rivals in group_rivals(cells).values()]
+        styles = ["bold green" if any(cell is winner for winner in best) else "" for cell in cells]
+        title = name_metric(metric, results.runs).replace("_", " ")
+        texts = format_column([cell.statistics(metric) for cell in cells])
+        columns.append(Column(title, texts, is_optional=metric != metrics[0], styles=styles))
+    counts = [f"{len(cell.complete)}{f' (+{cell.diverged} diverged)' if cell.diverged else ''}" for cell in cells]
+    columns.append(Column("n", list(map(mark_cut_round, counts, cells))))
+    if any(run.verdict for run in results.runs):
+        columns.append(Column("verdict", [format_verdicts(cell.runs) for cell in cells]))
+    return columns
 
 
 def _find_best_cell(cells: Sequence[Cell], metric: str) -> Cell | None:

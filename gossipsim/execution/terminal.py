@@ -21,6 +21,7 @@ from rich.console import Console
 
 from gossipsim.spec.locate import UNIX_MODULES
 from gossipsim.utils.allocator import keep_freed_memory
+from gossipsim.utils.text_table import Column, fit_table
 from gossipsim.utils.write_errors import CannotWrite
 
 P = ParamSpec("P")
@@ -176,6 +177,11 @@ def make_console(*, quiet: bool = False, lasting: bool = False) -> Console:
 def print_plain(console: Console, text: str, style: str = "") -> None:
     """Prints text without markup or line breaks."""
     console.print(text, style=style, markup=False, highlight=False, soft_wrap=True)
+
+
+def print_table(console: Console, columns: Sequence[Column]) -> None:
+    """Prints a table that fits the width of the console."""
+    console.print(fit_table(columns, console.width), soft_wrap=True)
 
 
 def print_error(text: str, style: str = "") -> None:

@@ -10,6 +10,7 @@ from gossipsim.report.typesetting import (
     format_first_column,
     format_latex,
     format_markdown,
+    format_text,
     format_text_rows,
     table_to_csv,
 )
@@ -24,7 +25,7 @@ Names = str | Sequence[str] | None
 
 def format_table(
     results: Results,
-    form: Literal["markdown", "latex", "csv"],
+    form: Literal["text", "markdown", "latex", "csv"],
     metrics: Names = None,
     rows: Names = None,
     columns: Names = None,
@@ -40,7 +41,7 @@ def format_table(
     table = _build_table(results, _split(metrics), _split(rows), _split(columns), where)
     if percent:
         table = table.to_percent()
-    typeset = format_latex if form == "latex" else format_markdown
+    typeset = {"latex": format_latex, "text": format_text}.get(form, format_markdown)
     if baseline is None:
         return table_to_csv(table) if form == "csv" else typeset(table, spread=spread)
     compared = list(dict.fromkeys(table.metrics)) if metrics else table.metrics[:1]
@@ -55,7 +56,7 @@ def format_table(
             return _differences_to_csv(differences, 100 if metric in table.percent else 1)
         texts = _tabulate_differences(differences, table, metric, spread)
         note = f"{_explain_differences(baseline, spread)} {explain_cut_rounds(table.cells)}".rstrip()
-        parts.append(format_text_rows(texts, len(differences[0].labels), note, latex=form == "latex"))
+        parts.append(format_text_rows(texts, len(differences[0].labels), note, form=form))
     return "\n".join(parts)
 
 

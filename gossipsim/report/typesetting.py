@@ -9,7 +9,9 @@ from __future__ import annotations
 import itertools
 import math
 import re
+import shutil
 import statistics
+import textwrap
 import unicodedata
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -32,6 +34,7 @@ from gossipsim.report.tuning import tabulate_winners
 from gossipsim.results import Results, Summary, safe_name, write_text
 from gossipsim.results.tables import format_csv
 from gossipsim.spec import escape_markdown
+from gossipsim.utils.text_table import Column, fit_table
 
 Spread = Literal["std", "ci95"]
 
@@ -202,8 +205,39 @@ def format_markdown(table: Table, *, spread: Spread = "std") -> str:
     return "\n\n".join(filter(None, (title, pipes, note))) + "\n"
 
 
-def format_text_rows(rows: Sequence[Sequence[str]], label_count: int, note: str, *, latex: bool) -> str:
+def format_text(table: Table, *, spread: Spread = "std") -> str:
+    """A table for the terminal, with a note; best values in brackets."""
+    table = table.condense()
+    columns = [Column(head, [row.labels[k] for row in table.rows], is_label=True) for k, head in enumerate(table.heads)]
+    texts = _format_entries(table, spread)
+    for index, (title, metric) in enumerate(_list_titles(table)):
+        entries = [
+            _format_plain_entry(row[index], line.numbers[index]) for row, line in zip(texts, table.rows, strict=True)
+        ]
+        columns.append(Column(title + _format_arrow(table, metric), entries))
+    metric = table.pivot_metric
+    title = metric and table.label(metric) + _format_arrow(table, metric)
+    return _fit_to_terminal(title, columns, table.note(best="Brackets", spread=SPREADS[spread]))
+
+
+def _fit_to_terminal(title: str, columns: Sequence[Column], note: str) -> str:
+    width = shutil.get_terminal_size().columns
+    return "\n".join(filter(None, (title, fit_table(columns, width).plain, textwrap.fill(note, width)))) + "\n"
+
+
+def _format_plain_entry(text: _NumberText | None, entry: Entry | None) -> str:
+    if text is None or entry is None:
+        return " –"
+    inner = f"[{text.to_text()}]" if text.bold else f" {text.to_text()}"
+    return inner + "*" * text.starred + " †" * entry.within_round + (f" ({entry.seeds})" if entry.seeds else "")
+
+
+def format_text_rows(rows: Sequence[Sequence[str]], label_count: int, note: str, *, form: str) -> str:
     """Headings and rows of text, in LaTeX or Markdown. The columns after the first `label_count` hold numbers."""
+    if form == "text":
+        columns = [Column(title, texts, k < label_count) for k, (title, *texts) in enumerate(zip(*rows, strict=True))]
+        return _fit_to_terminal("", columns, note)
+    latex = form == "latex"
     number_count = len(rows[0]) - label_count
     lines = []
     for index, row in enumerate(rows):

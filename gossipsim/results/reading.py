@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+import sys
 import warnings
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -9,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from html import escape
 from importlib import import_module
+from itertools import zip_longest
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -55,6 +58,7 @@ from gossipsim.results.within_round import infer_marks
 from gossipsim.spec import did_you_mean
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.hooks import get_hook
+from gossipsim.utils.text_table import Column, fit_table
 
 
 class ChangedResult(UserWarning):
@@ -405,8 +409,14 @@ class Results:
         states = Counter(run.status for run in self.runs)
         counts = ", ".join(f"{count} {status}" for status, count in states.items())
         title = self.name if self.sources else self.directory
-        rows = ["  ".join(row) for row in _pad_columns(self.overview())]
-        return "\n".join(filter(None, [f"{title}: {counts}", *rows, explain_cut_rounds(self._select_shown().cells)]))
+        width = shutil.get_terminal_size().columns if sys.stdout is not None and sys.stdout.isatty() else sys.maxsize
+        head, *rows = self.overview()
+        columns = [
+            Column(name, texts, is_label=name in (*LABELS, "tuned"))
+            for name, *texts in zip_longest(head, *rows, fillvalue="")
+        ]
+        table = fit_table(columns, width).plain
+        return "\n".join(filter(None, [f"{title}: {counts}", table, explain_cut_rounds(self._select_shown().cells)]))
 
     def _repr_html_(self) -> str:
         head, *rows = self.overview()
@@ -444,12 +454,6 @@ class Results:
             ValueError: for an unknown kind of records.
         """
         return iter_long_rows(self.runs, self.table(), self.paths, records)
-
-
-def _pad_columns(rows: Sequence[Sequence[str]]) -> list[list[str]]:
-    """Pads each cell of a table to the width of its column."""
-    widths = [max(len(row[k]) for row in rows if k < len(row)) for k in range(max(map(len, rows)))]
-    return [[text.ljust(width) for text, width in zip(row, widths, strict=False)] for row in rows]
 
 
 def load(directory: Path | str, *others: Path | str) -> Results:

@@ -177,14 +177,14 @@ def test_plan_shows_cells_and_their_cost(place: Workplace) -> None:
     before = sorted(place.folder.rglob("*"))
     outcome = place.call("plan", "c.json")
     assert outcome.code == 0
-    (row,) = [line for line in outcome.out.splitlines() if "│ SGD" in line]
+    (row,) = [line for line in outcome.out.splitlines() if line.startswith("SGD")]
     (claims,) = [line for line in outcome.out.splitlines() if line.startswith("GradientTracking: ")]
     assert "exact with SGD, exact with Frank-Wolfe" in claims
     assert "needs connected, doubly stochastic" in claims
     assert "sends 2 rows over each edge per round" in claims
     assert claims.endswith("stable for eta h < 2 on ring(4)")
     dim, rounds = 5, 6
-    cells = [cell.strip() for cell in row.strip("│").split("│")][1:]
+    cells = re.split("  +", row)[1:]
     assert cells[:7] == ["0/2", "4", "0.3333", "0.3333", str(dim), f"{2 * 8 * dim * 8} bytes", str(rounds)]
     assert cells[7] == f"{rounds * 2 * 8 * dim * 8 / 1000:.1f} kB"
     assert sorted(place.folder.rglob("*")) == before

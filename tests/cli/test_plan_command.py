@@ -135,7 +135,7 @@ def test_plan_lists_candidates(place: Workplace) -> None:
     assert _plan(place, content, "--no-time")["candidates"] == {"Adam": 2, "SGD(lr=0.05)": 1}
     printed = place.call("plan", "c.json", "--no-time").out
     assert "candidates: Adam 2, SGD(lr=0.05) 1" in printed
-    assert (printed.count("│ Adam"), printed.count("│ 0/2")) == (1, 1)
+    assert (printed.count("\nAdam "), printed.count(" 0/2 ")) == (1, 1)
     assert place.run(content, "--set", "targets.distance=0.1").code == 0
     resolved = json.loads((place.folder / "wf/exp_0001/resolved.json").read_text())
     assert resolved["targets"] == {"distance": [0.1]}

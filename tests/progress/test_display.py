@@ -8,6 +8,7 @@ import pdb
 import re
 import sys
 from dataclasses import replace
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -97,7 +98,7 @@ def test_bars_fit_the_terminal(width: int) -> None:
     assert max(map(len, text)) <= width
     assert [words in file.getvalue() for words in ("12345/100000", "0.1235", "100k", "starting", "8:20")] == [True] * 5
     assert ("test_accuracy 0.9123" in file.getvalue()) == (width >= 110)
-    assert len(text) == 4
+    assert "".join(line.partition(" ")[0] for line in text[1:-1]).count("MLP" * 9) == 2
 
 
 def message(step: int, **more: Any) -> dict[str, Any]:
@@ -178,7 +179,7 @@ def run_lines(experiment: Experiment, *, terminal: bool = False) -> list[str]:
 def table_lines(directory: Path, width: int = 200, **options: Any) -> list[str]:
     screen, file = console(width, terminal=False)
     print_summary(screen, load(fake_experiment.experiment(directory / "exp_0001", **options)))
-    return [line for line in file.getvalue().splitlines() if "│" in line or "┃" in line]
+    return list(takewhile(lambda line: not line.startswith(("all rows", "mean ±")), file.getvalue().splitlines()))
 
 
 @pytest.mark.slow
@@ -212,14 +213,14 @@ def test_bars_omit_shared_labels() -> None:
 def test_table_omits_shared_labels(tmp_path: Path) -> None:
     cells = {f"nodes=4, lr={lr}": {"network.nodes": 4, "optimizer.params.lr": lr} for lr in (1, 2)}
     lines = table_lines(tmp_path, models=("M", "N"), optimizers=("SGD",), cells=cells)
-    heading, *rows = [[text.strip() for text in re.split("[│┃]", line)[:3]] for line in lines]
+    heading, *rows = [[text.strip() for text in re.split("  +", line)[:3]] for line in lines]
     assert heading == ["model", "lr", "test accuracy"]
     assert sorted(row[:2] for row in rows) == [["M", "1"], ["M", "2"], ["N", "1"], ["N", "2"]]
 
 
 def test_table_of_one_cell_has_only_metrics(tmp_path: Path) -> None:
     heading, row = table_lines(tmp_path, models=("M",), optimizers=("SGD",), cells={"default": {}})
-    assert heading.split("┃")[0].strip() == "test accuracy"
+    assert heading.split("  ")[0] == "test accuracy"
     assert row.count("±") == 4
 
 
@@ -267,7 +268,7 @@ def test_quickstart_output_fits_100_columns(tmp_path: Path, monkeypatch: pytest.
     assert outcome.exit_code == 0
     assert max(map(len, lines)) <= 100
     assert outcome.stdout.count("CNN") == 1
-    assert [line.count("±") for line in lines if "│" in line] == [4] * 6
+    assert [line.count("±") for line in lines if re.search(r"\d ± \d", line)] == [4] * 6
 
 
 @pytest.mark.parametrize(("stage", "shown"), [("tuning", "val_accuracy 0.8"), ("final", "test_accuracy 0.9")])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -10,7 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from gossipsim.cli.commands.arguments import Directory, exit_on_error, exit_with_error
-from gossipsim.execution.terminal import FAILED, make_console, print_plain
+from gossipsim.execution.terminal import FAILED, make_console, print_plain, print_table
+from gossipsim.utils.text_table import Column
 
 if TYPE_CHECKING:
     from gossipsim.results import Results, Run
@@ -57,8 +59,9 @@ def report(
 def table(
     directory: Directory,
     format_: Annotated[
-        Literal["markdown", "latex", "csv"], typer.Option("--format", help="Output format.")
-    ] = "markdown",
+        Literal["text", "markdown", "latex", "csv"] | None,
+        typer.Option("--format", help="Output format. Default: text on a terminal, otherwise markdown."),
+    ] = None,
     metrics: Annotated[
         str | None,
         typer.Option(metavar="A,B", help="Metrics, or columns of results.csv, to show. Rows are ranked by the first."),
@@ -113,7 +116,7 @@ def table(
         results = load(directory, *(others or ()))
         text = format_table(
             results,
-            format_,
+            format_ or ("text" if sys.stdout.isatty() else "markdown"),
             metrics,
             rows,
             columns,
@@ -253,16 +256,12 @@ def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
 
 
 def _print_comparison(compared: ExperimentComparison, title: str) -> None:
-    from rich.markup import escape
-    from rich.table import Table
-
     console = make_console()
-    table = Table("cell", "A", "B", "B - A", "95% interval", "p", "p (Holm)", "identical", "")
-    for pair in compared.pairs:
-        table.add_row(*map(escape, _format_row(pair, compared.metric)))
+    titles = ("cell", "A", "B", "B - A", "95% interval", "p", "p (Holm)", "identical", "")
+    texts = zip(*(_format_row(pair, compared.metric) for pair in compared.pairs), strict=True)
     caption = "mean ± standard deviation over complete seeds"
     console.print(f"{title}, last value: {caption}", markup=False, highlight=False)
-    console.print(table)
+    print_table(console, [Column(head, column, head == "cell") for head, column in zip(titles, texts, strict=True)])
     for pair in compared.pairs:
         for part, (in_a, in_b) in pair.classes.items():
             print_plain(console, f"warning: {' · '.join(pair.labels)}: the {part} is {in_a} in A, but {in_b} in B")

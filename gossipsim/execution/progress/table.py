@@ -80,7 +80,8 @@ class _ProgressView:
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         width = options.max_width
-        max_rows = max(1, console.height - 5) if console.is_terminal else len(self.lines)
+        # A long title takes two lines.
+        max_rows = max(1, (console.height - 5) // 2) if console.is_terminal else len(self.lines)
         parts: list[RenderableType] = []
         if self.lines:
             parts.append(_render_runs(self.lines[:max_rows], self.varying, width))
@@ -98,7 +99,7 @@ def _render_runs(lines: Sequence[Line], varying: Collection[str], width: int) ->
     step_width = max(8, *map(len, steps))
     title_width = max(12, width - sum(widths) - bar_width - step_width - len(widths) - 2)
     table = Table.grid(padding=(0, 1, 0, 0), collapse_padding=True)
-    table.add_column(width=title_width, no_wrap=True)
+    table.add_column(width=title_width, overflow="fold")
     if bar_width:
         table.add_column(width=bar_width)
     for size in (step_width, *widths):
@@ -136,7 +137,7 @@ def _render_overall(overall: Overall, width: int) -> Table:
     table = Table.grid(padding=(0, 1, 0, 0), collapse_padding=True, expand=True)
     table.add_column(no_wrap=True)
     table.add_column(width=24 if width >= WIDE_TERMINAL else 10)
-    table.add_column(ratio=1, no_wrap=True, overflow="ellipsis")
+    table.add_column(ratio=1, overflow="fold")
     table.add_column(justify="right", no_wrap=True)
     bar = ProgressBar(total=max(1, overall.total), completed=overall.ended, width=24 if width >= WIDE_TERMINAL else 10)
     runs = Text(f"{overall.ended}/{overall.total} runs", style="bold")
@@ -257,27 +258,23 @@ def format_shared(labels: Mapping[str, str], seed: int, varying: Collection[str]
 
 
 def format_title(labels: Mapping[str, str], seed: int, varying: Collection[str], width: int = sys.maxsize) -> str:
-    """Title of a run in at most `width` characters, without the labels that all runs share.
+    """Title of a run, without the labels that all runs share. It leaves out further words to fit `width`.
 
     Args:
         varying: The result of :func:`find_varying`.
 
     >>> labels = {"task": "digits", "model": "MLP", "optimizer": "SGD", "cell": "topology=ring, partition=IID"}
-    >>> for width in (60, 30, 20, 16):
+    >>> for width in (60, 30, 20):
     ...     print(format_title(labels, 0, {"optimizer", "cell", "seed"}, width))
     SGD / topology=ring, partition=IID / seed 0
     SGD / ring, IID / seed 0
     SGD / ring, IID / 0
-    SGD / ring… / 0
     """
     parts: list[str] = []
     for parts in _generate_titles(labels, seed, varying):
         if len(_SEPARATOR.join(parts)) <= width:
             return _SEPARATOR.join(parts)
-    while len(_SEPARATOR.join(parts)) > width and max(map(len, parts)) > 2:
-        longest = max(range(len(parts)), key=lambda index: len(parts[index]))
-        parts[longest] = f"{parts[longest].rstrip('…')[:-1].rstrip(' (,')}…"
-    return _SEPARATOR.join(parts)[:width]
+    return _SEPARATOR.join(parts)
 
 
 def _generate_titles(labels: Mapping[str, str], seed: int, varying: Collection[str]) -> Iterator[list[str]]:
