@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager, nullcontext, redirect_stderr
 
 from gossipsim.spec.imports import import_scope
 from gossipsim.spec.trust import allow_only, get_allowed_prefixes
+from gossipsim.utils.debugger import support_debugger
 
 _ENVIRONMENT_VARIABLES = (
     "CUBLAS_WORKSPACE_CONFIG",
@@ -51,7 +52,7 @@ def preserve_process() -> Iterator[None]:
     """The context of a public call. Its end undoes the settings of the call, and releases the cached parts."""
     import resource
 
-    with undo_import_effects(), import_scope(), ExitStack() as restore:
+    with undo_import_effects(), import_scope(), support_debugger(), ExitStack() as restore:
         restore.callback(allow_only, get_allowed_prefixes())
         restore.callback(resource.setrlimit, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE))
         restore.callback(_release_parts)

@@ -14,6 +14,7 @@ from gossipsim.cli.commands.experiments import plan, run, slurm, watch
 from gossipsim.cli.commands.results import animate, cite, compare, export, report, table
 from gossipsim.cli.commands.tools import doctor, new, schema, topology
 from gossipsim.execution.terminal import exit_on_interrupt, run_app
+from gossipsim.utils.debugger import support_debugger
 
 app = typer.Typer(
     add_completion=False,
@@ -55,7 +56,8 @@ for panel, members in PANELS.items():
 def main() -> None:
     """Entry point of the program `gossipsim`."""
     warnings.showwarning = _show_warning
-    run_app(app)
+    with support_debugger():
+        run_app(app)
 
 
 def _show_warning(

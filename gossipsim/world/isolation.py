@@ -6,6 +6,7 @@ import faulthandler
 import json
 import multiprocessing
 import os
+import pdb
 import signal
 import stat
 import sys
@@ -123,7 +124,7 @@ def _run_child(functions: Sequence[Callable[[], T]], sender: Connection) -> NoRe
             for descriptor in (0, 1, 2):
                 os.dup2(devnull.fileno(), descriptor)
             sys.stdout = sys.stderr = devnull
-            sys.breakpointhook = lambda *args, **kwargs: None
+            sys.breakpointhook = pdb.set_trace = lambda *args, **kwargs: None
             reopen_files()
             faulthandler.disable()
             warnings.simplefilter("ignore")

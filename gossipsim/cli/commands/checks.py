@@ -211,6 +211,8 @@ def replay(
 
     with exit_on_error(ValueError):
         outcome = replay_script(folder, script, arguments or [])
+    if isinstance(outcome.error, KeyboardInterrupt):  # the user has quit the debugger
+        raise outcome.error
     if outcome.error is not None:
         traceback.print_exception(outcome.error)
     typer.echo(outcome.message, err=not outcome.is_identical)

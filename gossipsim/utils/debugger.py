@@ -1,0 +1,60 @@
+"""The behavior of pdb during a call: `q` is an interrupt, and a worker says how to get a prompt."""
+
+from __future__ import annotations
+
+import bdb
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+NO_PROMPT = (
+    "breakpoint() does not work in a worker process; run on the CPU with --processes 1 "
+    "(in Python: processes=1), without jobs and torchrun"
+)
+
+_STOPS = ("dispatch_line", "dispatch_call", "dispatch_return", "dispatch_exception")
+"""The methods of all debuggers that raise BdbQuit."""
+
+
+@contextmanager
+def support_debugger() -> Iterator[None]:
+    """A context in which quitting a debugger raises KeyboardInterrupt, and pdb in a worker raises RuntimeError.
+
+    BdbQuit is an ordinary exception. A check or a trial would take it for an error of the user's code, and continue.
+    """
+    process = os.getpid()
+    outer_debugger = getattr(sys.gettrace(), "__self__", None)
+    is_one_of_several = "TORCHELASTIC_RUN_ID" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1"
+
+    def is_worker() -> bool:
+        return is_one_of_several or os.getpid() != process
+
+    def wrap_constructor(construct: Callable[..., None]) -> Callable[..., None]:
+        def construct_with_terminal(debugger: bdb.Bdb, *args: Any, **kwargs: Any) -> None:
+            if is_worker() and type(debugger).__module__ == "pdb":  # remote debuggers need no terminal
+                raise RuntimeError(NO_PROMPT)
+            construct(debugger, *args, **kwargs)
+
+        return construct_with_terminal
+
+    def wrap_stop(stop: Callable[..., Any]) -> Callable[..., Any]:
+        def stop_or_interrupt(*args: Any) -> Any:
+            try:
+                return stop(*args)
+            except bdb.BdbQuit:
+                raise (RuntimeError(NO_PROMPT) if is_worker() else KeyboardInterrupt()) from None
+
+        return stop_or_interrupt
+
+    with ExitStack() as restore:
+        for name, wrap in {"__init__": wrap_constructor, **dict.fromkeys(_STOPS, wrap_stop)}.items():
+            restore.callback(setattr, bdb.Bdb, name, getattr(bdb.Bdb, name))
+            setattr(bdb.Bdb, name, wrap(getattr(bdb.Bdb, name)))
+        try:
+            yield
+        except KeyboardInterrupt:
+            if getattr(outer_debugger, "quitting", False):  # `python -m pdb` waits for its own exception
+                raise bdb.BdbQuit from None
+            raise
