@@ -39,7 +39,13 @@ from gossipsim.config.models import SECTION_ADAPTERS, find_shape_errors
 from gossipsim.config.plan import MAX_RUNS, describe_too_many_runs
 from gossipsim.execution.launch import launch
 from gossipsim.execution.options import Options
-from gossipsim.execution.python_calls import check_execution_options, choose_trackers, convert_containers, render_errors
+from gossipsim.execution.python_calls import (
+    check_execution_options,
+    choose_trackers,
+    convert_containers,
+    hide_own_frames,
+    render_errors,
+)
 from gossipsim.execution.terminal import is_main_process, make_console, print_error
 from gossipsim.given import is_instance
 from gossipsim.results import Results
@@ -123,6 +129,7 @@ def takes_shared_options(function: Callable[P, Results]) -> Callable[P, Results]
     ]
     signature = signature.replace(parameters=[*own, *shared])
 
+    @hide_own_frames
     @functools.wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> Results:
         if unknown := [name for name in kwargs if name not in signature.parameters]:

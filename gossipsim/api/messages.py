@@ -48,7 +48,7 @@ def render_for_python(issue: Issue, arguments: Arguments = ARGUMENTS) -> Issue:
         return replace(issue, message=message)
     path = _name_argument(_to_run_path(issue.path), arguments)
     starts_with_name = path == (message.partition(" ")[0].removesuffix(":"),)
-    return Issue(path, message, Origin("") if starts_with_name else None)
+    return replace(issue, path=path, message=message, origin=Origin("") if starts_with_name else None)
 
 
 def _to_run_path(path: Path) -> Path:

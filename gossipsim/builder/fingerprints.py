@@ -47,6 +47,7 @@ from gossipsim.nodes import NodeConfig, Nodes
 from gossipsim.results.existing import read_run_directories, read_stored_run
 from gossipsim.results.files import INPUTS, find_experiments
 from gossipsim.spec import format_error_line
+from gossipsim.spec.user_frames import format_user_frames, join_frames
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.outputs import get_logits
 from gossipsim.trainers.components import Samples
@@ -158,15 +159,20 @@ def _describe_template(run: RunSpec) -> Fingerprint:
     return {}
 
 
+def warn_about_failed_trials(fingerprints: Collection[Fingerprint]) -> list[str]:
+    """A warning about the first trial steps that have failed."""
+    errors = [join_frames(failed["error"], failed.get("frames", "")) for failed in fingerprints if "error" in failed]
+    return [f"a run cannot be reused or resumed, because its trial steps failed: {error}" for error in errors[:1]]
+
+
 def warn_about_trials(fingerprints: Collection[Fingerprint]) -> list[str]:
-    """Warnings about trial steps that have failed, or have changed state outside of parameters and buffers."""
-    errors = sorted({fingerprint["error"] for fingerprint in fingerprints if "error" in fingerprint})
+    """Warnings about trial steps that have changed state outside of parameters and buffers."""
     effects = {
         "shared": "all nodes of a process share and checkpoints omit",
         "unsaved": "evaluations and checkpoints omit",
     }
     changed = {(key, name) for fingerprint in fingerprints for key in effects for name in fingerprint.get(key, ())}
-    return [f"a run cannot be reused or resumed, because its trial steps failed: {error}" for error in errors[:1]] + [
+    return [
         f"training changes {name}, which {effects[key]}; if the result depends on it, make it a buffer of the model"
         for key, name in sorted(changed)[:5]
     ]
@@ -225,7 +231,7 @@ def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> F
                     _add_first_steps(fingerprint, objects, choose_start(facts), build_trial_config(objects, facts))
         return fingerprint
     except (Exception, SystemExit) as error:
-        return {"error": f"{type(error).__name__}: {format_error_line(error)}"}
+        return {"error": f"{type(error).__name__}: {format_error_line(error)}", "frames": format_user_frames(error)}
 
 
 def _describe_start(objects: RunObjects, facts: Facts, node_config: NodeConfig) -> Fingerprint:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import ParamSpec, TypeVar
 
 from gossipsim.config.origins import ConfigError, Issue, Origins
 from gossipsim.spec import BuildError, format_error_line
+from gossipsim.spec.user_frames import format_user_frames
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -66,7 +68,10 @@ class BuildErrors:
         try:
             return function(*args, **kwargs)
         except ConfigError as error:
-            self.extend(error.issues)
+            issues = error.issues
+            if len(issues) == 1 and not issues[0].frames:  # several have been collected like this before
+                issues = [replace(issues[0], frames=format_user_frames(error.__cause__))]
+            self.extend(issues)
             self._cause = self._cause or error.__cause__
             return None
 

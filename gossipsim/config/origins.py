@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from gossipsim.config.json_source import Source
 from gossipsim.spec import Path, format_dotted_path, make_printable
+from gossipsim.spec.user_frames import TracedMessage, join_frames
 
 DICT_SOURCE = "<config>"
 """The source of a configuration that was given as a dict."""
@@ -54,11 +55,13 @@ class Issue:
     Attributes:
         path: The setting in a run or in its configuration; empty if the message concerns none.
         origin: None if the setting was not written anywhere.
+        frames: The lines of the user's code that have raised the error.
     """
 
     path: Path
     message: str
     origin: Origin | None = None
+    frames: str = field(default="", compare=False)
 
     @classmethod
     def at(cls, path: str, message: str) -> Issue:
@@ -83,6 +86,8 @@ def sort_issues(issues: Iterable[Issue]) -> list[Issue]:
 class ConfigError(Exception):
     """An invalid configuration, or invalid arguments.
 
+    Its text shows the lines of the user's code below each error that they have raised.
+
     Attributes:
         errors: One line per error: ``file:line: path: message``, or ``argument: message``.
         issues: The same errors as data.
@@ -91,7 +96,7 @@ class ConfigError(Exception):
     def __init__(self, errors: Sequence[Issue | str]) -> None:
         self.issues = [Issue((), error) if isinstance(error, str) else error for error in errors]
         self.errors = [make_printable(str(issue)) for issue in self.issues]
-        super().__init__("\n".join(self.errors))
+        super().__init__("\n".join(map(join_frames, self.errors, (issue.frames for issue in self.issues))))
 
     def __reduce__(self) -> tuple[type[ConfigError], tuple[list[Issue]]]:
         return type(self), (self.issues,)
@@ -201,7 +206,8 @@ class ErrorCollector:
             return
         path = anchor.path[:-1] if anchor.is_bare_spec() else anchor.path
         origin = Origin(anchor.source.label, anchor.find_line(), path, anchor.is_atomic)
-        self._issues.append(Issue(path, message, origin))
+        frames = message.frames if isinstance(message, TracedMessage) else ""
+        self._issues.append(Issue(path, str(message), origin, frames))
 
     def add_all(self, origins: Origins, prefix: Path, problems: Iterable[tuple[Path, str]]) -> None:
         """Messages about paths below `prefix`."""

@@ -116,6 +116,7 @@ class Display:
         self._live: Live | None = None
         self._bar: NotebookBar | None = None
         self._prompts = ExitStack()
+        self._failures = FailurePrinter(console)
 
     def __enter__(self) -> Display:
         if self.console.is_jupyter and not self.console.quiet:
@@ -195,8 +196,7 @@ class Display:
             highlight=False,
             soft_wrap=True,
         )
-        if failure is not None:
-            print_failure(self.console, failure)
+        self._failures.ended(entry, status, failure)
 
     def _format_title(self, entry: RunEntry, reserved: int) -> str:
         """The title of a run, shortened on a terminal to leave room for `reserved` characters."""
@@ -237,22 +237,28 @@ class Display:
 
 
 class FailurePrinter(Observer):
-    """Observer for ranks other than rank 0 of a torchrun job: prints only their own failures."""
+    """Observer that prints each distinct error once, with the user's frames. run.json has the whole traceback.
+
+    It is all that the ranks of a torchrun job print, except for rank 0.
+    """
 
     def __init__(self, console: Console) -> None:
         self.console = console
+        self._printed: list[Failure] = []
 
     def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
-        if failure is not None:
-            print_failure(self.console, failure)
-
-
-def print_failure(console: Console, failure: Failure) -> None:
-    """Prints an error with its rank and node. The traceback is printed only for the rank that failed first."""
-    if failure.traceback and not failure.secondary:
-        print_plain(console, failure.traceback.rstrip())
-    location = f" at {failure.where()}" if failure.where() else ""
-    console.print(f"failed{location}: {failure.message}", markup=False, style="red", soft_wrap=True)
+        if failure is None:
+            return
+        location = f" at {failure.where()}" if failure.where() else ""
+        if any(map(failure.repeats, self._printed)):
+            print_plain(self.console, f"failed{location}, with the same error as above", "red")
+            return
+        self._printed.append(failure)
+        print_plain(self.console, f"failed{location}: {failure.message}", "red")
+        if failure.details:
+            print_plain(self.console, failure.details)
+        if failure.excerpt is not None and not failure.secondary:
+            print_plain(self.console, f"whole traceback: {entry.directory / 'run.json'}", "dim")
 
 
 def print_warnings(console: Console, warnings: list[str]) -> None:

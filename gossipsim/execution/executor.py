@@ -10,6 +10,7 @@ from typing import Any, Protocol, cast
 
 from gossipsim.builder import Parts, build_components
 from gossipsim.builder.devices import explain_memory_errors
+from gossipsim.builder.fingerprints import TRIAL_STEPS, warn_about_failed_trials
 from gossipsim.builder.inputs import record_inputs
 from gossipsim.config import RunSpec
 from gossipsim.config.runs import get_class_attribute
@@ -180,6 +181,25 @@ class FailureCollector(Observer):
     def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
         if failure is not None:
             self.by_directory[entry.directory] = failure
+
+
+class FailedTrialReporter(Observer):
+    """Warns about failed trial steps once a run has got further. Most such runs fail, and show the error themselves."""
+
+    def __init__(self, warn: Callable[[list[str]], None]) -> None:
+        self._warn = warn
+
+    def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None:
+        if message["step"] >= TRIAL_STEPS:
+            self._report(entry)
+
+    def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
+        if failure is None:
+            self._report(entry)
+
+    def _report(self, entry: RunEntry) -> None:
+        if warnings := warn_about_failed_trials([entry.fingerprint or {}]):
+            self._warn(warnings)
 
 
 class TotalStepsWriter(Observer):

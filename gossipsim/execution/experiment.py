@@ -11,7 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from gossipsim.builder.fingerprints import Fingerprint, take_fingerprints, warn_about_trials
+from gossipsim.builder.fingerprints import Fingerprint, take_fingerprints, warn_about_failed_trials, warn_about_trials
 from gossipsim.builder.inputs import explain_changed_inputs
 from gossipsim.compat.keys import use_digest_forms, use_recorded_keys
 from gossipsim.compat.revisions import examine_stored_runs, warn_about_other_seeds
@@ -301,7 +301,7 @@ class Experiment:
         """Names what has changed since the same runs were last executed: files, modules, or what these build."""
         return describe_changes(self.plan, [entry.run for entry in pending], self.directory)
 
-    def warnings(self) -> list[str]:
+    def warnings(self, *, failed_trials: bool = True) -> list[str]:
         """Warnings about results with changed files or without a manifest, and about runs that cannot be continued."""
         results = {entry: texts for entry in self.entries if (texts := entry.list_differences()) is not None}
         changed = [f"{entry.directory}: {', '.join(texts)}" for entry, texts in results.items() if texts]
@@ -311,6 +311,8 @@ class Experiment:
             lines.append(f"{len(changed) - MAX_LISTED} more results have changed files")
         if unsealed := sum(not has_manifest(entry.directory) for entry in results):
             lines.append(f"{unsealed} of {len(results)} results have no {MANIFEST} and could not be verified")
+        if failed_trials:
+            lines += warn_about_failed_trials(self.plan.fingerprints.values())
         lines += self._fingerprint_warnings()
         lines += warn_about_other_seeds(self.plan, self._assignment.others)
         return lines + self._shorter_runs.warnings()

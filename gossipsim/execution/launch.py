@@ -26,6 +26,7 @@ from gossipsim.execution.python_calls import (
     check_execution_options,
     choose_trackers,
     convert_containers,
+    hide_own_frames,
     render_errors,
     render_in_python,
 )
@@ -51,6 +52,7 @@ Planned = tuple["Plan", list["Issue"]]
 """The result of :func:`make_plan`: the plan, and warnings."""
 
 
+@hide_own_frames
 def run(
     config: str | Path | Mapping[str, Any],
     *,
@@ -547,12 +549,12 @@ def _execute_pending(
     from gossipsim.builder.probe import list_jobs
     from gossipsim.execution.code_folder import store_code
     from gossipsim.execution.display import Display, print_warnings
-    from gossipsim.execution.executor import FailureCollector, ObserverGroup, TotalStepsWriter
+    from gossipsim.execution.executor import FailedTrialReporter, FailureCollector, ObserverGroup, TotalStepsWriter
     from gossipsim.execution.experiment import Experiment
     from gossipsim.execution.header import print_header
     from gossipsim.execution.trackers import Tracking
 
-    warnings.add(experiment.warnings())
+    warnings.add(experiment.warnings(failed_trials=False))
     if pending or not experiment.plan.has_next_stage:
         print_header(console, experiment, pending, executor.count, new=options.new or options.reuse)
     if console.quiet and options.reuse and (changes := experiment.describe_changes(pending)):
@@ -566,7 +568,8 @@ def _execute_pending(
             Tracking(options.track, experiment, lambda text: print_warnings(console, [text])) as tracking,
         ):
             find_more = None if ahead is None else partial(ahead.find_runs, experiment, display)
-            executor.execute(pending, ObserverGroup(display, failures, TotalStepsWriter(), tracking), find_more)
+            observer = ObserverGroup(display, failures, FailedTrialReporter(warnings.add), TotalStepsWriter(), tracking)
+            executor.execute(pending, observer, find_more)
         if pending:
             store_code(experiment.plan, experiment.directory)  # with the modules that the runs have imported
         finished = True

@@ -28,6 +28,7 @@ from gossipsim.execution.executor import (
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.given import is_instance
 from gossipsim.mixing import compile_kernels
+from gossipsim.spec.user_frames import join_frames
 from gossipsim.utils.containers import group_by
 from gossipsim.world import (
     Failure,
@@ -377,10 +378,9 @@ def pack_exception(error: BaseException) -> dict[str, Any]:
 
 
 def unpack_exception(packed: dict[str, Any] | None, failure: Failure) -> BaseException:
-    """A copy of the exception of a failure, with its traceback as a note. A RuntimeError if there was none."""
+    """A copy of the exception of a failure, with the user's frames as a note. A RuntimeError if there was none."""
     error = RuntimeError(failure.message) if packed is None else _rebuild_exception(packed, failure.message)
-    if failure.traceback:
-        error.add_note(f"\nIt was raised in another process ({failure.where()}):\n{failure.traceback.rstrip()}")
+    error.add_note(join_frames(f"It was raised in another process ({failure.where()}).", failure.details))
     return error
 
 

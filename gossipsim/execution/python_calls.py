@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
+import functools
 import re
-import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from pathlib import Path
-from typing import TYPE_CHECKING, SupportsIndex, TypeVar
+from typing import TYPE_CHECKING, ParamSpec, SupportsIndex, TypeVar
 
 from gossipsim.execution.options import parse_track
 from gossipsim.execution.terminal import is_main_process
-from gossipsim.spec.imports import is_library
 from gossipsim.spec.plain import to_plain
+from gossipsim.spec.user_frames import find_user_exception, format_user_frames, select_user_frames
 
 if TYPE_CHECKING:
     from gossipsim.config import Issue
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -65,18 +65,22 @@ def check_execution_options(processes: object, jobs: object, on_error: object) -
 def render_errors(render: Callable[[Issue], Issue], on_error: str) -> Iterator[None]:
     """Puts a ConfigError into the caller's terms.
 
-    If the user's code has failed in the checks, its exception is the cause of the error. With `on_error="raise"` it is
-    raised itself, as if it had happened in a run.
+    If the user's code has failed in the checks, its exception is the cause of the error, with only the user's frames.
+    With `on_error="raise"` it is raised itself with all frames, as if it had happened in a run.
     """
     from gossipsim.config import ConfigError
 
     try:
         yield
     except ConfigError as error:
-        rendered = ConfigError([render(issue) for issue in error.issues])
-        cause = _find_users_exception(error)
-        if cause is None or on_error != "raise":
-            raise rendered from cause
+        cause = find_user_exception(error.__cause__)
+        shown = format_user_frames(cause)  # Python prints the cause itself
+        issues = [replace(issue, frames="") if issue.frames == shown else issue for issue in error.issues]
+        rendered = ConfigError(list(map(render, issues)))
+        if cause is None:
+            raise rendered from None
+        if on_error != "raise":
+            raise rendered from cause.with_traceback(select_user_frames(cause))
         cause.add_note(f"gossipsim was checking the arguments before the run: {rendered}")
         context = cause.__context__
         try:
@@ -85,15 +89,20 @@ def render_errors(render: Callable[[Issue], Issue], on_error: str) -> Iterator[N
             cause.__context__ = context  # Python has replaced it by the ConfigError
 
 
-def _find_users_exception(error: BaseException) -> BaseException | None:
-    """The first of the causes of an error that has passed through the user's own code."""
-    cause = error.__cause__
-    while cause is not None:
-        files = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(cause.__traceback__)]
-        if not all(file.startswith("<frozen ") or is_library(Path(file)) for file in files):
-            return cause
-        cause = cause.__cause__
-    return None
+def hide_own_frames(function: Callable[P, T]) -> Callable[P, T]:
+    """Decorator: the traceback of a ConfigError ends at the call, since gossipsim's frames do not explain it."""
+
+    @functools.wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        from gossipsim.config import ConfigError
+
+        try:
+            return function(*args, **kwargs)
+        except ConfigError as error:
+            error.__traceback__ = None
+            raise
+
+    return call
 
 
 # The vocabulary of messages. Single words are only replaced within gossipsim's own phrases, because a message may quote

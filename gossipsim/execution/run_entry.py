@@ -185,6 +185,7 @@ class RunEntry:
         if failure is not None:
             error = {name: getattr(failure, name) for name in ("message", "node", "rank", "traceback")}
         fingerprint = dict(self.fingerprint or {})
+        fingerprint.pop("frames", None)  # results are shared, and these have the user's paths
         if self.changes is not None and self.changes.corrections:  # readers cannot detect what the earlier runs lack
             fingerprint["corrections"] = self.changes.corrections
         record = {

@@ -25,6 +25,7 @@ from gossipsim.config.runs import hash_json, to_canonical_json
 from gossipsim.execution.executor import (
     FindMore,
     Observer,
+    ObserverGroup,
     begin_run,
     end_run,
     find_only_node,
@@ -36,6 +37,7 @@ from gossipsim.execution.executor import (
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.results import MANIFEST, RESULT_FILES, CannotWrite, Results, load, wrap_write_errors
 from gossipsim.results.files import INPUTS
+from gossipsim.spec.user_frames import select_user_frames
 from gossipsim.world import (
     Failure,
     PeerLost,
@@ -72,6 +74,7 @@ class TorchrunExecutor:
 
     SECONDS_FOR_FIRST_REPORT = 5.0
     SECONDS_FOR_OTHER_REPORTS = 1.0
+    SECONDS_FOR_EQUAL_REPORTS = 0.3
 
     def __init__(self, job: TorchrunJob) -> None:
         self.transport, self.rank, self._failures = job.transport, job.transport.rank, job.failures
@@ -162,16 +165,24 @@ class TorchrunExecutor:
     def _fail_job(self, entry: RunEntry, observer: Observer, error: BaseException, request: StopRequest) -> NoReturn:
         """Records a failure and ends the job."""
         failure = Failure.of(error, self.rank)
+        self._failures.post(failure)
         if isinstance(error, PeerLost):
-            self._failures.post(failure)
             self._report_loss(entry, observer, error, request)
         else:
-            report_to_torchrun(error)  # before writing files, which may fail on a full disk
-            end_run(entry, observer, "failed", self._locate_cause(failure, entry))
-            self._failures.post(failure)
+            # Before writing files, which may fail on a full disk. torchrun prints this traceback, too.
+            report_to_torchrun(error.with_traceback(select_user_frames(error)))
+            informed = ObserverGroup() if self._is_printed_elsewhere(failure) else observer
+            end_run(entry, informed, "failed", self._locate_cause(failure, entry))
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(1)
+
+    def _is_printed_elsewhere(self, failure: Failure) -> bool:
+        """Whether a lower rank with the same terminal has the same error. Most bugs hit all ranks in the same step."""
+        if self.rank == 0:
+            return False
+        time.sleep(self.SECONDS_FOR_EQUAL_REPORTS)
+        return any(rank < self.rank and shares_torchrun_agent(rank) for rank in self._failures.list_ranks_with(failure))
 
     def _report_loss(self, entry: RunEntry, observer: Observer, lost: PeerLost, request: StopRequest) -> None:
         """Reports the failure that has led to the loss of a peer. The rank that failed first gets to report first.

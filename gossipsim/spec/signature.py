@@ -26,6 +26,7 @@ from gossipsim.spec.plain import to_plain
 from gossipsim.spec.short_names import expand_param_name
 from gossipsim.spec.text import Path, describe_value, did_you_mean
 from gossipsim.spec.trust import has_prefix, iter_defining_paths
+from gossipsim.spec.user_frames import TracedMessage
 
 Problem = tuple[Path, str]
 
@@ -75,7 +76,7 @@ def _find_target_problems(
     try:
         target = locate(path)
     except LocateError as error:
-        return [(("class",), str(error))]
+        return [(("class",), TracedMessage.of(error))]
     if not callable(target):
         return [(("class",), f"'{path}' is a {type(target).__name__}; a class or a function is needed")]
     problems: list[Problem] = []

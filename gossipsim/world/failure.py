@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from torch.distributed.distributed_c10d import Store
 
+from gossipsim.spec.user_frames import format_user_frames, join_frames
 from gossipsim.utils.write_errors import CannotWrite
 from gossipsim.world.transport import PeerLost
 
@@ -45,7 +46,8 @@ class Failure:
         message: The error in one line.
         rank: The rank that failed.
         node: The node whose computation raised the error, if it can be attributed to one.
-        traceback: The traceback, if it helps.
+        traceback: The whole traceback, if it helps.
+        excerpt: For an exception, the further lines of its message and the user's frames.
         secondary: Whether the failure is the loss of a peer, which is the consequence of another failure.
         peer: The lost rank, if known.
     """
@@ -56,6 +58,7 @@ class Failure:
     traceback: str | None = None
     secondary: bool = False
     peer: int | None = None
+    excerpt: str | None = None
 
     @classmethod
     def of(cls, error: BaseException, rank: int | None = None) -> Failure:
@@ -64,7 +67,8 @@ class Failure:
         Failed writes have no traceback: they are not programming errors, and the message suffices.
         """
         is_disk_error = isinstance(error, CannotWrite)
-        line = f"{type(error).__name__}: {_get_first_line(error)}".rstrip(": ")
+        first_line, _, further_lines = _read_message(error).partition("\n")
+        line = f"{type(error).__name__}: {first_line}".rstrip(": ")
         return cls(
             message=str(error) if is_disk_error else add_device_remedy(line),
             rank=rank,
@@ -72,7 +76,19 @@ class Failure:
             traceback=None if is_disk_error else "".join(traceback.format_exception(error)),
             secondary=isinstance(error, PeerLost),
             peer=getattr(error, "peer", None),
+            excerpt=None if is_disk_error else join_frames(further_lines, format_user_frames(error)).strip("\n"),
         )
+
+    @property
+    def details(self) -> str:
+        """The lines to show below the message. For a crash or a hang, they are the whole stack."""
+        if self.secondary:
+            return ""
+        return (self.traceback or "").rstrip() if self.excerpt is None else self.excerpt
+
+    def repeats(self, other: Failure) -> bool:
+        """Whether it is the same error, on any node."""
+        return (self.message, self.excerpt) == (other.message, other.excerpt)
 
     def where(self) -> str:
         """The location, such as `node 3, rank 1`."""
@@ -80,12 +96,11 @@ class Failure:
         return ", ".join(parts)
 
 
-def _get_first_line(error: BaseException) -> str:
+def _read_message(error: BaseException) -> str:
     try:
-        text = str(error)
+        return str(error).strip()
     except Exception as problem:  # from a custom exception class
         return f"no error message ({type(problem).__name__} in __str__)"
-    return next((line for line in text.splitlines() if line.strip()), "")
 
 
 class FailureBoard:
@@ -102,6 +117,11 @@ class FailureBoard:
     def post(self, failure: Failure) -> None:
         """Posts the failure of this rank."""
         self._synchronize(json.dumps(vars(failure)) + "\n")
+
+    def list_ranks_with(self, failure: Failure) -> list[int]:
+        """The ranks that have posted the same error."""
+        self._synchronize()
+        return [posted.rank for posted in self._posted if posted.rank is not None and posted.repeats(failure)]
 
     def find_cause(self, own: Failure, patience: float = 0.0) -> Failure:
         """The failure that has led to this rank's own; see :func:`select_cause`.

@@ -186,7 +186,7 @@ class Ranks:
         stuck = self._processes[first.peer].pid
         assert stuck is not None
         request_trace(stuck)
-        return replace(first, rank=first.peer, node=None, traceback=self._traces.read(), secondary=False)
+        return replace(first, rank=first.peer, node=None, traceback=self._traces.read(), excerpt=None, secondary=False)
 
     def _read_messages(self, rank: int) -> list[dict[str, Any]]:
         messages = []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, NoReturn
@@ -72,7 +72,7 @@ EXIT_DELAY = 5.0
 
 def exit_with_error(message: str) -> NoReturn:
     """Prints an error on stderr and exits with the code for bad usage."""
-    raise typer.Exit(report_errors(message.split("\n")))
+    raise typer.Exit(report_errors(message))
 
 
 @contextmanager
@@ -84,11 +84,11 @@ def exit_on_error(*kinds: type[Exception]) -> Iterator[None]:
         exit_with_error(str(error))
 
 
-def report_errors(errors: Iterable[str]) -> int:
-    """Prints one line per error, on one rank per machine. Returns the exit code for bad usage."""
+def report_errors(errors: str) -> int:
+    """Prints the lines of errors, on one rank per machine. Returns the exit code for bad usage."""
     if is_main_process() or os.environ.get("LOCAL_RANK") == "0":  # a file can be missing on one machine only
         prefix = "" if is_main_process() else f"rank {os.environ['RANK']}: "
-        for line in errors:
+        for line in errors.split("\n") if errors else ():
             typer.echo(prefix + make_printable(line), err=True)
     else:
         time.sleep(EXIT_DELAY)  # torchrun ends rank 0 as soon as another rank exits

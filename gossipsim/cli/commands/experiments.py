@@ -137,7 +137,7 @@ def run_experiment(options: Options) -> int:
         with nullcontext() if is_under_torchrun() else _sigterm_as_ctrl_c():
             results = launch(options, console, everywhere=False)
     except ConfigError as error:
-        return report_errors(error.errors)
+        return report_errors(str(error))
     except CannotWrite as error:
         print_error(str(error))
         return FAILED
@@ -176,7 +176,7 @@ def preview_runs(options: Options, form: Literal["text", "json"]) -> int:
 
         experiment, pending = find_pending_runs(plan, options)
     except ConfigError as error:
-        return report_errors(error.errors)
+        return report_errors(str(error))
     console = make_console(quiet=not is_main_process())
     warnings = [*map(str, issues), *experiment.warnings()]
     if form == "json":
