@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossipsim.config import ConfigError, graphs
+from gossipsim.config import ConfigError, Issue, graphs
 from gossipsim.config.choices import Sweep, Tune, expand_inner_sweeps, find_choices, sweep_to_grid, unfold
 from gossipsim.config.models import ONLY_METHODS_ARE_TUNED
-from gossipsim.config.sweep import is_spec_path
+from gossipsim.config.sweep import GRID_REMEDY, is_spec_path
 from gossipsim.given import constant_to_spec, find_object_paths, is_instance, object_to_spec
 from gossipsim.spec import is_spec
 from gossipsim.spec.plain import to_plain
@@ -64,8 +64,10 @@ def tune(*values: Any) -> Tune[Any]:
 
 
 def refuse_misplaced_choices(arguments: Mapping[str, object]) -> None:
-    """Raises an error for candidates of a whole argument, and for choices that an object has received as values."""
+    """Refuses lists of parts, candidates of a whole argument, and choices that an object has received as values."""
     for argument, passed in arguments.items():
+        if isinstance(passed, list) and _is_list_of_parts(argument, passed):
+            raise ConfigError([Issue((argument,), f"expected one {argument}, got a list{GRID_REMEDY}")])
         for value, _ in map(split_name, expand_sweep(passed)):
             if isinstance(value, Tune) and argument not in ("lr", "step_size"):
                 raise ConfigError([f"{argument}: {ONLY_METHODS_ARE_TUNED}"])
@@ -75,6 +77,13 @@ def refuse_misplaced_choices(arguments: Mapping[str, object]) -> None:
                 if isinstance(part, Sweep | Tune):
                     remedy = f"pass functools.partial({type(value).__name__}, {name}={part!r})"
                     raise ConfigError([f"{argument}: an object has one value of {name}; {remedy}"])
+
+
+def _is_list_of_parts(argument: str, values: list[Any]) -> bool:
+    """Whether a list would be mistaken for one part. A partition can be a list, but only of indices."""
+    if argument == "partition":
+        return any(callable(value) or isinstance(value, str) for value in values)
+    return argument in ("model", "optimizer")
 
 
 class Grid(dict[str, Any]):

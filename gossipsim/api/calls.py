@@ -35,8 +35,9 @@ from gossipsim.config import ConfigError, Issue
 from gossipsim.config.choices import Sweep, expand_inner_sweeps, unfold
 from gossipsim.config.graphs import list_node_counts
 from gossipsim.config.json_source import to_json
-from gossipsim.config.models import SECTION_ADAPTERS, find_shape_errors
+from gossipsim.config.models import SECTION_ADAPTERS, find_full_path, find_shape_errors
 from gossipsim.config.plan import MAX_RUNS, describe_too_many_runs
+from gossipsim.config.sweep import add_grid_remedy
 from gossipsim.execution.launch import launch
 from gossipsim.execution.options import Options
 from gossipsim.execution.python_calls import (
@@ -132,9 +133,7 @@ def takes_shared_options(function: Callable[P, Results]) -> Callable[P, Results]
     @hide_own_frames
     @functools.wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> Results:
-        if unknown := [name for name in kwargs if name not in signature.parameters]:
-            hint = did_you_mean(unknown[0], signature.parameters)
-            raise TypeError(f"{function.__name__}() got an unexpected keyword argument {unknown[0]!r}{hint}")
+        _check_argument_names(function.__name__, signature, len(args), kwargs)
         positional = convert_containers(dict(zip(signature.parameters, args, strict=False)))
         return function(*positional.values(), *args[len(positional) :], **convert_containers(kwargs))  # type: ignore[arg-type]
 
@@ -144,6 +143,21 @@ def takes_shared_options(function: Callable[P, Results]) -> Callable[P, Results]
     call.__annotations__ = {name: hint for name, hint in function.__annotations__.items() if name != "options"}
     call.__annotations__ |= get_type_hints(SharedOptions)
     return call
+
+
+def _check_argument_names(function: str, signature: inspect.Signature, positional: int, names: Iterable[str]) -> None:
+    """Raises Python's TypeError for a call that does not fit a signature, with the remedy."""
+    leading = [name for name, param in signature.parameters.items() if param.kind is param.POSITIONAL_OR_KEYWORD]
+    if positional > len(leading):
+        remedy = "; inputs and targets are one argument: (X, y)" if "train" in leading else ""
+        raise TypeError(f"{function}() takes only {' and '.join(leading)} by position, the others by keyword{remedy}")
+    for name in names:
+        if name in signature.parameters:
+            continue
+        hint = did_you_mean(name, signature.parameters)
+        if (path := find_full_path(name)) and ".params." in path:
+            hint = f'; it is a parameter of the {path.partition(".")[0]}: pass overrides={{"{path}": ...}}'
+        raise TypeError(f"{function}() got an unexpected keyword argument {name!r}{hint}")
 
 
 class Call:
@@ -181,7 +195,7 @@ class Call:
         for count in counts:
             if not (isinstance(count, str) and count.startswith("=")):  # a formula of other swept values
                 network = {"nodes": to_json(count, (), [])}
-                for path, message in find_shape_errors(SECTION_ADAPTERS["network"], network):
+                for path, message in add_grid_remedy(find_shape_errors(SECTION_ADAPTERS["network"], network)):
                     raise ConfigError([Issue(("network", *path), message)])
 
     def list_node_counts(self) -> list[int]:

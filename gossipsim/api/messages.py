@@ -27,6 +27,7 @@ ARGUMENTS: Arguments = {
 _KEY_PHRASES: Phrases = {
     r"gossipsim\.(tasks\.DatasetTask|tasks\.FunctionTask|trainers\.SupervisedTrainer): ": "",
     r"gossipsim\.config\.graphs\.convert_weights\S*": "the matrix",
+    r'list them in "grid"': "pass gs.sweep(a, b, ...) instead of a list",
     r'"every": ': "schedule_every=",
     r'\b(add|set|write|or) "(\w+)": ': r"\1 \2=",
     r"(?<![\w.])network\.weights\b": "mixing",

@@ -165,6 +165,7 @@ def try_model(
     num_outputs, class_dim, is_normalized = None, None, False
     for name, (inputs, targets) in sets.items():
         samples = _pick_probe_indices(inputs, targets, train_indices if name == "train" else torch.arange(len(inputs)))
+        output = None
         try:
             with torch.no_grad():
                 output = (model if name == "train" else model.eval())(inputs[samples])
@@ -175,7 +176,7 @@ def try_model(
         except Exception as error:
             set_note = "" if name == "train" else f" of the {name} set"
             reason = f"{type(error).__name__}: {format_error_line(error).rstrip('.')}"
-            hint = _format_numbering_hint(targets, task.num_classes or 0)
+            hint = _format_numbering_hint(targets, task.num_classes or 0, output)
             raise ValueError(f"with inputs {tuple(inputs[samples].shape)}{set_note}: {reason}{hint}") from error
         if name == "train" and isinstance(output, Tensor) and output.dim() == 2:
             num_outputs = output.shape[1]
@@ -263,7 +264,7 @@ def _is_integer_tensor(values: Values) -> bool:
     return values.numel() > 0 and not is_other
 
 
-def _format_numbering_hint(targets: Values, classes: int) -> str:
+def _format_numbering_hint(targets: Values, classes: int, output: object) -> str:
     """Hint for classes that are not numbered 0, 1, ...; empty if they are."""
     if isinstance(targets, Column) or not _is_integer_tensor(targets) or classes < 2:
         return ""
@@ -271,9 +272,14 @@ def _format_numbering_hint(targets: Values, classes: int) -> str:
     if not len(labels):
         return ""
     low, high = int(labels.min()), int(labels.max())
+    remedy = "number them so, or set num_classes"
+    if isinstance(output, Tensor) and output.dim() == 2 and 1 < output.shape[1] < classes:
+        classes = output.shape[1]
+        remedy = f"number them so, or give the model {high + 1} outputs"
     if low >= 0 and high < classes:
         return ""
-    remedy = f"subtract {low}" if low > 0 and high - low < classes else "number them so, or set num_classes"
+    if low > 0 and high - low < classes:
+        remedy = f"subtract {low}"
     return (
         f"; the targets go from {low} to {high}, and {classes} classes are numbered from 0 to {classes - 1}: {remedy}"
     )

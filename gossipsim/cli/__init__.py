@@ -5,9 +5,10 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable
 from importlib.metadata import version
-from typing import Annotated, TextIO
+from typing import Annotated, Any, TextIO
 
 import typer
+from typer.core import TyperCommand
 
 from gossipsim.cli.commands.checks import bench, check, replay, reproduce
 from gossipsim.cli.commands.experiments import plan, run, slurm, watch
@@ -39,6 +40,19 @@ def common(
     """Options of the program itself."""
 
 
+class _Command(TyperCommand):
+    """A command that names `--set` as the remedy for an unknown option, if it has that."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except Exception as error:
+            usage: Any = error  # newer versions of typer have private copies of the classes of click
+            if type(error).__name__ == "NoSuchOption" and any("--set" in param.opts for param in self.params):
+                usage.message += ". A setting is changed by its path, as in --set network.nodes=16"
+            raise
+
+
 PANELS: dict[str, tuple[Callable[..., None], ...]] = {
     "Experiments": (run, plan, watch, slurm),
     "Results": (report, table, export, compare, cite, animate),
@@ -50,7 +64,7 @@ for panel, members in PANELS.items():
     for command in members:
         # The options after the script of a replay are the script's own.
         settings = {"allow_interspersed_args": command is not replay}
-        app.command(rich_help_panel=panel, context_settings=settings)(exit_on_interrupt(command))
+        app.command(cls=_Command, rich_help_panel=panel, context_settings=settings)(exit_on_interrupt(command))
 
 
 def main() -> None:

@@ -83,6 +83,8 @@ def _read_experiment_file(path: str) -> Source:
             )
         hint = suggest_path(path) or did_you_mean(FilePath(path).stem, list_builtin_experiments())
         raise ConfigError([f"{format_path(path)}: no such file: looked for {os.path.abspath(path)}{hint}"])
+    if path.endswith(".py"):
+        raise ConfigError([f"{format_path(path)}: is a script; run it with python, or give the experiment's JSON file"])
     return read_json(path, format_path(path))
 
 

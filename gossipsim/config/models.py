@@ -27,8 +27,10 @@ from pydantic import (
 from pydantic_core import CoreSchema, PydanticCustomError
 
 from gossipsim.config.faults import Fault
-from gossipsim.spec import Path, describe_value, did_you_mean, is_text
+from gossipsim.spec import Path, describe_value, is_text
 from gossipsim.spec.formulas import is_formula, is_single_formula
+from gossipsim.spec.kinds import KINDS
+from gossipsim.spec.signature import read_hints, suggest_key
 from gossipsim.spec.text import MAX_NAME_LENGTH
 
 DEFAULT_TRAINER = "gossipsim.trainers.SupervisedTrainer"
@@ -607,7 +609,10 @@ def _reword_error(adapter: TypeAdapter[Any], path: Path, details: Any) -> tuple[
         return path, ONLY_METHODS_ARE_TUNED
     if error_type == "extra_forbidden":
         keys = _list_allowed_keys(adapter, path[:-1])
-        return path, f"unknown key{did_you_mean(str(path[-1]), keys)}; allowed: {', '.join(keys)}"
+        hint = suggest_key(str(path[-1]), keys)
+        if adapter is EXPERIMENT_ADAPTER and len(path) == 1:
+            hint = suggest_full_path(str(path[0])) or hint
+        return path, f"unknown key{hint}; allowed: {', '.join(keys)}"
     if error_type in _EXPECTED_TYPES:
         return path, f"expected {_EXPECTED_TYPES[error_type]}, got {describe_value(value)}"
     bounds = {"greater_than_equal": ("ge", ">="), "greater_than": ("gt", ">"), "less_than_equal": ("le", "<=")}
@@ -624,6 +629,26 @@ def _reword_error(adapter: TypeAdapter[Any], path: Path, details: Any) -> tuple[
     if error_type in ("zip", "seeds", "gate", "claim", "figure", "selection", "fault"):
         return path, details["msg"]
     return path, f"{details['msg']}, got {describe_value(value)}"
+
+
+def find_full_path(name: str) -> str | None:
+    """The path of a key without its section, such as ``epochs`` or ``lr``, among those of the default parts."""
+    if name in NetworkConfig.model_fields:
+        return f"network.{name}"
+    for section, path in (
+        ("trainer", DEFAULT_TRAINER),
+        ("optimizer", "torch.optim.SGD"),
+        ("strategy", DEFAULT_STRATEGY),
+    ):
+        if name in read_hints(path, KINDS[section].leading):
+            return f"{section}.params.{name}"
+    return None
+
+
+def suggest_full_path(name: str) -> str:
+    """The hint with the result of :func:`find_full_path`; empty without one."""
+    path = find_full_path(name)
+    return "" if path is None else f" (did you mean '{path}'?)"
 
 
 def _list_allowed_keys(adapter: TypeAdapter[Any], path: Path) -> list[str]:

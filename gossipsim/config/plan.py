@@ -64,6 +64,7 @@ from gossipsim.config.runs import Plan, RunSpec, Stage, Study, finalize_sections
 from gossipsim.config.sweep import (
     ATTACKS,
     NETWORK_SPECS,
+    add_grid_remedy,
     count_cells,
     expand_section_names,
     fill_defaults,
@@ -272,14 +273,15 @@ class _SectionPlanner:
     def check_spec(self, kind: str, spec: object, origins: Origins, path: Path) -> None:
         key = (kind, to_canonical_json(spec))
         if key not in self.problem_cache:
-            self.problem_cache[key] = find_spec_problems(kind, spec)
+            self.problem_cache[key] = add_grid_remedy(find_spec_problems(kind, spec))
         self.errors.add_all(origins, path, self.problem_cache[key])
 
     def check_keys(self, kind: str, value: object, origins: Origins) -> bool:
         """Checks the keys and types of a section, a task, a model or an optimizer. Returns whether they are valid."""
         key = (f"shape of {kind}", to_canonical_json(value))
         if key not in self.problem_cache:
-            self.problem_cache[key] = find_shape_errors((SECTION_ADAPTERS | COMPONENT_ADAPTERS)[kind], value)
+            problems = find_shape_errors((SECTION_ADAPTERS | COMPONENT_ADAPTERS)[kind], value)
+            self.problem_cache[key] = add_grid_remedy(problems)
         self.errors.add_all(origins, (kind,), self.problem_cache[key])
         return not self.problem_cache[key]
 
@@ -645,7 +647,7 @@ def find_spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
         spec = {"class": spec}
     if not is_checkable(spec):
         return []
-    if spec["class"].isidentifier():  # built-in names have been expanded
+    if spec["class"] and "." not in spec["class"]:  # built-in names have been expanded
         return [(("class",), describe_unknown_name(kind_name, spec["class"]))]
     spec = expand_class_paths(spec)
     target = locate_or_none(spec["class"])

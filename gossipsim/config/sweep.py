@@ -6,7 +6,8 @@ import copy
 import inspect
 import itertools
 import math
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from gossipsim.config.models import (
@@ -18,6 +19,7 @@ from gossipsim.config.models import (
     DEFAULT_WEIGHTS,
     ONE_NODE_TOPOLOGY,
     SECTION_ADAPTERS,
+    suggest_full_path,
 )
 from gossipsim.spec import Path, describe_value, did_you_mean, locate
 from gossipsim.spec.short_names import expand_short_name
@@ -40,6 +42,11 @@ ATTACKS = {
 
 TUNED_STRATEGY = "strategy."
 """Prefix of a candidate's tuned values that belong to its strategy, and not to its optimizer."""
+
+GRID_REMEDY = '; to compare several values, list them in "grid"'
+
+_LIST_FOR_ONE = re.compile(r"expected (?!an object)((?!a list).)*, got \[.+,.+ \(a list\)")
+"""The message for a list of several values where neither a list nor a dict is allowed."""
 
 _SCHEDULE_KEYS = (*SPEC_KEYS, "every")
 _OPTIMIZER_KEYS = (*SPEC_KEYS, "schedule", "clip_grad_norm", "decay_only")
@@ -105,7 +112,7 @@ def find_path_problem(dotted: str, other_keys: tuple[str, ...] = ()) -> str | No
     if first not in allowed:
         if first in ("seed", "seeds"):
             return f"'{first}' cannot be swept; seeds are always crossed: list them in 'seeds'"
-        hint = _suggest_full_path(dotted) or did_you_mean(first, allowed)
+        hint = suggest_full_path(dotted) or did_you_mean(first, allowed)
         return f"unknown key '{first}'{hint}; allowed: {', '.join(allowed)}"
     if first in other_keys:
         return None
@@ -125,14 +132,11 @@ def find_path_problem(dotted: str, other_keys: tuple[str, ...] = ()) -> str | No
     return problem or ("an empty key" if "" in parts else None)
 
 
-def _suggest_full_path(name: str) -> str:
-    """A hint for a key without its section, such as ``epochs`` or ``lr``."""
-    if name in _NETWORK_KEYS:
-        return f" (did you mean 'network.{name}'?)"
-    for section, class_path in (("trainer", DEFAULT_TRAINER), ("optimizer", "torch.optim.SGD")):
-        if name in inspect.signature(locate(class_path)).parameters:
-            return f" (did you mean '{section}.params.{name}'?)"
-    return ""
+def add_grid_remedy(problems: Iterable[tuple[Path, str]]) -> list[tuple[Path, str]]:
+    """The errors of a section, with the remedy for each list that stands in place of a single value."""
+    return [
+        (path, message + GRID_REMEDY if _LIST_FOR_ONE.fullmatch(message) else message) for path, message in problems
+    ]
 
 
 def _find_spec_key_problem(spec: str, rest: tuple[str, ...]) -> str | None:

@@ -124,7 +124,7 @@ _FLAG_PHRASES: Phrases = {
 
 _VALUE_PHRASES: Phrases = {
     r"\btrue or false\b": "True or False",
-    r"^expected an object(?=,)": "expected a dict",
+    r"^expected an object(?=,| or null)": "expected a dict",
     r" is not JSON: use .*": " is not supported here",
     r'(\b(?:expected|or|got|accepts|set \w+ to|one of) |[,;"]:? |\[)(null|true|false)\b': lambda match: (
         match[1] + _LITERALS[match[2]]

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import functools
 import inspect
+import pkgutil
+import re
 from collections.abc import Iterable, Mapping
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -19,6 +21,12 @@ if TYPE_CHECKING:
 
 _FURTHER_MODULES = {"optimizer": ("torch.optim",), "schedule": ("gossipsim.optim", "torch.optim.lr_scheduler")}
 """Modules that are searched besides the package of a kind, whose names come first."""
+
+_MIN_SIMILARITY = 0.75
+"""Misspelled names are above it. Different methods, such as FedAdam and FedAvg with 0.62, are below."""
+
+_MAX_MENTIONS = 2
+"""A word that more descriptions have is not the name of a method."""
 
 
 def expand_short_name(kind: str, spec: Any) -> Any:
@@ -49,18 +57,53 @@ def expand_param_name(name: str, expected: Schema) -> str:
     Args:
         expected: The schema of the param, which tells the set L1 from the regularizer L1.
     """
-    classes = {getattr(member.get("instance"), "__name__", "") for member in expected.get("anyOf", [expected])}
-    kinds = [kind for kind, definition in KINDS.items() if classes.intersection(definition.annotations)]
-    paths = find_builtin_paths(name, kinds) or find_builtin_paths(name)
+    paths = find_builtin_paths(name, list_expected_kinds(expected)) or find_builtin_paths(name)
     return paths[0] if len(paths) == 1 else name
 
 
+def list_expected_kinds(expected: Schema) -> list[str]:
+    """The kinds of parts that a param with this schema takes."""
+    classes = {getattr(member.get("instance"), "__name__", "") for member in expected.get("anyOf", [expected])}
+    return [kind for kind, definition in KINDS.items() if classes.intersection(definition.annotations)]
+
+
 def describe_unknown_name(kind: str, name: str) -> str:
-    """The error message for a name that no built-in part of a kind has."""
+    """The error message for a name that no built-in part of a kind has, with the most specific remedy."""
     problem = f"'{name}' is not the name of {KINDS[kind].noun}"
-    if hint := did_you_mean(name, _list_paths(kind)):
+    paths = _list_paths(kind)
+    if kind == "topology" and name.endswith("_graph") and hasattr(import_module("networkx"), name):
+        return f"{problem}; write 'networkx.{name}'"
+    if hint := did_you_mean(name, paths, similarity=_MIN_SIMILARITY):
         return problem + hint
-    return f"{problem}; your own class needs its module, as in 'my_parts.{name}'"
+    if 0 < len(mentions := _find_mentions(name, paths)) <= _MAX_MENTIONS:
+        return f"{problem}; the manual mentions it under {' and '.join(mentions)}"
+    if name.isidentifier():
+        problem += f"; your own class needs its module, as in 'my_parts.{name}'"
+    return f"{problem}; built in: {', '.join(_list_main_names(kind))}"
+
+
+def _find_mentions(name: str, paths: Mapping[str, str]) -> list[str]:
+    """The classes whose modules describe a published name, as that of DiLoCo describes FedAdam."""
+    mentions = []
+    for short_name, target in _load_parts(paths).items():
+        module = inspect.getmodule(target)
+        if name != name.lower() and re.search(rf"\b{re.escape(name)}\b", getattr(module, "__doc__", None) or ""):
+            mentions.append(short_name)
+    return mentions
+
+
+def _list_main_names(kind: str) -> list[str]:
+    """The names of a kind, without helper functions and without second names of topologies."""
+    if kind == "topology":
+        return list(_list_topology_paths())
+    parts = _load_parts(_list_paths(kind))
+    classes = {name: target for name, target in parts.items() if inspect.isclass(target)}
+    complete = [name for name, cls in classes.items() if not (inspect.isabstract(cls) or vars(cls).get("_is_protocol"))]
+    return [name for name in complete if KINDS[kind].belongs(classes[name])]
+
+
+def _load_parts(paths: Mapping[str, str]) -> dict[str, Any]:
+    return {name: pkgutil.resolve_name(path) for name, path in paths.items()}
 
 
 @functools.cache

@@ -23,7 +23,7 @@ from gossipsim.spec.annotations import (
 )
 from gossipsim.spec.locate import LocateError, locate, locate_or_none
 from gossipsim.spec.plain import to_plain
-from gossipsim.spec.short_names import expand_param_name
+from gossipsim.spec.short_names import describe_unknown_name, expand_param_name, find_builtin_paths, list_expected_kinds
 from gossipsim.spec.text import Path, describe_value, did_you_mean
 from gossipsim.spec.trust import has_prefix, iter_defining_paths
 from gossipsim.spec.user_frames import TracedMessage
@@ -66,8 +66,20 @@ def find_signature_problems(
     params = spec.get("params", {})
     problems = _find_target_problems(spec["class"], params, offered, leading)
     for name, value in params.items():
-        problems += _find_nested_problems(value, ("params", name), inside)
+        unknown = _find_unknown_name(spec["class"], name, value, leading)
+        problems += unknown or _find_nested_problems(value, ("params", name), inside)
     return problems
+
+
+def _find_unknown_name(path: str, param: str, value: object, leading: int) -> list[Problem]:
+    """The error of a nested spec with a short name, if the annotation of its param has a kind of parts."""
+    name = value.get("class") if isinstance(value, Mapping) else None
+    if not isinstance(name, str) or not name.isidentifier():
+        return []
+    kinds = list_expected_kinds(annotation_to_schema(read_hints(path, leading).get(param, Any)))
+    if not kinds or find_builtin_paths(name):
+        return []
+    return [(("params", param, "class"), describe_unknown_name(kinds[0], name))]
 
 
 def _find_target_problems(
@@ -294,10 +306,17 @@ def _count_leading_args(spec: Mapping[str, Any], path: Path) -> int:
     return int(is_optimizer_path(spec["class"]))
 
 
+def suggest_key(key: str, allowed: Collection[str]) -> str:
+    """The hint for an unknown key: the closest allowed one or, in a spec, the place of parameters."""
+    if (hint := did_you_mean(key, allowed)) or "params" not in allowed:
+        return hint
+    return f'; a parameter of the class goes into its params, as in "params": {{"{key}": ...}}'
+
+
 def find_shape_problems(value: Mapping[str, Any], keys: Collection[str] = SPEC_KEYS) -> list[Problem]:
     """The errors in the keys of an object with a "class", as (path, message)."""
     problems: list[Problem] = [
-        ((key,), f"unknown key in a spec{did_you_mean(str(key), keys)}; allowed: {', '.join(keys)}")
+        ((key,), f"unknown key in a spec{suggest_key(str(key), keys)}; allowed: {', '.join(keys)}")
         for key in value
         if key not in keys
     ]

@@ -112,16 +112,21 @@ def describe_value(value: object) -> str:
     return f"{text} ({type_noun})" if type_noun else text
 
 
-def did_you_mean(word: str, candidates: Iterable[str]) -> str:
+def did_you_mean(word: str, candidates: Iterable[str], *, similarity: float = 0.6) -> str:
     """`` (did you mean 'ring'?)`` for the closest candidate, ignoring case; empty if none is close.
 
     >>> did_you_mean("Rnig", ["ring", "star"])
     " (did you mean 'ring'?)"
     >>> did_you_mean("karate", ["ring", "star"])
     ''
+    >>> did_you_mean("learning_rate", ["training_step", "lr"])
+    " (did you mean 'lr'?)"
     """
     by_lower_case: dict[str, str] = {}
     for candidate in candidates:
         by_lower_case.setdefault(candidate.lower(), candidate)
-    matches = difflib.get_close_matches(word.lower(), by_lower_case, n=1)
+    matches = difflib.get_close_matches(word.lower(), by_lower_case, n=1, cutoff=similarity)
+    initials = "".join(part[:1] for part in word.lower().split("_"))
+    if len(initials) > 1 and initials in by_lower_case:
+        matches = [initials]
     return f" (did you mean '{by_lower_case[matches[0]]}'?)" if matches else ""

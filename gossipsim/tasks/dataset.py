@@ -431,6 +431,8 @@ def _check_arguments(
         raise ValueError(f"max_length must be an integer of at least 2, got {max_length!r}")
     if class_dim not in (None, 1, -1):
         raise ValueError(f"class_dim must be 1, -1 or None, got {class_dim}")
+    if loss is not None and not callable(loss):
+        raise ValueError(f"loss must be a function, such as torch.nn.functional.cross_entropy, got {loss!r}")
     if loss is not None and training_step is not None:
         raise ValueError("loss has no effect with training_step, which computes the loss; remove one of them")
 

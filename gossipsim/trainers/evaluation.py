@@ -174,6 +174,7 @@ class Evaluator:
         self._evaluated_ids: list[int] = honest_ids[select_evaluated_nodes(len(honest_ids), plan.local_eval)].tolist()
         self._evaluated_rows = [node - nodes.ids.start for node in self._evaluated_ids if node in nodes.ids]
         self._start_moved = float(getattr(nodes.template_optimizer, "start_moved", 0.0))
+        self._start_collapsed = _has_collapsed(nodes.template, self._start_moved)
         self._model = EvaluationModel(nodes)
 
         # Metrics
@@ -254,6 +255,11 @@ class Evaluator:
         if moved := self._start_moved:
             warnings.append(
                 f"the initial model was infeasible and was projected: its parameters moved by {moved:.3g} (L2 norm)"
+            )
+        if self._start_collapsed:
+            warnings.append(
+                "the projection removed most of the initial model, so the feasible set may be too small to learn in; "
+                'raise its radius, or use "auto*20", which follows the initial norm of each parameter'
             )
         derives_all = getattr(type(self.task), "metrics_fn", None) is LanguageModeling.metrics_fn
         reduces_all = isinstance(self.task, DatasetTask) and self.task.has_only_reduced_metrics
@@ -812,3 +818,12 @@ class ConsensusState:
     def distances(self) -> torch.Tensor:
         """The distances of all nodes to the mean, (N,)."""
         return self._evaluator.distances(self.mean)
+
+
+def _has_collapsed(model: nn.Module, moved: float) -> bool:
+    """Whether a projection has moved a network by more than the norm that is left. Linear models may be that small."""
+    if not moved:
+        return False
+    trainable = [p.detach() for p in model.parameters() if p.requires_grad]
+    is_network = sum(p.dim() > 1 for p in trainable) > 1
+    return is_network and moved > math.hypot(*(float(p.norm()) for p in trainable))
