@@ -46,7 +46,7 @@ def find_running_source(name: str, file: Path) -> ModuleSource:
 def _find_loaded_source(module: ModuleType, file: Path) -> ModuleSource:
     """The source of the last import, reload or patch of a module."""
     spec, source = _imported_sources.get(module, (None, None))
-    if source is None or spec is not module.__spec__:
+    if source is None or spec is not getattr(module, "__spec__", None):
         try:
             source = _read_imported_source(module, file)
         except SyntaxError:  # a reload that fails has replaced the spec, but none of the code
@@ -56,7 +56,7 @@ def _find_loaded_source(module: ModuleType, file: Path) -> ModuleSource:
         stored = load_source(file)
         if stored.content != source.content and _is_patched(module, source, stored):
             source = stored
-    _imported_sources[module] = module.__spec__, source
+    _imported_sources[module] = getattr(module, "__spec__", None), source
     return source
 
 

@@ -31,14 +31,14 @@ def keep_imported_texts() -> None:
             with suppress(OSError):
                 read_first_text(file)
         else:
-            _keep_text(module.__spec__, is_exact=False)
+            _keep_text(getattr(module, "__spec__", None), is_exact=False)  # `python -m pdb` removes that of the script
     if PathFinder in sys.meta_path:
         sys.meta_path.insert(sys.meta_path.index(PathFinder), _TextFinder())
 
 
 def get_imported_text(module: ModuleType) -> ImportedText | None:
     """The text of a module; None if another finder than Python's own has found it."""
-    return getattr(module.__spec__, _ATTRIBUTE, None)
+    return getattr(getattr(module, "__spec__", None), _ATTRIBUTE, None)
 
 
 @cache
