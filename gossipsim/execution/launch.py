@@ -122,7 +122,7 @@ def run(
     with render_errors(render_in_python, on_error):
         results = launch(options, make_console(quiet=not is_main_process()))
     if report and results.report is None:
-        warn(f"the report could not be made; `gossipsim report {results.directory}` shows the reason", stacklevel=2)
+        warn(f"the report could not be made; `gossipsim report {results.directory}` shows the reason", stacklevel=3)
     return results
 
 

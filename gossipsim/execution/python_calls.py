@@ -90,7 +90,7 @@ def render_errors(render: Callable[[Issue], Issue], on_error: str) -> Iterator[N
 
 
 def hide_own_frames(function: Callable[P, T]) -> Callable[P, T]:
-    """Decorator: the traceback of a ConfigError ends at the call, since gossipsim's frames do not explain it."""
+    """Decorator: the traceback of a refusal or an orderly stop ends at the call. gossipsim's frames explain neither."""
 
     @functools.wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -98,8 +98,9 @@ def hide_own_frames(function: Callable[P, T]) -> Callable[P, T]:
 
         try:
             return function(*args, **kwargs)
-        except ConfigError as error:
-            error.__traceback__ = None
+        except (ConfigError, KeyboardInterrupt) as error:
+            if error.args:  # after a plain Ctrl-C, the frames show what took so long
+                error.__traceback__ = None
             raise
 
     return call

@@ -44,7 +44,9 @@ def support_debugger() -> Iterator[None]:
             try:
                 return stop(*args)
             except bdb.BdbQuit:
-                raise (RuntimeError(NO_PROMPT) if is_worker() else KeyboardInterrupt()) from None
+                if is_worker():  # the debugger has read the end of its input
+                    raise RuntimeError(NO_PROMPT) from None
+                raise KeyboardInterrupt("the debugger was quit") from None
 
         return stop_or_interrupt
 

@@ -34,8 +34,8 @@ def check(place: Workplace, content: Config, processes: int, kind: str, message:
     assert time.monotonic() - started < 20
     assert not multiprocessing.active_children()
     assert outcome.code == 1
-    assert outcome.out.count(f"{kind}: {message}\n") == 2, "the end of the traceback, and the line that says where"
-    assert outcome.out.count("Traceback (most recent call last)") == 1
+    assert outcome.out.count(f"{kind}: {message}\n") == 1
+    assert outcome.out.count('  File "') == outcome.out.count('mine.py", line') > 0
     assert "1 run(s) failed; see the error in run.json of each" in outcome.out
     failed = [record for record in place.records() if record["status"] == "failed"]
     assert [record["status"] for record in place.records() if record not in failed].count("complete") >= 1
@@ -54,7 +54,7 @@ def test_strategy_error_fails_the_run(processes: int, node: int | None, rank: in
     content = breaking("raise")
     outcome = place.run(content, processes=processes)
     assert outcome.code == 1
-    assert outcome.out.count("Traceback (most recent call last)") == 1
+    assert outcome.out.count('  File "') == outcome.out.count('mine.py", line') > 0
     failed, complete = sorted(place.records(), key=lambda record: record["status"], reverse=True)
     assert (failed["status"], complete["status"]) == ("failed", "complete")
     error = failed["error"]
@@ -103,7 +103,7 @@ def test_dead_rank_fails_the_run(how: str, processes: int, message: str, place: 
     assert outcome.code == 1
     where = "node 3, rank 3" if processes == 4 else "rank 0"
     assert outcome.out.count(f"failed at {where}: {message}") == 1
-    assert outcome.out.count("Traceback (most recent call last)") == (how in ("sys.exit", "mute"))
+    assert ('mine.py", line' in outcome.out) == (how in ("sys.exit", "mute"))
     failed, complete = sorted(place.records(), key=lambda record: record["status"], reverse=True)
     assert (failed["status"], complete["status"]) == ("failed", "complete")
     assert failed["error"]["message"] == message
