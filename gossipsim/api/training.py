@@ -333,6 +333,9 @@ def _make_task_spec(train: Any, arguments: dict[str, Any]) -> Any:
     arguments = {name: value for name, value in arguments.items() if value is not None}
     if swept := [name for name, value in {"train": train, **arguments}.items() if isinstance(value, Sweep)]:
         raise ConfigError([f"{swept[0]} cannot be a sweep; call train once for each value"])
+    if isinstance(arguments.get("metrics"), list):
+        example = '{"top3": top3}, with functions (output, target); the loss and the accuracy are recorded anyway'
+        raise ConfigError([f"metrics: expected a dict such as {example}"])
     if "tokenizer" in arguments:
         return _make_text_spec(train, arguments)
     if isinstance(train, str) and not Path(train).exists() and (path := expand_short_name("task", train)) != train:

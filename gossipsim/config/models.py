@@ -635,11 +635,8 @@ def find_full_path(name: str) -> str | None:
     """The path of a key without its section, such as ``epochs`` or ``lr``, among those of the default parts."""
     if name in NetworkConfig.model_fields:
         return f"network.{name}"
-    for section, path in (
-        ("trainer", DEFAULT_TRAINER),
-        ("optimizer", "torch.optim.SGD"),
-        ("strategy", DEFAULT_STRATEGY),
-    ):
+    defaults = {"trainer": DEFAULT_TRAINER, "optimizer": "torch.optim.SGD", "strategy": DEFAULT_STRATEGY}
+    for section, path in defaults.items():
         if name in read_hints(path, KINDS[section].leading):
             return f"{section}.params.{name}"
     return None

@@ -80,7 +80,10 @@ def sort_issues(issues: Iterable[Issue]) -> list[Issue]:
         origin = issue.origin or Origin("", is_override=True)
         return origin.is_override, origin.source, origin.line or 0
 
-    return sorted({str(issue): issue for issue in issues}.values(), key=locate)
+    by_text = {str(issue): issue for issue in issues}
+    for text in list(by_text):  # another check may have found the same error without its remedy
+        by_text.pop(text.rpartition("; ")[0], None)
+    return sorted(by_text.values(), key=locate)
 
 
 class ConfigError(Exception):

@@ -20,6 +20,7 @@ from gossipsim.spec import is_spec, locate
 from gossipsim.spec.annotations import Schema, annotation_to_schema
 from gossipsim.spec.build import iter_nested
 from gossipsim.spec.kinds import KINDS
+from gossipsim.spec.short_names import is_base_class
 from gossipsim.spec.signature import read_accepted_params
 from gossipsim.spec.topologies import TOPOLOGIES
 
@@ -384,19 +385,8 @@ def list_builtin_parts(kind: str) -> list[BuiltinPart]:
         members = {
             name: target
             for name in names
-            if inspect.isclass(target := getattr(module, name)) and not _is_base_class(target)
+            if inspect.isclass(target := getattr(module, name)) and not is_base_class(target)
             if definition.problem(target) is None and definition.belongs(target)
         }
     parts = [BuiltinPart(f"{package}.{name}", members[name], kind) for name in sorted(members, key=str.lower)]
     return parts + [BuiltinPart(path, locate(path), kind) for path in _THIRD_PARTY_PARTS.get(kind, ())]
-
-
-def _is_base_class(target: type) -> bool:
-    """Whether a class is a protocol or a base class."""
-    name = f"{target.__module__}.{target.__name__}"
-    bases = {
-        "gossipsim.optim.constrained.ConstrainedOptimizer",
-        "gossipsim.optim.constraints.base.ConstraintSet",
-        "gossipsim.optim.constraints.base.Scaled",
-    }
-    return getattr(target, "_is_protocol", False) or inspect.isabstract(target) or name in bases

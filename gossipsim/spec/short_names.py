@@ -98,8 +98,19 @@ def _list_main_names(kind: str) -> list[str]:
         return list(_list_topology_paths())
     parts = _load_parts(_list_paths(kind))
     classes = {name: target for name, target in parts.items() if inspect.isclass(target)}
-    complete = [name for name, cls in classes.items() if not (inspect.isabstract(cls) or vars(cls).get("_is_protocol"))]
-    return [name for name in complete if KINDS[kind].belongs(classes[name])]
+    return [name for name, cls in classes.items() if KINDS[kind].belongs(cls) and not is_base_class(cls)]
+
+
+def is_base_class(target: type) -> bool:
+    """Whether a class is a protocol or a base class."""
+    name = f"{target.__module__}.{target.__name__}"
+    bases = {
+        "gossipsim.optim.constrained.ConstrainedOptimizer",
+        "gossipsim.optim.constraints.base.ConstraintSet",
+        "gossipsim.optim.constraints.base.Scaled",
+        "torch.optim.optimizer.Optimizer",
+    }
+    return getattr(target, "_is_protocol", False) or inspect.isabstract(target) or name in bases
 
 
 def _load_parts(paths: Mapping[str, str]) -> dict[str, Any]:

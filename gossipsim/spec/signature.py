@@ -73,11 +73,13 @@ def find_signature_problems(
 
 def _find_unknown_name(path: str, param: str, value: object, leading: int) -> list[Problem]:
     """The error of a nested spec with a short name, if the annotation of its param has a kind of parts."""
-    name = value.get("class") if isinstance(value, Mapping) else None
+    name = value.get("class") if isinstance(value, Mapping) else value
     if not isinstance(name, str) or not name.isidentifier():
         return []
-    kinds = list_expected_kinds(annotation_to_schema(read_hints(path, leading).get(param, Any)))
-    if not kinds or find_builtin_paths(name):
+    expected = annotation_to_schema(read_hints(path, leading).get(param, Any))
+    is_name = isinstance(value, Mapping) or (name[0].isupper() and expects_object(expected))
+    kinds = list_expected_kinds(expected)
+    if not is_name or not kinds or find_builtin_paths(name):
         return []
     return [(("params", param, "class"), describe_unknown_name(kinds[0], name))]
 
