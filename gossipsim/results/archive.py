@@ -33,6 +33,7 @@ RUN_FILES = ("run.json", INPUTS, "summary.json", "history.jsonl", "steps.jsonl",
 
 _MEMBER = re.compile(r"(config(_\d+)?|env)\.json|code(_\d+)?(/[^/]+){1,32}")
 _RECORD = re.compile(rf"resolved\.json|runs/([^/]+/){{5}}({'|'.join(map(re.escape, RUN_FILES))})")
+_LITTER = re.compile(r"^__MACOSX/|(^|/)(\.DS_Store|Thumbs\.db|desktop\.ini)$")  # of file managers
 
 _unpacked: dict[str, Path] = {}  # by the digest of the archive
 
@@ -112,8 +113,10 @@ def _remove_folder(folder: Path, owner: int) -> None:
 def _decode_archive(content: bytes) -> dict[str, bytes]:
     files = {}
     with zipfile.ZipFile(io.BytesIO(content)) as archive:
+        if RECORDS not in archive.namelist() and any(name.endswith(f"/{RECORDS}") for name in archive.namelist()):
+            raise ValueError("it was unpacked and zipped again, with a folder around its files; use the original file")
         archive.getinfo(RECORDS)  # other zip files end here
-        members = [member for member in archive.infolist() if not member.is_dir()]
+        members = [member for member in archive.infolist() if not (member.is_dir() or _LITTER.search(member.filename))]
         size = sum(member.file_size for member in members)
         _check_size(size)
         for member in members:

@@ -21,7 +21,7 @@ from gossipsim.config import Figure
 from gossipsim.config.names import shorten_paths
 from gossipsim.config.shipped import RESULTS_PREFIX, find_builtin_results
 from gossipsim.introspection.own_code import iter_class_paths
-from gossipsim.results.archive import unpack_archive
+from gossipsim.results.archive import RECORDS, unpack_archive
 from gossipsim.results.baselines import REAL_COLUMNS
 from gossipsim.results.cells import (
     Cell,
@@ -552,6 +552,11 @@ def resolve_experiment(directory: Path | str) -> Path:
         if not path.is_file():
             raise FileNotFoundError(f"{path}: no such file")
         return unpack_archive(path)
+    if (path / RECORDS).is_file():
+        raise FileNotFoundError(
+            f"{path}: this is an unpacked archive, as Safari makes of a download; give the original .zip file, or zip "
+            "the files in this folder again"
+        )
     marker = path / LAST_USED
     last_used = marker.read_text(errors="replace").strip() if marker.is_file() else None
     experiments = sorted(find_experiments(path), key=lambda experiment: experiment.name == last_used)

@@ -1,6 +1,7 @@
 """Copies of a study for others: the files that tables, figures and comparisons need, without private paths."""
 
 import json
+import shlex
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -17,8 +18,8 @@ _LOCAL_FIELDS = ("import_path", "launcher")
 """Fields of env.json and run.json with folders and the host name."""
 
 
-def write_archive(results: Results, path: Path) -> None:
-    """Writes an experiment as one file, which `gs.load` reads.
+def write_archive(results: Results, path: Path) -> list[str]:
+    """Writes an experiment as one file, which `gs.load` reads. Returns lines that list the code and the command in it.
 
     Raises:
         ValueError: if files of a run have changed, or the study is too large.
@@ -26,7 +27,14 @@ def write_archive(results: Results, path: Path) -> None:
     for run in results.runs:
         if run.doubts:  # an archive has no manifests, so its readers would not be warned
             raise ValueError(f"{run.directory}: {', '.join(run.doubts)}; run the experiment again before the export")
-    write_bytes(path, encode_archive(_collect_records(results) | _collect_code(results.directory)))
+    records = _collect_records(results)
+    code = _collect_code(results.directory)
+    write_bytes(path, encode_archive(records | code))
+    command = json.loads(records.get("env.json", "{}")).get("command") or "none"
+    return [
+        f"code: {', '.join(code) or 'none'}",
+        f"command: {command if isinstance(command, str) else shlex.join(command)}",
+    ]
 
 
 def copy_records(results: Results, folder: Path | None) -> Results:

@@ -173,7 +173,8 @@ def export(
         if output is not None and output.suffix.lower() == ".zip":
             if records != "history":
                 raise ValueError("--records has no effect on an archive; give -o FILE.csv for a table")
-            write_archive(load(directory), output)
+            for line in write_archive(load(directory), output):
+                typer.echo(line)
             typer.echo(f"archive: {output} ({output.stat().st_size / 1000:,.0f} kB)")
         elif output is not None:
             write(load(directory), output, records)
@@ -299,7 +300,7 @@ def _format_row(pair: CellPair, metric: str) -> list[str]:
 
 def cite(
     path: Annotated[
-        Path, typer.Argument(help="Run, experiment or workflow directory, or an experiment file.", metavar="PATH")
+        Path, typer.Argument(help="Run, experiment or workflow directory, archive, or experiment file.", metavar="PATH")
     ],
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:

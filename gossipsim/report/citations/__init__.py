@@ -13,7 +13,7 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
-from gossipsim.config.shipped import find_experiment_file
+from gossipsim.config.shipped import RESULTS_PREFIX, find_experiment_file
 from gossipsim.results import read_json, resolve_experiment
 from gossipsim.results.reading import find_enclosing_experiment
 from gossipsim.spec.build import iter_specs
@@ -145,12 +145,14 @@ def _ignores_graph(strategy: Spec) -> bool:
 
 
 def read_run_specs(path: Path) -> tuple[list[dict[str, Any]], dict[str, str]]:
-    """The runs of a run directory, experiment, workflow or experiment file, and the package versions they used.
+    """The runs of a run, experiment, workflow, archive or experiment file, and the package versions they used.
 
     Raises:
         FileNotFoundError: if the path is none of these.
         ValueError: for a damaged file, or an experiment without a started run.
     """
+    if path.suffix.lower() == ".zip" or str(path).startswith(RESULTS_PREFIX):
+        path = resolve_experiment(path)
     configuration = path if path.exists() else Path(find_experiment_file(str(path)))
     if configuration.is_file():
         from gossipsim.config import plan
