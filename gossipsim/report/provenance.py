@@ -19,12 +19,12 @@ _README = """\
 
 ## How to reproduce
 
-```sh
+{fence}sh
 {command}
-```
+{fence}
 
 - gossipsim {version}; versions and hardware are in `env.json`.
-- Experiment key `{key}`: {key_meaning}
+- Experiment key {key}: {key_meaning}
 
 ## Layout
 
@@ -114,13 +114,15 @@ def write_readme(source: Path | str | Results) -> Path:
     """Writes the README.md of an experiment: how to reproduce it and what its files are."""
     results = load_whole(source)
     provenance = Provenance.of(results)
+    states = count_states(results)
     text = _README.format(
-        title=escape_markdown(results.name) or results.directory.name,
+        title=escape_markdown(results.name or results.directory.name),
         count=format_count(len(results.runs), "run"),
-        states=", ".join(f"{count} {status}" for status, count in count_states(results).items()) or "none planned",
+        states=escape_markdown(", ".join(f"{count} {status}" for status, count in states.items()) or "none planned"),
         command=" ".join(provenance.command.splitlines()),
-        version=provenance.version,
-        key=results.key,
+        fence="`" * max(3, 1 + provenance.command.count("`")),  # no line of the command can end the block
+        version=escape_markdown(provenance.version),
+        key=f"`{results.key}`" if results.key.isalnum() else escape_markdown(results.key),
         key_meaning=_OWN_LOOP_KEY_MEANING if any(run.own_loop for run in results.runs) else _KEY_MEANING,
     )
     path = results.directory / "README.md"

@@ -197,8 +197,9 @@ def format_markdown(table: Table, *, spread: Spread = "std") -> str:
     for line, texts in zip(table.rows, _format_entries(table, spread), strict=True):
         rows.append([*map(escape_markdown, line.labels), *map(_format_markdown_entry, texts, line.numbers)])
     metric = table.pivot_metric
-    title = metric and table.label(metric) + _format_arrow(table, metric)
-    note = replace(table, shared=escape_markdown(table.shared)).note(
+    title = metric and escape_markdown(table.label(metric)) + _format_arrow(table, metric)
+    axes = list(map(escape_markdown, table.column_axes))
+    note = replace(table, shared=escape_markdown(table.shared), column_axes=axes).note(
         best="**Bold**", star=r"\*", spread=SPREADS[spread]
     )
     pipes = "\n".join(f"| {' | '.join(row)} |" for row in rows)

@@ -6,6 +6,7 @@ import re
 import shutil
 import tempfile
 import zipfile
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from typer.testing import CliRunner
 
 import gossipsim as gs
 from gossipsim.cli import app
+from gossipsim.report import write_readme
 from gossipsim.results import archive
 from gossipsim.results.private_paths import hide_paths, hide_paths_in_code
 from tests.helpers import config
@@ -184,3 +186,27 @@ def test_archive_leaves_out_bytecode_and_linked_files(study, tmp_path):
     (code / "link.py").symlink_to(tmp_path / "private.py")
     invoke("export", code.parent, "-o", "study.zip")
     assert [path.name for path in gs.load("study.zip").directory.glob("code_1/*")] == ["a.py"]
+
+
+def test_export_lists_code_and_command_and_cite_reads_the_archive(study):
+    code, command, _ = invoke("export", study.directory, "-o", "study.zip").splitlines()
+    with zipfile.ZipFile("study.zip") as packed:
+        assert code == f"code: {', '.join(name for name in packed.namelist() if name.startswith('code')) or 'none'}"
+    assert command.startswith("command: ")
+    assert invoke("cite", "study.zip") == invoke("cite", study.directory)
+
+
+def test_an_archive_that_was_unpacked_opens_or_says_so(study):
+    invoke("export", study.directory, "-o", "study.zip")
+    shutil.unpack_archive("study.zip", "downloads/study")
+    Path("downloads/study/.DS_Store").write_text("x")
+    assert "unpacked archive" in invoke("table", "downloads/study", code=2)
+    assert "zipped again" in invoke("table", shutil.make_archive("folder", "zip", "downloads"), code=2)
+    assert gs.load(shutil.make_archive("files", "zip", "downloads/study")).table() == study.table()
+
+
+def test_foreign_text_stays_text_in_the_readme(study):
+    invoke("export", study.directory, "-o", "study.zip")
+    loaded = gs.load("study.zip")
+    hostile = replace(loaded, key="`<img src=x>", runs=[replace(run, version="<img src=x>") for run in loaded.runs])
+    assert "<img" not in write_readme(hostile).read_text()
