@@ -23,7 +23,8 @@ from gossipsim.data.sparse import build_dataset, join_rows
 from gossipsim.data.untouched import reading
 from gossipsim.introspection.identity import identify_object
 from gossipsim.utils.streams import has_drawn, seeded
-from gossipsim.world.memory import get_machine_memory, measure_memory_budget
+from gossipsim.world.limits import get_machine_memory
+from gossipsim.world.memory import measure_memory_budget
 
 MAX_MEMORY_SHARE = 0.25
 """Fraction of the machine's memory that the inputs of a data set may take; larger ones are read on demand."""

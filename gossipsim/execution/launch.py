@@ -372,8 +372,8 @@ def _launch_locally(
     from gossipsim.execution.local import LocalExecutor
 
     with _open_experiment(plan, options, warnings) as (experiment, pending):
-        jobs, layout = choose_layout([entry.run for entry in pending], options)
-        executor = LocalExecutor(options.processes, jobs, raises=options.raises)
+        jobs, layout, cores = choose_layout([entry.run for entry in pending], options)
+        executor = LocalExecutor(options.processes, jobs, raises=options.raises, cores=cores)
         is_forked = not all(map(executor.runs_in_process, plan.runs))
         if is_forked and (len(plan.runs) > 1 or executor.count(plan.runs[0]) > _FEW_RANKS):
             # Some engines import it. Once here is faster than in every rank.

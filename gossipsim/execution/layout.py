@@ -1,26 +1,32 @@
-"""Divides the cores between the runs of a command that names neither `--processes` nor `--jobs`.
+"""Divides the cores between runs, as far as `--processes` and `--jobs` leave that open.
 
 The ranks of one run wait for each other, and all of them build and evaluate. So a run per core is fastest, unless there
-are too few runs, one of them is much longer than the others, or their nodes do not fit into memory together.
+are too few runs, one of them is much longer than the others, or their nodes do not fit into memory together. If
+memory is short, some cores stay idle.
 """
 
 from __future__ import annotations
 
-import os
+import resource
+import sys
 from collections.abc import Sequence
-from contextlib import suppress
-from pathlib import Path
+from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from gossipsim.builder.cache import cache_key, select_specs
-from gossipsim.builder.probe import probe
+from gossipsim.builder.dry_run import build_nodes
+from gossipsim.builder.facts import Facts
+from gossipsim.builder.node_config import build_node_config
+from gossipsim.builder.probe import RunObjects, probe
 from gossipsim.config import RunSpec
 from gossipsim.execution.local import find_fork_problem
 from gossipsim.execution.options import Options
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.utils.containers import group_by
-from gossipsim.world import can_fork
-from gossipsim.world.processes import CGROUP, count_cores
+from gossipsim.world import can_fork, single_thread_mode
+from gossipsim.world.isolation import call_isolated
+from gossipsim.world.limits import read_limits
 
 SPEEDUP_EXPONENT = 0.6
 """A run on p ranks is about p^0.6 times as fast. That is 1.5 on two cores: less than for large runs."""
@@ -31,14 +37,8 @@ ROW_COPIES = 15
 PROCESS_BYTES = 256 << 20
 """Memory of a forked rank before it has a model. It shares the libraries and the data with its parent."""
 
-MAX_COUNTED_SAMPLES = 256
-"""Batches above this size count as this size: they occur with small models, whose activations are tiny."""
-
 MEMORY_SHARE = 0.8
 """The share of the available memory that concurrent runs may take."""
-
-MEMINFO = Path("/proc/meminfo")
-OWN_CGROUPS = Path("/proc/self/cgroup")
 
 
 class Demand(NamedTuple):
@@ -61,36 +61,58 @@ class Demand(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """The number of concurrent runs, and a line that says so; None if there was nothing to choose."""
+    """The number of concurrent runs, and a line that says so; None if there was nothing to choose.
+
+    `cores` limits the processes of all runs together, if memory does not allow one per core.
+    """
 
     jobs: int | str
     description: str | None = None
+    cores: int | None = None
 
 
 def choose_layout(runs: Sequence[RunSpec], options: Options) -> Layout:
-    """The layout of the options if they have one, otherwise the fastest one for these runs that fits into memory."""
-    if not options.chooses_layout:
+    """The fastest layout for these runs that fits into memory. Numbers in the options stay as they are."""
+    limits = read_limits()
+    choices = _list_choices(runs, options, limits.cores)
+    if len(choices) <= 1 or any(map(find_fork_problem, runs)) or not can_fork():
         return Layout(options.jobs)
-    cores = count_cores()
-    if min(len(runs), cores) <= 1 or any(map(find_fork_problem, runs)) or not can_fork():
-        return Layout(1)
+    has_choice = options.chooses_layout and len(runs) > 1
     demands = []
     for alike in group_by(runs, lambda run: cache_key(select_specs(run, "model", "trainer"))).values():
         demand = _measure_demand(alike)
         if isinstance(demand, str):
-            return Layout(1, _describe(f"one run at a time, because {demand}"))
+            return Layout(options.jobs, _describe(f"one run at a time, because {demand}") if has_choice else None)
         demands.append(demand)
 
     # A tie goes to fewer runs, which need less memory.
-    by_speed = sorted(range(1, min(len(runs), cores) + 1), key=lambda jobs: _estimate_time(demands, jobs, cores))
-    budget = MEMORY_SHARE * read_available_memory()
-    jobs = next(jobs for jobs in by_speed if jobs == 1 or _estimate_memory(demands, jobs, cores) <= budget)
+    by_speed = sorted(choices, key=lambda choice: (_estimate_time(demands, *choice), choice[0], -choice[1]))
+    budget = MEMORY_SHARE * limits.free_memory
+    jobs, cores = next((each for each in by_speed if _estimate_memory(demands, *each) <= budget), min(choices))
+    is_limited = _estimate_memory(demands, *by_speed[0]) > budget
+    if not (is_limited or has_choice):
+        return Layout(options.jobs)
 
     ranks = max(demand.count_ranks(jobs, cores) for demand in demands)
     concurrent = "one run" if jobs == 1 else f"{jobs} runs"
     processes = "one process" if ranks == 1 else f"up to {ranks} processes"
-    reason = "" if jobs == by_speed[0] else ", because more runs may not fit into memory"
-    return Layout(jobs, _describe(f"{concurrent} at a time, on {processes} each{reason}"))
+    text = f"{concurrent} at a time, on {processes} each"
+    if not is_limited:
+        return Layout(jobs, _describe(text))
+    keeps_auto = options.jobs == "auto" and jobs > 1
+    return Layout("auto" if keeps_auto else jobs, _describe(f"{text}, because more may not fit into memory"), cores)
+
+
+def _list_choices(runs: Sequence[RunSpec], options: Options, cores: int) -> list[tuple[int, int]]:
+    """The pairs of concurrent runs and processes in total that the options allow."""
+    nodes = max((run.network["nodes"] for run in runs), default=1)
+    if options.jobs == "auto":
+        ranks = {"auto": 1, "nodes": nodes}.get(str(options.processes)) or int(options.processes)
+        return [(jobs, jobs * ranks) for jobs in range(1, min(len(runs), cores // ranks) + 1)]
+    if options.processes != "auto" or not runs:
+        return []
+    counts = range(1, min(len(runs), cores) + 1) if options.chooses_layout else [int(options.jobs)]
+    return [(jobs, jobs * ranks) for jobs in counts for ranks in range(1, min(nodes, cores // jobs) + 1)]
 
 
 def _describe(choice: str) -> str:
@@ -114,9 +136,19 @@ def _measure_demand(runs: Sequence[RunSpec]) -> Demand | str:
     samples = config.batch_size or max(facts.shards.sizes)
     work = nodes * objects.trainer.total(facts.epoch_length) * samples * model_bytes
     row_bytes = ROW_COPIES * nodes * facts.optimizer.parameters * facts.optimizer.itemsize
-    # In a ResNet or a transformer, the activations of one sample are about as large as the model.
-    rank_bytes = PROCESS_BYTES + (1 + min(samples, MAX_COUNTED_SAMPLES)) * model_bytes
+    (step_bytes,) = call_isolated([partial(_measure_step_bytes, objects, facts)])
+    rank_bytes = PROCESS_BYTES + (step_bytes or 0)  # if the step fails, the run will say why
     return Demand(len(runs), nodes, work, row_bytes, rank_bytes)
+
+
+def _measure_step_bytes(objects: RunObjects, facts: Facts) -> int:
+    """The memory that one node and its gradient add to a new fork."""
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    with single_thread_mode():
+        nodes, _ = build_nodes(objects, replace(build_node_config(objects, facts), engine="loop"), [0], "cpu")
+        nodes.grad(nodes.X)
+    unit = 1 if sys.platform == "darwin" else 1024
+    return unit * (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)
 
 
 def _estimate_time(demands: Sequence[Demand], jobs: int, cores: int) -> float:
@@ -132,34 +164,3 @@ def _estimate_memory(demands: Sequence[Demand], jobs: int, cores: int) -> int:
     for demand in demands:
         sizes += [demand.row_bytes + demand.count_ranks(jobs, cores) * demand.rank_bytes] * min(demand.runs, jobs)
     return sum(sorted(sizes)[-jobs:])
-
-
-def read_available_memory() -> int:
-    """The bytes that new processes can take, on this machine and within the limits of a container or a cluster job."""
-    available = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2  # if the system does not report it
-    with suppress(OSError, KeyError):
-        available = 1024 * _read_table(MEMINFO)["MemAvailable:"]
-    for folder in _list_memory_cgroups():
-        for limit_file, used_entry in (("memory.max", "anon"), ("memory.limit_in_bytes", "total_rss")):  # v2 and v1
-            with suppress(OSError, KeyError, ValueError):  # another version, or the limit is "max"
-                limit = int((folder / limit_file).read_text())
-                available = min(available, limit - _read_table(folder / "memory.stat")[used_entry])
-    return available
-
-
-def _list_memory_cgroups() -> list[Path]:
-    """The folders of this process's control group for memory, and of all groups above it."""
-    folders: list[Path] = []
-    with suppress(OSError):
-        for line in OWN_CGROUPS.read_text().splitlines():
-            _, controllers, path = line.split(":", 2)
-            if controllers in ("", "memory"):
-                own = Path(path.lstrip("/"))
-                folders += [CGROUP / controllers / group for group in (own, *own.parents)]
-    return folders
-
-
-def _read_table(path: Path) -> dict[str, int]:
-    """The first number of each line, by the word before it."""
-    rows = map(str.split, path.read_text().splitlines())
-    return {name: int(value) for name, value, *_ in rows}

@@ -49,7 +49,7 @@ from gossipsim.world import (
 )
 from gossipsim.world.isolation import fork_problems
 from gossipsim.world.launcher import Emit
-from gossipsim.world.processes import count_cores
+from gossipsim.world.limits import count_cores
 from gossipsim.world.transport import Transport
 
 
@@ -64,12 +64,14 @@ class LocalExecutor:
         in_process: Whether runs with one rank are executed in this process if `jobs` is 1, so that `breakpoint()`
             works. On a GPU only if this process cannot fork ranks; "auto" then means one rank.
         raises: Whether the first failed run raises its exception, once it is recorded. Runs in progress are then ended.
+        cores: The cores that "auto" divides. None: all that this process may use.
     """
 
     processes: int | str = "auto"
     jobs: int | str = 1
     in_process: bool = True
     raises: bool = False
+    cores: int | None = None
 
     @cached_property
     def _forks(self) -> dict[str, bool]:
@@ -92,7 +94,7 @@ class LocalExecutor:
             return int(self.processes)
         if self.jobs == "auto" or not self._can_fork(run):
             return 1
-        return max(1, min(nodes, _count_processors(run) // int(self.jobs)))
+        return max(1, min(nodes, self._count_processors(run) // int(self.jobs)))
 
     def device_problems(self, runs: list[RunSpec]) -> list[Issue]:
         """Errors about missing GPUs, and about environment variables that set the transport."""
@@ -170,7 +172,16 @@ class LocalExecutor:
         if self.jobs != "auto":
             return len(pool.active) < int(self.jobs)
         busy_ranks = sum(group.ranks.size for group in pool.active)
-        return not pool.active or busy_ranks + self.count(run) <= _count_processors(run)
+        return not pool.active or busy_ranks + self.count(run) <= self._count_processors(run)
+
+    def _count_processors(self, run: RunSpec) -> int:
+        """Number of cores or GPUs available for the ranks of a run."""
+        device = _choose_device(run)
+        return len(list_gpus(device)) if is_gpu(device) else self.cores or self._all_cores
+
+    @cached_property
+    def _all_cores(self) -> int:
+        return count_cores()
 
 
 def find_fork_problem(run: RunSpec) -> str | None:
@@ -190,11 +201,6 @@ def count_required_gpus(run: RunSpec, processes: int | str) -> int:
     if device != "cuda":
         return list_gpus(device)[0] + 1 if is_gpu(device) else 0
     return 1 if processes == "auto" else LocalExecutor(processes).count(run)
-
-
-def _count_processors(run: RunSpec) -> int:
-    """Number of cores or GPUs available for the ranks of a run."""
-    return len(list_gpus(_choose_device(run))) if is_gpu(_choose_device(run)) else count_cores()
 
 
 @dataclass(eq=False)

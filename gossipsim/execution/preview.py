@@ -47,7 +47,7 @@ from gossipsim.utils.text_table import Column
 from gossipsim.utils.torch_private import defer_compiler
 from gossipsim.utils.waiting import explain_wait
 from gossipsim.world import read_synced_clock, select_gpu, single_thread_mode
-from gossipsim.world.processes import count_cores
+from gossipsim.world.limits import count_cores
 
 
 def find_pending_runs(plan: Plan, options: Options) -> tuple[Experiment, list[RunEntry]]:
@@ -89,9 +89,9 @@ def survey_cells(experiment: Experiment, pending: list[RunEntry], options: Optio
     cost_keys = {compute_cost_key(entries[0].run) for entries in cells.values()}
     to_do = set(pending)
     with defer_compiler():
-        jobs, layout = choose_layout([entry.run for entry in pending], options)
+        jobs, layout, cores = choose_layout([entry.run for entry in pending], options)
         estimator = Estimator(len(cost_keys), timed=timed, jobs=jobs)
-        executor = LocalExecutor(options.processes, jobs)
+        executor = LocalExecutor(options.processes, jobs, cores=cores)
         rows = [_survey_cell(entries, to_do, estimator, executor) for entries in cells.values()]
     families = group_by(experiment.plan.runs, lambda run: run.method[-1])
     untimed = [row for row in rows if row["cost"]["seconds"] is None]

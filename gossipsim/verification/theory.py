@@ -34,7 +34,7 @@ from gossipsim.spec import normalize_spec
 from gossipsim.strategies import Claims, convergence_rate, stability_limit
 from gossipsim.utils.streams import generator
 from gossipsim.world import World, single_thread_mode
-from gossipsim.world.processes import count_cores
+from gossipsim.world.limits import count_cores
 
 Spec = str | Mapping[str, Any]
 Array = NDArray[np.float64]

@@ -1,11 +1,10 @@
-"""This process and others on this machine: cores, threads and memory; whether processes run; crash traces."""
+"""This process and others on this machine: threads and memory; whether processes run; crash traces."""
 
 from __future__ import annotations
 
 import ctypes
 import faulthandler
 import fcntl
-import math
 import os
 import select
 import signal
@@ -31,17 +30,7 @@ MAX_STOPPED_CHECKS = 8
 """Consecutive checks at which a process must be stopped to count as lost: 4 s. Ctrl-Z also stops the checking process,
 so it never counts."""
 
-CGROUP = Path("/sys/fs/cgroup")
 VMSTAT = Path("/proc/vmstat")
-
-
-def count_cores() -> int:
-    """The number of cores that this process may use, by its affinity and the quota of its container."""
-    count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    with suppress(OSError, ValueError):  # no cgroup v2, or the quota is "max"
-        quota, period = map(int, (CGROUP / "cpu.max").read_text().split())
-        count = min(count, math.ceil(quota / period))
-    return count
 
 
 def has_ended(process: int) -> bool:

@@ -13,7 +13,7 @@ from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, gather_
 from gossipsim.trainers.node_arrays import StreamedArray, read_rows, stream_by_name, stream_rows, write_npz
 from gossipsim.utils.trees import PackedTrees
 from gossipsim.world import World, pieces
-from gossipsim.world.memory import _read_bytes
+from gossipsim.world.memory import _read_usage
 from tests.world.test_world import on_ranks
 
 NODES = 3
@@ -91,7 +91,7 @@ def test_rank_0_needs_no_more_memory_than_the_others(tmp_path):
         world = World(6, transport)
         X = torch.ones(1, row_bytes // 4)
         Path("/proc/self/clear_refs").write_text("5")  # resets the peak
-        before = _read_bytes("/proc/self/status", "VmHWM")
+        before = _read_usage("VmHWM")
         states = gather_state(world, [{"x": X[0]}])
         rows = stream_rows(world, X)
         with pieces.exhausting(itertools.chain(states.pieces, rows.pieces)):
@@ -100,7 +100,7 @@ def test_rank_0_needs_no_more_memory_than_the_others(tmp_path):
                 with (tmp_path / "rows.npz").open("wb") as file:
                     write_npz(file, {"params": rows})
         (tree,) = scatter_state(world, folder.read(folder.names()[0]).nodes if world.rank == 0 else None)
-        peak = _read_bytes("/proc/self/status", "VmHWM") - before
+        peak = _read_usage("VmHWM") - before
         assert torch.equal(tree["x"], X[0])
         return peak
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 import gossipsim
 from gossipsim.config import plan
@@ -15,6 +16,7 @@ from gossipsim.execution.display import Display
 from gossipsim.execution.options import Options, parse_layout
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.strategies import LocalThenGossip
+from gossipsim.world.limits import Limits
 from tests.cli.conftest import Workplace
 from tests.helpers import FULL_BATCHES, config
 
@@ -23,9 +25,8 @@ AMPLE = 1 << 40
 
 
 def use_machine(monkeypatch: pytest.MonkeyPatch, cores: int, memory: int = AMPLE) -> None:
-    for module in ("layout", "local"):
-        monkeypatch.setattr(f"gossipsim.execution.{module}.count_cores", lambda: cores)
-    monkeypatch.setattr(layout, "read_available_memory", lambda: memory)
+    monkeypatch.setattr("gossipsim.execution.local.count_cores", lambda: cores)
+    monkeypatch.setattr(layout, "read_limits", lambda: Limits(cores, memory, memory))
 
 
 def choose(content: Any, processes: str | None = None, jobs: str | None = None) -> layout.Layout:
@@ -52,34 +53,37 @@ def test_layout_follows_the_runs(sections: Any, jobs: int, text: str, monkeypatc
 def test_single_run_and_flags_keep_their_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     use_machine(monkeypatch, cores=4)
     many = config(seeds=list(range(9)))
-    assert choose(config()) == choose(many, processes="auto") == choose(many, jobs="1") == (1, None)
-    assert choose(many, jobs="auto") == ("auto", None)
-
-
-def test_memory_limits_the_concurrent_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    use_machine(monkeypatch, cores=4, memory=3 * layout.PROCESS_BYTES)
-    chosen = choose(config(nodes=1, seeds=list(range(9))))
-    assert chosen.jobs == 2
-    assert "more runs may not fit into memory" in str(chosen.description)
+    assert choose(config()) == choose(many, processes="auto") == choose(many, jobs="1") == (1, None, None)
+    assert choose(many, jobs="auto") == ("auto", None, None)
 
 
 @pytest.mark.parametrize(
-    ("line", "files"),
-    [
-        ("0::/job/step", {"job/memory.max": "5000", "job/memory.stat": "anon 1000", "job/step/memory.max": "max"}),
-        ("4:memory:/job", {"memory/job/memory.limit_in_bytes": "5000", "memory/job/memory.stat": "total_rss 1000"}),
-    ],
+    ("seeds", "flags", "jobs"), [(9, {}, 2), (1, {}, 1), (9, {"jobs": "1"}, 1), (9, {"jobs": "auto"}, "auto")]
 )
-def test_limit_of_a_cluster_job_counts(
-    line: str, files: Any, place: Workplace, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(layout, "MEMINFO", place.write("meminfo", "MemTotal: 99 kB\nMemAvailable: 9 kB"))
-    monkeypatch.setattr(layout, "OWN_CGROUPS", place.write("own", line))
-    monkeypatch.setattr(layout, "CGROUP", place.folder)
-    assert layout.read_available_memory() == 9 * 1024
-    for name, text in files.items():
-        place.write(name, text)
-    assert layout.read_available_memory() == 4000
+def test_memory_limits_the_total_number_of_processes(seeds, flags, jobs, monkeypatch: pytest.MonkeyPatch) -> None:
+    use_machine(monkeypatch, cores=4, memory=3 * layout.PROCESS_BYTES)
+    monkeypatch.setattr(layout, "_measure_step_bytes", lambda objects, facts: 0)
+    chosen = choose(config(seeds=list(range(seeds))), **flags)
+    assert (chosen.jobs, chosen.cores) == (jobs, 2)
+    assert "more may not fit into memory" in str(chosen.description)
+
+
+class Wide(torch.nn.Linear):
+    """Few parameters, and 100 MB of activations for a batch of 50."""
+
+    def __init__(self) -> None:
+        super().__init__(64, 10)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        scores = super().forward(x.flatten(1))
+        return scores.repeat(1, 50_000).relu_()[:, :10] if self.training else scores
+
+
+@pytest.mark.slow
+def test_memory_of_a_step_is_measured() -> None:
+    tasks = [{"task": "DigitsSupervisedTask", "models": [f"{__name__}.Wide"], "optimizers": ["SGD"]}]
+    demand = layout._measure_demand(plan(config(trainer={"steps": 1, "batch_size": 50}) | {"tasks": tasks}).runs)
+    assert 100e6 < demand.rank_bytes - layout.PROCESS_BYTES < 600e6
 
 
 def list_results(directory: str) -> list[tuple[Any, ...]]:

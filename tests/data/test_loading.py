@@ -16,6 +16,7 @@ from gossipsim.data import progress
 from gossipsim.data.columns import OnDemand
 from gossipsim.data.in_memory import to_tensor_dataset
 from gossipsim.tasks import DatasetTask
+from gossipsim.world import limits as world_limits
 from gossipsim.world import memory
 
 
@@ -60,8 +61,8 @@ def test_ranks_share_half_of_the_limit_of_a_cgroup(
     (limit.parent / "step").mkdir(parents=True)
     (limit.parent / "step" / limit.name).write_text("max\n")
     (tmp_path / "own").write_text(f"1:cpu:/\n{line}\n")
-    monkeypatch.setattr(memory, "CGROUP", tmp_path)
-    monkeypatch.setattr(memory, "OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(world_limits, "CGROUP", tmp_path)
+    monkeypatch.setattr(world_limits, "OWN_CGROUPS", tmp_path / "own")
     limit.write_text(f"{2 * SIZE - 1}\n")
     assert not is_held(FIXED)
     limit.write_text(f"{2 * SIZE}\n")
@@ -74,7 +75,7 @@ def test_ranks_share_half_of_the_limit_of_a_cgroup(
 @pytest.mark.parametrize("kind", [resource.RLIMIT_DATA, resource.RLIMIT_AS])
 def test_inputs_take_half_of_the_room_under_a_limit(kind: int, monkeypatch: pytest.MonkeyPatch) -> None:
     limits = {kind: 10**6 + 2 * SIZE}
-    monkeypatch.setattr(memory, "_read_bytes", lambda file, key: 10**6)
+    monkeypatch.setattr(memory, "_read_usage", lambda name: 10**6)
     monkeypatch.setattr(resource, "getrlimit", lambda name: (limits.get(name, resource.RLIM_INFINITY),) * 2)
     assert is_held(FIXED)
     limits[kind] -= 1

@@ -19,7 +19,7 @@ from gossipsim.cli.bench.jobs import MLP, make_images_spec
 from gossipsim.data import in_memory
 from gossipsim.tasks.metrics import expects_scores
 from gossipsim.utils.streams import generator, global_stream
-from gossipsim.world import deterministic_mode, processes
+from gossipsim.world import deterministic_mode
 from tests import helpers, warm
 from tests.api import small
 from tests.api.test_data import Noisy
@@ -165,14 +165,6 @@ def test_slurm_jobs_have_their_own_ports(tmp_path):
     for job in (7, 8):
         environment = slurm | {"PATH": f"{tmp_path}:{os.defpath}", "SLURM_JOB_ID": str(job)}
         assert f"head:2000{job} " in subprocess.check_output(command, env=environment, text=True)
-
-
-@pytest.mark.parametrize(("quota", "cores"), [("250000 100000", 3), ("max 100000", 64)])
-def test_core_count_follows_the_container_quota(quota, cores, monkeypatch, tmp_path):
-    monkeypatch.setattr(processes, "CGROUP", tmp_path)
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64), raising=False)
-    Path("cpu.max").write_text(quota)
-    assert processes.count_cores() == cores
 
 
 @pytest.mark.slow
