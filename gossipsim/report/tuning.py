@@ -1,9 +1,10 @@
 """How an experiment was tuned: a paragraph and a table for the paper, and the candidates as a sweep."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 from gossipsim.config.sweep import get_tuned_path
 from gossipsim.report.facets import METHODS
@@ -14,6 +15,8 @@ from gossipsim.results import Cell, Results, Run, Selection
 from gossipsim.results.cells import format_tuned_value, format_tuned_values, label_metric
 from gossipsim.results.selection import read_tuned_number
 from gossipsim.utils.containers import group_by
+
+T = TypeVar("T")
 
 MAX_LISTED_METHODS = 8
 """With more methods, a list of all values and winners would no longer read as a paragraph."""
@@ -28,25 +31,55 @@ def describe_protocol(results: Results) -> str:
         return ""
     is_brief = len(selections) > MAX_LISTED_METHODS
     candidates = [candidate for selection in selections for candidate in selection.candidates]
-    tuning = sorted({run.seed for candidate in candidates for run in candidate.cell.runs if run.stage != "final"})
-    final = sorted({run.seed for run in results.winners.runs if run.tuned})
+    tuning = {seed for selection in selections for seed in selection.tuning_seeds}
+    final = {run.seed for run in results.winners.runs if run.tuned}
 
-    text = _describe_search(results, tuning, is_brief=is_brief)
+    text = _describe_search(results, is_brief=is_brief)
     choice = _describe_choice(results, is_brief=is_brief)
     if not choice or not final:
         return f"{text} No winner has a result yet."
     if any(candidate.diverged for candidate in candidates):
         text += " Candidates that diverged were ranked last."
     # A single shared seed already biases the reported values.
-    overlap = "which overlap with those of" if {*tuning} & {*final} else "which had no part in"
+    overlap = "which overlap with those of" if tuning & final else "which had no part in"
+    reported = _group_methods(results, lambda each: sorted(run.seed for run in each.final_runs if run.seed in final))
+    (seeds, _), *exceptions = reported
+    others = "".join(f" ({methods}: {_list_seeds(own)})" for own, methods in exceptions if own)
+    table = " The table of winners (tables/winners.md) has all selected values." * is_brief
     return (
-        f"{text} We selected the candidate with {choice}. "
-        f"We report {'all winners' if is_brief else 'these'} with {_list_seeds(final)}, {overlap} the selection."
-        f"{_describe_losses(results)}"
+        f"{text} We selected the candidate with {choice}.{table} "
+        f"We report {'all winners' if is_brief else 'these'} with {_list_seeds(seeds)}{others}, "
+        f"{overlap} the selection.{_describe_losses(results)}{_describe_untuned(results)}"
     )
 
 
-def _describe_search(results: Results, seeds: list[int], *, is_brief: bool) -> str:
+def _group_methods(results: Results, read: Callable[[Selection], T]) -> list[tuple[T, str]]:
+    """Each value that tuned methods have, with their names; the most frequent first, and none last.
+
+    Joined experiments can differ.
+    """
+    names = _name_methods(results)
+    groups = sorted(group_by(results.selections, lambda each: str(read(each))).values(), key=len, reverse=True)
+    pairs = [(read(group[0]), join_words([names[_identify(each.standing)] for each in group])) for group in groups]
+    return sorted(pairs, key=lambda pair: not pair[0])
+
+
+def _find_widening(results: Results, selection: Selection) -> int:
+    """The `widen` of the experiment that a selection comes from."""
+    directory = selection.candidates[0].cell.runs[0].directory
+    for source in results.sources:
+        if any(run.directory == directory for run in source.runs):
+            return _find_widening(source, selection)
+    return int(results.selection.get("widen") or 0)
+
+
+def _describe_untuned(results: Results) -> str:
+    names = _name_methods(results)
+    untuned = [names[_identify(cell)] for cell in results.cells if cell.tuned is None]
+    return f" We did not tune {join_words(untuned)}." if untuned else ""
+
+
+def _describe_search(results: Results, *, is_brief: bool) -> str:
     """The sentences on the budget and the values tried."""
     counts = {len(selection.candidates) for selection in results.selections}
     budget = format_count(max(counts), "candidate")
@@ -54,12 +87,18 @@ def _describe_search(results: Results, seeds: list[int], *, is_brief: bool) -> s
         budget = f"{min(counts)} to {budget}"
     tried = [grid for part in METHODS for grid in _list_grids(results, part, as_ranges=is_brief)]
     scope = "Over all settings, we" if is_brief else "We"
+    (seeds, _), *exceptions = _group_methods(results, lambda each: list(each.tuning_seeds))
+    others = "".join(f"; {methods}: {_list_seeds(own)}" for own, methods in exceptions)
     text = (
         f"Each tuned method had {budget} with {format_count(len(seeds), 'seed')} each "
-        f"({_list_seeds(seeds)}). {scope} tried {'; '.join(tried)}."
+        f"({_list_seeds(seeds)}{others}). {scope} tried {'; '.join(tried)}."
     )
-    if widen := results.selection.get("widen"):
-        text += f" If a best value was at the edge, we extended its grid by up to {format_count(widen, 'value')}."
+    (widen, _), *widenings = _group_methods(results, partial(_find_widening, results))
+    if widen:
+        extent = "".join(f" ({methods}: {own or 'not at all'})" for own, methods in widenings)
+        text += (
+            f" If a best value was at the edge, we extended its grid by up to {format_count(widen, 'value')}{extent}."
+        )
     return text
 
 

@@ -74,6 +74,11 @@ class Selection:
         return [run for run in self.chosen.cell.runs if run.stage != "tuning"] if self.chosen else []
 
     @property
+    def tuning_seeds(self) -> tuple[int, ...]:
+        """The seeds on which the candidates were compared."""
+        return tuple(sorted({run.seed for each in self.candidates for run in each.cell.runs if run.stage != "final"}))
+
+    @property
     def standing(self) -> Cell:
         """The cell shown for the optimizer: its :attr:`final_runs`. Without any, the best or the first candidate's."""
         return self._standing
