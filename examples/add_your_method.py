@@ -31,5 +31,5 @@ study["zip"] = {"strategy": [{"class": Alternation, "name": "mine"}], "partition
 mine = gs.run(study, jobs="auto")
 
 results = gs.load(baselines, mine.directory).where(optimizer=optimizers, partition="skewed")
-print(results.to_markdown("test_accuracy", columns="strategy", percent=True, baseline={"strategy": "mine"}))
+print(results.to_markdown("test_accuracy", columns="strategy", percent=True, baseline={"strategy": "gossip"}))
 results.plot("test_accuracy", x="optimizer").figure.savefig("my_method.png")

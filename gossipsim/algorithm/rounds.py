@@ -24,6 +24,9 @@ from gossipsim.nodes.rows_mark import RowsMark
 from gossipsim.strategies.server_buffers import share_with_model
 from gossipsim.strategies.strategy import Strategy
 
+UNCOUNTED_MEAN = "uncounted mean"
+"""Among the used operations: `nodes.mean` within a round, which averages without any traffic."""
+
 
 def connect(
     nodes: Nodes,
@@ -108,6 +111,7 @@ class RoundRunner:
         # A strategy that never calls `apply` shows its steps only by writing to the rows.
         mark = None if clock.knows_stepping else RowsMark(nodes)
 
+        nodes.used.discard("mean")  # of `init` or a callback
         is_watched = self.draws.is_due()
         if is_watched or self._seeds_draws:
             watching = self.draws.watch(nodes) if is_watched else nullcontext()
@@ -115,6 +119,8 @@ class RoundRunner:
                 self._personalized.round(nodes, self.mix)
         else:  # even empty contexts show in the time of a small model's round
             self._personalized.round(nodes, self.mix)
+        if "mean" in nodes.used:
+            nodes.used.add(UNCOUNTED_MEAN)
 
         def only_initializes() -> bool:
             assert mark is not None

@@ -73,7 +73,7 @@ def _list_numbers(results: Results, metrics: Sequence[str]) -> list[Column]:
         best = [_find_best_cell(rivals, metric) for rivals in group_rivals(cells).values()]
         styles = ["bold green" if any(cell is winner for winner in best) else "" for cell in cells]
         title = name_metric(metric, results.runs).replace("_", " ")
-        texts = format_column([cell.statistics(metric) for cell in cells])
+        texts = format_column([cell.statistics(metric) for cell in cells], metric)
         columns.append(Column(title, texts, is_optional=metric != metrics[0], styles=styles))
     counts = [f"{len(cell.complete)}{f' (+{cell.diverged} diverged)' if cell.diverged else ''}" for cell in cells]
     columns.append(Column("n", list(map(mark_cut_round, counts, cells))))

@@ -525,6 +525,7 @@ class Nodes(ResumableNodes):
 
         It counts neither traffic nor time; `mix.average` does. `X.mean(0)` would only cover the hosted nodes.
         """
+        self.used.add("mean")
         return self.world.mean(X)
 
     # Compression

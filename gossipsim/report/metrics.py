@@ -5,6 +5,7 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 
 from gossipsim.results import COUNTERS, Cell, is_number, list_recorded_metrics
+from gossipsim.results.columns import format_bytes
 from gossipsim.results.metrics import (
     COLUMN_METRICS,
     CURVE_METRICS,
@@ -113,7 +114,7 @@ def format_number(value: float | None, metric: str = "") -> str:
     if not math.isfinite(value):
         return str(value)
     if metric == "bytes_sent":
-        return _format_bytes(value)
+        return format_bytes(value)
     if value == int(value) and abs(value) < 1e7:
         return f"{int(value)}"
     return f"{value:.4f}" if 1e-2 <= abs(value) < 10 else f"{value:#.4g}"
@@ -129,14 +130,6 @@ def format_with_spread(mean: float | None, std: float | None, metric: str = "") 
         return format_number(mean, metric)
     std_text = f"{std:.4f}" if 1e-3 <= std < 10 else f"{std:.2g}"
     return f"{format_number(mean, metric)} ± {std_text}"
-
-
-def _format_bytes(value: float) -> str:
-    for unit in ("B", "kB", "MB", "GB"):
-        if abs(value) < 1000:
-            return f"{value:.4g} {unit}"
-        value /= 1000
-    return f"{value:.4g} TB"
 
 
 def clamp_rounding_error(value: float, metric: str) -> float:

@@ -1,23 +1,35 @@
 """The tables that users ask for: `gossipsim table`, and `to_latex`, `to_markdown` and `compare` of the results."""
 
+import warnings
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Literal
 
-from gossipsim.report.tables import Axes, Table, add_columns, build_cell_table, build_pivot_table, is_summary
+from gossipsim.caller import ExperimentWarning
+from gossipsim.report.provenance import format_count
+from gossipsim.report.tables import (
+    Axes,
+    Row,
+    Table,
+    add_columns,
+    build_cell_table,
+    build_entries,
+    build_pivot_table,
+    get_ranking_mode,
+    is_summary,
+)
 from gossipsim.report.typesetting import (
     SPREADS,
     Spread,
-    format_first_column,
     format_latex,
     format_markdown,
     format_text,
-    format_text_rows,
     table_to_csv,
 )
 from gossipsim.results import Results, target_columns
 from gossipsim.results.baselines import Difference, compare_with_baseline, format_setting
-from gossipsim.results.cells import explain_cut_rounds, mark_cut_round
 from gossipsim.results.tables import format_csv
+from gossipsim.utils.containers import group_by
 
 Names = str | Sequence[str] | None
 """A list of names, or names separated by commas."""
@@ -54,9 +66,7 @@ def format_table(
         differences = compare_with_baseline(table.cells, results.paths, metric, baseline)
         if form == "csv":
             return _differences_to_csv(differences, 100 if metric in table.percent else 1)
-        texts = _tabulate_differences(differences, table, metric, spread)
-        note = f"{_explain_differences(baseline, spread)} {explain_cut_rounds(table.cells)}".rstrip()
-        parts.append(format_text_rows(texts, len(differences[0].labels), note, form=form))
+        parts.append(typeset(_tabulate_differences(differences, table, metric, baseline), spread=spread))
     return "\n".join(parts)
 
 
@@ -65,7 +75,11 @@ def list_differences(results: Results, metric: str, baseline: Mapping[str, Any])
     table = _build_table(results, [metric], [], [], ())
     if metric in results.columns and not (metric.startswith("last_") or is_summary(metric) or metric in table.metrics):
         raise ValueError(f"{metric!r} is not a metric; there are {', '.join(results.metrics)}")
-    return [each.to_row() for each in compare_with_baseline(table.cells, results.paths, table.metrics[0], baseline)]
+    differences = compare_with_baseline(table.cells, results.paths, table.metrics[0], baseline)
+    if unmatched := [each.labels for each in differences if each.baseline is None]:
+        more = f", and of {len(unmatched) - 1} more" if len(unmatched) > 1 else ""
+        warnings.warn(f"no baseline has the other settings of {unmatched[0]}{more}", ExperimentWarning, stacklevel=3)
+    return [each.to_row() for each in differences]
 
 
 def _split(names: Names) -> list[str]:
@@ -105,44 +119,73 @@ def _differences_to_csv(differences: Sequence[Difference], scale: float) -> str:
     rows = []
     for each in differences:
         row = each.to_row(scale) | {name: format_setting(value) for name, value in each.labels.items()}
-        rows.append({name: value for name, value in row.items() if value is not None})
+        rows.append({name: value for name, value in row.items() if value not in (None, "")})
     return format_csv(list(differences[0].to_row()), rows)
 
 
 def _tabulate_differences(
-    differences: Sequence[Difference], table: Table, metric: str, spread: Spread
-) -> list[list[str]]:
-    """Headings, and a row of text per difference."""
-    by_cell = build_cell_table(table.cells, [metric])
-    scale = 1
-    if metric in table.percent:
-        by_cell = by_cell.to_percent()
-        scale = 100
-    means = {id(row.cell): text for row, text in zip(by_cell.rows, format_first_column(by_cell, spread), strict=True)}
-    rows = [[*differences[0].labels, table.label(metric), "difference", "95% interval", "p", "p (Holm)", "n"]]
-    for each in differences:
-        row = each.to_row(scale)
-        difference = "–" if each.comparison is None else f"{row['difference']:+.3g}"
-        test = [each.comparison.untested if each.comparison else "–", "–", "–"]
-        if each.p_holm is not None:
-            test = [f"[{row['low']:+.3g}, {row['high']:+.3g}]", f"{row['p']:.2g}", f"{each.p_holm:.2g}"]
-        seeds = f"{row['n']} ({each.lost_seeds} lost)" if each.lost_seeds else str(row["n"])
-        rows.append(
-            [
-                *map(format_setting, each.labels.values()),
-                mark_cut_round(means[id(each.cell)], each.cell),
-                difference,
-                *test,
-                seeds,
-            ]
-        )
-    return rows
+    differences: Sequence[Difference], table: Table, metric: str, baseline: Mapping[str, Any]
+) -> Table:
+    """A block per baseline: its own row, then a row for each method that it is compared with."""
+    scale = 100 if metric in table.percent else 1
+    matched = [each for each in differences if each.baseline is not None]
+    blocks = list(group_by(matched, lambda each: id(each.baseline)).values())
+    remarks = list(dict.fromkeys(each.differs for members in blocks for each in members if each.differs))
+    rows = []
+    cells = []
+    for block, members in enumerate(blocks):
+        assert members[0].baseline is not None
+        rivals = [members[0].baseline, *(each.cell for each in members)]
+        labels = [members[0].baseline_labels, *(each.labels for each in members)]
+        texts = [["baseline", "", "", "", str(len(rivals[0].complete))]]
+        for each in members:
+            size, *test = _format_test(each, scale)
+            texts.append([f"{size} ({remarks.index(each.differs) + 1})" if each.differs else size, *test])
+        for names, entry, own in zip(labels, build_entries(rivals, metric), texts, strict=True):
+            # Its tests are in the row, so the best entry needs no asterisk.
+            number = entry and replace(entry.to_percent() if scale > 1 else entry, significant=False)
+            rows.append(Row(list(map(format_setting, names.values())), [number], (str(block),), texts=own))
+        cells += rivals
+
+    arrow = {"max": " ↑", "min": " ↓", None: ""}[get_ranking_mode(table.cells, metric)]
+    titles = [f"difference{arrow}", "95% interval", "p", "p (Holm)", "n"]
+    if len({row.texts[-1] for row in rows}) == 1:  # the note has the number of seeds
+        titles.pop()
+        rows = [replace(row, texts=row.texts[:-1]) for row in rows]
+    footnotes = [f"({number}) Differs from its baseline in {text}." for number, text in enumerate(remarks, 1)]
+    if unmatched := len(differences) - len(matched):
+        footnotes.append(f"Left out: {format_count(unmatched, 'cell')} without a baseline that has the same settings.")
+    return Table(
+        list(differences[0].labels),
+        [table.label(metric)],
+        [metric],
+        rows,
+        cells,
+        percent=table.percent & {metric},
+        text_columns=titles,
+        explanation=_explain_differences(baseline, are_alike=not remarks),
+        footnotes=footnotes,
+    )
 
 
-def _explain_differences(baseline: Mapping[str, Any], spread: Spread) -> str:
+def _format_test(difference: Difference, scale: float) -> list[str]:
+    """The difference, its interval, both p-values and the number of seeds."""
+    row = difference.to_row(scale)
+    seeds = f"{row['n']} ({difference.lost_seeds} lost)" if difference.lost_seeds else str(row["n"])
+    if difference.comparison is None:
+        return ["–", "–", "–", "–", seeds]
+    size = f"{row['difference']:+.3g}" if row["difference"] else "0"
+    if difference.p_holm is None:
+        return [size, difference.comparison.untested, "–", "–", seeds]
+    p_values = ["<0.001" if p < 0.001 else f"{p:.2g}" for p in (row["p"], difference.p_holm)]
+    return [size, f"[{row['low']:+.3g}, {row['high']:+.3g}]", *p_values, seeds]
+
+
+def _explain_differences(baseline: Mapping[str, Any], *, are_alike: bool) -> str:
     name = ", ".join(f"{setting}={format_setting(value)}" for setting, value in baseline.items())
+    alike = ", which has the same other settings and costs" if are_alike else ""
     return (
-        f"Mean ± {SPREADS[spread]}. Difference: this row minus {name} with the same other settings. "
+        f"Difference: this row minus {name}{alike}. "
         "p tests whether the two differ (t-test over n seeds, paired if they are shared). "
         "Holm's p is corrected for all tested rows; the interval is not."
     )

@@ -17,6 +17,7 @@ from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.facets import Setting, add_dependent, count_values, is_crossed
 from gossipsim.report.labels import format_range, join_labels, split_shared_labels
+from gossipsim.report.remarks import explain_disparities
 from gossipsim.results import (
     COUNTERS,
     LABELS,
@@ -65,13 +66,14 @@ class Entry:
 class Row:
     """Labels, then an entry per column. Rows of one `block` were compared with each other.
 
-    ``cell`` is None if a row has several.
+    ``cell`` is None if a row has several. ``texts`` follow the numbers.
     """
 
     labels: list[str]
     numbers: list[Entry | None]
     block: tuple[str, ...] = ()
     cell: Cell | None = None
+    texts: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -94,6 +96,12 @@ class Table:
     column_axes: Sequence[str] = ()
     column_values: Sequence[tuple[str, ...]] = ()
     """For each column of a pivot table, its values on the `column_axes`."""
+    text_columns: Sequence[str] = ()
+    """The titles of the rows' texts."""
+    explanation: str = ""
+    """The part of the note about these texts."""
+    footnotes: Sequence[str] = ()
+    """What a reader must see with the table, in any format."""
 
     def label(self, metric: str) -> str:
         """The title of a metric, with its unit."""
@@ -162,7 +170,7 @@ class Table:
 
     def condense(self) -> Table:
         """The table for a paper: the note has what all rows share, including the number of seeds."""
-        if self.pivot_metric or not self.cells:
+        if self.pivot_metric or self.text_columns or not self.cells:
             return self
         table = self.drop_shared_labels().split_cell_labels()
         counts = {row.labels[-1] for row in table.rows}
@@ -188,11 +196,14 @@ class Table:
         parts = (
             f"All rows: {self.shared}." if self.shared else "",
             f"Columns: {', '.join(self.column_axes)}." if len(self.column_axes) > 1 else "",
-            explain_marks(self.cells, best=best if marked else "", star=star, spread=spread + moment),
+            explain_marks(
+                self.cells, best=best if marked else "", star="" if self.text_columns else star, spread=spread + moment
+            ),
             groups_note,
             explain_cut_rounds(self.cells) if any(entry and entry.within_round for entry in entries) else "",
             "Costs cover the seeds that reached the target." if any(map(is_cost, self.metrics)) else "",
             f"n = {format_range(counts)} seed{'s' * (counts != {1})}." if counts else "",
+            self.explanation,
         )
         return " ".join(filter(None, parts))
 
@@ -225,13 +236,16 @@ def build_cell_table(
     rows = []
     for block, members in group_rivals(cells).items():
         ordered = report_metrics.rank_cells(members, rank_by) if rank_by else members
-        entries = [_build_entries(ordered, metric) for metric in column_metrics]
+        entries = [build_entries(ordered, metric) for metric in column_metrics]
         for position, cell in enumerate(ordered):
             numbers = [column[position] for column in entries]
             labels = cell.labels | {"tuned": format_tuned_values(cell)}
             rows.append(Row([*(labels[head] for head in heads), format_seeds(cell)], numbers, block, cell))
     titles = [label_metric(metric, cells) for metric in column_metrics]
-    return Table([*heads, "n"], titles, column_metrics, rows, list(cells))
+    footnotes = explain_disparities(
+        cells, [*dict.fromkeys(path for cell in cells for path in cell.swept), *column_metrics]
+    )
+    return Table([*heads, "n"], titles, column_metrics, rows, list(cells), footnotes=footnotes)
 
 
 def build_report_table(cells: Sequence[Cell], *, with_seconds: bool = True) -> Table:
@@ -295,6 +309,7 @@ def build_pivot_table(
         pivot_metric=metric,
         column_axes=[axes.short(axis) for axis in column_axes],
         column_values=[headings[title] for title in titles],
+        footnotes=explain_disparities(cells, [*row_axes, *column_axes, metric]),
     )
 
 
@@ -318,7 +333,16 @@ def build_comparison_table(cells: Sequence[Cell], settings: Mapping[str, Setting
     compared = len(add_dependent(cells, settings, paths[-1:]).keys() & {*paths} | {*METHODS} & {*paths})
     rows = _build_pivot_rows(grid, titles, metric, compared)
     shared, _ = split_shared_labels([cell.labels for cell in cells])
-    return Table(heads, titles, [metric] * len(titles), rows, list(cells), shared, metric)
+    return Table(
+        heads,
+        titles,
+        [metric] * len(titles),
+        rows,
+        list(cells),
+        shared,
+        metric,
+        footnotes=explain_disparities(cells, [*settings, metric]),
+    )
 
 
 def _build_pivot_rows(
@@ -330,7 +354,7 @@ def _build_pivot_rows(
         columns = []
         for title in titles:
             present = {labels: grid[labels][title] for labels in members if title in grid[labels]}
-            columns.append(dict(zip(present, _build_entries(list(present.values()), metric, count=True), strict=True)))
+            columns.append(dict(zip(present, build_entries(list(present.values()), metric, count=True), strict=True)))
         rows += [Row(list(labels), [column.get(labels) for column in columns], block) for labels in members]
     return rows
 
@@ -426,7 +450,7 @@ def get_task_and_model(cell: Cell) -> tuple[str, ...]:
     return cell.labels["task"], cell.labels["model"]
 
 
-def _build_entries(cells: Sequence[Cell], metric: str, *, count: bool = False) -> list[Entry | None]:
+def build_entries(cells: Sequence[Cell], metric: str, *, count: bool = False) -> list[Entry | None]:
     """The entries of cells that are compared with each other; with `count`, they state missing seeds."""
     marks = mark_cells(cells, metric)
     entries = [_build_entry(cell, metric, mark, count=count) for cell, mark in zip(cells, marks, strict=True)]
@@ -523,9 +547,11 @@ def explain_marks(cells: Sequence[Cell], *, best: str, star: str, spread: str) -
     if len(seed_counts) > 1:
         sentences |= {
             f"{best}: best value. One seed per cell does not show that others are worse.": bool(best) and not several,
-            f"{best}: best mean. {star}: significantly better than each of the others (t-tests at the 5% level, paired "
-            "by seed, or Welch's if seeds are not shared; not corrected for the number of "
-            "columns and row groups).": bool(best) and several,
+            f"{best}: best mean.": bool(best) and several,
+            f"{star}: significantly better than each of the others (t-tests at the 5% level, paired by seed, or "
+            "Welch's if seeds are not shared; not corrected for the number of columns and row groups).": (
+                bool(best and star) and several
+            ),
             "Cells with one seed cannot be tested.": several and has_single_seed,
             "Cells whose seeds are identical cannot be tested against each other.": sum(map(_has_equal_seeds, cells))
             > 1,

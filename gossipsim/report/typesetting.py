@@ -15,6 +15,7 @@ import textwrap
 import unicodedata
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
@@ -32,6 +33,7 @@ from gossipsim.report.tables import (
 )
 from gossipsim.report.tuning import tabulate_winners
 from gossipsim.results import Results, Summary, safe_name, write_text
+from gossipsim.results.columns import format_bytes, is_bytes
 from gossipsim.results.tables import format_csv
 from gossipsim.spec import escape_markdown
 from gossipsim.utils.text_table import Column, fit_table
@@ -45,11 +47,14 @@ _LATEX_ESCAPES |= {character: f"\\{character}" for character in "&%$#_{}"} | {"<
 _LATEX_ESCAPES |= {"–": "--", "—": "---", "‘": "`", "’": "'", "“": "``", "”": "''", "…": r"\ldots{}"}
 _LATEX_ESCAPES["†"] = r"\dag{}"
 _MATH_SYMBOLS = {"±": r"\pm", "×": r"\times", "≤": r"\leq", "≥": r"\geq", "∞": r"\infty", "→": r"\to", "·": r"\cdot"}
+_MATH_SYMBOLS |= {"↑": r"\uparrow", "↓": r"\downarrow"}
 _LATIN_END = "\u017f"
 _MISSING_LATIN = "«»ÐÞðþĄąĐđĘęĦħĮįĸĿŀŉŊŋŦŧŲų"  # pdflatex stops at these in its default font encoding
 _MAX_DECIMALS = 6
-_PAGE_LETTERS, _COLUMN_GAP = 92, 3  # digits in 6.5 inches at 10 points, and between two columns
-_MIN_COLUMNS = 3  # of numbers in a part of a table, however long its labels are
+_PAGE_LETTERS, _COLUMN_GAP = 92, 2.4  # digits in 6.5 inches at 10 points, and between two columns
+_LETTER_WIDTHS = dict.fromkeys(" .,:[]()iljft", 0.65) | dict.fromkeys("mw+-±=<%", 1.55)  # others are about 1
+_TIGHT_GAP = 1.2
+_MIN_LABEL_LETTERS = 14  # of a label that wraps
 
 
 def write_paper_tables(results: Results) -> list[Path]:
@@ -121,36 +126,67 @@ def _is_known_to_pdflatex(character: str) -> bool:
 
 def _format_tabular(table: Table, spread: Spread) -> str:
     texts = _format_entries(table, spread)
-    size = _count_fitting_columns(table, texts)
-    lines = [rf"\begin{{tabular}}{{{'l' * len(table.heads)}{'c' * size}}}", r"\toprule"]
+    label_widths = [
+        max(map(_measure_text, column)) for column in zip(table.heads, *(row.labels for row in table.rows), strict=True)
+    ]
+    widths = [
+        max(map(_measure_text, [title, *(text.to_text() + text.suffix for text in column if text)]))
+        for title, *column in zip(_list_short_titles(table), *texts, strict=True)
+    ]
+    gap, limit, size = _choose_layout(label_widths, widths)
+    formats = ["l" if width <= limit else f"p{{{limit / 2:g}em}}" for width in label_widths] + ["c"] * size
+    separator = "" if gap == _COLUMN_GAP else rf"@{{\hspace{{{gap / 2:g}em}}}}"
+
+    lines = [rf"\begin{{tabular}}{{{separator.join(formats)}}}", r"\toprule"]
     if table.pivot_metric:
         title = escape_latex(table.label(table.pivot_metric))
         title += _format_arrow(table, table.pivot_metric, latex=True)
         lines.append(f"{'& ' * len(table.heads)}\\multicolumn{{{size}}}{{c}}{{{title}}} \\\\")
         lines.append(rf"\cmidrule(l){{{len(table.heads) + 1}-{len(table.heads) + size}}}")
-    for start in range(0, max(len(table.columns), 1), max(size, 1)):
+    for start in range(0, max(len(widths), 1), max(size, 1)):
         if start > 0:
             lines.append(r"\midrule")
-        lines += _format_latex_rows(table, texts, slice(start, start + size))
-    return "\n".join([*lines, r"\bottomrule", r"\end{tabular}", ""])
+        lines += _format_latex_rows(table, texts, slice(start, start + size), limit)
+    lines.append(r"\bottomrule")
+
+    # Digits are half an em wide. The first and the last column have a margin.
+    table_width = _sum_widths(label_widths, gap, limit) + _sum_widths(widths[:size], gap)
+    note_width = 0.47 * min(max(table_width, _PAGE_LETTERS / 2), _PAGE_LETTERS)
+    for text in table.footnotes:
+        box = rf"\parbox[t]{{{note_width:.0f}em}}{{\raggedright\footnotesize {escape_latex(text)}\strut}}"
+        lines.append(rf"\multicolumn{{{len(table.heads) + size}}}{{l}}{{\rlap{{{box}}}}} \\")
+    return "\n".join([*lines, r"\end{tabular}", ""])
 
 
-def _count_fitting_columns(table: Table, texts: Sequence[Sequence[_NumberText | None]]) -> int:
-    """The number of columns side by side: all if they fit a page, else those of equal parts that do."""
-    labels = zip(table.heads, *(row.labels for row in table.rows), strict=True)
-    room = _PAGE_LETTERS - sum(max(map(len, column)) + _COLUMN_GAP for column in labels)
-    widths = [
-        _COLUMN_GAP + max(len(title), *(len(text.to_text()) if text else 0 for text in column), 0)
-        for title, *column in zip(_list_short_titles(table), *texts, strict=True)
-    ]
-    if sum(widths) <= room or not widths:
-        return len(widths)
-    part_count = math.ceil(len(widths) / max(_MIN_COLUMNS, room // max(widths)))
-    return math.ceil(len(widths) / part_count)
+def _measure_text(text: str) -> int:
+    """The approximate width of a text, in digits."""
+    return math.ceil(sum(_LETTER_WIDTHS.get(letter, 1.45 if letter.isupper() else 1.0) for letter in text))
 
 
-def _format_latex_rows(table: Table, texts: Sequence[Sequence[_NumberText | None]], part: slice) -> list[str]:
-    """The head and the rows for some of the columns."""
+def _sum_widths(widths: Sequence[int], gap: float, limit: float = math.inf) -> float:
+    return sum(min(width, limit) + gap for width in widths)
+
+
+def _choose_layout(label_widths: Sequence[int], widths: Sequence[int]) -> tuple[float, int, int]:
+    """The gap between columns, the width at which labels wrap, and the number of columns side by side.
+
+    A table that is too wide first gets narrower gaps, then wraps its labels, and only then continues below.
+    """
+    longest = max(label_widths, default=0)
+    for part_count in range(1, len(widths) + 1):
+        size = math.ceil(len(widths) / part_count)
+        part = [max(widths[index::size]) for index in range(size)]
+        wrapped = [(_TIGHT_GAP, limit) for limit in range(longest - 1, _MIN_LABEL_LETTERS - 1, -1)]
+        for gap, limit in [(_COLUMN_GAP, longest), (_TIGHT_GAP, longest), *wrapped]:
+            if _sum_widths(label_widths, gap, limit) + _sum_widths(part, gap) <= _PAGE_LETTERS:
+                return gap, limit, size
+    return _TIGHT_GAP, _MIN_LABEL_LETTERS, min(len(widths), 1)
+
+
+def _format_latex_rows(
+    table: Table, texts: Sequence[Sequence[_NumberText | None]], part: slice, limit: int
+) -> list[str]:
+    """The head and the rows for some of the columns. Labels of more than `limit` letters can break."""
     titles = [
         escape_latex(title) + _format_arrow(table, metric, latex=True) for title, metric in _list_titles(table)[part]
     ]
@@ -162,18 +198,25 @@ def _format_latex_rows(table: Table, texts: Sequence[Sequence[_NumberText | None
     for index, (line, row_texts) in enumerate(zip(table.rows, texts, strict=True)):
         if index > 0 and line.block != table.rows[index - 1].block:
             lines.append(r"\midrule")
-        entries = map(_format_latex_entry, row_texts[part], line.numbers[part])
-        first, *others = map(escape_latex, line.labels)
+        first, *others = (_format_latex_label(label, limit) for label in line.labels)
         first = f"{{{first}}}" if first[:1] in ("[", "*") else first  # else an argument of the line break before it
-        lines.append(" & ".join([first, *others, *entries]) + r" \\")
+        lines.append(" & ".join([first, *others, *map(_format_latex_entry, row_texts[part])]) + r" \\")
     return lines
+
+
+def _format_latex_label(label: str, limit: int) -> str:
+    text = escape_latex(label)
+    if _measure_text(label) <= limit:
+        return text
+    breakable = re.sub(r"(\\_|[(,])(?=\S)", r"\1\\allowbreak{}", text)
+    return rf"\parbox[t]{{\linewidth}}{{\raggedright {breakable}\strut}}"
 
 
 def _list_short_titles(table: Table) -> list[str]:
     """The column titles, without the value that a heading above them states."""
     if len(table.column_axes) > 1:
         return [", ".join(values[1:]) for values in table.column_values]
-    return table.columns
+    return [*table.columns, *table.text_columns]
 
 
 def _format_column_groups(table: Table, part: slice) -> list[str]:
@@ -192,18 +235,20 @@ def _format_column_groups(table: Table, part: slice) -> list[str]:
 def format_markdown(table: Table, *, spread: Spread = "std") -> str:
     """A pipe table with a note; best values in bold."""
     table = table.condense()
-    heads = [*table.heads, *(title + _format_arrow(table, metric) for title, metric in _list_titles(table))]
-    rows = [list(map(escape_markdown, heads)), ["---"] * len(table.heads) + ["--:"] * len(table.columns)]
+    titles = [title + _format_arrow(table, metric) for title, metric in _list_titles(table)]
+    rows = [list(map(escape_markdown, [*table.heads, *titles])), ["---"] * len(table.heads) + ["--:"] * len(titles)]
     for line, texts in zip(table.rows, _format_entries(table, spread), strict=True):
-        rows.append([*map(escape_markdown, line.labels), *map(_format_markdown_entry, texts, line.numbers)])
-    metric = table.pivot_metric
-    title = metric and escape_markdown(table.label(metric)) + _format_arrow(table, metric)
-    axes = list(map(escape_markdown, table.column_axes))
-    note = replace(table, shared=escape_markdown(table.shared), column_axes=axes).note(
-        best="**Bold**", star=r"\*", spread=SPREADS[spread]
+        rows.append([*map(escape_markdown, line.labels), *map(_format_markdown_entry, texts)])
+    escaped = replace(
+        table,
+        shared=escape_markdown(table.shared),
+        column_axes=list(map(escape_markdown, table.column_axes)),
+        explanation=escape_markdown(table.explanation),
     )
+    note = escaped.note(best="**Bold**", star=r"\*", spread=SPREADS[spread])
     pipes = "\n".join(f"| {' | '.join(row)} |" for row in rows)
-    return "\n\n".join(filter(None, (title, pipes, note))) + "\n"
+    parts = (escape_markdown(_format_title(table)), pipes, *map(escape_markdown, table.footnotes), note)
+    return "\n\n".join(filter(None, parts)) + "\n"
 
 
 def format_text(table: Table, *, spread: Spread = "std") -> str:
@@ -212,55 +257,17 @@ def format_text(table: Table, *, spread: Spread = "std") -> str:
     columns = [Column(head, [row.labels[k] for row in table.rows], is_label=True) for k, head in enumerate(table.heads)]
     texts = _format_entries(table, spread)
     for index, (title, metric) in enumerate(_list_titles(table)):
-        entries = [
-            _format_plain_entry(row[index], line.numbers[index]) for row, line in zip(texts, table.rows, strict=True)
-        ]
-        columns.append(Column(title + _format_arrow(table, metric), entries))
-    metric = table.pivot_metric
-    title = metric and table.label(metric) + _format_arrow(table, metric)
-    return _fit_to_terminal(title, columns, table.note(best="Brackets", spread=SPREADS[spread]))
-
-
-def _fit_to_terminal(title: str, columns: Sequence[Column], note: str) -> str:
+        columns.append(Column(title + _format_arrow(table, metric), [_format_plain_entry(row[index]) for row in texts]))
     width = shutil.get_terminal_size().columns
-    return "\n".join(filter(None, (title, fit_table(columns, width).plain, textwrap.fill(note, width)))) + "\n"
+    notes = [
+        textwrap.fill(text, width) for text in (*table.footnotes, table.note(best="Brackets", spread=SPREADS[spread]))
+    ]
+    return "\n".join(filter(None, (_format_title(table), fit_table(columns, width).plain, *notes))) + "\n"
 
 
-def _format_plain_entry(text: _NumberText | None, entry: Entry | None) -> str:
-    if text is None or entry is None:
-        return " –"
-    inner = f"[{text.to_text()}]" if text.bold else f" {text.to_text()}"
-    return inner + "*" * text.starred + " †" * entry.within_round + (f" ({entry.seeds})" if entry.seeds else "")
-
-
-def format_text_rows(rows: Sequence[Sequence[str]], label_count: int, note: str, *, form: str) -> str:
-    """Headings and rows of text, in LaTeX or Markdown. The columns after the first `label_count` hold numbers."""
-    if form == "text":
-        columns = [Column(title, texts, k < label_count) for k, (title, *texts) in enumerate(zip(*rows, strict=True))]
-        return _fit_to_terminal("", columns, note)
-    latex = form == "latex"
-    number_count = len(rows[0]) - label_count
-    lines = []
-    for index, row in enumerate(rows):
-        split = label_count if index else len(row)
-        if latex:
-            first, *labels = map(escape_latex, row[:split])
-            numbers = [escape_latex(text).replace("-", "$-$") if text != "–" else "--" for text in row[split:]]
-            lines.append(" & ".join([f"{{{first}}}", *labels, *numbers]) + r" \\")
-        else:
-            lines.append(f"| {' | '.join([*map(escape_markdown, row[:split]), *row[split:]])} |")
-    head, *body = lines
-    if not latex:
-        rule = "| --- " * label_count + "| --: " * number_count + "|"
-        return "\n".join([head, rule, *body, "", escape_markdown(note), ""])
-    comment = rf"% {' '.join(note.split())} Needs \usepackage{{booktabs}}."
-    begin = rf"\begin{{tabular}}{{{'l' * label_count}{'r' * number_count}}}"
-    return "\n".join([comment, begin, r"\toprule", head, r"\midrule", *body, r"\bottomrule", r"\end{tabular}", ""])
-
-
-def format_first_column(table: Table, spread: Spread) -> list[str]:
-    """Mean and spread of each row's first entry, without marks."""
-    return [texts[0].to_text() if texts[0] else "–" for texts in _format_entries(table, spread)]
+def _format_title(table: Table) -> str:
+    """The metric of a table that has only one."""
+    return table.pivot_metric and table.label(table.pivot_metric) + _format_arrow(table, table.pivot_metric)
 
 
 def table_to_csv(table: Table) -> str:
@@ -325,36 +332,42 @@ def _format_greek(name: str, *, capital: bool) -> str:
 
 @dataclass(frozen=True)
 class _NumberText:
-    """A number in parts, ``(mean ± spread) x 10^exponent``, and its marks."""
+    """A number in parts, ``(mean ± spread) x 10^exponent``, and its marks. With `is_text`, `mean` is any text."""
 
     mean: str
     spread: str = ""
     exponent: int | None = None
     bold: bool = False
     starred: bool = False
+    suffix: str = ""
+    unit: str = ""
+    is_text: bool = False
 
     def to_text(self) -> str:
         inner = f"{self.mean} ± {self.spread}" if self.spread else self.mean
         if self.exponent is None:
-            return inner
+            return f"{inner} {self.unit}" if self.unit else inner
         return f"({inner})e{self.exponent:+03d}" if self.spread else f"{inner}e{self.exponent:+03d}"
 
     def to_latex(self) -> str:
         inner = rf"{self.mean} \pm {self.spread}" if self.spread else self.mean
         if self.exponent is None:
-            return inner
+            return rf"{inner}\,\mathrm{{{self.unit}}}" if self.unit else inner
         return rf"{f'({inner})' if self.spread else inner} \times 10^{{{self.exponent}}}"
 
 
 def _format_entries(table: Table, spread: Spread) -> list[list[_NumberText | None]]:
     """The entries of each row; a metric has the same number of decimals in all its columns."""
-    formatters = {}
+    formatters: dict[str, Callable[[Summary], _NumberText]] = {}
     for metric in table.metrics:
         numbers = [n for line in table.rows for n, m in zip(line.numbers, table.metrics, strict=True) if m == metric]
-        formatters[metric] = _choose_formatter([entry.summary for entry in numbers if entry is not None], spread)
+        summaries = [entry.summary for entry in numbers if entry is not None]
+        formatters[metric] = (
+            partial(_format_bytes, spread=spread) if is_bytes(metric) else _choose_formatter(summaries, spread)
+        )
     texts = [
         [
-            None if entry is None else formatters[metric](entry.summary)
+            None if entry is None else replace(formatters[metric](entry.summary), suffix=_format_suffix(entry))
             for entry, metric in zip(line.numbers, table.metrics, strict=True)
         ]
         for line in table.rows
@@ -365,7 +378,19 @@ def _format_entries(table: Table, spread: Spread) -> list[list[_NumberText | Non
             marked = _mark_column([line.numbers[column] for line, _ in members], [row[column] for _, row in members])
             for (_, row), text in zip(members, marked, strict=True):
                 row[column] = text
+    for line, row in zip(table.rows, texts, strict=True):
+        row += [_NumberText(text, is_text=True) for text in line.texts]
     return texts
+
+
+def _format_suffix(entry: Entry) -> str:
+    return " †" * entry.within_round + (f" ({entry.seeds})" if entry.seeds else "")
+
+
+def _format_bytes(summary: Summary, spread: Spread) -> _NumberText:
+    numbers, _, unit = format_bytes(summary.mean, getattr(summary, spread)).rpartition(" ")
+    mean, _, deviation = numbers.partition(" ± ")
+    return _NumberText(mean, deviation, unit=unit)
 
 
 def _mark_column(entries: Sequence[Entry | None], texts: Sequence[_NumberText | None]) -> list[_NumberText | None]:
@@ -407,21 +432,31 @@ def _format_scientific(summary: Summary, spread: Spread) -> _NumberText:
     return _NumberText(f"{summary.mean / magnitude:.2f}", "" if width is None else f"{width / magnitude:.2f}", exponent)
 
 
-def _format_latex_entry(text: _NumberText | None, entry: Entry | None) -> str:
-    if text is None or entry is None:
+def _format_latex_entry(text: _NumberText | None) -> str:
+    if text is None:
         return "--"
+    if text.is_text:
+        return re.sub(r"-(?=\d)", "$-$", escape_latex(text.mean))
     inner = text.to_latex().replace("nan", r"\mathrm{nan}").replace("inf", r"\infty")
     inner = rf"\mathbf{{{inner}}}" if text.bold else inner
     star = r"\rlap{$^*$}" if text.starred else ""  # takes no room, so that the numbers stay aligned
-    dagger = r"\,$^\dagger$" if entry.within_round else ""
-    return f"${inner}${star}{dagger}" + (f" ({entry.seeds})" if entry.seeds else "")
+    return f"${inner}${star}" + text.suffix.replace(" †", r"\,$^\dagger$")
 
 
-def _format_markdown_entry(text: _NumberText | None, entry: Entry | None) -> str:
-    if text is None or entry is None:
+def _format_markdown_entry(text: _NumberText | None) -> str:
+    if text is None:
         return "–"
     inner = f"**{text.to_text()}**" if text.bold else text.to_text()
-    return inner + r"\*" * text.starred + " †" * entry.within_round + (f" ({entry.seeds})" if entry.seeds else "")
+    return inner + r"\*" * text.starred + text.suffix
+
+
+def _format_plain_entry(text: _NumberText | None) -> str:
+    if text is None:
+        return " –"
+    if text.is_text:
+        return text.mean
+    inner = f"[{text.to_text()}]" if text.bold else f" {text.to_text()}"
+    return inner + "*" * text.starred + text.suffix
 
 
 def _list_titles(table: Table) -> list[tuple[str, str]]:
@@ -429,7 +464,8 @@ def _list_titles(table: Table) -> list[tuple[str, str]]:
     if table.pivot_metric:
         return [(title, "") for title in table.columns]
     pairs = zip(table.columns, table.metrics, strict=True)
-    return [(table.label(metric) if metric in table.percent else title, metric) for title, metric in pairs]
+    titles = [(table.label(metric) if metric in table.percent else title, metric) for title, metric in pairs]
+    return titles + [(title, "") for title in table.text_columns]
 
 
 def _format_arrow(table: Table, metric: str, *, latex: bool = False) -> str:

@@ -1,14 +1,13 @@
-"""Compares each method with the baseline that has the same other settings, with Holm's correction over all of them."""
+"""Compares each method with the baseline that has the same swept settings, with Holm's correction over all of them."""
 
 import json
-import warnings
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
-from gossipsim.caller import ExperimentWarning
 from gossipsim.config.names import shorten_paths
 from gossipsim.results.cells import Cell
+from gossipsim.results.differences import describe_differences
 from gossipsim.results.files import LABELS
 from gossipsim.results.statistics import Comparison, adjust_holm, compare
 from gossipsim.spec import did_you_mean
@@ -17,13 +16,19 @@ from gossipsim.utils.containers import group_by
 
 @dataclass(frozen=True)
 class Difference:
-    """A cell minus its baseline. ``comparison`` is None without a baseline, or if one of the two has no value."""
+    """A cell minus its baseline. ``comparison`` is None without a baseline, or if one of the two has no value.
+
+    ``differs`` is what else differs between the two.
+    """
 
     cell: Cell
     labels: dict[str, Any]
     comparison: Comparison | None
     lost_seeds: int
     p_holm: float | None = None
+    baseline: Cell | None = None
+    baseline_labels: dict[str, Any] = field(default_factory=dict)
+    differs: str = ""
 
     def to_row(self, scale: float = 1.0) -> dict[str, Any]:
         """Labels and numbers by column, None if undefined. `scale` multiplies the difference and its interval."""
@@ -35,6 +40,7 @@ class Difference:
         row["p_holm"] = self.p_holm
         row["n"] = self.comparison.n if self.comparison else 0
         row["lost_seeds"] = self.lost_seeds
+        row["differs"] = self.differs
         return row
 
 
@@ -72,15 +78,26 @@ def compare_with_baseline(
     for index, (cell, row) in enumerate(zip(cells, settings, strict=True)):
         if index in bases:
             continue
-        matches = [cells[k] for k in bases if _agree(row, settings[k], conditions)]
+        matches = [k for k in bases if _agree(row, settings[k], conditions)]
         labels = {title: row.get(name) for name, title in titles.items()}
         if len(matches) > 1:
-            names = "; ".join(match.labels["cell"] for match in matches)
+            names = "; ".join(cells[k].labels["cell"] for k in matches)
             raise ValueError(f"baseline: several cells fit {labels}: {names}; add the setting in which they differ")
         if not matches:
-            warnings.warn(f"no baseline has the other settings of {labels}", ExperimentWarning, stacklevel=4)
-        comparison = compare(cell, matches[0], metric) if matches else None
-        differences.append(Difference(cell, labels, comparison, _count_lost_seeds([cell, *matches], metric)))
+            differences.append(Difference(cell, labels, None, _count_lost_seeds([cell], metric)))
+            continue
+        base = cells[matches[0]]
+        differences.append(
+            Difference(
+                cell,
+                labels,
+                compare(cell, base, metric),
+                _count_lost_seeds([cell, base], metric),
+                baseline=base,
+                baseline_labels={title: settings[matches[0]].get(name) for name, title in titles.items()},
+                differs=describe_differences(cell, base, besides=wanted),
+            )
+        )
     return _add_holm_correction(differences)
 
 
@@ -103,7 +120,7 @@ def _choose_titles(settings: Sequence[Mapping[str, Any]], short_names: Mapping[s
     titles = {name: name for name in _COMPONENTS if _varies(settings, name)}
     for path, short in short_names.items():
         if _varies(settings, path):  # a graph's `p` must not replace the p-value
-            titles[path] = path if short in (*LABELS, *REAL_COLUMNS, "n") else short
+            titles[path] = path if short in (*LABELS, *REAL_COLUMNS, "n", "differs") else short
     return titles or {"cell": "cell"}
 
 

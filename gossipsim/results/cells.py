@@ -75,6 +75,8 @@ class Run:
         stage: For a candidate, if `selection` has seeds: "tuning" if the run only selects the winner, "final" for the
             winner on a seed of the experiment, "both" if that seed is in `selection`, too. Otherwise None.
         swept_labels: The labels of swept values that are not specs, such as None, by swept path.
+        candidates: Among the `winners`, the number of candidates of its method.
+        tuning_seeds: Likewise, the seeds that have selected it.
     """
 
     directory: Path
@@ -96,6 +98,8 @@ class Run:
     revision: int = 0
     stage: Stage | None = None
     swept_labels: dict[str, str] = field(default_factory=dict)
+    candidates: int = 1
+    tuning_seeds: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         vars(self)["_objects"] = find_object_paths(self.spec)  # keeps them alive for `model()` and `Results.config()`

@@ -10,7 +10,23 @@ FIXED_RANGE = (1e-3, 1e6)
 """A column with a nonzero mean outside of this range of magnitudes uses scientific notation."""
 
 
-def format_column(statistics: Sequence[tuple[float | None, float | None]]) -> list[str]:
+def format_bytes(value: float, spread: float | None = None) -> str:
+    """
+    >>> format_bytes(20480), format_bytes(1.06e9, 0.0), format_bytes(1.06e9, 2.5e7)
+    ('20.48 kB', '1.06 GB', '1.06 ± 0.025 GB')
+    """
+    units = ("B", "kB", "MB", "GB", "TB")
+    power = next((power for power in range(len(units)) if abs(value) < 1000 ** (power + 1)), len(units) - 1)
+    deviation = f" ± {spread / 1000**power:.2g}" if spread else ""
+    return f"{value / 1000**power:.4g}{deviation} {units[power]}"
+
+
+def is_bytes(metric: str) -> bool:
+    """Whether a column counts bytes: those sent in all, or until a target."""
+    return metric == "bytes_sent" or metric.startswith("bytes_to_")
+
+
+def format_column(statistics: Sequence[tuple[float | None, float | None]], metric: str = "") -> list[str]:
     """Formats pairs of mean and standard deviation as texts of equal length, with aligned decimal points and ± signs.
 
     >>> format_column([(0.97, 0.0033), (12.5, 0.27), (0.5, None), (None, None)])
@@ -18,6 +34,8 @@ def format_column(statistics: Sequence[tuple[float | None, float | None]]) -> li
     >>> format_column([(0.09478, 0.021), (2.817e-13, 8e-15)])
     ['9.478e-02 ± 2.1e-02', '2.817e-13 ± 8.0e-15']
     """
+    if is_bytes(metric):
+        return ["-" if mean is None else format_bytes(mean, std) for mean, std in statistics]
     means, deviations = [mean for mean, _ in statistics], [std for _, std in statistics]
     mean_format, std_format = _choose_formats(means, deviations)
     mean_texts = _align_points(["-" if mean is None else format(mean, mean_format) for mean in means])

@@ -51,9 +51,9 @@ from gossipsim.results.metrics import (
     select_headline_metrics,
     select_primary_metric,
 )
-from gossipsim.results.protocols import Tuning, describe_protocol_differences
 from gossipsim.results.selection import Selection, get_target_costs, select_candidates, select_cells, target_columns
 from gossipsim.results.states import RESULT_STATES, get_revision, get_run_state
+from gossipsim.results.versions import describe_version_differences
 from gossipsim.results.within_round import infer_marks
 from gossipsim.spec import did_you_mean
 from gossipsim.utils.containers import group_by
@@ -132,8 +132,17 @@ class Results:
     @cached_property
     def winners(self) -> Results:
         """The runs of :attr:`selected_cells`, labeled with their method's name: "SGD" instead of "SGD(lr=0.1)"."""
-        runs = [replace(run, labels=run.method_labels) for cell in self.selected_cells for run in cell.runs]
-        return replace(self, runs=runs, sources=[self]) if self.selections else self
+        if not self.selections:
+            return self
+        selections = {run.directory: each for each in self.selections for run in each.standing.runs}
+        runs = []
+        for run in (run for cell in self.selected_cells for run in cell.runs):
+            if each := selections.get(run.directory):
+                budget: dict[str, Any] = {"candidates": len(each.candidates), "tuning_seeds": each.tuning_seeds}
+                runs.append(replace(run, labels=run.method_labels, **budget))
+            else:
+                runs.append(replace(run, labels=run.method_labels))
+        return replace(self, runs=runs, sources=[self])
 
     def where(self, **labels: Any) -> Results:
         """The runs with these labels, such as ``results.where(strategy="gossip", nodes=[8, 16])``.
@@ -278,7 +287,7 @@ class Results:
         return str(get_hook("Results.protocol")(self))
 
     def compare(self, metric: str, baseline: Mapping[str, Any]) -> Any:
-        """Compares each of the :attr:`winners` with the baseline that has the same other settings, paired by seed.
+        """Compares each of the :attr:`winners` with the baseline that has the same swept settings, paired by seed.
 
         Args:
             metric: A recorded metric, whose final values are compared, a best value, or the cost of a target.
@@ -287,8 +296,9 @@ class Results:
         Returns:
             A ``pandas.DataFrame`` with a row per cell other than the baselines: the swept settings, `difference`
             (method minus baseline), its 95% interval from `low` to `high`, `p`, `p_holm` (corrected for all tested
-            rows), the number of seeds `n`, and `lost_seeds`, which have no value in one of the two cells. Interval and
-            p-values are NaN with one seed, without variance, or if a seed has diverged.
+            rows), the number of seeds `n`, `lost_seeds`, which have no value in one of the two cells, and `differs`.
+            That text names what else differs between the two, such as steps, bytes or candidates, with both values.
+            Interval and p-values are NaN with one seed, without variance, or if a seed has diverged.
 
         Raises:
             ValueError: for an unknown metric, setting or label, or if several baselines fit a cell.
@@ -435,7 +445,7 @@ class Results:
         metrics = select_headline_metrics(list_recorded_metrics(cells), cells[0].modes if cells else None)[:4]
         has_verdicts = any(run.verdict for run in self.runs)
         rows = [[*heads, *(name_metric(metric, self.runs) for metric in metrics), "seeds", *["verdict"] * has_verdicts]]
-        columns = [format_column([cell.statistics(metric) for cell in cells]) for metric in metrics]
+        columns = [format_column([cell.statistics(metric) for cell in cells], metric) for metric in metrics]
         for cell, names, *values in zip(cells, labels, *columns, strict=True):
             failed = [run.error["message"] for run in cell.runs if run.error]
             notes = [format_verdicts(cell.runs)] * has_verdicts + failed[:1]
@@ -466,8 +476,8 @@ def load(directory: Path | str, *others: Path | str) -> Results:
         directory: An experiment such as "workflow/quickstart/exp_0001", its workflow "workflow/quickstart", an
             archive "study.zip" from `gossipsim export`, or results in the package, such as "builtin:optimizers_mnist".
         others: Further experiments, whose runs are joined with these. Seeds with equal settings form one cell, and a
-            setting in which the experiments differ counts as swept. Tuned experiments get a warning if their protocols
-            or versions differ.
+            setting in which the experiments differ counts as swept. Tuned experiments get a warning if their versions
+            differ.
 
     Returns:
         All runs of the experiment, as the call that made it has returned them.
@@ -519,16 +529,17 @@ def _join_results(parts: list[Results]) -> Results:
         raise ValueError(f"these experiments select their winners by different rules: {rules}; load them one by one")
     swept = list(dict.fromkeys(path for part in parts for path in part.swept))
     runs, swept = join_cells([cell for part in parts for cell in part.cells], swept)
-    unswept = [path for path in swept if not any(path in part.swept for part in parts)]
-    tuned = [Tuning(part.name, part.directory, part.selections, part.selection.get("widen", 0)) for part in parts]
-    for text in describe_protocol_differences([tuning for tuning in tuned if tuning.selections], unswept):
+    for text in describe_version_differences([(part.name, part.directory) for part in parts if part.selections]):
         warnings.warn(text, ExperimentWarning, stacklevel=3)
     targets: dict[str, list[float]] = {}
     for part in parts:
         for metric, values in part.targets.items():
             targets[metric] = list(dict.fromkeys([*targets.get(metric, ()), *values]))
+    rule = dict(rules[0])
+    if len({each.get("widen", 0) for each in rules}) > 1:  # it then holds only for some methods
+        rule.pop("widen", None)
     name = " + ".join(dict.fromkeys(part.name for part in parts))
-    return Results(parts[0].directory, runs, name, swept=swept, targets=targets, selection=rules[0], sources=parts)
+    return Results(parts[0].directory, runs, name, swept=swept, targets=targets, selection=rule, sources=parts)
 
 
 def load_whole(source: Path | str | Results) -> Results:

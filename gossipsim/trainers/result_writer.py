@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from gossipsim.algorithm.rounds import UNCOUNTED_MEAN
 from gossipsim.algorithm.unused import warn_unused_settings
 from gossipsim.results import replace_atomically, write_json
 from gossipsim.results.convergence import Evidence, Verdict
@@ -140,6 +141,8 @@ class ResultWriter:
             description["model_takes"] = model_takes
         description.update(components.description)
         description.update(run.evaluator.describe_models())
+        if run.nodes.world.nodes > 1 and UNCOUNTED_MEAN in (run.loop.runner.list_used_operations() or ()):
+            description["uncounted_means"] = True
         warnings = [*description["warnings"], *run.evaluator.warnings, *strategy_warnings]
         if self._status == "complete":  # a diverged run may have ended before a setting could take effect
             warnings += warn_unused_settings(components.algorithm, run.loop.runner, components.run.optimizer)

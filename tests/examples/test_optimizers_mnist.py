@@ -1,8 +1,8 @@
 """The study of optimizers: its stored results, its page, a short form of it, and the script that adds a method."""
 
 import json
+import re
 import runpy
-import warnings
 from pathlib import Path
 
 import numpy as np
@@ -86,7 +86,7 @@ def test_stored_run_is_reproduced_within_the_spread_of_the_seeds(stored, tmp_pat
 @pytest.mark.slow
 @pytest.mark.usefixtures("data_root")
 def test_script_trains_only_the_new_method_and_compares_it(stored, tmp_path, monkeypatch, capsys):
-    """With one optimizer, one candidate and two seeds. That is another protocol, so it gets a warning."""
+    """With one optimizer, one candidate and two seeds. That is another protocol, so it gets a remark."""
     monkeypatch.chdir(tmp_path)
     shortcut = """
 task["optimizers"][0]["tune"] = {"lr": [0.1], "weight_decay": [0.0002]}
@@ -94,21 +94,18 @@ study["seeds"] = [0, 1]
 mine = gs.run("""
     script = (ROOT / "examples/add_your_method.py").read_text()
     Path("short.py").write_text(script.replace('["SGD", "Muon"]', '["SGD"]').replace("\nmine = gs.run(", shortcut))
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        names = runpy.run_path("short.py", run_name="__main__")
+    names = runpy.run_path("short.py", run_name="__main__")
 
     assert [run.seed for run in names["mine"].runs] == [100, 101, 0, 1]
-    (message,) = [str(each.message) for each in caught if "comparable" in str(each.message)]
-    assert "9] and [0, 1]" in message
-    assert "candidates per method: 12 to 30 and 1" in message
+    printed = capsys.readouterr().out
+    assert re.search(r"candidates: 1 vs \d+; seeds: 0, 1 vs 0 to 9", printed)
     gossip = stored["optimizers_mnist"].where(optimizer="SGD", strategy="gossip", partition="skewed")
     for ours, theirs in zip(names["mine"].winners.runs, gossip.winners.runs[:2], strict=True):
         assert ours.summary["class_histogram"] == theirs.summary["class_histogram"]
         assert ours.last["bytes_sent"] == theirs.last["bytes_sent"]
-    difference = 100 * (read_accuracies(gossip)[:2] - read_accuracies(names["mine"])).mean()
-    row = next(line for line in capsys.readouterr().out.splitlines() if line.startswith("| gossip"))
-    assert f"| {difference:+.3g} |" in row
+    difference = 100 * (read_accuracies(names["mine"]) - read_accuracies(gossip)[:2]).mean()
+    row = next(line for line in printed.splitlines() if line.startswith("| mine"))
+    assert f"| {difference:+.3g} (" in row
     assert Path("my_method.png").exists()
 
 

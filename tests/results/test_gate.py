@@ -5,7 +5,6 @@ import math
 import pytest
 from scipy import stats
 
-from gossipsim import ExperimentWarning
 from gossipsim.results.baselines import compare_with_baseline
 from gossipsim.results.comparison import compare_experiments
 from gossipsim.results.statistics import adjust_holm
@@ -67,10 +66,9 @@ def test_holm_keeps_the_order_and_stops_at_one():
     assert adjust_holm([0.6, 0.012, 0.01, 0.7, 0.1]) == pytest.approx([1, 0.05, 0.05, 1, 0.3])
 
 
-def test_cell_without_a_baseline_warns():
+def test_cell_without_a_baseline_has_no_difference():
     cells = []
     for rule, nodes, loss in [("a", 4, 1), ("b", 4, 3), ("b", 8, 9)]:
         cells.append(make_cell(make_run({"loss": loss}, cell=f"{rule}{nodes}", swept={"rule": rule, "nodes": nodes})))
-    with pytest.warns(ExperimentWarning, match="no baseline"):
-        differences = compare_with_baseline(cells, ["rule", "nodes"], "loss", {"rule": "a"})
+    differences = compare_with_baseline(cells, ["rule", "nodes"], "loss", {"rule": "a"})
     assert [each.to_row(100)["difference"] for each in differences] == [200, None]

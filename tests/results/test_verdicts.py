@@ -50,7 +50,18 @@ def build_methods(values):
 
 def test_each_method_meets_the_baseline_with_its_settings():
     frame = build(GRID).compare(METRIC, baseline={"strategy": "a"})
-    assert list(frame) == ["strategy", "nodes", "difference", "low", "high", "p", "p_holm", "n", "lost_seeds"]
+    assert list(frame) == [
+        "strategy",
+        "nodes",
+        "difference",
+        "low",
+        "high",
+        "p",
+        "p_holm",
+        "n",
+        "lost_seeds",
+        "differs",
+    ]
     assert list(frame.nodes) == [4, 8]
     for row, factor in zip(frame.itertuples(), (2, 1), strict=True):
         test = stats.ttest_rel(GRID["b", row.nodes], GRID["a", row.nodes])
@@ -69,6 +80,8 @@ def test_zipped_settings_belong_to_the_method_and_others_must_match():
     with pytest.warns(ExperimentWarning, match="no baseline"):
         frame = build(zipped | {("b", 4): GRID["b", 4]}).compare(METRIC, {"strategy": "a"})
     assert list(frame.n) == [0, 3]
+    text = build(zipped | {("b", 4): GRID["b", 4]}).to_markdown(baseline={"strategy": "a"})
+    assert (text.count("\n| b |"), text.count("Left out: 1 cell without a baseline")) == (1, 1)
 
 
 @pytest.mark.parametrize("baseline", ["a", {}, {"strategi": "a"}, {"strategy": "c"}, {"optimizer": "SGD"}])
@@ -92,7 +105,11 @@ def test_command_prints_the_same_comparison(tmp_path):
     command = ["table", str(tmp_path), "--baseline", "nodes=4", "--metrics", METRIC, "--format"]
     assert CliRunner().invoke(app, [*command, "latex"]).stdout == results.to_latex(METRIC, baseline={"nodes": 4})
     printed = pd.read_csv(io.StringIO(CliRunner().invoke(app, [*command, "csv"]).stdout))
-    pd.testing.assert_frame_equal(printed, results.compare(METRIC, {"nodes": 4}), check_dtype=False)
+    pd.testing.assert_frame_equal(
+        printed.astype({"differs": object}).fillna({"differs": ""}),
+        results.compare(METRIC, {"nodes": 4}),
+        check_dtype=False,
+    )
 
 
 def test_first_of_two_settings_groups_the_columns():

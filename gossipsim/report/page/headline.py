@@ -9,6 +9,7 @@ from gossipsim.report.facets import Setting
 from gossipsim.report.labels import join_labels, split_shared_labels
 from gossipsim.results import Cell
 from gossipsim.results.cells import label_metric
+from gossipsim.results.differences import describe_differences
 from gossipsim.results.methods import compares_topologies
 
 _FEW_SEEDS = 5  # with fewer, an interval reaches more than three standard errors to each side
@@ -66,6 +67,8 @@ def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting]) -> He
     details = []
     if effects and (stated := effects[0].stated):
         details.append(_describe_means(stated, metric, with_spectral_gaps=compares_topologies(cells)))
+        if differs := describe_differences(*stated.cells, besides=[*settings, *stated.cells[0].swept]):
+            details.append(f"They also differ in {differs}.")
         if stated is not effects[0].gaps[0]:
             details.append(f"A larger difference is not significant: {effects[0].gaps[0].describe('leads')}.")
         if stated.comparison.undecided and stated.comparison.n < _FEW_SEEDS:

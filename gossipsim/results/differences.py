@@ -1,0 +1,160 @@
+"""What differs between two cells besides their methods: settings, input files, tuning, seeds and recorded costs.
+
+A difference between their results may be due to any of these. Every view of a comparison takes its remarks from here.
+"""
+
+import re
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from gossipsim.config.names import format_spec, format_swept_value
+from gossipsim.results.cells import Cell
+from gossipsim.results.columns import format_bytes
+from gossipsim.results.files import read_json
+from gossipsim.results.private_paths import hide_paths
+from gossipsim.spec import is_spec
+from gossipsim.utils.containers import get_nested
+
+COST_TOLERANCE = 0.01
+"""Costs within this fraction are the same. A method may send a few more bytes at its start."""
+
+_CONDITIONS = {
+    "task": "data",
+    "partition": "partition",
+    "model": "model",
+    "network": "",
+    "optimizer.schedule": "schedule",
+    "trainer": "",
+}
+"""The parts of a run that are not the method -> the prefix of their names in a remark."""
+
+_IGNORED = {
+    *("steps", "epochs"),  # the records have the true length
+    *("log", "log_every", "eval_every", "eval_samples", "eval_batch_size", "local_eval", "monitor", "keep_nodes"),
+    *("device", "engine", "checkpoint_every", "on_divergence"),
+}
+"""Settings of the trainer that decide what is recorded or how fast it runs."""
+
+_COSTS = {"steps": "step", **{name: name for name in ("bytes_sent", "sample_gradients", "function_evals", "hvp_evals")}}
+_OBJECT = re.compile(r"gossipsim\.given\.\w+_([0-9a-f]{6})[0-9a-f]*")
+
+
+class Disparity(NamedTuple):
+    """One thing that differs, with its value in each cell as text. Counts also have their `numbers`."""
+
+    name: str
+    first: str
+    second: str
+    numbers: tuple[float, float] | None = None
+
+
+def describe_differences(a: Cell, b: Cell, besides: Collection[str] = ()) -> str:
+    """Such as "steps: 36 vs 12; candidates: 1 vs 4"; "" if nothing differs. See :func:`list_disparities`."""
+    return "; ".join(f"{each.name}: {each.first} vs {each.second}" for each in list_disparities(a, b, besides))
+
+
+def list_disparities(a: Cell, b: Cell, besides: Collection[str] = ()) -> list[Disparity]:
+    """Everything that differs between two cells, apart from optimizer and strategy.
+
+    Args:
+        besides: Further dotted paths that belong to the method.
+    """
+    disparities: list[Disparity] = []
+    specs = _read_spec(a), _read_spec(b)
+    for path, name in _CONDITIONS.items() if all(specs) else ():
+        first, second = (hide_paths(get_nested(spec, path)) for spec in specs)  # as in archives
+        disparities += _compare_settings(path, name, first, second, besides)
+    return [*disparities, *_compare_inputs(a, b), *_compare_costs(a, b), *_compare_protocols(a, b)]
+
+
+def _read_spec(cell: Cell) -> Mapping[str, Any]:
+    return next((run.spec for run in cell.runs if run.spec), {})
+
+
+def _compare_settings(path: str, name: str, first: Any, second: Any, besides: Collection[str]) -> Iterator[Disparity]:
+    if first == second or path in besides or path.removeprefix("trainer.params.") in _IGNORED:
+        return
+    if not (isinstance(first, Mapping) and isinstance(second, Mapping)) or first.get("class") != second.get("class"):
+        texts = _format_setting(first), _format_setting(second)
+        if texts[0] == texts[1]:  # two Python objects of one class
+            texts = _format_setting(first, with_digest=True), _format_setting(second, with_digest=True)
+        yield Disparity(name or path, *texts)
+        return
+    for key in dict.fromkeys([*first, *second]):
+        if key == "params":
+            yield from _compare_settings(f"{path}.params", name, first.get(key, {}), second.get(key, {}), besides)
+        elif key != "name":
+            inner = f"{name}.{key}".lstrip(".")
+            yield from _compare_settings(f"{path}.{key}", inner, first.get(key), second.get(key), besides)
+
+
+def _format_setting(value: Any, *, with_digest: bool = False) -> str:
+    if value is None:
+        return "not set"
+    if not is_spec(value):
+        return format_swept_value(value, is_class_path=False)
+    if not with_digest:
+        return format_spec(value)
+    match = _OBJECT.fullmatch(value["class"])
+    return f"{format_spec(value)} {match[1]}" if match else str(value["class"])
+
+
+def _compare_inputs(a: Cell, b: Cell) -> Iterator[Disparity]:
+    """The files and the user's code that both cells name, if their contents differ."""
+    first, second = _read_digests(a), _read_digests(b)
+    for name, digest in first.items():
+        if second.get(name, digest) != digest:
+            yield Disparity(name, digest[:6], second[name][:6])
+
+
+def _read_digests(cell: Cell) -> dict[str, str]:
+    for run in cell.complete:
+        with suppress(OSError, ValueError):
+            record = read_json(run.directory / "run.json")
+            files = {f"file {name.rpartition('/')[2]}": str(digest) for name, digest in record.get("files", {}).items()}
+            return files | {f"code of {name}": str(digest) for name, digest in record.get("code", {}).items()}
+    return {}
+
+
+def _compare_costs(a: Cell, b: Cell) -> Iterator[Disparity]:
+    if not (a.complete and b.complete):
+        return
+    costs = dict(_COSTS)
+    if not (a.values("sample_gradients") and b.values("sample_gradients")):
+        del costs["sample_gradients"]
+        costs["gradient_evals"] = "gradient_evals"
+    for name, metric in costs.items():
+        first, second = (cell.statistics(metric)[0] or 0.0 for cell in (a, b))
+        if abs(first - second) > COST_TOLERANCE * max(first, second):
+            to_text = format_bytes if name == "bytes_sent" else "{:,.0f}".format
+            yield Disparity(name, to_text(first), to_text(second), (first, second))
+    flags = {
+        "within_round": [cell.ends_within_round for cell in (a, b)],
+        "uncounted_means": [any(run.summary.get("uncounted_means") for run in cell.runs) for cell in (a, b)],
+    }
+    for name, (has_first, has_second) in flags.items():
+        if has_first != has_second:
+            yield Disparity(name, "yes" if has_first else "no", "yes" if has_second else "no")
+
+
+def _compare_protocols(a: Cell, b: Cell) -> Iterator[Disparity]:
+    first, second = a.runs[0], b.runs[0]
+    if first.candidates != second.candidates:
+        counts = first.candidates, second.candidates
+        yield Disparity("candidates", str(counts[0]), str(counts[1]), counts)
+    if first.tuning_seeds and second.tuning_seeds and first.tuning_seeds != second.tuning_seeds:
+        yield Disparity("tuning seeds", _format_seeds(first.tuning_seeds), _format_seeds(second.tuning_seeds))
+    seeds = [{run.seed for run in cell.runs} for cell in (a, b)]
+    if seeds[0] != seeds[1]:
+        yield Disparity("seeds", _format_seeds(seeds[0]), _format_seeds(seeds[1]))
+
+
+def _format_seeds(seeds: Collection[int]) -> str:
+    """
+    >>> _format_seeds({2, 0, 1}), _format_seeds([0, 7])
+    ('0 to 2', '0, 7')
+    """
+    if len(seeds) > 2 and max(seeds) - min(seeds) == len(seeds) - 1:
+        return f"{min(seeds)} to {max(seeds)}"
+    return ", ".join(map(str, sorted(seeds)))
