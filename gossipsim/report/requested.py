@@ -79,6 +79,10 @@ def list_differences(results: Results, metric: str, baseline: Mapping[str, Any])
     if unmatched := [each.labels for each in differences if each.baseline is None]:
         more = f", and of {len(unmatched) - 1} more" if len(unmatched) > 1 else ""
         warnings.warn(f"no baseline has the other settings of {unmatched[0]}{more}", ExperimentWarning, stacklevel=3)
+    # With other data, the two values do not even measure the same thing.
+    if other_data := [each for each in differences if each.differs.startswith(("data", "file "))]:
+        text = f"{other_data[0].labels} and its baseline have different data; see the column `differs`"
+        warnings.warn(text, ExperimentWarning, stacklevel=3)
     return [each.to_row() for each in differences]
 
 

@@ -60,12 +60,12 @@ def list_disparities(a: Cell, b: Cell, besides: Collection[str] = ()) -> list[Di
     Args:
         besides: Further dotted paths that belong to the method.
     """
-    disparities: list[Disparity] = []
+    disparities = list(_compare_inputs(a, b))
     specs = _read_spec(a), _read_spec(b)
     for path, name in _CONDITIONS.items() if all(specs) else ():
         first, second = (hide_paths(get_nested(spec, path)) for spec in specs)  # as in archives
         disparities += _compare_settings(path, name, first, second, besides)
-    return [*disparities, *_compare_inputs(a, b), *_compare_costs(a, b), *_compare_protocols(a, b)]
+    return [*disparities, *_compare_costs(a, b), *_compare_protocols(a, b)]
 
 
 def _read_spec(cell: Cell) -> Mapping[str, Any]:

@@ -67,9 +67,10 @@ def enter(**options):
         ({"spec": {"trainer.params.ema": 0.99}}, "ema: 0.99 vs not set"),
     ],
 )
-def test_an_unfair_entry_shows_in_every_table(options, text):
+def test_an_unfair_entry_shows_in_every_table(options, text, recwarn):
     results = enter(**options)
     assert list(results.compare("test_accuracy", BASELINE).differs) == [text]
+    assert ["different data" in str(each.message) for each in recwarn] == [True] * text.startswith("data")
     compared = results.to_markdown("test_accuracy", baseline=BASELINE).replace("\\", "")
     assert text in compared
     assert "same other settings" not in compared
