@@ -83,9 +83,9 @@ def _list_numbers(results: Results, metrics: Sequence[str]) -> list[Column]:
 
 
 def _find_best_cell(cells: Sequence[Cell], metric: str) -> Cell | None:
-    """The cell with the best mean. None if all are equal, or it is unknown whether higher is better."""
+    """The cell with the best unbiased mean. None if all are equal, or it is unknown whether higher is better."""
+    cells = [cell for cell in cells if not cell.is_biased(metric)]
     means = {index: mean for index, cell in enumerate(cells) if (mean := cell.statistics(metric)[0]) is not None}
-    mode = cells[0].mode(metric)
-    if mode is None or len(set(means.values())) < 2:
+    if len(set(means.values())) < 2 or (mode := cells[0].mode(metric)) is None:
         return None
     return cells[(max if mode == "max" else min)(means, key=means.__getitem__)]

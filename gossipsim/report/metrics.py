@@ -14,7 +14,6 @@ from gossipsim.results.metrics import (
     RECORDED_COUNTERS,
     Modes,
     format_label,
-    is_cost,
     is_never_negative,
     select_logged_metrics,
     select_personal_metrics,
@@ -141,11 +140,6 @@ def clamp_rounding_error(value: float, metric: str) -> float:
     return max(value, 0.0) if is_never_negative(metric) else value
 
 
-def is_biased(cell: Cell, metric: str) -> bool:
-    """Whether the mean of a cell lacks its worst seeds: those that diverged, or missed the target of a cost."""
-    return cell.diverged > 0 or (is_cost(metric) and len(cell.values(metric)) < len(cell.complete))
-
-
 def rank_cells(cells: Sequence[Cell], metric: str) -> list[Cell]:
     """Best mean first, then cells with a biased mean, then those without a value.
 
@@ -156,8 +150,8 @@ def rank_cells(cells: Sequence[Cell], metric: str) -> list[Cell]:
     def sort_key(cell: Cell) -> tuple[bool, bool, float]:
         mean, _ = cell.statistics(metric)
         if mean is None or math.isnan(mean):
-            return True, cell.diverged > 0, 0.0
+            return True, cell.is_biased(), 0.0
         rank = {"max": -mean, "min": clamp_rounding_error(mean, metric), None: 0.0}[mode]
-        return False, is_biased(cell, metric), rank
+        return False, cell.is_biased(metric), rank
 
     return sorted(cells, key=sort_key)

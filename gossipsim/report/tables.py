@@ -499,7 +499,7 @@ def mark_cells(cells: Sequence[Cell], metric: str) -> list[str]:
 def get_ranking_mean(cell: Cell, metric: str) -> float | None:
     """The mean that a cell is ranked by; None if the mean is biased."""
     mean, _ = cell.statistics(metric)
-    if mean is None or report_metrics.is_biased(cell, metric) or not math.isfinite(mean):
+    if mean is None or cell.is_biased(metric) or not math.isfinite(mean):
         return None
     return report_metrics.clamp_rounding_error(mean, metric)
 
@@ -555,6 +555,6 @@ def explain_marks(cells: Sequence[Cell], *, best: str, star: str, spread: str) -
             "Cells with one seed cannot be tested.": several and has_single_seed,
             "Cells whose seeds are identical cannot be tested against each other.": sum(map(_has_equal_seeds, cells))
             > 1,
-            "Cells with diverged seeds are ranked last and not marked.": any(cell.diverged for cell in cells),
+            "Cells with failed or diverged seeds are ranked last and not marked.": any(map(Cell.is_biased, cells)),
         }
     return " ".join(sentence for sentence, applies in sentences.items() if applies)

@@ -1,6 +1,6 @@
 """Runs as their files describe them, and cells: runs that differ only in their seed.
 
-Statistics are taken over the *complete* seeds of a cell; diverged seeds are left out and counted.
+Statistics are taken over the *complete* seeds of a cell. The others are left out and counted; see :meth:`Run.is_lost`.
 """
 
 import math
@@ -138,6 +138,18 @@ class Run:
         """ "max" if higher is better, "min" if lower is; None if unknown."""
         return mode_of(metric, self.modes)
 
+    def is_lost(self, metric: str | None = None) -> bool:
+        """Whether it has diverged, raised an error, or ended without the metric, as when it misses a target.
+
+        Such seeds tend to be the worst ones, so the others would flatter their method. A run that is unfinished, was
+        killed or has met a full disk says nothing about its method, and is not lost.
+        """
+        if self.status == "complete":
+            return metric not in (None, *self.last, *GRAPH_PROPERTIES)
+        if self.status == "failed":  # a library can raise on a NaN, too, so the user's frames are not required
+            return self.error is None or bool(self.error.get("traceback"))
+        return self.status == "diverged"
+
     def parameters(self) -> NDArray[Any]:
         """Final parameters, shape (nodes, d), read from the file. With `keep_nodes: false`, one model (1, d).
 
@@ -269,6 +281,10 @@ class Cell:
     def ends_within_round(self) -> bool:
         """Whether one of its runs does."""
         return any(run.ends_within_round for run in self.runs)
+
+    def is_biased(self, metric: str | None = None) -> bool:
+        """Whether one of its runs is lost; see :meth:`Run.is_lost`."""
+        return any(run.is_lost(metric) for run in self.runs)
 
     def values(self, metric: str) -> dict[int, float]:
         """The last value of each complete seed that recorded the metric, or its `spectral_gap` or `max_degree`."""

@@ -31,7 +31,7 @@ class CellPair:
     Attributes:
         change: B minus A in the metric; None if one of them has no value.
         same_bits, shared: seeds with bitwise identical final parameters, out of those with a result in both.
-        incomplete: seeds that are complete in A but not in B (diverged, failed, ...).
+        incomplete: seeds that have a value in A but not in B (diverged, failed, ...).
         mode: direction of the metric; None if unknown, and then only an incomplete seed counts as worse.
         classes: part -> its class in A and in B, if they differ: one label then stands for two methods.
         declined: whether the mean is worse by more than the tolerance, or only A has a finite one.
@@ -131,14 +131,15 @@ def _compare_cells(labels: Labels, a: Cell, b: Cell, metric: str, tolerance: flo
     identical = sum(hashes[0][seed] == hashes[1][seed] for seed in shared)
     values_a = a.values(metric)
     values_b = b.values(metric)
-    lost_a = {run.seed for run in a.runs if run.status != "complete"}
-    lost_b = {run.seed for run in b.runs if run.status != "complete"}
+    # A gate needs evidence, so unfinished seeds count like lost ones.
+    lost_a = {run.seed for run in a.runs} - values_a.keys()
+    lost_b = {run.seed for run in b.runs} - values_b.keys()
     # A seed that A has not run counts against B, unless A loses seeds, too.
-    incomplete = sorted(lost_b & {run.seed for run in a.complete} if lost_a else lost_b)
+    incomplete = sorted(lost_b & values_a.keys() if lost_a else lost_b)
     change = compare(b, a, metric)
     if change is not None and lost_a and lost_b <= lost_a:
         # Seeds that A has lost already must not hide a regression on the others.
-        survivors = compare(replace(b, runs=b.complete), replace(a, runs=a.complete), metric)
+        survivors = compare(_drop_seeds(b, lost_b), _drop_seeds(a, lost_a), metric)
         change = replace(survivors or change, lost_seeds=change.lost_seeds)
     mode = b.mode(metric) or a.mode(metric)
     before = a.summary(metric)
@@ -163,6 +164,10 @@ def _compare_cells(labels: Labels, a: Cell, b: Cell, metric: str, tolerance: flo
         declined,
         unchanged,
     )
+
+
+def _drop_seeds(cell: Cell, seeds: set[int]) -> Cell:
+    return replace(cell, runs=[run for run in cell.runs if run.seed not in seeds])
 
 
 def _diff_classes(a: Cell, b: Cell) -> dict[str, tuple[str, str]]:

@@ -44,7 +44,7 @@ class Candidate:
     """One combination of tuned values, ``params``. ``optimizer`` is its label, and ``seeds`` counts its tuning seeds.
 
     ``validation`` summarizes the metric over those that are complete; None without any. ``lost`` counts those without a
-    complete run or without the target, ``diverged`` those that diverged. ``cell`` has all its runs, even final ones.
+    complete run or without a value, ``diverged`` those that diverged. ``cell`` has all its runs, even final ones.
     """
 
     optimizer: str
@@ -238,7 +238,7 @@ def _build_candidate(cell: Cell, tuning: Cell, metric: str | None, targets: Targ
     """`tuning` is the cell with only the runs that select."""
     seed_values = [get_metric_value(run, metric, targets) for run in tuning.complete] if metric is not None else []
     values = [value for value in seed_values if value is not None]
-    counted = values if metric is not None and is_cost(metric) else tuning.complete
+    counted = tuning.complete if metric is None else values
     return Candidate(
         optimizer=cell.labels["optimizer"],
         params=dict((cell.tuned or {}).get("params", {})),

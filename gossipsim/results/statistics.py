@@ -108,8 +108,8 @@ def compare(a: Sample, b: Sample, metric: str) -> Comparison | None:
 
     Returns:
         None if one of them has no value, or one that is not finite. There is no p-value with one seed, without
-        variance, or if a seed has diverged or ended without the metric. Seeds that only selected two winners are left
-        out. If all seeds differ by the same amount, the test is Welch's.
+        variance, or if a seed has diverged, raised an error or ended without the metric. Seeds that only selected two
+        winners are left out. If all seeds differ by the same amount, the test is Welch's.
     """
     runs = [getattr(sample, "runs", ()) for sample in (a, b)]
     values = [dict(sample.values(metric)) for sample in (a, b)]
@@ -129,7 +129,7 @@ def compare(a: Sample, b: Sample, metric: str) -> Comparison | None:
         unpaired = _run_welch_test(*values)
         if unpaired.p is not None:
             comparison = unpaired
-    if any(run.status in ("diverged", "complete") for run in lost):
+    if any(run.is_lost(metric) for run in lost):
         # The worst seeds are missing, so a test of the survivors would favor the less stable method.
         comparison = replace(comparison, low=None, high=None, p=None, untested="lost seeds")
     return replace(comparison, lost_seeds=len({run.seed for run in lost}))

@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 
 from gossipsim.caller import ExperimentWarning
 from gossipsim.cli import app
+from gossipsim.execution.summary import _find_best_cell
 from gossipsim.report.effects import measure_effects
 from gossipsim.report.tables import build_cell_table
 from gossipsim.results import Results, Run, compare, load
@@ -24,6 +25,8 @@ from tests.results import fake_experiment
 
 METRIC = "test_accuracy"
 FOLDER = Path("unwritten")
+RAISED = {"status": "failed", "error": {"message": "AssertionError", "traceback": "Traceback ..."}}
+KILLED = {"status": "failed", "error": {"message": "rank 0 was killed", "traceback": None}}
 GRID = {
     ("a", 4): [0.70, 0.72, 0.71],
     ("a", 8): [0.50, 0.55, 0.51],
@@ -44,8 +47,10 @@ def build(grid):
     return Results(FOLDER, runs, swept=["strategy", "network.nodes"])
 
 
-def build_methods(values):
-    return build({(f"m{k}", 4): row for k, row in enumerate(values)})
+def build_methods(values, **ending):
+    """`ending` has the status and the error of the seeds that are NaN."""
+    results = build({(f"m{k}", 4): row for k, row in enumerate(values)})
+    return replace(results, runs=[replace(run, **ending) if run.status == "diverged" else run for run in results.runs])
 
 
 def test_each_method_meets_the_baseline_with_its_settings():
@@ -98,6 +103,31 @@ def test_every_view_carries_a_diverged_seed():
     assert "3 (1 lost)" in results.to_markdown(baseline={"strategy": "m0"})
     assert "rlap" not in results.to_latex()
     assert [(gap.better, gap.worse) for gap in list_effects(results)[0].gaps] == [("m0", "m2")]
+
+
+@pytest.mark.parametrize(
+    ("ending", "is_lost"),
+    [
+        ({}, True),
+        (RAISED, True),
+        ({"status": "complete", "history": [{"step": 1, METRIC: None}]}, True),
+        (KILLED, False),
+        ({"status": "interrupted"}, False),
+    ],
+)
+def test_all_views_agree_on_which_seeds_are_lost(ending, is_lost):
+    values = [[0.9, 0.91, 0.93, math.nan], [0.5, 0.52, 0.51, 0.5], [0.6, 0.62, 0.61, 0.6]]
+    results = build_methods(values, **ending)
+    p = results.compare(METRIC, {"strategy": "m0"}).p[0]
+    assert p == pytest.approx(
+        math.nan if is_lost else stats.ttest_rel(values[0][:3], values[1][:3]).pvalue, nan_ok=True
+    )
+    best = results.cells[2 if is_lost else 0]
+    first = build_cell_table(results.cells, [METRIC]).rows[0]
+    assert (first.cell, first.numbers[0].mark, first.numbers[0].significant) == (best, "best", not is_lost)
+    assert _find_best_cell(results.cells, METRIC) is best
+    assert list_effects(results)[0].gaps[0].better == best.swept["strategy"]
+    assert compare_experiments(build_methods([[0.9, 0.91, 0.93, 0.9]]), results, METRIC).pairs[0].incomplete == [3]
 
 
 def test_command_prints_the_same_comparison(tmp_path):
@@ -173,10 +203,10 @@ def count_claims(methods, seeds, noise, trials, lead=0.0):
         means = np.full((2, methods, seeds), 0.8) + rng.normal(0, 0.01, seeds)
         means[0, 0] += lead
         values = rng.normal(means, 0.03) if noise == "normal" else rng.binomial(200, means) / 200
-        if noise == "diverged":
+        if noise in ("diverged", "raised"):
             # The first method loses the seeds that are worst in both experiments, which flatters its mean.
             values[:, 0, values[:, 0].mean(axis=0) < 0.78] = math.nan
-        a, b = map(build_methods, values.tolist())
+        a, b = (build_methods(each, **RAISED if noise == "raised" else {}) for each in values.tolist())
         pair = compare(*a.cells[:2], METRIC)
         differences = compare_with_baseline(a.cells, a.paths, METRIC, {"strategy": "m0"})
         entries = [row.numbers[0] for row in build_cell_table(a.cells, [METRIC]).rows]
@@ -193,11 +223,11 @@ def count_claims(methods, seeds, noise, trials, lead=0.0):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("noise", ["normal", "counts", "diverged"])
+@pytest.mark.parametrize("noise", ["normal", "counts", "diverged", "raised"])
 @pytest.mark.parametrize(("methods", "seeds"), [(2, 2), (2, 10), (3, 3), (4, 5), (7, 2), (7, 10)])
 def test_equal_methods_get_at_most_five_percent_false_claims(methods, seeds, noise):
     counts = count_claims(methods, seeds, noise, trials=300)
-    assert max(counts.values()) <= stats.binom.ppf(0.999, 300, 0.05), counts  # 0.1% for each of 90 counts
+    assert max(counts.values()) <= stats.binom.ppf(0.999, 300, 0.05), counts  # 0.1% for each of 120 counts
 
 
 @pytest.mark.slow

@@ -20,6 +20,7 @@ class Headline:
     """Cells are named by what differs between them; ``shared`` is what they all have in common.
 
     Attributes:
+        biased: The number of cells with failed or diverged seeds.
         best: The name of the best cell; None if no cell has a result.
         spread: Its standard deviation over the seeds, if it has several.
         interval: The 95% confidence interval of its mean, likewise.
@@ -31,7 +32,7 @@ class Headline:
 
     metric: str
     extreme: str
-    diverged: int
+    biased: int
     best: str | None = None
     value: str = ""
     spread: str | None = None
@@ -48,11 +49,11 @@ def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting]) -> He
     """The effects of the `settings` and the best cell, in the metric that ranks the tables."""
     metric = report_metrics.select_ranking_metric(cells) or ""
     ranked = [cell for cell in report_metrics.rank_cells(cells, metric) if cell.summary(metric)] if metric else []
-    diverged = sum(cell.diverged > 0 for cell in cells)
+    biased = sum(cell.is_biased() for cell in cells)
     extreme = "highest" if cells and cells[0].mode(metric) == "max" else "lowest"
     label = label_metric(metric, cells)
     if not ranked:
-        return Headline(label, extreme, diverged)
+        return Headline(label, extreme, biased)
 
     best = ranked[0]
     summary = best.summary(metric)
@@ -77,7 +78,7 @@ def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting]) -> He
     return Headline(
         label,
         extreme,
-        diverged,
+        biased,
         best=names[id(best)],
         value=value,
         spread=spread or None,
