@@ -7,6 +7,7 @@ Differences are B minus A, paired by seed if seeds are shared.
 import json
 import math
 from dataclasses import asdict, dataclass, field, replace
+from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +38,7 @@ class CellPair:
         declined: whether the mean is worse by more than the tolerance, or only A has a finite one.
         unchanged: whether both have the same seeds, and each has kept its value within the tolerance.
         p_holm: p-value of "the difference is within the tolerance", with Holm's correction for all tested cells.
+        cells: the cell of A and the cell of B.
     """
 
     labels: Labels
@@ -51,6 +53,7 @@ class CellPair:
     declined: bool = False
     unchanged: bool = False
     p_holm: float | None = None
+    cells: tuple[Cell, ...] = field(default=(), repr=False)
 
     @property
     def worse(self) -> bool:
@@ -66,7 +69,10 @@ class CellPair:
 
 @dataclass(frozen=True)
 class ExperimentComparison:
-    """``configuration`` and ``environment`` map a dotted path to its values in A and B."""
+    """``configuration`` and ``environment`` map a dotted path to its values in A and B.
+
+    With ``allow_subset``, B may lack cells of A if it has no others, which could be those cells under new labels.
+    """
 
     metric: str
     pairs: list[CellPair]
@@ -74,12 +80,17 @@ class ExperimentComparison:
     only_b: list[Labels]
     configuration: dict[str, tuple[Any, Any]]
     environment: dict[str, tuple[Any, Any]]
+    allow_subset: bool = False
 
     @property
     def failure(self) -> str:
         """Why B does not pass the regression gate; "" if it does."""
         if any(pair.worse for pair in self.pairs):
             return "B is worse than A"
+        if self.only_a and self.only_b:
+            return self.describe_unmatched()
+        if self.only_a and not self.allow_subset:
+            return f"{self.describe_unmatched()}; if B is a deliberate subset, pass --allow-subset"
         advice = "a test needs finite values of at least two seeds that differ; add seeds, or set --tolerance"
         for pair in self.pairs:
             if pair.declined and not pair.checked:
@@ -88,13 +99,21 @@ class ExperimentComparison:
             return f"nothing was tested: {advice}"
         return ""
 
+    def describe_unmatched(self) -> str:
+        """The first cell of A without a counterpart, and the cell of B whose labels are most similar."""
+        name = " · ".join(self.only_a[0])
+        others = [" · ".join(labels) for labels in self.only_b or [pair.labels for pair in self.pairs]]
+        nearest = "".join(f"; the nearest is {other}" for other in get_close_matches(name, others, n=1, cutoff=0))
+        return f"{name} has no counterpart in B{nearest}"
+
     def as_json(self) -> dict[str, Any]:
         """Plain JSON values; NaN becomes null."""
         pairs = []
         for pair in self.pairs:
-            entry = asdict(pair) | {"labels": dict(zip(LABELS, pair.labels, strict=True))}
+            entry = asdict(replace(pair, cells=())) | {"labels": dict(zip(LABELS, pair.labels, strict=True))}
+            del entry["cells"]
             pairs.append(entry | {"worse": pair.worse, "checked": pair.checked})
-        document = asdict(self) | {
+        document = asdict(replace(self, pairs=[])) | {
             "pairs": pairs,
             "failure": self.failure,
             "only_a": [dict(zip(LABELS, labels, strict=True)) for labels in self.only_a],
@@ -104,7 +123,9 @@ class ExperimentComparison:
         return sanitized
 
 
-def compare_experiments(a: Results, b: Results, metric: str, tolerance: float = 0.0) -> ExperimentComparison:
+def compare_experiments(
+    a: Results, b: Results, metric: str, tolerance: float = 0.0, *, allow_subset: bool = False
+) -> ExperimentComparison:
     """Matches the winners of both, and tests whether they differ by more than `tolerance`."""
     cells_a = _index_cells(a)
     cells_b = _index_cells(b)
@@ -118,6 +139,7 @@ def compare_experiments(a: Results, b: Results, metric: str, tolerance: float = 
         only_b=[labels for labels in cells_b if labels not in cells_a],
         configuration=_diff_json_files(a.directory / "config.json", b.directory / "config.json"),
         environment=_diff_json_files(a.directory / "env.json", b.directory / "env.json"),
+        allow_subset=allow_subset,
     )
 
 
@@ -163,6 +185,7 @@ def _compare_cells(labels: Labels, a: Cell, b: Cell, metric: str, tolerance: flo
         _diff_classes(a, b),
         declined,
         unchanged,
+        cells=(a, b),
     )
 
 

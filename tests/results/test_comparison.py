@@ -128,3 +128,33 @@ def test_compare_rejects_bad_usage(pair: tuple[Path, Path], tmp_path: Path) -> N
     other = experiment(tmp_path / "c", optimizers=("Adam",))
     code, text = call(pair[0], other, "--fail-on-regression")
     assert (code, "no common cell" in text) == (2, True)
+    assert "the nearest is digits · M · Adam · ring" in text
+
+
+@pytest.mark.parametrize(
+    ("names", "code", "code_as_subset", "nearest"),
+    [
+        (["ring", "lr=0.1", "star"], 0, 0, None),
+        (["ring"], 1, 0, "ring"),
+        (["ring", "star", "lr=0.5"], 1, 1, "lr=0.5"),
+    ],
+)
+def test_gate_needs_a_counterpart_for_each_cell(
+    names: list[str], code: int, code_as_subset: int, nearest: str | None, tmp_path: Path
+) -> None:
+    a = experiment(tmp_path / "a", cells={name: {"t": name} for name in ("ring", "lr=0.1")})
+    b = experiment(tmp_path / "b", cells={name: {"t": name} for name in names})
+    found, text = call(a, b, "--fail-on-regression")
+    assert found == code
+    assert (f"lr=0.1 has no counterpart in B; the nearest is digits · M · SGD · {nearest}" in text) == bool(code)
+    assert call(a, b, "--fail-on-regression", "--allow-subset")[0] == code_as_subset
+
+
+def test_rows_omit_shared_labels_and_mark_a_cut_round(pair: tuple[Path, Path]) -> None:
+    assert "†" not in call(*pair)[1]
+    for path in pair[1].glob("runs/*/M/*/ring/*/history.jsonl"):
+        *records, last = map(json.loads, path.read_text().splitlines())
+        fake_experiment.write_lines(path, [*records, last | {"within_round": True}])
+    lines = call(*pair)[1].splitlines()
+    assert [line for line in lines if "digits" in line] == ["all rows: digits · M · SGD"]
+    assert [(line.split()[0], line.count("†")) for line in lines if "†" in line] == [("ring", 1), ("†:", 1)]

@@ -205,10 +205,14 @@ def compare(
     fail_on_regression: Annotated[
         bool,
         typer.Option(
-            "--fail-on-regression", help="Exit with code 1 if a cell is worse in B, or nothing can be tested."
+            "--fail-on-regression",
+            help="Exit with code 1 if a cell is worse or missing in B, or nothing can be tested.",
         ),
     ] = False,
     tolerance: Annotated[float, typer.Option(min=0, help="Allowed regression per cell.")] = 0.0,
+    allow_subset: Annotated[
+        bool, typer.Option("--allow-subset", help="Let B pass with only some of the cells of A, and no others.")
+    ] = False,
 ) -> None:
     """Compare two experiments cell by cell: gossipsim compare workflow/quickstart/exp_0001 workflow/quickstart/exp_0002
 
@@ -216,20 +220,25 @@ def compare(
     p-value (paired by seed), and how many runs end with bitwise identical parameters. Below it, differences in
     configuration and versions are listed. Tuned methods are compared by their winners. A cell is worse if it has
     lost seeds, or declined significantly beyond the tolerance, with Holm's correction for the number of cells. A
-    decline that cannot be tested also fails the gate. To try the example, run `gossipsim run quickstart` twice first.
+    decline that cannot be tested also fails the gate, and so does a cell of A without a counterpart. To try the
+    example, run `gossipsim run quickstart` twice first.
     """
     from gossipsim.results import load
     from gossipsim.results.cells import name_metric
     from gossipsim.results.comparison import compare_experiments
     from gossipsim.results.metrics import format_unknown_mode
 
+    if allow_subset and not (fail_on_regression or json_):
+        exit_with_error("--allow-subset has no effect without --fail-on-regression")
     with exit_on_error(FileNotFoundError, ValueError):
         first, second = load(a), load(b)
-        compared = compare_experiments(first, second, _choose_metric(first, second, metric), tolerance)
+        metric = _choose_metric(first, second, metric)
+        compared = compare_experiments(first, second, metric, tolerance, allow_subset=allow_subset)
     if fail_on_regression and any(pair.mode is None for pair in compared.pairs):
         exit_with_error(f"--fail-on-regression: {format_unknown_mode(compared.metric)}")
     if not compared.pairs:
-        exit_with_error(f"{a} and {b} have no common cell (same task, model, optimizer and swept values)")
+        example = f": {compared.describe_unmatched()}" if compared.only_a else ""
+        exit_with_error(f"{a} and {b} have no common cell (same task, model, optimizer and swept values){example}")
     if json_:
         typer.echo(json.dumps(compared.as_json(), indent=2))
     else:
@@ -257,12 +266,22 @@ def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
 
 
 def _print_comparison(compared: ExperimentComparison, title: str) -> None:
+    from gossipsim.report.labels import join_labels, split_shared_labels
+    from gossipsim.results import LABELS
+    from gossipsim.results.cells import explain_cut_rounds
+
     console = make_console()
+    shared, distinct = split_shared_labels([dict(zip(LABELS, pair.labels, strict=True)) for pair in compared.pairs])
+    names = [join_labels(labels.values()) for labels in distinct]
     titles = ("cell", "A", "B", "B - A", "95% interval", "p", "p (Holm)", "identical", "")
-    texts = zip(*(_format_row(pair, compared.metric) for pair in compared.pairs), strict=True)
+    texts = [names, *zip(*(_format_row(pair, compared.metric) for pair in compared.pairs), strict=True)]
     caption = "mean ± standard deviation over complete seeds"
     console.print(f"{title}, last value: {caption}", markup=False, highlight=False)
     print_table(console, [Column(head, column, head == "cell") for head, column in zip(titles, texts, strict=True)])
+    if shared:
+        print_plain(console, f"all rows: {shared}")
+    if note := explain_cut_rounds(cell for pair in compared.pairs for cell in pair.cells):
+        print_plain(console, note)
     for pair in compared.pairs:
         for part, (in_a, in_b) in pair.classes.items():
             print_plain(console, f"warning: {' · '.join(pair.labels)}: the {part} is {in_a} in A, but {in_b} in B")
@@ -281,8 +300,9 @@ def _print_comparison(compared: ExperimentComparison, title: str) -> None:
 
 def _format_row(pair: CellPair, metric: str) -> list[str]:
     from gossipsim.report.metrics import format_number, format_with_spread
+    from gossipsim.results.cells import mark_cut_round
 
-    change, labels = pair.change, " · ".join(pair.labels)
+    change = pair.change
     means = [format_with_spread(summary.mean, summary.std, metric) if summary else "" for summary in (pair.a, pair.b)]
     interval = p = ""
     if change is not None and change.low is not None and change.high is not None and change.p is not None:
@@ -295,7 +315,8 @@ def _format_row(pair: CellPair, metric: str) -> list[str]:
         verdict = f"{verdict} ({change.lost_seeds} seeds lost)".strip()
     p_holm = "" if pair.p_holm is None else f"{pair.p_holm:.2g}"
     difference = "" if change is None else f"{'+' if change.difference > 0 else ''}{format_number(change.difference)}"
-    return [labels, *means, difference, interval, p, p_holm, f"{pair.same_bits}/{pair.shared}", verdict]
+    marked = map(mark_cut_round, means, pair.cells)
+    return [*marked, difference, interval, p, p_holm, f"{pair.same_bits}/{pair.shared}", verdict]
 
 
 def cite(
