@@ -195,12 +195,14 @@ class Experiment:
     def set_aside_stale_results(self, *, replaced: bool) -> list[str]:
         """Moves away the results that no run of the plan would overwrite, but that must not count. Returns warnings.
 
-        These are other seeds of the plan's cells with other inputs, which would be averaged with the new runs.
+        These are other seeds of the plan's cells with other inputs, which would be averaged with the new runs, and runs
+        of an earlier version of its code, which would keep the name of the method.
 
         Args:
             replaced: Whether those of :meth:`list_replaced` are among them, to be taken again.
         """
         stale = {entry.directory: "a later run has replaced it" for entry in self.list_replaced()} if replaced else {}
+        stale |= {run.directory: why for run, why in self._assignment.outdated.items() if run.status != "missing"}
         others = [stored for stored in self._assignment.others if stored.status in RESULT_STATES]
         by_cell = {digest_cell(run.deciding): run for run in self.plan.runs} if others else {}
         for stored in others:
@@ -248,6 +250,8 @@ class Experiment:
             configurations, experiment = read_configurations(directory), cls(plan, directory)
             key = plan_key if experiment.plan is plan else experiment.key
             if key not in configurations or experiment.explain_mismatch() or experiment.list_replaced():
+                continue
+            if experiment._assignment.outdated:  # only `exp_id` may set results of other code aside
                 continue
             if (directory / UNFINISHED).exists() or experiment.pending():
                 return directory

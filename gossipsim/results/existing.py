@@ -33,6 +33,7 @@ from gossipsim.config.names import (
 )
 from gossipsim.config.runs import Plan, RunSpec, Stage, hash_json, select_key_fields, to_canonical_json
 from gossipsim.config.sweep import get_tuned_path, is_spec_path, set_at_path
+from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.results.cells import Cell, Run
 from gossipsim.results.files import INPUTS, LABELS, read_json, run_directory, unique_names, write_json
 from gossipsim.results.private_paths import hide_paths
@@ -167,24 +168,47 @@ class RunAssignment:
         places: the directory of each of them.
         others: runs of other configurations, labeled likewise.
         swept: paths in which cells differ.
+        outdated: runs of an earlier version of the plan's own code, which leave the experiment, with the reason.
     """
 
     runs: list[RunSpec]
     places: list[Path]
     others: list[StoredRun]
     swept: list[str]
+    outdated: dict[StoredRun, str]
 
 
 def assign_runs(plan: Plan, experiment: Path, stored: Sequence[StoredRun]) -> RunAssignment:
     """Finds or assigns a directory for each run of a plan."""
     keys = {run.key for run in plan.runs} if stored else set()
     others = [run for run in stored if run.key not in keys and (run.listed or run.status in RESULT_STATES)]
+    outdated = _find_outdated_runs(plan, others)
+    if outdated:  # a cell that has not begun may have the same code, and must not keep the name
+        others = [run for run in others if run.deciding and run not in outdated]
     runs, swept = plan.runs, plan.swept
     if others:
         runs, others, swept = _relabel_runs(plan, others, stored)
     directories = _assign_directories(runs, _build_default_directories(runs, experiment), stored)
     taken = set(directories)
-    return RunAssignment(runs, directories, [run for run in others if run.directory not in taken], swept)
+    return RunAssignment(runs, directories, [run for run in others if run.directory not in taken], swept, outdated)
+
+
+def _find_outdated_runs(plan: Plan, others: Sequence[StoredRun]) -> dict[StoredRun, str]:
+    """The runs with the same classes of the user as a run of the plan, but with other code, whatever their settings."""
+    current = {_list_own_paths(run.deciding): run.code for run in plan.runs if others and run.code}
+    outdated = {}
+    for run in others:
+        code = current.get(_list_own_paths(run.deciding), {})
+        if changed := [
+            name for name, digest in run.deciding.get("code", {}).items() if code.get(name, digest) != digest
+        ]:
+            outdated[run] = f"the module {changed[0]} has changed"
+    return outdated
+
+
+def _list_own_paths(key_fields: Mapping[str, Any]) -> frozenset[str]:
+    packages = {module.partition(".")[0] for module in key_fields.get("code", ())}
+    return frozenset(path for path in iter_class_paths(key_fields) if path.partition(".")[0] in packages)
 
 
 def _relabel_runs(

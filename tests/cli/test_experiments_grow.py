@@ -321,3 +321,19 @@ def test_cells_that_share_a_folder_stay_apart(place: Workplace) -> None:
     assert place.run(config(seeds=[3]), *SAME_EXPERIMENT).code == 0
     found = {cell.labels["cell"]: [run.seed for run in cell.runs] for cell in gossipsim.load("wf/exp_0001").cells}
     assert found == {"nodes=4": [0, 1, 3], "nodes=5": [2]}
+
+
+def test_runs_of_edited_code_are_set_aside(place: Workplace) -> None:
+    source = "import torch\n\ndef ours(params):\n    return torch.optim.SGD(params, lr={})\n"
+    grid = {"optimizer": ["edited.ours", ADAM]}
+    place.write("edited.py", source.format(0.05))
+    assert place.run(config(grid=grid | {"network.nodes": [3, 4]})).code == 0
+    before = gossipsim.load("wf").where(optimizer="ours", nodes=4).runs[0].last
+    place.write("edited.py", source.format("0.0"))
+    outcome = place.run(config(grid=grid | {"network.nodes": [4]}), *SAME_EXPERIMENT)
+    assert outcome.out.count("the module edited has changed; it is moved to") == 2
+    assert len(list(Path("wf/exp_0001/set_aside").rglob("history.jsonl"))) == 2
+    results = gossipsim.load("wf")
+    (run,) = results.where(optimizer="ours").runs
+    assert (len(results.runs), run.labels["cell"]) == (3, "nodes=4")
+    assert run.last["train_loss"] == run.history[0]["train_loss"] != before["train_loss"]
