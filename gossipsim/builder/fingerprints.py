@@ -25,6 +25,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
 from gossipsim.builder.cache import cache_key, cached, select_specs
 from gossipsim.builder.dry_run import TRIAL_SAMPLES, build_nodes, build_trial_config, can_try_all_nodes, run_first_steps
@@ -35,16 +36,18 @@ from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.probe import RunObjects, probe
 from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.data.columns import OnDemand, Values, list_parts
+from gossipsim.data.forms import PerNode
 from gossipsim.data.in_memory import READ_BATCH_SIZE, Held
-from gossipsim.data.problem import Problem
+from gossipsim.data.problem import ROLES, Problem
 from gossipsim.data.sources import Source
 from gossipsim.data.sparse import SparseRows
 from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.given import find_object_paths
 from gossipsim.introspection.identity import Identity, identify_object
 from gossipsim.introspection.references import find_reachable, is_library_code, read_closure, read_globals
+from gossipsim.introspection.values import UNKNOWN, describe_object
 from gossipsim.nodes import NodeConfig, Nodes
-from gossipsim.results.existing import read_run_directories, read_stored_run
+from gossipsim.results.existing import is_own_seed, read_run_directories, read_stored_run
 from gossipsim.results.files import INPUTS, find_experiments
 from gossipsim.spec import format_error_line
 from gossipsim.spec.user_frames import format_user_frames, join_frames
@@ -61,7 +64,7 @@ from gossipsim.world import deterministic_mode, single_thread_mode
 from gossipsim.world.isolation import call_isolated
 
 Fingerprint = dict[str, Any]
-"""The "digests" by subject, the "platform", the "witness", and the numbers "loss" and "outputs"; or an "error".
+"""The "digests", the "objects", "platform" and "witness", and the numbers "loss" and "outputs"; or an "error".
 
 Without code of the user it has only the digest of a chat template. In run.json it may also list "corrections"."""
 
@@ -255,7 +258,38 @@ def _describe_start(objects: RunObjects, facts: Facts, node_config: NodeConfig) 
         digests["mixing matrix"] = _compute_digest(matrix.data, matrix.indices, matrix.indptr)
     if (trace := facts.schedule) is not None:  # the name differs for a longer run, which may continue this one
         digests[f"learning rates of {trace.steps} steps"] = _compute_digest(np.array(trace.rates))
-    return {"platform": _digest_platform(), "digests": digests, "outputs": outputs, "loss": []}
+    portable = _digest_objects(run, digests)
+    return {"platform": _digest_platform(), "digests": digests, "objects": portable, "outputs": outputs, "loss": []}
+
+
+def _digest_objects(run: RunSpec, digests: Mapping[str, str]) -> dict[str, str]:
+    """The digests by which a join recognizes the Python objects of a run, by class path.
+
+    Unlike the key, they have the samples of a data set instead of its attributes, and leave out the script's seed.
+    """
+    sets = find_object_paths([run.task["params"].get(role) for role in ROLES])
+    portable = {}
+    for path in find_object_paths(run.deciding):
+        skipped: list[object] = []
+        contents = []
+        if path in sets:
+            skipped = _list_sets(path.value)
+            contents = [digests["samples"]]
+        elif path == run.model["class"] and isinstance(path.value, nn.Module):  # reading them would end their sharing
+            skipped = list(path.value.parameters())
+            contents = [digests["initial weights"], digests[FROZEN]]
+        values = cached("values of an object", path, partial(describe_object, path.value, skipped))
+        kept = {name: digest for name, (digest, text) in values.items() if not is_own_seed(name, text, run.seed)}
+        if UNKNOWN not in kept.values():
+            portable[str(path)] = _compute_digest(kept, contents)
+    return portable
+
+
+def _list_sets(data: object) -> list[object]:
+    """The data sets without their loaders, whose settings are not in the samples."""
+    if isinstance(data, PerNode):
+        return [part for entry in data.data for part in _list_sets(entry)] if isinstance(data.data, tuple) else []
+    return [data.dataset if isinstance(data, DataLoader) else data]
 
 
 def _add_first_steps(fingerprint: Fingerprint, objects: RunObjects, facts: Facts, config: NodeConfig) -> None:

@@ -253,6 +253,24 @@ class NamedValues(ObjectHasher):
             self._queue(name, sys.intern(getattr(value, "__name__", "")))
 
 
+class _ObjectValues(NamedValues):
+    """The values that one object names. Its `skipped` parts count only by their class."""
+
+    def __init__(self, root: object, skipped: Iterable[object]) -> None:
+        self._skipped = {id(part) for part in skipped}
+        super().__init__([root])
+
+    def digest(self, value: Any, path: str) -> bytes:
+        return super().digest(type(value) if id(value) in self._skipped else value, path)
+
+
+def describe_object(root: object, skipped: Iterable[object]) -> dict[str, Value]:
+    """The values that an object names, and under "" its own contents without the `skipped` parts."""
+    named = _ObjectValues(root, skipped)
+    digest, unknown = named.identify(root)
+    return named.values | {"": Value(UNKNOWN if unknown else digest)}
+
+
 def is_own_code(code: CodeType, scope: Mapping[str, Any]) -> bool:
     """Whether code with these globals is the user's. Generated code, as of a dataclass, belongs to its module."""
     if code.co_filename.startswith("<"):

@@ -14,13 +14,15 @@ from __future__ import annotations
 
 import copy
 import json
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+from gossipsim.caller import warn_caller
 from gossipsim.config.models import COMPONENT_ADAPTERS, SECTION_ADAPTERS
 from gossipsim.config.names import (
     canonicalize_spec,
@@ -450,7 +452,7 @@ def _disambiguate_part_names(
 def _collect_swept_values(path: str, cells: Sequence[NamedCell]) -> list[Any]:
     """The value of each cell at a swept path; different specs get different names."""
     values = [cell.swept.get(path, _get_spec_value(cell, path)) for cell in cells]
-    if not is_spec_path(path):
+    if not is_spec_path(path) and not all(is_spec(value) or value in (None, _ABSENT) for value in values):
         return values
     identities = ["" if value in (None, _ABSENT) else canonicalize_spec(value) for value in values]
     planned = {
@@ -506,29 +508,25 @@ def _get_spec_value(cell: NamedCell, path: str) -> Any:
     return value["class"] if bare and not value["class"].startswith("gossipsim.given.") else value
 
 
-def join_cells(cells: Sequence[Cell], swept: Sequence[str]) -> tuple[list[Run], list[str]]:
+def join_cells(
+    cells: Sequence[Cell], swept: Sequence[str], *, assume_equal: bool = False
+) -> tuple[list[Run], list[str]]:
     """The runs of these cells, each once, with labels that differ if their settings do; and the swept paths.
 
     Seeds with equal settings form one cell. A setting in which their experiments differ counts as swept.
+
+    Args:
+        assume_equal: Whether objects, code and files with equal names count as equal.
     """
-    groups: dict[tuple[str, bool], list[dict[int, Run]]] = {}
-    joined = []
-    for cell in cells:
-        begun = (stored for run in cell.runs if (stored := read_stored_run(run.directory)) and stored.deciding)
-        stored = next(begun, None)
-        equals = groups.setdefault(
-            (digest_cell(hide_paths(stored.cell_fields)) if stored else str(cell.labels), cell.tuned is None), []
+    parts = [_read_part(cell) for cell in cells]
+    joined = _merge_parts(parts, assume_equal=assume_equal)
+    if not assume_equal and len(_merge_parts(parts, assume_equal=True)) < len(joined):
+        warn_caller(
+            [
+                "seeds with equal settings stay in separate cells, marked #2, because their objects, code or files may "
+                "differ; if they are equal, pass assume_equal=True to gs.load, or --assume-equal"
+            ]
         )
-        seeds = next((seeds for seeds in equals if _can_merge(cell.runs, seeds)), None)
-        if seeds is None:
-            seeds = {}
-            equals.append(seeds)
-            specs = hide_paths(stored.deciding) if stored else {}  # as in archives
-            named_cell = NamedCell(cell.labels, cell.swept, specs, cell.tuned, swept_labels=cell.runs[0].swept_labels)
-            joined.append((replace(named_cell, object_names=_read_object_names(cell.runs[0])), seeds))
-        for run in cell.runs:
-            if run.seed not in seeds or seeds[run.seed].status not in RESULT_STATES:
-                seeds[run.seed] = run
     named, paths = name_cells([cell for cell, _ in joined], swept)
     runs = [
         replace(run, labels=dict(cell.labels), swept=dict(cell.swept), tuned=cell.tuned)
@@ -536,6 +534,67 @@ def join_cells(cells: Sequence[Cell], swept: Sequence[str]) -> tuple[list[Run], 
         for run in seeds.values()
     ]
     return runs, paths
+
+
+class _Part(NamedTuple):
+    """A cell of one experiment, with its key fields as in archives ({} if unknown), and its objects by class path."""
+
+    cell: Cell
+    specs: dict[str, Any]
+    object_names: dict[str, str]
+    object_digests: dict[str, str]
+
+
+def _read_part(cell: Cell) -> _Part:
+    for run in cell.runs:
+        if (stored := read_stored_run(run.directory)) and stored.deciding:
+            digests = (stored.fingerprint or {}).get("objects", {})
+            return _Part(cell, hide_paths(stored.deciding), _read_object_names(run), digests)
+    return _Part(cell, {}, {}, {})
+
+
+def _merge_parts(parts: Sequence[_Part], *, assume_equal: bool) -> list[tuple[NamedCell, dict[int, Run]]]:
+    """The joined cells, each with its runs by seed."""
+    aliases = _find_aliases(parts, assume_equal=assume_equal)
+    groups: dict[tuple[str, bool], list[dict[int, Run]]] = {}
+    joined = []
+    for cell, own_specs, object_names, _ in parts:
+        specs = _rename(_drop_inputs(own_specs) if assume_equal else own_specs, aliases)
+        equals = groups.setdefault((digest_cell(specs) if specs else str(cell.labels), cell.tuned is None), [])
+        fitting = (seeds for seeds in equals if _can_merge([*cell.runs, *seeds.values()], assume_equal=assume_equal))
+        seeds = next(fitting, None)
+        if seeds is None:
+            seeds = {}
+            equals.append(seeds)
+            values = _rename(cell.swept, aliases)
+            named_cell = NamedCell(cell.labels, values, specs, cell.tuned, swept_labels=cell.runs[0].swept_labels)
+            joined.append((replace(named_cell, object_names=_rename(object_names, aliases)), seeds))
+        for run in cell.runs:
+            if run.seed not in seeds or seeds[run.seed].status not in RESULT_STATES:
+                seeds[run.seed] = run
+    return joined
+
+
+def _find_aliases(parts: Sequence[_Part], *, assume_equal: bool) -> dict[str, str]:
+    """For the path of each object and each file, the first path with the same contents."""
+    contents: dict[str, str] = {}
+    for part in parts:
+        objects = part.object_digests
+        if assume_equal:
+            objects = dict(zip(part.object_names, number_duplicates([*part.object_names.values()]), strict=True))
+        files = {path: f"{Path(path).name} {sha256}" for path, sha256 in part.specs.get("files", {}).items()}
+        for path, content in (objects | files).items():
+            contents.setdefault(path, content)
+    first_paths: dict[str, str] = {}
+    return {path: first_paths.setdefault(content, path) for path, content in contents.items()}
+
+
+def _rename(value: Any, aliases: Mapping[str, str]) -> Any:
+    if isinstance(value, dict):
+        return {_rename(name, aliases): _rename(entry, aliases) for name, entry in value.items()}
+    if isinstance(value, list):
+        return [_rename(entry, aliases) for entry in value]
+    return aliases.get(value, value) if isinstance(value, str) else value
 
 
 def _read_object_names(run: Run) -> dict[str, str]:
@@ -552,10 +611,10 @@ def _read_object_names(run: Run) -> dict[str, str]:
     return names
 
 
-def _can_merge(runs: Sequence[Run], seeds: Mapping[int, Run]) -> bool:
+def _can_merge(runs: Sequence[Run], *, assume_equal: bool) -> bool:
     """Whether runs with equal settings may be averaged: not if changed code or inputs can have affected them."""
-    finished = [run for run in (*runs, *seeds.values()) if run.status in RESULT_STATES]
-    inputs = {pair for run in finished for pair in _read_input_digests(run).items()}
+    finished = [run for run in runs if run.status in RESULT_STATES]
+    inputs = {pair for run in finished if not assume_equal for pair in _read_input_digests(run).items()}
     if len(inputs) > len(dict(inputs)):  # one name has two digests
         return False
     outcomes = {(run.seed, run.summary.get("params_sha256")) for run in finished}
@@ -569,8 +628,18 @@ def _read_input_digests(run: Run) -> dict[str, str]:
     """The digests in the record of a run, by name; empty without one."""
     with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
         record = hide_paths(read_json(run.directory / INPUTS)["ranks"][0])
-        return {name: str(digest) for name, (digest, _) in record["values"].items()} | dict(record["reads"])
+        values = record["values"].items()
+        digests = {name: str(digest) for name, (digest, text) in values if not is_own_seed(name, text, run.seed)}
+        return digests | dict(record["reads"])
     return {}
+
+
+def is_own_seed(name: str, text: str | None, seed: int) -> bool:
+    """Whether a recorded value is the seed of its run, like `args.seed` in a job array.
+
+    The number alone is no proof, since another setting can equal the seed by chance.
+    """
+    return text == str(seed) and re.search(r"\bseed\W*$", name, re.IGNORECASE) is not None
 
 
 Row = dict[str, Any]

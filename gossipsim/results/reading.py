@@ -466,7 +466,7 @@ class Results:
         return iter_long_rows(self.runs, self.table(), self.paths, records)
 
 
-def load(directory: Path | str, *others: Path | str) -> Results:
+def load(directory: Path | str, *others: Path | str, assume_equal: bool = False) -> Results:
     """Reads an experiment directory, or the experiment of a workflow that the last call or command has used.
 
     Files of a run that are damaged are left out. A :class:`ChangedResult` warning and :attr:`Run.doubts` list them,
@@ -478,6 +478,8 @@ def load(directory: Path | str, *others: Path | str) -> Results:
         others: Further experiments, whose runs are joined with these. Seeds with equal settings form one cell, and a
             setting in which the experiments differ counts as swept. Tuned experiments get a warning if their versions
             differ.
+        assume_equal: Declares that Python objects, code and files with equal names are equal, so that seeds join even
+            if the records cannot show that.
 
     Returns:
         All runs of the experiment, as the call that made it has returned them.
@@ -492,8 +494,8 @@ def load(directory: Path | str, *others: Path | str) -> Results:
 
             gs.load("workflow/quickstart").best().last
     """
-    if others:
-        return _join_results([load(path) for path in (directory, *others)])
+    if others or assume_equal:
+        return _join_results([load(path) for path in (directory, *others)], assume_equal=assume_equal)
     path = resolve_experiment(directory)
     try:
         return _read_experiment(path)
@@ -523,12 +525,12 @@ def _read_experiment(path: Path) -> Results:
     )
 
 
-def _join_results(parts: list[Results]) -> Results:
+def _join_results(parts: list[Results], *, assume_equal: bool) -> Results:
     rules = [part.selection for part in parts if part.selections] or [{}]
     if len({(rule.get("metric"), *rule.get("seeds", ())) for rule in rules}) > 1:
         raise ValueError(f"these experiments select their winners by different rules: {rules}; load them one by one")
     swept = list(dict.fromkeys(path for part in parts for path in part.swept))
-    runs, swept = join_cells([cell for part in parts for cell in part.cells], swept)
+    runs, swept = join_cells([cell for part in parts for cell in part.cells], swept, assume_equal=assume_equal)
     for text in describe_version_differences([(part.name, part.directory) for part in parts if part.selections]):
         warnings.warn(text, ExperimentWarning, stacklevel=3)
     targets: dict[str, list[float]] = {}

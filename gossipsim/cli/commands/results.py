@@ -18,6 +18,10 @@ if TYPE_CHECKING:
     from gossipsim.results import Results, Run
     from gossipsim.results.comparison import CellPair, ExperimentComparison
 
+AssumeEqual = Annotated[
+    bool, typer.Option("--assume-equal", help="Join seeds whose objects, code and files have equal names, unchecked.")
+]
+
 
 def report(
     directory: Directory,
@@ -33,6 +37,7 @@ def report(
             help="New folder for the report. Default: the experiment; for a .zip or a join, a temporary folder.",
         ),
     ] = None,
+    assume_equal: AssumeEqual = False,
 ) -> None:
     """Make the tables, plots and report.html of an experiment again: gossipsim report workflow/quickstart/exp_0001"""
     from gossipsim.report import build, write_readme
@@ -41,8 +46,8 @@ def report(
     from gossipsim.results.sharing import copy_records
 
     with exit_on_error(FileNotFoundError, ValueError):
-        results = load(directory, *(others or ()))
-        if others or output is not None or is_from_archive(results.directory):
+        results = load(directory, *(others or ()), assume_equal=assume_equal)
+        if results.sources or output is not None or is_from_archive(results.directory):
             results = copy_records(results, output)
     write_tables(results)
     write_readme(results)
@@ -95,6 +100,7 @@ def table(
         ),
     ] = None,
     others: Annotated[list[Path] | None, typer.Argument(help="Further experiments to join with the first.")] = None,
+    assume_equal: AssumeEqual = False,
 ) -> None:
     """Print results as a table: gossipsim table workflow/quickstart --columns topology --rows strategy,optimizer
 
@@ -113,7 +119,7 @@ def table(
             exit_with_error(f"--baseline {condition}: write axis=value, once per axis")
         labels[name] = value
     with exit_on_error(FileNotFoundError, ValueError):
-        results = load(directory, *(others or ()))
+        results = load(directory, *(others or ()), assume_equal=assume_equal)
         text = format_table(
             results,
             format_ or ("text" if sys.stdout.isatty() else "markdown"),

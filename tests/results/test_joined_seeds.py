@@ -1,0 +1,97 @@
+"""Seeds of one study from several machines or jobs: which of them join, and how the others are marked."""
+
+import warnings
+
+import pytest
+import torch
+
+import gossipsim as gs
+
+SCRIPT = """
+from argparse import Namespace
+import torch
+
+args = Namespace(seed={seed}, weight={weight})
+
+class Samples(torch.utils.data.Dataset):
+    def __init__(self, root, shift):
+        self.root = root
+        self.x = torch.arange(16.0).reshape(8, 2) / 16 + shift
+
+    def __len__(self):
+        return len(self.x)
+
+    def __getitem__(self, index):
+        return self.x[index], self.x[index, :1]
+
+class Loss:
+    def __init__(self, scale):
+        self.scale = scale
+
+    def __call__(self, output, target):
+        return self.scale * args.weight * (output - target).square().mean()
+"""
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def train(seed, *, weight=0, scale=1.0, shift=0.0, shuffle=None, **options):
+    """One job of a script, with data in a folder of its own."""
+    script = {"__name__": "__main__"}
+    exec(SCRIPT.format(seed=seed, weight=weight), script)
+    data = script["Samples"](f"/machine{seed}/data", shift)
+    if shuffle is not None:
+        data = torch.utils.data.DataLoader(data, batch_size=3, shuffle=shuffle)
+    torch.manual_seed(0)
+    options |= {"nodes": 2, "steps": 2, "engine": "loop", "processes": 1}
+    return gs.train(torch.nn.Linear(2, 1), data, loss=script["Loss"](scale), seeds=[seed], **options).directory
+
+
+def list_seeds(results):
+    return [[run.seed for run in cell.runs] for cell in results.cells]
+
+
+@pytest.mark.parametrize("options", [{}, pytest.param({"shuffle": False}, marks=pytest.mark.slow)])
+def test_seeds_with_equal_samples_and_code_join(options):
+    jobs = [train(seed, **options) for seed in (0, 1)]
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        results = gs.load(*jobs)
+    assert (list_seeds(results), results.swept) == ([[0, 1]], [])
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [({}, {"shift": 1.0}), ({}, {"weight": 1}), ({}, {"scale": 2.0}), ({"shuffle": False}, {"shuffle": True})],
+)
+def test_other_seeds_are_marked_until_they_are_declared_equal(first, second):
+    jobs = train(0, **first), train(1, **second)
+    with pytest.warns(gs.ExperimentWarning, match="assume_equal"):
+        results = gs.load(*jobs)
+    assert list_seeds(results) == [[0], [1]]
+    assert all("#2" in text for text in (repr(results), results.to_markdown()))
+    assert "#2" in results.cells[1].runs[0].labeled_values[results.swept[0]]
+    assert list_seeds(gs.load(*jobs, assume_equal=True)) == [[0, 1]]
+
+
+@pytest.mark.slow
+def test_equal_data_is_no_setting_of_two_methods():
+    results = gs.load(train(0), train(1, topology="star"))
+    assert results.swept == ["network.topology"]
+
+
+@pytest.mark.slow
+def test_files_join_by_name_and_contents(tmp_path):
+    model = torch.nn.Linear(1, 1)
+    jobs = []
+    for seed, last in enumerate([1, 1, 2]):
+        path = tmp_path / f"machine{seed}" / "table.csv"
+        path.parent.mkdir()
+        path.write_text("x,y\n" + "0.5,0.25\n1.5,0.75\n" * 4 + f"{last},0.1\n")
+        options = {"nodes": 2, "steps": 2, "engine": "loop", "processes": 1}
+        jobs.append(gs.train(model, path, target="y", seeds=[seed], **options).directory)
+    assert list_seeds(gs.load(*jobs)) == [[0, 1], [2]]
