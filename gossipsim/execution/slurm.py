@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 from rich.console import Console
 
 from gossipsim.builder.inputs import watch_inputs
+from gossipsim.caller import warn_caller
 from gossipsim.config import ConfigError
 from gossipsim.execution.display import Display
 from gossipsim.execution.experiment import Experiment
@@ -92,6 +93,7 @@ def submit_runs(
         if active_jobs := cluster.list_active_jobs():
             message = f"jobs {', '.join(active_jobs)} are still queued or running; wait for them, or add --new"
             raise ConfigError([f"{experiment.directory}: {message}"])
+        warn_caller(experiment.set_aside_stale_results(replaced=False))
         experiment.write_description()
         pending = executor.together(experiment.select_unattempted(experiment.pending()))
         directory = experiment.directory.resolve()
