@@ -121,7 +121,9 @@ def _choose_titles(settings: Sequence[Mapping[str, Any]], short_names: Mapping[s
     for path, short in short_names.items():
         if _varies(settings, path):  # a graph's `p` must not replace the p-value
             titles[path] = path if short in (*LABELS, *REAL_COLUMNS, "n", "differs") else short
-    return titles or {"cell": "cell"}
+    if len({tuple(format_setting(row.get(name)) for name in titles) for row in settings}) < len(settings):
+        titles["cell"] = "cell"  # only this label has the "#2" of cells with equal settings
+    return titles
 
 
 def _count_lost_seeds(cells: Sequence[Cell], metric: str) -> int:

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 from gossipsim.config.names import format_spec, format_swept_value
 from gossipsim.results.cells import Cell
 from gossipsim.results.columns import format_bytes
+from gossipsim.results.existing import align_specs
 from gossipsim.results.files import read_json
-from gossipsim.results.private_paths import hide_paths
 from gossipsim.spec import is_spec
 from gossipsim.utils.containers import get_nested
 
@@ -61,15 +61,11 @@ def list_disparities(a: Cell, b: Cell, besides: Collection[str] = ()) -> list[Di
         besides: Further dotted paths that belong to the method.
     """
     disparities = list(_compare_inputs(a, b))
-    specs = _read_spec(a), _read_spec(b)
+    specs = align_specs([a, b])
     for path, name in _CONDITIONS.items() if all(specs) else ():
-        first, second = (hide_paths(get_nested(spec, path)) for spec in specs)  # as in archives
+        first, second = (get_nested(spec, path) for spec in specs)
         disparities += _compare_settings(path, name, first, second, besides)
     return [*disparities, *_compare_costs(a, b), *_compare_protocols(a, b)]
-
-
-def _read_spec(cell: Cell) -> Mapping[str, Any]:
-    return next((run.spec for run in cell.runs if run.spec), {})
 
 
 def _compare_settings(path: str, name: str, first: Any, second: Any, besides: Collection[str]) -> Iterator[Disparity]:

@@ -589,6 +589,13 @@ def _find_aliases(parts: Sequence[_Part], *, assume_equal: bool) -> dict[str, st
     return {path: first_paths.setdefault(content, path) for path, content in contents.items()}
 
 
+def align_specs(cells: Sequence[Cell]) -> list[dict[str, Any]]:
+    """The spec of each cell as in archives, with one path for equal objects and for equal files; {} if unknown."""
+    aliases = _find_aliases([_read_part(cell) for cell in cells], assume_equal=False)
+    specs = [next((run.spec for run in cell.runs if run.spec), {}) for cell in cells]
+    return [_rename(hide_paths(spec), aliases) for spec in specs]
+
+
 def _rename(value: Any, aliases: Mapping[str, str]) -> Any:
     if isinstance(value, dict):
         return {_rename(name, aliases): _rename(entry, aliases) for name, entry in value.items()}

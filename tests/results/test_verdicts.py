@@ -79,6 +79,15 @@ def test_setting_with_one_value_gets_no_column():
     assert list(frame)[:2] == ["strategy", "difference"]
 
 
+def test_cells_with_equal_settings_keep_their_numbers():
+    results = build(GRID).where(nodes=4)
+    again = [replace(run, labels=run.labels | {"cell": f"{run.labels['cell']} #2"}) for run in results.runs[3:]]
+    results = replace(results, runs=results.runs + again, sources=[])
+    assert list(results.compare(METRIC, {"strategy": "a"}).cell) == ["strategy=b, nodes=4", "strategy=b, nodes=4 #2"]
+    assert "#2" in results.to_markdown(baseline={"strategy": "a"})
+    assert "#2" in results.to_markdown()
+
+
 def test_zipped_settings_belong_to_the_method_and_others_must_match():
     zipped = {key: GRID[key] for key in [("a", 4), ("b", 8)]}
     assert build(zipped).compare(METRIC, {"strategy": "a"}).difference[0] == pytest.approx(-0.18)
