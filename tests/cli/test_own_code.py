@@ -51,12 +51,12 @@ def test_edited_code_runs_again(place: Workplace) -> None:
 
 
 @pytest.mark.slow
-def test_both_versions_in_one_experiment_are_two_cells(place: Workplace) -> None:
+def test_edited_code_replaces_its_runs_and_keeps_its_source(place: Workplace) -> None:
     place.write("half.py", HALF)
     assert place.run(half(0)).code == 0
     place.write("half.py", FIXED)
-    assert "changed since wf/exp_0001: half.py" in place.run(half(0), "--exp-id", 1).out
-    assert len(gossipsim.load("wf").cells) == 2
+    assert "the module half has changed" in place.run(half(0), "--exp-id", 1).out
+    assert [run.labels["cell"] for run in gossipsim.load("wf").runs] == ["default"]
     assert (Path("wf/exp_0001/code_1/half.py").read_text(), Path("wf/exp_0001/code/half.py").read_text()) == (
         HALF,
         FIXED,
