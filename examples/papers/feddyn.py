@@ -28,12 +28,12 @@ class FedDyn:
         x = nodes.server("x")
         h = nodes.server("h")
         chosen = mix.present & (nodes.uniform("clients", mix.round).argsort().argsort() < self.clients)
-        X[:] = mix.from_server(x, chosen)
+        X[:] = mix.from_server(x, chosen, buffers=True)
         with nodes.only(chosen):
             for _ in range(nodes.limit_steps(self.local_steps)):
                 nodes.apply(nodes.grad() - L + self.alpha * (X - x))
         L -= self.alpha * (X - x)  # the other clients still have x
-        mean = mix.to_server(X, chosen)
+        mean = mix.to_server(X, chosen, buffers=True)
         if chosen.any():
             h -= self.alpha * chosen.mean() * (mean - x)
             x[:] = mean - h / self.alpha

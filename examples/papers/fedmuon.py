@@ -28,13 +28,13 @@ class FedMuon:
         x = nodes.server("x")
         c = nodes.server("c")
         chosen = mix.present & (nodes.uniform("clients", mix.round).argsort().argsort() < self.clients)
-        nodes.X[:] = mix.from_server(x, chosen)
+        nodes.X[:] = mix.from_server(x, chosen, buffers=True)
         correction = mix.from_server(c, chosen) - C
         with nodes.only(chosen):
             for _ in range(nodes.limit_steps(self.local_steps)):
                 M += nodes.hosting(chosen) * self.alpha * (nodes.grad() - M)
                 nodes.apply(M + correction)
-        x += chosen.mean() * mix.to_server(nodes.X - x, chosen)
+        x += chosen.mean() * mix.to_server(nodes.X - x, chosen, buffers=True)
         c += chosen.mean() * mix.to_server(M - C, chosen)
         C[:] = M  # the momentum of the other clients has not changed
         nodes.X[:] = x

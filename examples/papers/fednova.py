@@ -24,9 +24,9 @@ class FedNova:
 
     def round(self, nodes, mix):
         x = nodes.server("x")
-        nodes.X[:] = mix.from_server(x, mix.present)
+        nodes.X[:] = mix.from_server(x, mix.present, buffers=True)
         tau = nodes.repeat_epochs(nodes.descend, self.local_epochs).to(x.dtype)
         message = torch.cat([(x - nodes.X) / tau.clamp(min=1), tau], dim=1)
-        mean = mix.to_server(message, mix.present, self.samples)
+        mean = mix.to_server(message, mix.present, self.samples, buffers=True)
         x -= mean[-1] * mean[:-1]
         nodes.X[:] = x

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 from gossipsim.mixing import Mix
 from gossipsim.mixing.messages import Compression
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import Personal, SharedNodes
-from gossipsim.strategies.server_buffers import share_with_model
+from gossipsim.strategies.server_buffers import ServerBuffers
 from gossipsim.strategies.strategy import Strategy, claims_of
 
 
@@ -33,7 +31,7 @@ class Personalized:
             self.strategy.init(nodes, mix)
             return
         self._shared = SharedNodes(nodes, self._personal)
-        mix.share_buffers = partial(share_with_model, self._shared)
+        mix.server_buffers = ServerBuffers(self._shared)
         mix.defers = False  # a deferred update would not reach the models
         if isinstance(mix.compress, Compression):
             mix.compress = self._shared.make_compression(mix.compress.compressor)

@@ -7,7 +7,6 @@ This is the loop's inner part, and the same for every caller: the trainer, `Dece
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
 
 import torch
 
@@ -21,7 +20,7 @@ from gossipsim.network import Byzantine, Links, Network
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import Personal
 from gossipsim.nodes.rows_mark import RowsMark
-from gossipsim.strategies.server_buffers import share_with_model
+from gossipsim.strategies.server_buffers import ServerBuffers
 from gossipsim.strategies.strategy import Strategy
 
 UNCOUNTED_MEAN = "uncounted mean"
@@ -67,7 +66,7 @@ class RoundRunner:
         self._mixes_state = mixes_state
         nodes.step_clock.strategy_name = self.name
         self.used_earlier: list[str] | None = []  # the operations before the run was resumed; None if they are unknown
-        mix.share_buffers = partial(share_with_model, nodes)
+        mix.server_buffers = ServerBuffers(nodes)
         # A user's own loop runs within the rounds, and the global generators stay its own.
         self._seeds_draws = self.draws.is_enabled and nodes.engine.get_users_model() is None
         with self._seed_draws(-1):
@@ -155,6 +154,12 @@ class RoundRunner:
             warnings.append(
                 f"the last epoch ends within a round of {self.name}, before its exchange; take the local steps with "
                 "`for _ in range(nodes.limit_steps(local_steps))`, which shortens the last round"
+            )
+        used = self.list_used_operations() or set()
+        if "server" in used and "server with buffers" not in used and self.mix.server_buffers.nodes.shared_buffers:
+            warnings.append(
+                f"{self.name} does not send the model's buffers, such as the statistics of BatchNorm, so the server's "
+                "model is evaluated with stale ones; pass buffers=True to mix.from_server and mix.to_server"
             )
         if nodes.holds_anywhere(self.draws.has_drawn):
             warnings.append(describe_global_draws(self.name))

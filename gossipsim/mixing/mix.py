@@ -373,6 +373,7 @@ class Mix(MixState):
         weights: Weights | None = None,
         combine: Combine | None = None,
         *,
+        buffers: bool = False,
         extra_bytes: int = 0,
     ) -> torch.Tensor:
         """Sends rows to a server, and returns their mean: (n, d) -> (d,); zero without any rows.
@@ -381,9 +382,13 @@ class Mix(MixState):
             taking_part: Mask (N,) of the nodes that send their rows.
             weights: Positive weight of each node in the mean, (N,). Default: equal weights.
             combine: Replaces the mean; see :meth:`combine_at_server`.
+            buffers: Also send the buffers, such as the statistics of BatchNorm. All nodes then hold their mean.
             extra_bytes: See :meth:`from_server`.
         """
         taking_part = taking_part & self.present
+        if buffers:
+            extra_bytes += self.server_buffers.average(self, taking_part, weights)
+        self.used.add("server with buffers" if extra_bytes else "server")
         self._working = None
         nbytes = _count_bytes(X) + extra_bytes
         self.traffic.count(int(taking_part.sum()), nbytes)
@@ -403,14 +408,19 @@ class Mix(MixState):
         self._deferred = self._update_from_server
         return average.at_server(self.world.collectives)
 
-    def from_server(self, x: torch.Tensor | Compressed, taking_part: Mask, *, extra_bytes: int = 0) -> torch.Tensor:
+    def from_server(
+        self, x: torch.Tensor | Compressed, taking_part: Mask, *, buffers: bool = False, extra_bytes: int = 0
+    ) -> torch.Tensor:
         """Sends `x` (d,) from a server to the nodes in the mask `taking_part` (N,), and returns it as they get it.
 
         Args:
             x: A vector, or the result of `nodes.compress_answer`, which counts with its compressed size.
-            extra_bytes: Further bytes of each message, such as `nodes.buffer_bytes`, for traffic and time.
+            buffers: Also send the server's buffers, such as the statistics of BatchNorm, which replace the nodes' own.
+            extra_bytes: Further bytes of each message, for traffic and time.
         """
         taking_part = taking_part & self.present
+        if buffers:
+            extra_bytes += self.server_buffers.send(taking_part)
         self._working = taking_part
         nbytes = _count_bytes(x) + extra_bytes
         if isinstance(x, Compressed):
@@ -431,8 +441,8 @@ class Mix(MixState):
         If X is `nodes.X` itself, buffers such as the statistics of BatchNorm travel with it and are averaged, as in
         FedAvg. A strategy that passes `extra_bytes` handles them itself.
         """
-        if not extra_bytes and self.share_buffers is not None:
-            extra_bytes = self.share_buffers(self, X, taking_part & self.present)
+        if not extra_bytes and self.server_buffers is not None and self.server_buffers.is_model(X):
+            extra_bytes = self.server_buffers.average(self, taking_part & self.present, None)
         finish = self.begin_through_server(X, taking_part, extra_bytes=extra_bytes)
         return finish()
 

@@ -86,8 +86,7 @@ class MixState:
         conservation: Checks that exchanges preserve the mean of all rows.
         used: Has "weights" once the strategy has used W, "edges" once it has sent along the graph in its own way, and
             "attack" once messages to a server could be forged.
-        share_buffers: Hook of `through_server`: averages the buffers of the senders if the message is their model, and
-            returns the bytes that this adds to a message.
+        server_buffers: Moves the buffers of the model with the messages of a server. Its class is in the strategies.
     """
 
     world: World
@@ -104,7 +103,7 @@ class MixState:
     clock: Clock | None = field(init=False)
     conservation: Conservation = field(init=False, repr=False)
     used: set[str] = field(default_factory=set, init=False)
-    share_buffers: Callable[[Any, torch.Tensor, Mask], int] | None = field(default=None, init=False, repr=False)
+    server_buffers: Any = field(default=None, init=False, repr=False)
     _rounds: dict[int, RoundState] = field(default_factory=dict, repr=False)  # by position in the period
 
     # Updates that can wait for `catch_up`; see `Mix.defer` and `Mix.serve_participants_only`.

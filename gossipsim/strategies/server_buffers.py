@@ -7,6 +7,8 @@ They are part of the messages of the parameters, but are never compressed, and o
 rules do not apply to them. Until the first mean, each client has its own initial buffers.
 """
 
+from dataclasses import dataclass
+
 import torch
 
 from gossipsim.mixing import Mix, Weights
@@ -35,12 +37,23 @@ def average_buffers(nodes: Nodes, mix: Mix, clients: Mask, weights: Weights | No
         nodes.write_buffers(_get_server_buffers(nodes))
 
 
-def share_with_model(nodes: Nodes, mix: Mix, message: torch.Tensor, clients: Mask) -> int:
-    """:func:`average_buffers` if the message is the model. Returns the bytes that the buffers add to it."""
-    if message is not nodes.X:
-        return 0
-    average_buffers(nodes, mix, clients, None)
-    return nodes.buffer_bytes
+@dataclass(frozen=True)
+class ServerBuffers:
+    """Lets the server's messages of `mix` carry the buffers. Both operations return the bytes that these add."""
+
+    nodes: Nodes
+
+    def is_model(self, message: torch.Tensor) -> bool:
+        return message is self.nodes.X
+
+    def send(self, clients: Mask) -> int:
+        with self.nodes.only(clients):
+            send_buffers(self.nodes)
+        return self.nodes.buffer_bytes
+
+    def average(self, mix: Mix, clients: Mask, weights: Weights | None) -> int:
+        average_buffers(self.nodes, mix, clients, weights)
+        return self.nodes.buffer_bytes
 
 
 def _get_server_buffers(nodes: Nodes) -> torch.Tensor:

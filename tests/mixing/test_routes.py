@@ -1,6 +1,7 @@
 """Every route of gossip, means and servers, in one process and over a network, against dense products."""
 
 from functools import partial
+from types import SimpleNamespace
 
 import networkx as nx
 import numpy as np
@@ -219,7 +220,7 @@ def test_message_takes_its_latency_and_a_second_per_byte(call, seconds):
 
 def test_server_sends_buffers_and_compressed_answers():
     mix = connect()
-    mix.share_buffers = lambda *_: 5
+    mix.server_buffers = SimpleNamespace(is_model=lambda _: True, average=lambda *_: 5)
     mix.through_server(X, SOME)
     mix.through_server(X, SOME, extra_bytes=2)
     assert_close(mix.from_server(Compressed(X[:1], 7), SOME), X[0])
