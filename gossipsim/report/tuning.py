@@ -40,6 +40,8 @@ def describe_protocol(results: Results) -> str:
         return f"{text} No winner has a result yet."
     if any(candidate.diverged for candidate in candidates):
         text += " Candidates that diverged were ranked last."
+    if any(run.status == "failed" for candidate in candidates for run in candidate.cell.runs):
+        text += " Candidates that failed were ranked last."
     # A single shared seed already biases the reported values.
     overlap = "which overlap with those of" if tuning & final else "which had no part in"
     reported = _group_methods(results, lambda each: sorted(run.seed for run in each.final_runs if run.seed in final))

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.results.cells import Cell
+from gossipsim.results.differences import describe_differences
 from gossipsim.results.files import LABELS, read_json
 from gossipsim.results.metrics import Mode
 from gossipsim.results.reading import Results
@@ -59,6 +60,11 @@ class CellPair:
     def worse(self) -> bool:
         """Whether seeds are incomplete, or the decline is significant."""
         return bool(self.incomplete) or (self.declined and self.p_holm is not None and self.p_holm < LEVEL)
+
+    @property
+    def differs(self) -> str:
+        """What else differs between B and A, such as their steps or bytes; "" if nothing does."""
+        return describe_differences(self.cells[1], self.cells[0]) if self.cells else ""
 
     @property
     def checked(self) -> bool:
@@ -112,7 +118,7 @@ class ExperimentComparison:
         for pair in self.pairs:
             entry = asdict(replace(pair, cells=())) | {"labels": dict(zip(LABELS, pair.labels, strict=True))}
             del entry["cells"]
-            pairs.append(entry | {"worse": pair.worse, "checked": pair.checked})
+            pairs.append(entry | {"worse": pair.worse, "checked": pair.checked, "differs": pair.differs})
         document = asdict(replace(self, pairs=[])) | {
             "pairs": pairs,
             "failure": self.failure,

@@ -7,6 +7,7 @@ import pytest
 
 import gossipsim as gs
 from gossipsim.config.sweep import set_at_path
+from gossipsim.results.comparison import compare_experiments
 from gossipsim.results.versions import describe_version_differences
 from tests.helpers import config
 from tests.results.in_memory import make_results, make_run
@@ -131,3 +132,8 @@ def test_versions_count_without_their_build(tmp_path, torch, expected):
         (tmp_path / name / "env.json").write_text(json.dumps({"packages": packages}))
     texts = describe_version_differences([(name, tmp_path / name) for name in ("ours", "theirs")])
     assert [text.partition("differ in ")[2] for text in texts] == expected
+
+
+def test_the_gate_names_what_else_differs():
+    before, after = (make_results(*build_method("gossip", record={"step": steps})) for steps in (12, 36))
+    assert compare_experiments(before, after, "test_accuracy").as_json()["pairs"][0]["differs"] == "steps: 36 vs 12"

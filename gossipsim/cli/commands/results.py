@@ -12,6 +12,7 @@ import typer
 
 from gossipsim.cli.commands.arguments import Directory, exit_on_error, exit_with_error
 from gossipsim.execution.terminal import FAILED, make_console, print_plain, print_table
+from gossipsim.utils.containers import group_by
 from gossipsim.utils.text_table import Column
 
 if TYPE_CHECKING:
@@ -288,6 +289,10 @@ def _print_comparison(compared: ExperimentComparison, title: str) -> None:
         print_plain(console, f"all rows: {shared}")
     if note := explain_cut_rounds(cell for pair in compared.pairs for cell in pair.cells):
         print_plain(console, note)
+    for text, members in group_by(zip(names, compared.pairs, strict=True), lambda row: row[1].differs).items():
+        if text:
+            cells = "all cells" if len(members) == len(names) else "; ".join(name for name, _ in members)
+            print_plain(console, f"B differs from A in {text} ({cells})")
     for pair in compared.pairs:
         for part, (in_a, in_b) in pair.classes.items():
             print_plain(console, f"warning: {' · '.join(pair.labels)}: the {part} is {in_a} in A, but {in_b} in B")
