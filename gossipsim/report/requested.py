@@ -28,6 +28,7 @@ from gossipsim.report.typesetting import (
 )
 from gossipsim.results import Results, target_columns
 from gossipsim.results.baselines import Difference, compare_with_baseline, format_setting
+from gossipsim.results.metrics import AT_BEST_VAL
 from gossipsim.results.tables import format_csv
 from gossipsim.utils.containers import group_by
 
@@ -102,6 +103,7 @@ def _build_table(
     texts = [name for name in csv_columns if not name.startswith("last_") and not is_summary(name)]
     metrics = [name.removeprefix("last_") if name in csv_columns else name for name in names if name not in texts]
     known = {*results.columns, *target_columns(results.targets)}
+    known |= {f"{name}{AT_BEST_VAL}" for name in results.metrics if "test" in name.split("_")}
     extended = add_columns(results, [name for name in names if name in known and is_summary(name)])
     cells = Axes(results.swept).where(extended.cells, where)
     if columns:

@@ -32,7 +32,8 @@ from gossipsim.results import (
 )
 from gossipsim.results.cells import explain_cut_rounds, format_seeds, format_tuned_values, label_metric
 from gossipsim.results.methods import METHODS, group_rivals
-from gossipsim.results.metrics import DERIVED_COUNTERS, GRAPH_PROPERTIES, is_cost
+from gossipsim.results.metrics import AT_BEST_VAL, DERIVED_COUNTERS, GRAPH_PROPERTIES, is_cost
+from gossipsim.results.selection import read_at_best_validation
 from gossipsim.utils.containers import group_by
 
 TRAIN_SECONDS = "train_seconds"
@@ -417,16 +418,22 @@ def add_columns(results: Results, names: Sequence[str]) -> Results:
     """The results with these best values and costs of targets as final values, so that tables rank and test them."""
     runs = []
     for run in results.runs:
-        values = {f"best_{name}": value for name, value in run.best.items()} | get_target_costs(run, results.targets)
+        values: dict[str, float | None] = {f"best_{name}": value for name, value in run.best.items()}
+        values |= get_target_costs(run, results.targets)
         modes = {f"best_{name}": mode for name in run.best if (mode := run.mode(name))}
+        for name in names:
+            if name.endswith(AT_BEST_VAL):
+                metric = name.removesuffix(AT_BEST_VAL)
+                values[name] = read_at_best_validation(run, metric)
+                modes |= {name: mode} if (mode := run.mode(metric)) else {}
         record = {name: values.get(name) for name in names}
         runs.append(replace(run, history=[*run.history, record], modes={**run.modes, **modes}))
     return replace(results, runs=runs)
 
 
 def is_summary(name: str) -> bool:
-    """Whether a column of results.csv is about the whole run: a best value, or the cost of a target."""
-    return name.startswith("best_") or is_cost(name)
+    """Whether a column is about the whole run: a best value, one at the best validation, or the cost of a target."""
+    return name.startswith("best_") or name.endswith(AT_BEST_VAL) or is_cost(name)
 
 
 def _resolve_metrics(metrics: Sequence[str], cells: Sequence[Cell]) -> list[str]:

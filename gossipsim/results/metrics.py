@@ -150,6 +150,9 @@ WITHIN_ROUND = "within_round"
 MAX_LOCAL_EVAL_NODES = 32
 """With more nodes than this, `local_eval: true` evaluates this many of them on the whole held-out sets."""
 
+AT_BEST_VAL = "_at_best_val"
+"""Suffix of a test metric at the evaluation with the best validation value."""
+
 RELATIVE = "relative_"
 """Prefix of a metric divided by its initial value."""
 
@@ -299,6 +302,8 @@ def format_label(recorded: str, sample: str = "") -> str:
     >>> format_label("test_accuracy"), format_label("local_val_loss_worst"), format_label("fw_gap")
     ('test accuracy', 'val loss, worst node', 'Frank-Wolfe gap')
     """
+    if recorded.endswith(AT_BEST_VAL):
+        return f"{format_label(recorded.removesuffix(AT_BEST_VAL), sample)}, at the best validation"
     for prefix in ("local", "own"):
         inner = recorded.removeprefix(f"{prefix}_")
         if inner != recorded and _DATASET_METRIC.fullmatch(inner) and (match := _STATISTIC.search(inner)):

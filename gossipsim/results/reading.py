@@ -16,7 +16,7 @@ from os import PathLike
 from pathlib import Path
 from typing import Any
 
-from gossipsim.caller import ExperimentWarning
+from gossipsim.caller import ExperimentWarning, warn_caller
 from gossipsim.config import Figure
 from gossipsim.config.names import shorten_paths
 from gossipsim.config.shipped import RESULTS_PREFIX, find_builtin_results
@@ -298,7 +298,7 @@ class Results:
             (method minus baseline), its 95% interval from `low` to `high`, `p`, `p_holm` (corrected for all tested
             rows), the number of seeds `n`, `lost_seeds`, which have no value in one of the two cells, and `differs`.
             That text names what else differs between the two, such as steps, bytes or candidates, with both values.
-            Interval and p-values are NaN with one seed, without variance, or if a seed has diverged.
+            Interval and p-values are NaN with one seed, without variance, or if a seed has diverged or raised.
 
         Raises:
             ValueError: for an unknown metric, setting or label, or if several baselines fit a cell.
@@ -377,8 +377,12 @@ class Results:
 
         Raises:
             ValueError: if no complete run has the metric, or its direction is unknown.
+
+        Warns:
+            ExperimentWarning: if the default is a test metric that chooses among several runs.
         """
         names = [name for name in self.metrics if any(name in run.last for run in self.runs)]
+        is_default = metric is None
         if metric is None:
             held_out = ["val_accuracy", "test_accuracy", "val_loss", "test_loss"]
             of_nodes = [f"local_{name}_mean" for name in held_out] if PERSONAL_SPREAD in names else []
@@ -387,6 +391,9 @@ class Results:
                 "train_loss" if "train_loss" in names else select_primary_metric(names) or "train_loss",
             )
         runs = [run for run in self._select_shown().runs if run.status == "complete" and metric in run.last]
+        if is_default and len(runs) > 1 and "test" in metric.split("_"):
+            remedy = "add a validation set, or take each run's own model, as in results.runs[0].model()"
+            warn_caller([f"the best of {len(runs)} runs is chosen by {metric}, which biases all later tests; {remedy}"])
         if not runs:
             raise ValueError(f"no complete run has {metric!r}; there are {', '.join(names)}")
         mode = runs[0].mode(metric)

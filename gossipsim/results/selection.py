@@ -20,6 +20,7 @@ from typing import Any, Literal
 from gossipsim.config import NETWORK
 from gossipsim.results.cells import Cell, Run, is_finite, is_number, list_recorded_metrics
 from gossipsim.results.metrics import (
+    AT_BEST_VAL,
     COST_COUNTERS,
     LATE_COUNTERS,
     MEAN_SQUARE_DISTANCE,
@@ -27,6 +28,8 @@ from gossipsim.results.metrics import (
     RELATIVE,
     SELECTION_METRICS,
     Mode,
+    get_base_metric,
+    get_node_prefix,
     is_cost,
 )
 from gossipsim.results.statistics import Summary, summarize
@@ -341,6 +344,31 @@ def read_metric(metric: str, record: Mapping[str, Any], start: Mapping[str, Any]
 
 def _name_cost_column(cost: str, metric: str, value: float) -> str:
     return f"{cost}_to_{metric}_{value:g}"
+
+
+def read_at_best_validation(run: Run, metric: str) -> float | None:
+    """A test metric at the first evaluation that is best by the same metric of the validation set.
+
+    Only trained models at the ends of rounds count. The nodes have no validation data of their own, so a metric of
+    their own models follows their mean on the common set.
+
+    Raises:
+        ValueError: if a complete run has the test metric, but not that of the validation set.
+    """
+    prefix = "ema_" * metric.startswith("ema_")
+    base = get_base_metric(metric)
+    candidates = [f"local_val_{base}_mean"] * (get_node_prefix(metric) is not None) + [f"{prefix}val_{base}"]
+    watched = next((name for name in candidates if name in run.last and run.mode(name)), None)
+    if watched is None:
+        if run.status == "complete" and metric in run.last:
+            raise ValueError(
+                f"{metric}{AT_BEST_VAL} needs val_{base} and its direction; give the task a validation set"
+            )
+        return None
+    records = [each for each in select_round_ends(run.history) if each["step"] > 0 and is_finite(each.get(watched))]
+    choose = max if run.mode(watched) == "max" else min
+    value = choose(records, key=lambda record: record[watched], default={}).get(metric)
+    return value if is_number(value) else None
 
 
 def get_metric_value(run: Run, metric: str, targets: Targets, which: Literal["last", "best"] = "last") -> float | None:
