@@ -34,7 +34,7 @@ from gossipsim.introspection.reads import ReadWatch, get_watch
 from gossipsim.spec import format_error_line
 from gossipsim.world.isolation import fork_problems
 from gossipsim.world.processes import die_with_parent, reopen_files
-from gossipsim.world.stopping import block_scheduler_signals
+from gossipsim.world.stopping import block_scheduler_signals, ignore_scheduler_signals
 
 Read = Callable[[Tensor, torch.Generator], Any]
 """(indices, random stream) -> what a worker sends back. It must not use a GPU. Spawned workers get it by pickle."""
@@ -252,6 +252,7 @@ def _prepare_worker(read: Read, parent: int, _watch: ReadWatch | None) -> None:
     reopen_files()
     torch.set_num_threads(1)
     signal.set_wakeup_fd(-1)
+    ignore_scheduler_signals()
     for number in signal.valid_signals():  # after a request to stop, the run still needs the batches of its round
         if number == signal.SIGINT or callable(signal.getsignal(number)):
             signal.signal(number, signal.SIG_IGN)

@@ -173,6 +173,22 @@ def get_version(tensor: Tensor) -> object:
     return getattr(tensor, "_version", None)
 
 
+# Workers of DataLoaders
+
+
+def override_worker_signals(set_handlers: Callable[[], None]) -> None:
+    """Makes this worker call a function after torch has installed its signal handlers. The fallback does nothing."""
+    with suppress(ImportError, AttributeError):
+        handling: Any = import_module("torch.utils.data._utils.signal_handling")
+        set_handlers_of_torch = handling._set_worker_signal_handlers
+
+        def set_all_handlers() -> None:
+            set_handlers_of_torch()
+            set_handlers()
+
+        handling._set_worker_signal_handlers = set_all_handlers
+
+
 # Devices
 
 

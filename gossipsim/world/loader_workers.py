@@ -1,7 +1,8 @@
 """Keeps the workers of DataLoaders alive while their rank finishes its step after a signal.
 
 torchrun and Slurm signal every process of a job. A worker installs a handler of its own, which ends it, so the signals
-are blocked instead. A process inherits that mask with every start method, from its first instruction on.
+are blocked. A process inherits that mask from its first instruction on, unless it comes from a fork server that was
+already running. So the worker also ignores them.
 
 Such a worker still ends with its parent, and on `terminate()`, for which Python waits at exit.
 """
@@ -19,7 +20,8 @@ from multiprocessing.process import BaseProcess
 from typing import Any
 from weakref import WeakSet
 
-from gossipsim.world.stopping import block_scheduler_signals
+from gossipsim.utils.torch_private import override_worker_signals
+from gossipsim.world.stopping import block_scheduler_signals, ignore_scheduler_signals
 
 WORKER_FUNCTION = "_worker_loop"
 """The name of the function that a worker runs, in torch and in torchdata."""
@@ -63,5 +65,6 @@ def _run_worker(requests: Connection, function: Callable[..., None], /, *args: A
         wait([requests, parent.sentinel])
         os._exit(0)  # torch reports any other code as a failure
 
+    override_worker_signals(ignore_scheduler_signals)
     threading.Thread(target=exit_on_request, daemon=True).start()
     function(*args, **options)

@@ -18,6 +18,9 @@ STOP_TIMEOUT = 5.0
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 """The signals that announce the end of a job. A job may get them repeatedly: from Slurm, and again from torchrun."""
 
+_SCHEDULER_SIGNALS = (*STOP_SIGNALS, signal.SIGUSR2, signal.SIGHUP)
+"""submitit warns with SIGUSR2, and Lightning's manual suggests SIGHUP as an alternative."""
+
 _sources: list[Callable[[], bool]] = []
 
 
@@ -141,12 +144,20 @@ def note_signals(signals: Iterable[int], note: Callable[[], None]) -> Iterator[N
 @contextmanager
 def block_scheduler_signals() -> Iterator[None]:
     """A context for starting helper processes, which then never receive the signals that schedulers send to a job."""
-    # submitit warns with SIGUSR2, and Lightning's manual suggests SIGHUP as an alternative.
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, (*STOP_SIGNALS, signal.SIGUSR2, signal.SIGHUP))
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SCHEDULER_SIGNALS)
     try:
         yield
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def ignore_scheduler_signals() -> None:
+    """Protects a helper process from within. The child of a fork server inherits the mask of that server.
+
+    Blocking would not do, since it spares the threads that imports have started.
+    """
+    for signum in _SCHEDULER_SIGNALS:
+        signal.signal(signum, signal.SIG_IGN)
 
 
 @contextmanager

@@ -5,13 +5,15 @@ from __future__ import annotations
 import multiprocessing
 import os
 import signal
+import threading
 import time
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 from torch.utils.data import DataLoader
 
-from gossipsim.world import is_stop_requested, stop_on_interrupt
+from gossipsim.world import is_stop_requested, loader_workers, stop_on_interrupt
 from gossipsim.world.loader_workers import count_unprotected_workers, protect_loader_workers
 from gossipsim.world.processes import has_ended
 from gossipsim.world.stopping import STOP_SIGNALS, note_signals
@@ -34,6 +36,27 @@ def test_loader_workers_survive_signals_to_their_group_but_not_terminate(method:
         assert count_unprotected_workers() == 0
         (worker,) = multiprocessing.active_children()
         worker.terminate()  # as Python does at exit
+        worker.join(30)
+        assert worker.exitcode == 0
+
+    warm.elsewhere(check, 120)
+
+
+@pytest.mark.parametrize("method", ["fork", pytest.param("forkserver", marks=pytest.mark.slow)])
+def test_loader_workers_survive_signals_without_an_inherited_mask(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As the children of a fork server that was already running, with a thread that an import has started."""
+    monkeypatch.setattr(loader_workers, "block_scheduler_signals", nullcontext)
+
+    def check() -> None:
+        os.register_at_fork(after_in_child=lambda: threading.Thread(target=time.sleep, args=(60,), daemon=True).start())
+        protect_loader_workers()
+        batches = iter(DataLoader(range(12), num_workers=1, multiprocessing_context=method))
+        assert next(batches).item() == 0
+        (worker,) = multiprocessing.active_children()
+        for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP):
+            os.kill(worker.pid, number)
+        assert [next(batches).item() for _ in range(8)] == list(range(1, 9))
+        worker.terminate()
         worker.join(30)
         assert worker.exitcode == 0
 
