@@ -106,9 +106,9 @@ def __getattr__(name: str) -> Any:
 def _import_lazily(module: str) -> Any:
     if module in sys.modules:
         return import_module(module)
-    from gossipsim.caller import undo_import_effects
+    from gossipsim.caller import recommend_wsl, undo_import_effects
 
-    with undo_import_effects():
+    with undo_import_effects(), recommend_wsl():
         imported = import_module(module)
         dir(imported)  # a package with lazy exports imports them now, while their effects can be undone
         return imported

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, redirect_stderr
 
 from gossipsim.spec.imports import import_scope
+from gossipsim.spec.locate import NEEDS_UNIX, UNIX_MODULES
 from gossipsim.spec.trust import allow_only, get_allowed_prefixes
 from gossipsim.utils.debugger import support_debugger
 
@@ -48,9 +49,21 @@ def undo_import_effects() -> Iterator[None]:
 
 
 @contextmanager
+def recommend_wsl() -> Iterator[None]:
+    """A context in which the error about a module that Windows lacks says what to do."""
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        if error.name not in UNIX_MODULES:
+            raise
+        raise ModuleNotFoundError(NEEDS_UNIX, name=error.name) from None
+
+
+@contextmanager
 def preserve_process() -> Iterator[None]:
     """The context of a public call. Its end undoes the settings of the call, and releases the cached parts."""
-    import resource
+    with recommend_wsl():
+        import resource
 
     with undo_import_effects(), import_scope(), support_debugger(), ExitStack() as restore:
         restore.callback(allow_only, get_allowed_prefixes())

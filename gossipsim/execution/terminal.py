@@ -19,7 +19,7 @@ from typing import Any, ParamSpec, TextIO, cast
 import typer
 from rich.console import Console
 
-from gossipsim.spec.locate import UNIX_MODULES
+from gossipsim.spec.locate import NEEDS_UNIX, UNIX_MODULES
 from gossipsim.utils.allocator import keep_freed_memory
 from gossipsim.utils.text_table import Column, fit_table
 from gossipsim.utils.write_errors import CannotWrite
@@ -35,11 +35,6 @@ FILE_WIDTH = 160
 _MODULES = {"__main__.py": "gossipsim", "runner.py": "gossipsim.runner", "legacy_runner.py": "gossipsim.legacy_runner"}
 _INTERACTIVE_PROGRAMS = ("", "-", "-c", "ipython", "ipykernel_launcher.py", "colab_kernel_launcher.py")
 _RESTARTING_FLAGS = ("--new", "--no-skip-existing")
-
-NEEDS_UNIX = (
-    "this command requires Linux or macOS; on Windows, install gossipsim in WSL (wsl --install) and run it there; "
-    "report, table, export and gossipsim.load also work on Windows"
-)
 
 
 def run_app(app: typer.Typer) -> None:

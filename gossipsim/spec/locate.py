@@ -18,6 +18,11 @@ from gossipsim.spec.trust import find_object_refusal, find_path_refusal, get_all
 UNIX_MODULES = ("fcntl", "resource")
 """Modules of the standard library that gossipsim needs, and that Windows does not have."""
 
+NEEDS_UNIX = (
+    "training requires Linux or macOS; on Windows, install gossipsim in WSL (wsl --install) and run it there; "
+    "report, table, export and gossipsim.load also work on Windows"
+)
+
 _MAX_LISTED_NAMES = 12
 
 
