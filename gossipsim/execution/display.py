@@ -293,8 +293,9 @@ def _find_varying_labels(entries: Sequence[RunEntry]) -> set[str]:
 # Detects `breakpoint()` and `input()`, so that progress bars can be removed before they use the terminal.
 #
 # Debuggers are detected by their base class. A wrapper of `sys.breakpointhook` would make them stop in its own frame.
+# Since Python 3.14, later breakpoints only reset the first debugger.
 
-_PROMPTS = ((bdb.Bdb, "__init__"), (builtins, "input"))
+_PROMPTS = ((bdb.Bdb, "__init__"), (bdb.Bdb, "reset"), (builtins, "input"))
 
 _plain_streams: ContextVar[tuple[TextIO, TextIO] | None] = ContextVar("plain_streams", default=None)
 

@@ -14,7 +14,7 @@ NO_PROMPT = (
     "(in Python: processes=1), without jobs and torchrun"
 )
 
-_STOPS = ("dispatch_line", "dispatch_call", "dispatch_return", "dispatch_exception")
+_STOPS = [name for name in vars(bdb.Bdb) if name.startswith("dispatch_")]
 """The methods of all debuggers that raise BdbQuit."""
 
 
@@ -40,10 +40,13 @@ def support_debugger() -> Iterator[None]:
         return construct_with_terminal
 
     def wrap_stop(stop: Callable[..., Any]) -> Callable[..., Any]:
-        def stop_or_interrupt(*args: Any) -> Any:
+        def stop_or_interrupt(debugger: bdb.Bdb, *args: Any) -> Any:
+            nonlocal outer_debugger
+            if getattr(debugger, "mode", None) == "cli":  # since Python 3.14, it sets no trace function
+                outer_debugger = debugger
             try:
-                return stop(*args)
-            except bdb.BdbQuit:
+                return stop(debugger, *args)
+            except (bdb.BdbQuit, SystemExit):  # since Python 3.14, `q` exits after `breakpoint()`
                 if is_worker():  # the debugger has read the end of its input
                     raise RuntimeError(NO_PROMPT) from None
                 raise KeyboardInterrupt("the debugger was quit") from None

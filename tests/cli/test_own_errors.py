@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bdb
+import importlib
 import io
 import multiprocessing
 import pdb
@@ -18,6 +19,7 @@ from torch import nn
 
 import gossipsim as gs
 from gossipsim.utils.debugger import support_debugger
+from tests import warm
 from tests.cli.conftest import Workplace
 
 NET = """import os, torch
@@ -94,6 +96,17 @@ def test_quitting_the_debugger_is_not_an_error_to_recover_from() -> None:
         stop_in_a_trial()
     sys.settrace(tracer)
     assert dict(vars(bdb.Bdb)) == before
+
+
+def test_quitting_at_a_breakpoint_is_an_interrupt() -> None:
+    def check() -> None:
+        sys.stdin = io.StringIO("q\ny\n")  # since Python 3.14, pdb asks for a confirmation
+        set_trace = importlib.reload(pdb).set_trace  # pytest has replaced it
+        with pytest.raises(KeyboardInterrupt), support_debugger(), suppress(Exception, SystemExit):  # noqa: PT012
+            set_trace()
+            print("the debugger stops before this line")
+
+    warm.elsewhere(check)
 
 
 def test_debugger_in_a_worker_names_the_option() -> None:
