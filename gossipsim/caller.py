@@ -69,6 +69,8 @@ def preserve_process() -> Iterator[None]:
         restore.callback(allow_only, get_allowed_prefixes())
         restore.callback(resource.setrlimit, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE))
         restore.callback(_release_parts)
+        # Python warns about every fork beside threads, such as those of BLAS and of the progress display.
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
         yield
 
 

@@ -14,6 +14,7 @@ from gossipsim.config import ConfigError, RunSpec
 from gossipsim.data.untouched import release_datasets
 from gossipsim.objects.groups import release_objects
 from gossipsim.spec.formulas import uses_seed
+from gossipsim.world.gpus import fork_trials
 from gossipsim.world.isolation import fork_problems
 
 T = TypeVar("T")
@@ -92,3 +93,4 @@ def clear_caches(*kinds: str) -> None:
         release_datasets()
         release_objects()
         fork_problems.clear()
+        fork_trials.clear()

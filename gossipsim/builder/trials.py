@@ -37,6 +37,7 @@ from gossipsim.trainers.components import cast_samples
 from gossipsim.trainers.metrics import flatten_metrics
 from gossipsim.utils.streams import seeded
 from gossipsim.world import hide_process_group, is_gpu
+from gossipsim.world.gpus import system_allows_forks
 from gossipsim.world.isolation import fork_problems, try_fork
 
 
@@ -73,7 +74,7 @@ def _try_reading_in_fork(objects: RunObjects, _: Facts) -> None:
         is_drawn = role == "train" and Problem(task).randomness is not None
         if isinstance(data, Held) and (is_drawn or any(map(is_read_on_demand, data.tensors))):
             reads.append(partial(data.samples.read, [0, len(data) - 1]))
-    if not reads or fork_problems:
+    if not reads or fork_problems or not system_allows_forks():
         return
     with allow_children():
         problem = try_fork(reads)

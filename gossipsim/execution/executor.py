@@ -23,6 +23,7 @@ from gossipsim.results import RESULT_STATES, CannotWrite
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.world import Failure, Transport, blocks, deterministic_mode
+from gossipsim.world.gpus import forget_successful_fork
 from gossipsim.world.launcher import Emit
 
 
@@ -58,6 +59,7 @@ class Executor(Protocol):
 def simulate_run(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str:
     """Builds the components of a run and trains. Returns "complete", "diverged" or "interrupted"."""
     reset_objects()
+    forget_successful_fork()
     with record_inputs(run, directory, transport, by_rank=is_under_torchrun()) as save_inputs:
 
         def handle_message(message: dict[str, Any]) -> None:

@@ -30,7 +30,14 @@ from gossipsim.execution.python_calls import (
     render_errors,
     render_in_python,
 )
-from gossipsim.execution.terminal import describe_restart, is_main_process, is_under_torchrun, make_console, print_plain
+from gossipsim.execution.terminal import (
+    describe_restart,
+    format_torchrun_command,
+    is_main_process,
+    is_under_torchrun,
+    make_console,
+    print_plain,
+)
 from gossipsim.given import is_instance
 from gossipsim.introspection.loaded_code import describe_edited_modules
 from gossipsim.spec import explain_shadowing, format_error_line
@@ -168,6 +175,7 @@ def make_plan(options: Options) -> Planned:
     from gossipsim.builder.preflight import preflight
     from gossipsim.execution.local import find_fork_problem
     from gossipsim.utils.torch_private import defer_compiler
+    from gossipsim.world.gpus import forget_successful_fork
 
     if is_under_torchrun() and (problems := _check_process_count(planned, options)):
         raise ConfigError(problems)  # before the ranks connect to load their data
@@ -177,7 +185,8 @@ def make_plan(options: Options) -> Planned:
             warnings = preflight(planned)
     except ConfigError as error:
         raise ConfigError(error.issues + _check_process_count(planned, options)) from error.__cause__
-    if problems := _check_process_count(planned, options):  # after the user's modules, which may use CUDA
+    forget_successful_fork()  # the checks have run the user's code
+    if problems := _check_process_count(planned, options):
         raise ConfigError(problems)
     if is_under_torchrun() and options.jobs != 1:
         warnings.append(Issue((), "jobs has no effect under torchrun, where all ranks take part in each run"))
@@ -203,9 +212,10 @@ def refuse_own_loop(config: str | Path | Mapping[str, Any]) -> None:
 
 
 def _check_process_count(plan: Plan, options: Options) -> list[Issue]:
-    """Errors about the number of ranks: more than nodes, or more than GPUs."""
+    """Errors about the number of ranks: more than nodes, more than GPUs, or more than can be started."""
     from gossipsim.config import Issue
-    from gossipsim.execution.local import LocalExecutor
+    from gossipsim.execution.local import LocalExecutor, find_fork_problem
+    from gossipsim.world import can_fork
 
     largest = max(run.network["nodes"] for run in plan.runs)
     nodes = f"{largest} node{'s' * (largest > 1)}"
@@ -216,7 +226,27 @@ def _check_process_count(plan: Plan, options: Options) -> list[Issue]:
     if isinstance(options.processes, int) and not 1 <= options.processes <= largest:
         remedy = f"use at most {largest}, or raise network.nodes" if options.processes > largest else "use at least 1"
         return [Issue((), f"--processes {options.processes} does not fit {nodes}; {remedy}")]
-    return LocalExecutor(options.processes, options.jobs).device_problems(plan.runs)
+    executor = LocalExecutor(options.processes, options.jobs)
+    problems = executor.device_problems(plan.runs)
+    requested = executor.count_requested([run for run in plan.runs if not find_fork_problem(run)])
+    if not problems and requested > 1 and not can_fork():
+        problems.append(Issue((), _explain_missing_forks(options, min(requested, largest))))
+    return problems
+
+
+def _explain_missing_forks(options: Options, processes: int) -> str:
+    from gossipsim.world.gpus import system_allows_forks, uses_cuda
+
+    remedy = "use --processes 1 and --jobs 1, or a new process that imports gossipsim first"
+    if not system_allows_forks():
+        cause = "macOS can abort forked processes"
+        remedy = "use --processes 1 and --jobs 1"
+    elif uses_cuda():
+        cause = "CUDA is already initialized in this process"
+    else:
+        cause = "a trial fork has failed, as it does after training with compiled code or on a machine with GPUs"
+    command = format_torchrun_command(options.config, processes)
+    return f"cannot start workers, because {cause}; {remedy}, or add your other arguments to: {command}"
 
 
 def _merge_projection_warnings(warnings: list[str]) -> list[str]:

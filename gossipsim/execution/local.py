@@ -62,7 +62,7 @@ class LocalExecutor:
         jobs: Concurrent runs: a number, or "auto" (as many as there are cores or GPUs for their ranks). If `processes`
             is "auto", too, each run has one rank.
         in_process: Whether runs with one rank are executed in this process if `jobs` is 1, so that `breakpoint()`
-            works. On a GPU only if this process cannot fork ranks; "auto" then means one rank.
+            works. If this process cannot fork, it executes all runs itself, which is the only such case on a GPU.
         raises: Whether the first failed run raises its exception, once it is recorded. Runs in progress are then ended.
         cores: The cores that "auto" divides. None: all that this process may use.
     """
@@ -73,26 +73,21 @@ class LocalExecutor:
     raises: bool = False
     cores: int | None = None
 
-    @cached_property
-    def _forks(self) -> dict[str, bool]:
-        return {}
-
     def _can_fork(self, run: RunSpec) -> bool:
-        """Whether new ranks could train. A cluster job starts as a new process, which can always fork."""
-        if (device := _choose_device(run)) not in self._forks:
-            self._forks[device] = not self.in_process or can_fork(device)
-        return self._forks[device]
+        """Whether new ranks could execute a run. A cluster job starts as a new process, which can always fork."""
+        return not find_fork_problem(run) and (not self.in_process or can_fork())
 
     def count(self, run: RunSpec) -> int:
         """Number of ranks of a run."""
+        return 1 if self.runs_in_process(run) else self._count_forked(run)
+
+    def _count_forked(self, run: RunSpec) -> int:
         nodes: int = run.network["nodes"]
-        if find_fork_problem(run):
-            return 1
         if self.processes == "nodes":
             return nodes
         if self.processes != "auto":
             return int(self.processes)
-        if self.jobs == "auto" or not self._can_fork(run):
+        if self.jobs == "auto":
             return 1
         return max(1, min(nodes, self._count_processors(run) // int(self.jobs)))
 
@@ -101,25 +96,23 @@ class LocalExecutor:
         problems = dict.fromkeys(Issue((), message) for message in find_environment_problems())
         by_layout = {(_choose_device(run), run.network["nodes"]): run for run in reversed(runs)}
         for run in reversed(by_layout.values()):
+            is_open = self.processes == "auto" or find_fork_problem(run)
             try:
-                require_gpus(_choose_device(run), self.count(run))
-                if not self.runs_in_process(run) and not self._can_fork(run):
-                    cause = "CUDA is already initialized" if list_gpus("cuda") else "compiled code has been trained"
-                    raise ValueError(
-                        f"device: {cause} in this process, so it cannot start workers; "
-                        "use --processes 1 and --jobs 1, or torchrun, or a new process that imports gossipsim first"
-                    )
+                require_gpus(_choose_device(run), 1 if is_open else self._count_forked(run))
             except ValueError as error:
                 problems[run.origins.locate(Issue.at("trainer.params.device", str(error)))] = None
         return list(problems)
 
+    def count_requested(self, runs: list[RunSpec]) -> int:
+        """The most processes that the options demand for some runs, without those that "auto" would add."""
+        jobs = 1 if self.jobs == "auto" else int(self.jobs)
+        ranks = [1 if self.processes == "auto" else self._count_forked(run) for run in runs]
+        return max((jobs * count for count in ranks), default=1)
+
     def runs_in_process(self, run: RunSpec) -> bool:
         """Whether a run is executed in this process."""
-        if find_fork_problem(run):
-            return True
-        if not self._can_fork(run):
-            return self.jobs in (1, "auto") and self.count(run) == 1
-        return self.in_process and self.jobs == 1 and self.count(run) == 1 and not is_gpu(_choose_device(run))
+        is_alone = self.in_process and self.jobs == 1 and self._count_forked(run) == 1
+        return (is_alone and not is_gpu(_choose_device(run))) or not self._can_fork(run)
 
     def together(self, entries: list[RunEntry]) -> list[RunEntry]:
         """Sorts runs so that those that can share ranks, and those with the same data, follow each other."""
@@ -136,9 +129,8 @@ class LocalExecutor:
         Raises:
             KeyboardInterrupt: after marking the running runs as interrupted.
         """
-        queue = deque(self.together(entries))
-        if list_gpus("cuda"):  # after a run in this process, it cannot fork
-            queue = deque(sorted(queue, key=lambda entry: self.runs_in_process(entry.run)))
+        # Runs in this process come last, since it may be unable to fork after them.
+        queue = deque(sorted(self.together(entries), key=lambda entry: self.runs_in_process(entry.run)))
         with (
             single_thread_mode(),
             stop_on_interrupt() as request,
@@ -200,7 +192,7 @@ def count_required_gpus(run: RunSpec, processes: int | str) -> int:
     device = str(run.trainer["params"].get("device", "cpu"))
     if device != "cuda":
         return list_gpus(device)[0] + 1 if is_gpu(device) else 0
-    return 1 if processes == "auto" else LocalExecutor(processes).count(run)
+    return 1 if processes == "auto" else LocalExecutor(processes, in_process=False).count(run)
 
 
 @dataclass(eq=False)

@@ -103,6 +103,19 @@ def format_command(command: Sequence[str]) -> str:
     return shlex.join([*(_name_own_program(program) or other), *arguments])
 
 
+def format_torchrun_command(config: object, processes: int) -> str:
+    """The command that starts the present program on several processes, without its other arguments."""
+    command = "" if is_interactive() else format_command(sys.argv[:1])
+    if command and _name_own_program(sys.argv[0]) and isinstance(config, str | Path):
+        program = f"-m gossipsim.runner --config {shlex.quote(str(config))}"
+    elif command.startswith("python "):
+        program = command.removeprefix("python ")
+    else:
+        program = "your_script.py"
+    # Without the address, torchrun looks up the machine's name, which often fails on a Mac.
+    return f"torchrun --standalone --local-addr=127.0.0.1 --nproc_per_node={processes} {program}"
+
+
 def _name_own_program(program: str) -> list[str] | None:
     """The words that start a program of gossipsim, for its `sys.argv[0]`; None for any other program."""
     path = Path(program)

@@ -21,7 +21,7 @@ from gossipsim.algorithm.requirements import CLOSURE, PRIVACY
 from gossipsim.builder import Parts
 from gossipsim.builder.compatibility import UNTIL
 from gossipsim.builder.preflight import add_implied_settings
-from gossipsim.caller import ExperimentWarning, preserve_process
+from gossipsim.caller import ExperimentWarning, preserve_process, warn_caller
 from gossipsim.config import RunSpec, plan
 from gossipsim.data.problem import Problem
 from gossipsim.engines.selection import is_compiled_by_auto
@@ -36,6 +36,7 @@ from gossipsim.testing.rounds import states, trajectory
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.utils.streams import generator
 from gossipsim.world import Failure, Ranks, SingleProcessTransport, Transport, World, single_thread_mode, wait_for_ranks
+from gossipsim.world.gpus import system_allows_forks
 from gossipsim.world.launcher import Emit
 
 
@@ -492,6 +493,8 @@ LAWS: dict[str, Callable[[Config], object]] = {
 }
 """The laws for experiments, by name."""
 
+_FORKING_LAWS = ("layout", "resume", "traffic", "own loop")
+
 
 @preserve_process()
 def check(config: Config) -> None:
@@ -505,7 +508,7 @@ def check(config: Config) -> None:
 
 
 def list_laws(config: Config) -> dict[str, Callable[[Config], object]]:
-    """The laws that apply to an experiment, by name."""
+    """The laws that apply to an experiment, by name. On macOS, a warning names those that need several processes."""
     parts = parts_of(config)
     network = parts.network.certificate()
     operations = find_operations(parts)
@@ -522,6 +525,9 @@ def list_laws(config: Config) -> dict[str, Callable[[Config], object]]:
         "feasibility": not (parts.oracles.has_violation and parts.claims.keeps_feasible)
         or find_infeasibility(parts.objects.algorithm),
     }
+    if not system_allows_forks():
+        warn_caller([f"these laws need forked processes, and are not checked on macOS: {', '.join(_FORKING_LAWS)}"])
+        exceptions |= dict.fromkeys(_FORKING_LAWS, True)
     return {name: law for name, law in LAWS.items() if not exceptions.get(name)}
 
 

@@ -33,7 +33,7 @@ from gossipsim.network import BaseGraph, Network, OnePeerExponential, Own, Weigh
 from gossipsim.spec import normalize_spec
 from gossipsim.strategies import Claims, convergence_rate, stability_limit
 from gossipsim.utils.streams import generator
-from gossipsim.world import World, single_thread_mode
+from gossipsim.world import World, can_fork, single_thread_mode
 from gossipsim.world.limits import count_cores
 
 Spec = str | Mapping[str, Any]
@@ -86,11 +86,12 @@ def check_theory(console: Console, strategies: Sequence[Spec], *, shared: bool, 
     _print_line(console, "    ", "strategy", "gate", "wanted", "found")
     if shared:
         outcomes += _print_outcomes(console, "(pure gossip)", check_networks())
-    if with_laws:
+    if with_laws or not can_fork():
         for subject in subjects:
             name = format_spec(normalize_spec(subject.spec))
             outcomes += _print_outcomes(console, name, check_strategy(subject))
-            outcomes += _print_outcomes(console, name, check_laws(subject))
+            if with_laws:
+                outcomes += _print_outcomes(console, name, check_laws(subject))
     else:
         outcomes += _print_in_parallel(console, strategies)
     if shared:  # last, as a process should not fork after a backward pass

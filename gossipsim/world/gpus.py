@@ -1,19 +1,20 @@
 """GPUs: their number, their assignment to ranks, and settings for reproducible results.
 
-A process that has used CUDA cannot fork others that use it, not even after only counting GPUs through CUDA. On a
-machine with GPUs, or after `torch.compile`, a process that has run any backward pass cannot fork others that do,
-because autograd has threads.
+A process that has used CUDA cannot fork others that use it, not even after only counting GPUs through CUDA. With any
+second device, or after `torch.compile`, a process that has run a backward pass cannot fork others that do, because
+autograd has threads. macOS can abort a fork in its first backward pass, which loads Metal, so nothing forks there.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import sys
 import time
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import lru_cache
-from pathlib import Path
+from functools import lru_cache, partial
 from typing import Any
 
 import torch
@@ -29,6 +30,14 @@ NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 CUBLAS_WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
 """The environment variable that makes the order of sums in cuBLAS reproducible."""
 
+fork_trials: dict[int, bool] = {}
+"""The outcome of the trial of :func:`can_fork` in the current call, by process ID."""
+
+
+def system_allows_forks() -> bool:
+    """Whether this system is one on which gossipsim forks at all."""
+    return sys.platform != "darwin"
+
 
 def uses_cuda() -> bool:
     """Whether this process has used CUDA."""
@@ -36,27 +45,29 @@ def uses_cuda() -> bool:
 
 
 def can_fork(device: str = "cpu") -> bool:
-    """Whether processes that are forked from this one can train. Only a fork can find that out.
+    """Whether this call may fork processes that train. Only a fork can find that out, so one is tried.
 
-    The answer is the same for all devices: Adam initializes CUDA even for parameters on the CPU.
+    A failure holds for the rest of the call, which may then train in this process. The answer is the same for all
+    devices: Adam initializes CUDA even for parameters on the CPU.
     """
     if uses_cuda():
         return False
+    if os.getpid() not in fork_trials:
+        fork_trials[os.getpid()] = bool(_call_in_fork(partial(_try_backward, has_gpus=count_gpus() > 0)))
+    return fork_trials[os.getpid()]
 
-    def try_backward() -> int:
-        if is_bad_cuda_fork():
-            return False
+
+def forget_successful_fork() -> None:
+    """Makes :func:`can_fork` try again, because this process runs code that may contain a backward pass."""
+    if fork_trials.get(os.getpid()):
+        del fork_trials[os.getpid()]
+
+
+def _try_backward(*, has_gpus: bool) -> bool:
+    if has_gpus and is_bad_cuda_fork():  # without a GPU, it only means that the parent has looked for one
+        return False
+    with torch.inference_mode(False):
         torch.autograd.backward(torch.ones((), requires_grad=True))
-        return True
-
-    may_have_threads = count_gpus() > 0 or _has_autograd_threads()
-    return not may_have_threads or bool(_call_in_fork(try_backward))
-
-
-def _has_autograd_threads() -> bool:
-    """Whether autograd runs threads for devices. After `torch.compile`, it does so even without a GPU. Linux only."""
-    with suppress(OSError):  # a thread has just ended
-        return any(name.read_text().startswith("pt_autograd") for name in Path("/proc/self/task").glob("*/comm"))
     return True
 
 
@@ -75,10 +86,18 @@ def _count_gpus_in_fork(visible: str | None) -> int | None:
 
 def _call_in_fork(function: Callable[[], int | None]) -> int | None:
     """The result of a function in a forked process; None if it fails."""
+    if not system_allows_forks():
+        return None
     read, write = os.pipe()
-    child = os.fork()
+    try:
+        child = os.fork()
+    except OSError:  # too many processes
+        os.close(read)
+        os.close(write)
+        return None
     if child == 0:
         try:
+            warnings.simplefilter("ignore")  # a thread of the parent may have held the lock of stderr
             if (result := function()) is not None:
                 os.write(write, b"%d" % result)
         finally:

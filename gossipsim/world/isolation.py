@@ -100,9 +100,7 @@ def _fails_here(functions: Sequence[Callable[[], object]]) -> bool:
 
 def _call_until_failure(functions: Sequence[Callable[[], T]]) -> list[T | None]:
     receiver, sender = Pipe(duplex=False)
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # of forking with threads, as DataLoaders do
-        child = os.fork()
+    child = os.fork()
     if child == 0:
         receiver.close()
         _run_child(functions, sender)

@@ -27,7 +27,7 @@ from typing import Any
 from gossipsim.utils.allocator import keep_freed_memory
 from gossipsim.world import processes
 from gossipsim.world.failure import Failure
-from gossipsim.world.gpus import require_gpus
+from gossipsim.world.gpus import require_gpus, system_allows_forks
 from gossipsim.world.processes import CrashTraces, request_trace
 from gossipsim.world.rendezvous import Rendezvous
 from gossipsim.world.stopping import STOP_SIGNALS, listen_for_stop
@@ -67,6 +67,8 @@ class Ranks:
         gpus: Sequence[int] | None = None,
         shares_memory: bool = True,
     ) -> None:
+        if not system_allows_forks():
+            raise ValueError("this needs forked processes, which macOS can abort; run it on Linux")
         require_gpus(device, size)
         self.size = size
         self.failure: Failure | None = None

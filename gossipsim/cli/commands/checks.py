@@ -233,6 +233,7 @@ def bench(
 ) -> None:
     """Measure speed on this machine, compared with plain PyTorch loops: gossipsim bench --repeats 7"""
     from gossipsim.cli.bench import SUITES, build_table, describe_suite, resolve_suites, run_benchmarks
+    from gossipsim.world.gpus import system_allows_forks
 
     suites = resolve_suites(suites or [])
     if unknown := sorted(set(suites) - set(SUITES)):
@@ -246,6 +247,8 @@ def bench(
         for name in suites or SUITES:
             typer.echo(f"{name:18} {describe_suite(name)}")
         return
+    if not system_allows_forks():
+        exit_with_error("the benchmarks need forked processes, which macOS can abort; run them on Linux")
     _select_devices(suites)
     stderr = Console(stderr=True)
 
