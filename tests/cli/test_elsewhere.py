@@ -1,4 +1,4 @@
-"""gossipsim as if on other systems: without what Python has on Linux, or on Unix, only."""
+"""gossipsim as if on Windows: without what Python has only on Unix. For macOS, see tests/macos."""
 
 from __future__ import annotations
 
@@ -9,12 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from gossipsim.cli.bench.measuring import describe_bench_machine
 from gossipsim.spec.locate import NEEDS_UNIX
 from tests.cli.conftest import Workplace
 from tests.helpers import config
-
-ON_LINUX_ONLY = ("sched_getaffinity", "sched_setaffinity", "memfd_create", "pidfd_open", "eventfd")
 
 WINDOWS = """
 import sys
@@ -35,18 +32,6 @@ for call in ("gs.run('quickstart')", "gs.train(0, 0)", "gs.minimize(0, 0)", "gs.
     except ModuleNotFoundError as error:
         print(call, error)
 """
-
-
-@pytest.mark.slow
-def test_commands_work_without_linux_only_functions(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ON_LINUX_ONLY:
-        monkeypatch.delattr(os, name, raising=False)
-    assert f"{os.cpu_count()} usable of {os.cpu_count()}" in place.call("doctor").out
-    assert describe_bench_machine()["cores"] == os.cpu_count()
-    outcome = place.run(config(), processes="auto")
-    assert outcome.code == 0, outcome
-    assert place.call("plan", "c.json").code == 0
-    assert [record["status"] for record in place.records()] == ["complete"]
 
 
 @pytest.mark.slow

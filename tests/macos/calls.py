@@ -1,0 +1,50 @@
+"""The README's Python examples, and then further calls in the same process, as in a notebook."""
+
+import os
+import tempfile
+import warnings
+
+import torch
+from torch import nn
+
+import gossipsim as gs
+from tests.docs.blocks import ROOT, blocks
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, 2))
+
+    def forward(self, x):
+        return self.layers(x)
+
+
+class Samples(torch.utils.data.Dataset):
+    def __len__(self):
+        return 64
+
+    def __getitem__(self, index):
+        return torch.randn(4) + index % 2, index % 2
+
+
+def main():
+    names = {"__name__": "README"}
+    for block in blocks(ROOT / "README.md"):
+        if block.language == "python":
+            exec(block.text, names)
+            assert {run.status for run in names["results"].runs} == {"complete"}
+
+    warnings.filterwarnings("error", ".*trial steps")
+    model = Net()
+    common = {"nodes": 4, "steps": 4, "batch_size": 8, "seeds": [0, 1], "on_error": "raise"}
+    first = gs.train(model, Samples(), processes="auto", **common)
+    assert gs.train(model, Samples(), **common).directory == first.directory
+    again = gs.train(model, Samples(), jobs="auto", new=True, **common)
+    assert gs.testing.fingerprint(again.runs[1]) == gs.testing.fingerprint(first.runs[1])
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as folder:
+        os.chdir(folder)
+        main()
