@@ -88,7 +88,10 @@ class ReadWatch:
     @contextmanager
     def keep_journal(self) -> Iterator[None]:
         """In this context, this process and its forks note their reads in one file."""
-        with tempfile.TemporaryFile("a+b") as file:
+        import fcntl  # not on Windows, where this module is only imported
+
+        with tempfile.TemporaryFile() as file:
+            fcntl.fcntl(file, fcntl.F_SETFL, os.O_APPEND)  # TemporaryFile ignores the mode "a"
             self._journal = file.fileno()
             self._journaled.clear()
             try:

@@ -10,6 +10,8 @@ import pytest
 from gossipsim.introspection import reads
 from gossipsim.introspection.outside import Outside
 from gossipsim.introspection.values import UNKNOWN, NamedValues
+from gossipsim.world import reopen_files
+from tests import warm
 
 IMPORTS = "import abc, dataclasses, enum, functools, logging, math, os, random, re, sys, types, typing, numpy, torch\n"
 
@@ -141,3 +143,16 @@ def test_data_set_is_recorded_by_folder(monkeypatch):
     assert Outside().digest("files:*.txt") == digests["files:*.txt"]
     Path("3.txt").write_text("22")
     assert Outside().digest("files:*.txt") != digests["files:*.txt"]
+
+
+def test_workers_do_not_overwrite_each_other_in_the_journal():
+    watch = reads.ReadWatch()
+
+    def work():
+        reopen_files()
+        watch._write_journal("file:of a worker", "1")
+
+    with watch.keep_journal():
+        warm.elsewhere(work)
+        watch._write_journal("file:a", "2")
+        assert watch.add_journal({}) == {"file:a": "2", "file:of a worker": "1"}
