@@ -12,8 +12,10 @@ from __future__ import annotations
 import copy
 import types
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, TypeVar
+from unittest import mock
 
 import torch
 from torch import Tensor, nn
@@ -113,6 +115,22 @@ def list_model_parts(model: nn.Module) -> list[nn.Module | Tensor]:
     return [*model.modules(), *model.parameters(), *model.buffers()]
 
 
+@contextmanager
+def _look_up_functions_in_memo() -> Iterator[None]:
+    """A context in which `copy.deepcopy` takes functions and weak references from its memo, as before Python 3.14."""
+    internals = vars(copy)
+    if "_atomic_types" not in internals:
+        yield
+        return
+    copiers = dict.fromkeys((types.FunctionType, weakref.ref), lambda value, _: value)
+    with (
+        mock.patch.dict(internals["_deepcopy_dispatch"], copiers),
+        mock.patch.object(copy, "_atomic_types", internals["_atomic_types"].difference(copiers)),
+    ):
+        yield
+
+
+@_look_up_functions_in_memo()
 def _copy_referrers(root: T, known: Memo, *, owned: bool) -> tuple[T, list[tuple[Any, Any]]]:
     """Copies the objects below `root` that refer to `known` ones. Returns the result, and the new pairs.
 

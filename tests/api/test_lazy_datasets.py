@@ -74,7 +74,7 @@ def test_each_process_opens_its_own(kind, layout, port):
     runs, told = train(kind(port), loader, **arguments)
     assert "no effect" not in told
     assert "cannot be" not in told
-    assert count_readers("gossipsim-rank") if arguments and not loader else count_readers("ForkProcess") > 1
+    assert count_readers("gossipsim-rank") if arguments and not loader else count_readers("*Process-") > 1
     assert_equals_plain(runs, **arguments)
 
 
@@ -129,7 +129,7 @@ def test_collator_opens_its_own_connection_in_each_worker(port):
     (runs, _), (expected, _) = (
         train(list(range(len(X))), {"collate_fn": Lookup(port), "num_workers": workers}) for workers in (2, 0)
     )
-    assert count_readers("ForkProcess") > 1
+    assert count_readers("*Process-") > 1
     assert np.array_equal(runs[0].parameters(), expected[0].parameters())
 
 

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 
 
 def is_worker():
-    return signal.getsignal(signal.SIGINT) == signal.SIG_IGN and "ForkProcess" in multiprocessing.current_process().name
+    return signal.getsignal(signal.SIGINT) == signal.SIG_IGN and "Process-" in multiprocessing.current_process().name
 
 
 class Samples(Dataset):
