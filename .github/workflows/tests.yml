@@ -23,7 +23,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13"]
+        python: ["3.11", "3.12", "3.13", "3.14"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -64,3 +64,25 @@ jobs:
         env:
           GOSSIPSIM_DATA: ${{ github.workspace }}/data
           TEST_ROTATION: ${{ github.run_id }} # other cases in each run, even without a new commit
+
+  macos:
+    name: The README on macOS
+    runs-on: macos-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - name: Install gossipsim
+        run: |
+          python3 -m venv .venv && . .venv/bin/activate && pip install uv && uv pip install -e .
+          echo "$PWD/.venv/bin" >> "$GITHUB_PATH"
+      - name: Run the quickstart
+        run: gossipsim run quickstart
+      - name: Run the Python examples
+        run: python -m tests.macos tests.macos.calls
+      - name: Run the quickstart under torchrun
+        run: torchrun --standalone --local-addr=127.0.0.1 --nproc_per_node=2 -m gossipsim.runner --config quickstart --new

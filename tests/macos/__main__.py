@@ -14,7 +14,6 @@ import traceback
 import types
 
 import torch
-from torch.utils.backend_registration import _DummyDeviceGuard
 
 ONLY_ON_LINUX = ("sched_getaffinity", "sched_setaffinity", "memfd_create", "pidfd_open", "eventfd")
 
@@ -50,7 +49,7 @@ def abort():
 
 
 if sys.platform == "linux":
-    guard = _DummyDeviceGuard()
+    guard = torch.utils.backend_registration._DummyDeviceGuard()
     torch._C._acc.register_python_privateuseone_device_guard(guard)
     torch.backends.mps.is_built = lambda: True
     for name in ONLY_ON_LINUX:
