@@ -136,7 +136,7 @@ def _probe(run: RunSpec, device: torch.device) -> tuple[RunObjects, Facts]:
     models, data = _load_models_and_data(run, trainer, device, errors)
     epoch_length = count_epoch_steps(trainer, data, run)
     steps = trainer.total(epoch_length) if trainer is not None and epoch_length is not None else None
-    shortens = steps is not None and trainer.shortens_last_round(run.network["nodes"])
+    shortens = trainer is not None and steps is not None and trainer.shortens_last_round(run.network["nodes"])
     if _has_length_formulas(run):
         # Algorithm and optimizer cannot be built before their formulas have values.
         resolved = None if errors else errors.attempt(_evaluate_formulas, run, steps, epoch_length, shortens)

@@ -8,7 +8,6 @@ memory is short, some cores stay idle.
 from __future__ import annotations
 
 import resource
-import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -147,8 +146,7 @@ def _measure_step_bytes(objects: RunObjects, facts: Facts) -> int:
     with single_thread_mode():
         nodes, _ = build_nodes(objects, replace(build_node_config(objects, facts), engine="loop"), [0], "cpu")
         nodes.grad(nodes.X)
-    unit = 1 if sys.platform == "darwin" else 1024
-    return unit * (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)
+    return 1024 * (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)
 
 
 def _estimate_time(demands: Sequence[Demand], jobs: int, cores: int) -> float:

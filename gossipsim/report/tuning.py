@@ -7,12 +7,12 @@ from functools import partial
 from typing import Any, TypeVar
 
 from gossipsim.config.sweep import get_tuned_path
-from gossipsim.report.facets import METHODS
 from gossipsim.report.labels import join_words, name_lines
 from gossipsim.report.provenance import format_count
 from gossipsim.report.tables import add_columns, is_summary
 from gossipsim.results import Cell, Results, Run, Selection
 from gossipsim.results.cells import format_tuned_value, format_tuned_values, label_metric
+from gossipsim.results.methods import METHODS
 from gossipsim.results.selection import read_tuned_number
 from gossipsim.utils.containers import group_by
 

@@ -226,8 +226,8 @@ class Run:
     @property
     def ends_within_round(self) -> bool:
         """Whether it is complete, and its last steps were not followed by an exchange."""
-        evaluations = (record for record in reversed(self.history) if "step" in record)
-        return self.status == "complete" and bool(next(evaluations, {}).get(WITHIN_ROUND))
+        marks = (record.get(WITHIN_ROUND) for record in reversed(self.history) if "step" in record)
+        return self.status == "complete" and bool(next(marks, False))
 
     @cached_property
     def best(self) -> dict[str, float]:

@@ -228,7 +228,7 @@ def _decode(path: Path) -> tuple[PackedTrees, NodeStates]:
     with path.open("rb") as file:
         header = json.loads(file.readline())
         row = torch.empty(1, header["shared"]["size"], dtype=torch.uint8)
-        file.readinto(row.numpy())
+        file.readinto(row.numpy().data)
         nodes = NodeStates(**header["nodes"], pieces=_read_pieces(path, file.tell()))
     return PackedTrees(header["shared"]["skeletons"], torch.zeros(1, 1, dtype=torch.int64), row), nodes
 

@@ -67,7 +67,7 @@ def _read_seeds(cell: Cell, metric: str, x: str) -> NDArray[np.float64]:
             if seed in positions
         ]
     ).reshape(-1, 2)
-    return points[np.isfinite(points).all(axis=1)]
+    return np.compress(np.isfinite(points).all(axis=1), points, axis=0)
 
 
 def draw_over_property(panels: Mapping[str, Axes], cells: Sequence[Cell], facets: Facets, metric: str, x: str) -> None:
@@ -89,7 +89,7 @@ def draw_over_property(panels: Mapping[str, Axes], cells: Sequence[Cell], facets
         color = facets.styles.of(cell).color
         marker = facets.styles.mark_topology(facets.styles.topology(cell.labels["cell"]))
         axes.errorbar(position, mean, std, color=color, marker=marker, markersize=4.2, elinewidth=0.8, zorder=3)
-        axes.scatter(*points.T, s=4, color=color, linewidths=0, alpha=0.6)
+        axes.scatter(points[:, 0], points[:, 1], s=4, color=color, linewidths=0, alpha=0.6)
     for axes in panels.values():
         _scale_positions(axes, all_positions, x)
         scale_vertically(axes, curves, metric, cells, bands=True)

@@ -3,7 +3,6 @@
 import itertools
 import re
 from collections.abc import Iterable, Sequence
-from os.path import commonprefix
 
 from gossipsim.config.names import number_duplicates
 from gossipsim.utils.containers import group_by
@@ -102,9 +101,14 @@ def _align_words(rows: list[list[str]]) -> list[list[str]]:
     """Rows with equal numbers of words: if they differ, everything between the common ends counts as one word."""
     if len(set(map(len, rows))) == 1:
         return rows
-    start = len(commonprefix(rows))  # noqa: RUF071  of lists, word by word
-    end = len(commonprefix([row[start:][::-1] for row in rows]))  # noqa: RUF071
+    start = _count_common_words(rows)
+    end = _count_common_words([row[start:][::-1] for row in rows])
     return [[*row[:start], "".join(row[start : len(row) - end]), *row[len(row) - end :]] for row in rows]
+
+
+def _count_common_words(rows: Sequence[Sequence[str]]) -> int:
+    """The number of words with which all rows begin."""
+    return len(list(itertools.takewhile(lambda words: len(set(words)) == 1, zip(*rows, strict=False))))
 
 
 def _join_with_ellipses(words: Sequence[str], kept_columns: set[int]) -> str:

@@ -104,7 +104,7 @@ def _describe_coverage(effect: Effect, total: int) -> list[str]:
 def _describe_means(gap: Gap, metric: str, *, with_spectral_gaps: bool) -> str:
     means = [report_metrics.format_number(cell.statistics(metric)[0], metric) for cell in gap.cells]
     text = f"The two end at {means[0]} and {means[1]}"
-    spectral_gaps = [cell.statistics("spectral_gap")[0] for cell in gap.cells]
-    if with_spectral_gaps and None not in spectral_gaps:
-        text += ", and their spectral gaps are {:.2g} and {:.2g}".format(*spectral_gaps)
+    first, second = (cell.statistics("spectral_gap")[0] for cell in gap.cells)
+    if with_spectral_gaps and first is not None and second is not None:
+        text += f", and their spectral gaps are {first:.2g} and {second:.2g}"
     return f"{text}."
