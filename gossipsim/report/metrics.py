@@ -38,7 +38,7 @@ __all__ = [
 
 MAX_MAIN_METRICS = 4
 
-_NODE_STATISTIC = re.compile(r"(?:local|own)_(.+)_(mean|worst)$")
+_NODE_STATISTIC = re.compile(r"(?:local|own)_(.+)_(mean|worst|weighted)$")
 _SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 

@@ -180,7 +180,8 @@ def _split_words(text: str) -> frozenset[str]:
 
 
 _DATASET_METRIC = re.compile(r"(?P<nodes>(?:local|own)_)?(?:ema_)?(?:train|val|test)_(?P<metric>.+)")
-_STATISTIC = re.compile(r"_(mean|worst)$")
+_STATISTIC = re.compile(r"_(mean|worst|weighted)$")
+_STATISTIC_LABELS = {"mean": "mean of nodes", "worst": "worst node", "weighted": "weighted mean of nodes"}
 
 _MAX_WORDS = _split_words(
     "accuracy acc accuracies f f1 f2 fbeta auc auroc rocauc auprc aupr prauc roc ap map precision recall sensitivity "
@@ -307,7 +308,7 @@ def format_label(recorded: str, sample: str = "") -> str:
     for prefix in ("local", "own"):
         inner = recorded.removeprefix(f"{prefix}_")
         if inner != recorded and _DATASET_METRIC.fullmatch(inner) and (match := _STATISTIC.search(inner)):
-            statistic = "worst node" if match[1] == "worst" else "mean of nodes"
+            statistic = _STATISTIC_LABELS[match[1]]
             if sample:
                 statistic = f"{match[1]} of {sample}"
             data_note = ", own data" if prefix == "own" else ""
