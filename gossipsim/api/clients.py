@@ -18,7 +18,10 @@ from torch import Tensor, nn
 from gossipsim.builder.models import read_weights
 from gossipsim.builder.node_weights import NodeWeights
 from gossipsim.config import ConfigError
+from gossipsim.config.build_errors import abbreviate_names
 from gossipsim.data.forms import PerNode
+from gossipsim.tasks.node_files import count_consecutive, is_per_node_path
+from gossipsim.world.hosting import Hosting
 
 Clients = dict[str, tuple[Any, Any]]
 """The inputs and the targets of each client."""
@@ -27,26 +30,59 @@ _LEAF_KEYS = (b'"users"', b'"num_samples"', b'"user_data"')
 _HEAD_BYTES = 256  # the first key of a file shows whether it is worth parsing
 
 
+def list_clients(partition: Any) -> list[Any]:
+    """The clients of {client: indices} by their numbers, or in the order of the dict; none for other partitions."""
+    if not isinstance(partition, Mapping) or partition.keys() & {"class", "params"}:
+        return []
+    are_numbers = all(str(client).isdecimal() for client in partition)
+    return sorted(partition, key=int) if are_numbers else list(partition)
+
+
 def list_shards(partition: Any) -> Any:
     """The indices of each node, from {client: indices}; any other partition as it is.
-
-    Clients are in the order of their numbers, or in that of the dict if they have names.
 
     >>> list_shards({"10": {5, 4}, "2": [1, 0]})
     [[1, 0], [4, 5]]
     """
-    if not isinstance(partition, Mapping) or not partition or partition.keys() & {"class", "params"}:
-        return partition
-    are_numbers = all(str(client).isdecimal() for client in partition)
-    clients = sorted(partition, key=int) if are_numbers else list(partition)
-    shards = [partition[client] for client in clients]
-    return [sorted(shard) if isinstance(shard, Set) else shard for shard in shards]
+    shards = [partition[client] for client in list_clients(partition)]
+    return [sorted(shard) if isinstance(shard, Set) else shard for shard in shards] or partition
+
+
+def order_by_clients(arguments: Mapping[str, Any]) -> dict[str, PerNode]:
+    """The arguments with an entry per named client, in the order of the nodes. A task matches its own sets.
+
+    Raises:
+        ConfigError: One has other clients than the training data or the partition.
+    """
+    train = arguments["train"]
+    if isinstance(train, PerNode):
+        names, roles = train.names, ["initial"]
+    else:
+        names, roles = tuple(map(str, list_clients(arguments["partition"]))), ["initial", "test", "val"]
+    ordered = {}
+    for role in roles:
+        if names and isinstance(given := arguments[role], PerNode) and given.names:
+            if differing := sorted({*names} ^ {*given.names}):
+                raise ConfigError([f"{role}: its clients differ from the nodes in {abbreviate_names(differing)}"])
+            by_name = dict(zip(given.names, given.entries(None), strict=True))
+            ordered[role] = PerNode(tuple(by_name[name] for name in names), names)
+    return ordered
+
+
+def count_file_nodes(params: Mapping[str, Any]) -> int | None:
+    """The number of nodes of a task with `{node}` in its path: its own `nodes`, or that of the files. Collective."""
+    pattern = params.get("path", params.get("train"))
+    if not isinstance(pattern, str | PathLike) or not is_per_node_path(fspath(pattern)):
+        return None
+    if isinstance(nodes := params.get("nodes"), int):
+        return nodes
+    return count_consecutive(Hosting.of_torchrun(1).find_file_numbers(fspath(pattern))) or None
 
 
 def convert_leaf_sets(sets: Mapping[str, Any]) -> dict[str, Any]:
     """The sets by role, with one node per client if "train" is in LEAF's format.
 
-    A held-out set with the same clients stays with them. One with other clients is pooled.
+    Held-out samples stay with their clients. A set that has none of the training clients is pooled.
 
     Raises:
         ConfigError: A set is damaged, or its inputs are not numbers.
@@ -58,8 +94,9 @@ def convert_leaf_sets(sets: Mapping[str, Any]) -> dict[str, Any]:
     converted = dict(sets)
     for role, clients in by_role.items():
         pairs = {name: (x, y.astype(np.int64) if are_classes else y) for name, (x, y) in clients.items()}
-        if pairs.keys() == by_role.get("train", {}).keys():
-            converted[role] = PerNode(tuple(pairs[name] for name in by_role["train"]))
+        if known := [name for name in by_role.get("train", {}) if name in pairs]:
+            names = dict.fromkeys([*known, *pairs])
+            converted[role] = PerNode(tuple(pairs[name] for name in names), tuple(map(str, names)))
         else:
             converted[role] = tuple(map(np.concatenate, zip(*pairs.values(), strict=True)))
     return converted

@@ -54,6 +54,7 @@ _DATASET_TASK = "gossipsim.tasks.DatasetTask"
 
 _BATCH_SIZE = Default(32)
 _EVAL_EVERY = Default(1)
+_NODES = Default(8)
 
 _TRAINER_ARGUMENTS = (
     *("epochs", "steps", "batch_size", "augment", "label_smoothing", "eval_samples", "ema", "initial", "merge"),
@@ -130,7 +131,7 @@ def train(
     Objective:
         loss: Function (output, target) -> scalar. None: the model's own loss if it takes the `labels` of the samples,
             otherwise cross-entropy for classes and the mean squared error for numbers.
-        metrics: Name -> function (output, target) -> number, or a metric of torchmetrics.
+        metrics: Name -> function (output, target) -> number, or a metric of torchmetrics. A task keeps its own.
         training_step: Function (model, batch) that returns the loss, or a dict with "loss" and further metrics.
 
     Training:
@@ -149,7 +150,8 @@ def train(
         ema: Decay per step of a moving average of the parameters, which is evaluated, too.
 
     Nodes:
-        nodes: Number of nodes. None: follows from the data per node or from the graph, and is otherwise 8.
+        nodes: Number of nodes. None: follows from the data per node, the graph or the files of a path with `{node}`,
+            and is otherwise 8. One node pools the data of all clients.
         strategy: The decentralized algorithm: one of :mod:`gossipsim.strategies`, or your own, as a class or an object.
         partition: Division of the samples among the nodes: one of :mod:`gossipsim.data` such as `Dirichlet(0.1)`, a
             function (labels, nodes, generator), or the indices of each node, as a list or as {client: indices}.
@@ -195,7 +197,12 @@ def train(
         config = _write_config(arguments, call)
         has_module = any(is_instance(split_name(value)[0], "torch.nn", "Module") for value in expand_sweep(model))
         has_seeds = len(call.options["seeds"]) > 1
+        is_function = _is_per_node(arguments["train"]) and callable(arguments["train"].data)
+        has_default_nodes = is_function and nodes is None and _count_nodes(arguments, call) is _NODES
+        has_one_node = is_function and 1 in (split_name(count)[0] for count in expand_sweep(nodes))
         warnings = {
+            f"train is a function of the node, and is called for {_NODES} nodes; set nodes": has_default_nodes,
+            "nodes=1 trains only on the data of node 0; to pool all data, pass per_node a list": has_one_node,
             "all seeds start from the weights of this model; a class or function varies them": has_module and has_seeds,
             "epochs has no effect, because steps is set": epochs is not None and steps is not None,
         }
@@ -203,8 +210,8 @@ def train(
 
 
 def _convert_clients(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """The sets and the partition, with LEAF's format and dicts of clients converted to one entry per node."""
-    from gossipsim.api.clients import convert_leaf_sets, list_shards
+    """The sets, with LEAF's format converted to one entry per node, and named clients in the order of the nodes."""
+    from gossipsim.api.clients import convert_leaf_sets, order_by_clients
     from gossipsim.data.forms import is_dict_of_sets
 
     sets = convert_leaf_sets({role: arguments[role] for role in ("train", "test", "val")})
@@ -212,7 +219,7 @@ def _convert_clients(arguments: Mapping[str, Any]) -> dict[str, Any]:
         if is_dict_of_sets(named := sets[role]) and not isinstance(sets["train"], Mapping):
             remedy = "measure the others in callbacks=[lambda run: {'other_accuracy': evaluate(run.mean_model())}]"
             raise ConfigError([f"{role} takes one data set: pass one, such as {next(iter(named))!r}, and {remedy}"])
-    return sets | {"partition": list_shards(arguments["partition"])}
+    return sets | order_by_clients({**arguments, **sets})
 
 
 def _write_config(arguments: Mapping[str, Any], call: Call) -> dict[str, Any]:
@@ -222,15 +229,19 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> dict[str, Any]:
     grid = call.grid
     nodes = arguments["nodes"]
     if nodes is None:
-        nodes = _count_nodes(arguments, call)
+        count = _count_nodes(arguments, call)
+        nodes = count and int(count)
     starts_apart = _is_per_node(arguments["initial"])
     if starts_apart:
         arguments = {**arguments, "initial": collect_node_weights(arguments["initial"], nodes)}
+    entry = _make_task_entry(arguments)
     config: dict[str, Any] = {
-        "tasks": [_make_task_entry(arguments)],
+        "tasks": [entry],
         "trainer": {"class": DEFAULT_TRAINER, "params": _collect_trainer_params(arguments, grid)},
         "network": call.make_network_spec(nodes),
     }
+    if (metrics := arguments["metrics"]) and _read_task_params(entry["task"]).get("metrics") is not metrics:
+        config["metrics"] = {name: _convert_metric(metric) for name, metric in metrics.items()}
     if starts_apart:
         config["trainer"]["params"]["init"] = "independent"
     if arguments["byzantine"] is not None:
@@ -263,6 +274,16 @@ def _make_task_entry(arguments: Mapping[str, Any]) -> dict[str, Any]:
     return {"task": task, "models": specs, "optimizers": optimizers}
 
 
+def _convert_metric(metric: Any) -> Any:
+    """An entry of the experiment's `metrics`, which are computed besides those of the task."""
+    if isinstance(metric, str | Mapping):
+        return metric
+    if not hasattr(getattr(metric, "func", metric), "update"):
+        function = metric() if isinstance(getattr(metric, "func", metric), type) else metric
+        return {"class": "gossipsim.tasks.metrics.FunctionMetric", "params": {"function": constant_to_spec(function)}}
+    return {key: value for key, value in to_full_spec(metric).items() if key != "name"}
+
+
 def _list_models(model: Any, optimizer: Any) -> list[Any]:
     """The models of a sweep. `Pretrained` gets its head from the task, unless an optimizer has its parameters."""
     from gossipsim.models.pretrained import defer_to_task
@@ -274,12 +295,26 @@ def _list_models(model: Any, optimizer: Any) -> list[Any]:
 
 def _count_nodes(arguments: Mapping[str, Any], call: Call) -> int | None:
     """The number of nodes that the other arguments imply; None if swept graphs differ in it."""
+    from gossipsim.api.clients import count_file_nodes, list_shards
+
     listed = [arguments[name].data for name in ("train", "initial") if _is_per_node(arguments[name])]
-    for by_node in (*listed, arguments["partition"]):
+    for by_node in (*listed, list_shards(arguments["partition"])):
         if isinstance(by_node, list | tuple):
             return len(by_node)
-    counts = call.list_node_counts() or [8]
+    counts = call.list_node_counts() or [count_file_nodes(_read_task_params(arguments["train"])) or _NODES]
     return counts[0] if len(counts) == 1 else None
+
+
+def _read_task_params(train: Any) -> Mapping[str, Any]:
+    """The arguments of a task, of its partial or of its spec. Other data counts as the "path"."""
+    if isinstance(train, functools.partial):
+        return dict(zip(["path"], train.args, strict=False)) | train.keywords
+    params = {"path": train}
+    if _is_task(train):
+        params = getattr(train, "arguments", {})
+    elif is_spec(train):
+        params = train.get("params", {})
+    return params if isinstance(params, Mapping) else {}
 
 
 def _collect_trainer_params(arguments: Mapping[str, Any], grid: Grid) -> dict[str, Any]:
@@ -298,8 +333,10 @@ def _collect_trainer_params(arguments: Mapping[str, Any], grid: Grid) -> dict[st
 
 def _convert_partition(value: Any) -> Any:
     """Converts a list with the indices of each node to a partition."""
-    from gossipsim.api.clients import list_shards
+    from gossipsim.api.clients import list_clients, list_shards
+    from gossipsim.builder.clients import LISTED_CLIENTS
 
+    names = tuple(map(str, list_clients(value)))
     value = list_shards(value)
 
     def indices(labels: Any, nodes: int, generator: Any) -> list[Any]:
@@ -307,6 +344,7 @@ def _convert_partition(value: Any) -> Any:
             raise ValueError(f"expected indices of samples from 0 to {len(labels) - 1}")
         return list(value)
 
+    LISTED_CLIENTS[indices] = names
     return indices if isinstance(value, list | tuple) else instantiate_partial(value)
 
 
@@ -333,7 +371,7 @@ def _make_task_spec(train: Any, arguments: dict[str, Any]) -> Any:
     arguments = {name: value for name, value in arguments.items() if value is not None}
     if swept := [name for name, value in {"train": train, **arguments}.items() if isinstance(value, Sweep)]:
         raise ConfigError([f"{swept[0]} cannot be a sweep; call train once for each value"])
-    if isinstance(arguments.get("metrics"), list):
+    if arguments.get("metrics") and not hasattr(arguments["metrics"], "items"):
         example = '{"top3": top3}, with functions (output, target); the loss and the accuracy are recorded anyway'
         raise ConfigError([f"metrics: expected a dict such as {example}"])
     if "tokenizer" in arguments:
@@ -350,11 +388,9 @@ def _make_task_spec(train: Any, arguments: dict[str, Any]) -> Any:
     if arguments.keys() & {"loss", "training_step"}:  # the task provides only its samples
         spec = to_full_spec(task)
         return {"class": _DATASET_TASK, "params": {"train": spec, **arguments}, "name": format_spec(spec)}
-    if arguments:
-        remedy = "pass loss or training_step as well, to use only its samples"
-        raise ConfigError(
-            [f"{name} has no effect on a table or task with its own loss; {remedy}" for name in arguments]
-        )
+    if unused := [name for name in arguments if name != "metrics"]:  # those become the metrics of the experiment
+        remedy = "pass it to the task, or pass loss or training_step as well, to use only its samples"
+        raise ConfigError([f"{name} has no effect on a table or task with its own loss; {remedy}" for name in unused])
     return task
 
 

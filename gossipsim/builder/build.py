@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -11,6 +12,7 @@ import torch
 from gossipsim.algorithm.checks import warn_network
 from gossipsim.algorithm.requirements import PRIVACY
 from gossipsim.builder.cache import cached, clear_caches, select_specs
+from gossipsim.builder.clients import explain_renumbering, list_node_names
 from gossipsim.builder.devices import choose_probe_device, move_loss
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.models import CPU
@@ -60,6 +62,7 @@ def build_components(run: RunSpec, device: torch.device = CPU) -> Components:
 def assemble_components(objects: RunObjects, facts: Facts) -> Components:
     """The components with the samples of all nodes."""
     with locate_errors(objects.run.origins):
+        test_shards = objects.data.split_test_set()
         return Components(
             run=objects.run,
             trainer=objects.trainer,
@@ -67,7 +70,8 @@ def assemble_components(objects: RunObjects, facts: Facts) -> Components:
             task=objects.data.task,
             samples=read_samples(objects),
             shards=objects.data.shards,
-            test_shards=objects.data.split_test_set(),
+            test_shards=test_shards,
+            shifted_test_inputs=objects.data.shift_test_inputs(test_shards),
             node_config=build_node_config(objects, facts),
             optimum=find_optimum(objects),
             epoch_length=facts.epoch_length,
@@ -89,14 +93,28 @@ def collect_warnings(objects: RunObjects, facts: Facts) -> list[Issue]:
 
     def warn_all_seeds() -> tuple[list[Issue], list[Issue]]:
         about_loss = warn_batch_loss(objects) if PRIVACY in facts.settings else ()
-        return warn_network(algorithm), [*warn_cell(run, algorithm, facts), *about_loss]
+        return warn_network(algorithm), [*warn_cell(run, algorithm, facts), *_warn_clients(objects), *about_loss]
 
     about_network, others = cached("warnings", select_specs(run, *CELL), warn_all_seeds)
     return about_network + list(map(run.origins.locate, [*others, *warn_seed(run, objects.trainer, algorithm, facts)]))
 
 
+def _warn_clients(objects: RunObjects) -> Iterator[Issue]:
+    """Warnings about samples whose node is unknown or in doubt."""
+    if renumbering := explain_renumbering(objects.run, objects.data.partition):
+        yield Issue.at("partition", renumbering)
+    if getattr(objects.trainer, "local_eval", False) and objects.data.lacks_test_owners():
+        yield Issue.at(
+            "task.params.test",
+            "own_test_ metrics are not recorded, because no test sample is known to belong to a node; they need test "
+            "data per node, test samples of the nodes' groups, or a partition that reads only the labels",
+        )
+
+
 def _describe_run(objects: RunObjects, facts: Facts) -> dict[str, Any]:
     description = describe_data(objects.data)
+    if names := list_node_names(objects.run, objects.data.task, objects.data.partition):
+        description["node_names"] = names
     description |= objects.algorithm.describe_network()
     description |= describe_model(facts.model.traits, objects.data.task, facts.config.dtype)
     if personal := facts.optimizer.personal:

@@ -8,11 +8,14 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.overrides import TorchFunctionMode
 
 from gossipsim.algorithm.building import seeded_build
 from gossipsim.builder.cache import MIB, cache_key, cached, list_cached, select_specs
+from gossipsim.builder.clients import explain_renumbering
 from gossipsim.config import RunSpec
 from gossipsim.config.build_errors import config_errors_at
+from gossipsim.data.feature_shift import FeatureShift
 from gossipsim.data.groups import Groups, split_like_train_set
 from gossipsim.data.in_memory import to_tensor_dataset
 from gossipsim.data.partition import run_partition, targets_to_classes, transform_inputs
@@ -133,6 +136,7 @@ class RunData:
         partition: The partition of the training samples; None if the task defines its own shards.
         shards: The training samples of each node, as non-empty index tensors.
         order: The data order if DataLoaders define it.
+        reads_labels: Whether the partition has read the labels. Saved indices do not, and may follow anything.
         is_trimmed: Whether the task has only the training samples of this rank, already transformed.
     """
 
@@ -142,6 +146,7 @@ class RunData:
     order: LoaderOrder | None
     hosting: Hosting
     seed: int
+    reads_labels: bool = False
     is_trimmed: bool = False
 
     @property
@@ -153,28 +158,73 @@ class RunData:
 
     @config_errors_at("partition")
     def split_test_set(self) -> list[torch.Tensor] | None:
-        """The test samples of each node, in the same proportions of groups or classes as its training samples.
+        """The test samples of each node: its own set, those of its groups, or its proportions of the classes.
 
-        None if the nodes have the same distribution, or if there are neither groups nor classes.
+        None if the nodes have the same distribution, or if it is unknown which samples resemble a node's data.
         """
         problem = Problem(self.task)
         if len(self.shards) == 1:
             return None
         if (self.partition is None or isinstance(self.task, DatasetTask)) and problem.test_shards is not None:
             return list(problem.test_shards)
-        splits = problem.splits
-        if "test" not in splits or are_homogeneous(self.partition, self.task):
+        if self.partition is None or "test" not in problem.splits or are_homogeneous(self.partition, self.task):
+            return None
+        return self._split_like_partition()
+
+    def _split_like_partition(self) -> list[torch.Tensor] | None:
+        """The test samples of each node, if the partition goes by groups or by labels alone."""
+        partition = self.partition
+        while isinstance(partition, FeatureShift):  # the test samples get the same shifts
+            partition = partition.base
+        params = inspect.signature(partition).parameters
+        if "inputs" in params or hasattr(partition, "transform"):
             return None
         stream = generator(self.seed, None, "test partition")
-        groups = get_groups(self.task)
-        test_groups = None if problem.test_groups is None else Groups.of(problem.test_groups)
-        if needs_groups(self.partition) and groups is not None and test_groups is not None:
-            return split_like_train_set(groups.index, self.shards, test_groups.among(groups.names), stream)
-        classes = targets_to_classes(splits["train"].labels, self.task.num_classes)
-        test_classes = targets_to_classes(splits["test"].labels, self.task.num_classes)
-        if classes is None or test_classes is None:
+        if needs_groups(partition):
+            return self._split_test_groups(stream)
+        follows_labels = "groups" not in params and (self.reads_labels or are_homogeneous(partition, self.task))
+        if not follows_labels or (classes := self._read_classes()) is None:
             return None
-        return split_like_train_set(classes.cpu(), self.shards, test_classes.cpu(), stream)
+        return split_like_train_set(classes["train"], self.shards, classes["test"], stream)
+
+    def _split_test_groups(self, stream: torch.Generator) -> list[torch.Tensor] | None:
+        """The test samples of each node's groups. Those of other groups belong to no node."""
+        groups = get_groups(self.task)
+        test_groups = Problem(self.task).test_groups
+        if groups is None or test_groups is None:
+            return None
+        test_index = Groups.of(test_groups).among(groups.names)
+        has_owner = torch.isin(test_index, groups.index[torch.cat(self.shards)])
+        shards = split_like_train_set(groups.index, self.shards, test_index, stream)
+        return [shard[has_owner[shard]] for shard in shards]
+
+    def _read_classes(self) -> dict[str, torch.Tensor] | None:
+        """The class of each sample of "train" and "test"; None unless both have classes."""
+        splits = Problem(self.task).splits
+        by_role = {}
+        for role in ("train", "test"):
+            if (
+                role not in splits
+                or (classes := targets_to_classes(splits[role].labels, self.task.num_classes)) is None
+            ):
+                return None
+            by_role[role] = classes.cpu()
+        return by_role
+
+    def lacks_test_owners(self) -> bool:
+        """Whether the nodes of a classification differ, but no test sample is known to belong to any of them."""
+        if (test_shards := self.split_test_set()) is not None:
+            return not any(map(len, test_shards))
+        nodes_differ = len(self.shards) > 1 and not are_homogeneous(self.partition, self.task)
+        return nodes_differ and self._read_classes() is not None
+
+    @config_errors_at("partition")
+    def shift_test_inputs(self, test_shards: list[torch.Tensor] | None) -> torch.Tensor | None:
+        """The test inputs with the feature shift of each sample's node; None without a shift."""
+        if test_shards is None or not isinstance(self.partition, FeatureShift):
+            return None
+        inputs = Problem(self.task).datasets["test"].tensors[0]
+        return self.partition.transform(inputs, test_shards, generator(self.seed, None, "test feature shift"))
 
     def transform_inputs(self) -> torch.Tensor:
         """The training inputs after the transform of the partition."""
@@ -209,20 +259,41 @@ def split_task(run: RunSpec, task: Task) -> RunData:
     """Gives each node its shard."""
     nodes = run.network["nodes"]
 
-    def apply_partition() -> list[torch.Tensor]:
+    def apply_partition() -> tuple[list[torch.Tensor], bool]:
         with seeded_build("partition", run.seed, run.partition):
-            shards = partition_train_set(partition, task, nodes, generator(run.seed, None, "partition"))
-            return check_shards(shards, nodes, run.partition["class"])
+            try:
+                shards, reads_labels = partition_train_set(
+                    partition, task, nodes, generator(run.seed, None, "partition")
+                )
+            except ValueError as error:
+                if cause := explain_renumbering(run, partition):
+                    raise ValueError(f"{error}; {cause}") from error
+                raise
+            return check_shards(shards, nodes, run.partition["class"]), reads_labels
 
     if (own_shards := Problem(task).shards) is not None:
         partition = None
+        reads_labels = False
         with config_errors_at("task"):
+            if nodes == 1 and len(own_shards) > 1:
+                own_shards = [_pool_shards(task, own_shards)]
             shards = check_shards(own_shards, nodes, "the task's shards")
     else:
         with seeded_build("partition", run.seed, run.partition):
             partition = build_callable(run.partition)
-        shards = cached("shards", select_specs(run, "partition", "seed"), apply_partition, _estimate_shard_bytes)
-    return RunData(task, partition, shards, get_loader_order(task), get_hosting(run), run.seed)
+        key = select_specs(run, "partition", "seed")
+        shards, reads_labels = cached("shards", key, apply_partition, lambda split: _estimate_shard_bytes(split[0]))
+    return RunData(task, partition, shards, get_loader_order(task), get_hosting(run), run.seed, reads_labels)
+
+
+def _pool_shards(task: Task, shards: list[Any]) -> torch.Tensor:
+    """The samples of all clients, for a single node."""
+    if Problem(task).loads_batches or get_loader_order(task) is not None:  # a batch would come from several sources
+        raise ValueError(
+            "one node cannot pool data per node that has DataLoaders, a training_step, collate or a tokenizer; "
+            "pass one data set, such as a ConcatDataset"
+        )
+    return torch.cat([torch.as_tensor(shard) for shard in shards])
 
 
 def _estimate_shard_bytes(shards: list[torch.Tensor]) -> int:
@@ -249,8 +320,23 @@ def are_homogeneous(partition: Any, task: Task) -> bool:
     return bool(Problem(task).homogeneous if partition is None else getattr(partition, "homogeneous", False))
 
 
-def partition_train_set(partition: Any, task: Task, nodes: int, generator: torch.Generator) -> list[torch.Tensor]:
-    """Splits the training set of a task by a partition."""
+class _ReadWatch(TorchFunctionMode):
+    """A context that notes whether the values of a tensor are read, and not only its size."""
+
+    def __init__(self, tensor: torch.Tensor) -> None:
+        self._tensor = tensor
+        self.was_read = False
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func.__name__ not in ("__len__", "__get__", "size", "numel", "dim"):
+            self.was_read |= any(argument is self._tensor for argument in args)
+        return func(*args, **(kwargs or {}))
+
+
+def partition_train_set(
+    partition: Any, task: Task, nodes: int, generator: torch.Generator
+) -> tuple[list[torch.Tensor], bool]:
+    """The shards that a partition makes of the training set of a task, and whether it has read the labels."""
     inputs, labels = task.train.tensors
     groups = get_groups(task)
     if groups is None and needs_groups(partition):
@@ -262,10 +348,15 @@ def partition_train_set(partition: Any, task: Task, nodes: int, generator: torch
         raise ValueError("it needs the inputs as one tensor, which training_step and collate rule out; use per_node")
     selected = task.selected if isinstance(task, DatasetTask) else None
     if selected is None or len(selected) == len(labels):
-        return run_partition(partition, labels, inputs, nodes, generator, groups)
-    groups = groups and Groups(groups.index[selected], groups.names)
-    inputs = inputs[selected] if "inputs" in inspect.signature(partition).parameters else inputs
-    return [selected[shard] for shard in run_partition(partition, labels[selected], inputs, nodes, generator, groups)]
+        selected = None
+    else:
+        groups = groups and Groups(groups.index[selected], groups.names)
+        inputs = inputs[selected] if "inputs" in inspect.signature(partition).parameters else inputs
+        labels = labels[selected]
+    watch = _ReadWatch(labels)
+    with watch:
+        shards = run_partition(partition, labels, inputs, nodes, generator, groups)
+    return shards if selected is None else [selected[shard] for shard in shards], watch.was_read
 
 
 def check_shards(shards: list[torch.Tensor], nodes: int, source: str) -> list[torch.Tensor]:

@@ -28,6 +28,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from gossipsim.builder.cache import cache_key, cached, select_specs
+from gossipsim.builder.clients import list_node_names
 from gossipsim.builder.dry_run import TRIAL_SAMPLES, build_nodes, build_trial_config, can_try_all_nodes, run_first_steps
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inputs import explain_changed_inputs
@@ -245,6 +246,9 @@ def _describe_start(objects: RunObjects, facts: Facts, node_config: NodeConfig) 
         "samples": cached("digest of samples", select_specs(run, "model"), partial(_digest_samples, objects)),
         "partition": _compute_digest(torch.cat(data.shards), list(facts.shards.sizes)),
     }
+    if names := list_node_names(run, data.task, data.partition):  # they pair the sets, but are not in the key
+        problem = Problem(data.task)
+        digests["names of the clients"] = _compute_digest(names, problem.test_shards, problem.val_shards)
     if data.order is not None:
         first_passes = [np.concatenate(source.first_pass) for source in data.order.sources.sources]
         digests["data order"] = _compute_digest(first_passes)

@@ -43,6 +43,9 @@ def describe_data(data: RunData) -> dict[str, Any]:
             "histogram": histogram.tolist(),
             "total_variation": total_variation(histogram).tolist(),
         }
+        if histogram.count_nonzero() <= max(histogram.shape):  # nodes have whole groups, or a part of one
+            owned = [counts.nonzero().flatten().tolist() for counts in histogram]
+            description["node_names"] = [", ".join(groups.names[group] for group in of_node) for of_node in owned]
     return description
 
 

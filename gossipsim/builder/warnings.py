@@ -107,7 +107,8 @@ def _warn_data(run: RunSpec, facts: Facts) -> Iterator[Issue]:
     if task.has_data_per_node and run.partition["class"] != "gossipsim.data.IID":
         yield Issue.at("partition", "has no effect, because each node has its own data")
     yield from _warn_loaders(run, facts)
-    if task.has_own_metrics and not task.splits:
+    has_metrics = task.has_own_metrics or any(metric["class"] for metric in run.metrics.values())
+    if has_metrics and not task.splits:
         yield Issue.at("task.params.metrics", "they are computed on held-out data, but there is none; pass test or val")
     requested = run.trainer["params"].get("watch")
     if facts.watched == "train_loss" and requested is None:

@@ -317,6 +317,20 @@ CORRECTIONS = (
         condition=lambda run: list_graph_files(run.spec),
         detector="lists_other_edges",
     ),
+    Correction(
+        "test_owners",
+        revision=4,
+        text="a node's own held-out data has only samples that are known to be its own, with its feature shift",
+        condition=lambda run: run.spec.network["nodes"] != 1 and _may_differ_beyond_labels(run.spec),
+        detector="has_other_test_owners",
+    ),
+    Correction(
+        "node_categories",
+        revision=4,
+        text="tables per node have the categories of all nodes",
+        condition=lambda run: _is_foreign(run.spec.task) and "{node}" not in str(run.spec.task),
+        detector="adds_categories",
+    ),
 )
 
 
@@ -325,6 +339,12 @@ def _is_foreign(spec: Mapping[str, Any]) -> bool:
     paths = [inner["class"] for inner in iter_specs(spec)]
     is_built_in = all(path.startswith(("gossipsim.", "torch.")) for path in paths)
     return not is_built_in or any(".given." in path or path.endswith(".Pretrained") for path in paths)
+
+
+def _may_differ_beyond_labels(run: RunSpec) -> bool:
+    """Whether the nodes may have data of their own, or a partition that does not only look at the labels."""
+    is_by_more = run.partition["class"].endswith((".FeatureShift", ".ByGroup", ".ByColumn", ".FromFile"))
+    return is_by_more or _is_foreign(run.partition) or _is_foreign(run.task) or "{node}" in str(run.task)
 
 
 def _has_own_graph(run: Settings) -> bool:

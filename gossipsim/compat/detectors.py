@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from gossipsim.algorithm.building import build_network
+from gossipsim.builder.data import needs_groups
 from gossipsim.builder.dry_run import build_nodes, build_trial_config, can_try_all_nodes, run_first_steps
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.fingerprints import Fingerprint, try_runs
@@ -156,6 +157,24 @@ def lists_other_edges(run: RunSpec) -> bool:
 def has_test_shards(run: RunSpec) -> bool:
     """Whether the nodes have test data of their own."""
     return probe(run)[0].data.split_test_set() is not None
+
+
+def has_other_test_owners(run: RunSpec) -> bool:
+    """Whether dealing out the whole test set without a shift, or pairing named sets by position, gives other data."""
+    data = probe(run)[0].data
+    if isinstance(data.task, DatasetTask) and data.task.node_names and len({*data.task._sets.names.values()}) > 1:
+        return True
+    if run.trainer["params"].get("local_eval") is False:
+        return False
+    if (shards := data.split_test_set()) is None:
+        return data.lacks_test_owners()
+    has_other_groups = needs_groups(data.partition) and sum(map(len, shards)) < len(Problem(data.task).splits["test"])
+    return has_other_groups or data.shift_test_inputs(shards) is not None
+
+
+def adds_categories(run: RunSpec) -> bool:
+    """Whether the table of a node has a category that the table of node 0 lacks."""
+    return probe(run)[0].data.hosting.has_added_categories
 
 
 def relies_on_mean_model(run: RunSpec) -> bool:

@@ -16,6 +16,8 @@ from gossipsim.builder.fingerprints import Fingerprint, find_mismatch
 from gossipsim.builder.inputs import explain_changed_inputs
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.config import Plan, RunSpec
+from gossipsim.given import find_object_paths
+from gossipsim.results import read_json
 from gossipsim.results.existing import StoredRun, digest_cell
 from gossipsim.spec import format_error_line
 from gossipsim.world import single_thread_mode
@@ -79,7 +81,18 @@ def explain_mismatch(
             return explain_missing(missing)
         if stored.revision == 0 and changes.first_fingerprint is not None:
             fingerprint = changes.first_fingerprint
-    return explain_changed_inputs(run, stored.directory) or find_mismatch(run, fingerprint, stored.fingerprint)
+    changed = explain_changed_inputs(run, stored.directory) or _explain_other_metrics(run, stored)
+    return changed or find_mismatch(run, fingerprint, stored.fingerprint)
+
+
+def _explain_other_metrics(run: RunSpec, stored: StoredRun) -> str | None:
+    """Names a metric that is a Python object, and that a stored run lacks. `metrics` are not in the key."""
+    for name, spec in run.metrics.items():
+        if paths := find_object_paths(spec):
+            defined = read_json(stored.directory / "run.json").get("metrics", {}).get(name)
+            if not all(path in str(defined) for path in paths):
+                return f"it differs in the metric {name}"
+    return None
 
 
 def warn_about_other_seeds(plan: Plan, others: Sequence[StoredRun]) -> list[str]:

@@ -29,7 +29,8 @@ from gossipsim.spec.ranges import NonNegative
 class FeatureShift:
     """Rotates or adds noise to the training inputs, by an amount that increases with the node index.
 
-    Held-out sets are not changed, so the mean model is evaluated on inputs without shift.
+    A node's own test data gets its shift, too. Metrics on whole held-out sets, such as `test_accuracy`, use inputs
+    without shift.
 
     Args:
         kind: "rotation" rotates images (channels, height, width) counterclockwise, bilinear, the border repeated;

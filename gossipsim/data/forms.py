@@ -34,15 +34,20 @@ from gossipsim.world.hosting import Hosting, get_hosting
 
 @dataclass(frozen=True)
 class PerNode:
-    """The data of each node, created by :func:`per_node`."""
+    """The data of each node, created by :func:`per_node`, and the names of the clients if they have any."""
 
     data: tuple[Any, ...] | Callable[[int], Any]
+    names: tuple[str, ...] = ()
+
+    def __key_state__(self) -> dict[str, Any]:
+        """The attributes in stored keys. The fingerprint of a run covers the names."""
+        return {"data": self.data}
 
     def entries(self, nodes: int | None) -> Sequence[Any]:
         """The data of the nodes 0, 1, ... Raises ValueError if it is for another number of nodes."""
         if not isinstance(self.data, tuple):
             return [self.data(node) for node in range(nodes or 1)]
-        if nodes not in (None, len(self.data)):
+        if nodes not in (None, 1, len(self.data)):  # one node pools the data
             raise ValueError(f"has data for {len(self.data)} nodes, but the run has {nodes}")
         return self.data
 
@@ -51,9 +56,10 @@ def per_node(data: Iterable[Any] | Callable[[int], Any]) -> PerNode:
     """Gives each node its own data, instead of a share of one data set.
 
     Args:
-        data: The data of the nodes 0, 1, ..., or a function of the node's ID. Entries are anything that
-            :func:`gossipsim.train` accepts. A node's own DataLoader keeps its order and its batch size. Under
-            torchrun, a rank calls the function of the training data only for the nodes that it hosts.
+        data: The data of the nodes 0, 1, ..., a dict {name: data} of the clients, or a function of the node's ID.
+            Entries are anything that :func:`gossipsim.train` accepts. Dicts are matched by name, and the names are
+            stored with the results. A node's own DataLoader keeps its order and its batch size. Under torchrun, a rank
+            calls the function of the training data only for the nodes that it hosts.
 
     Returns:
         A value for `train`, `test`, `val` or `initial` of :func:`gossipsim.train`, or for `data` or `x0` of
@@ -66,10 +72,10 @@ def per_node(data: Iterable[Any] | Callable[[int], Any]) -> PerNode:
     """
     if callable(data):
         return PerNode(data)
-    if isinstance(data, Mapping) and data and all(isinstance(entry, Mapping) for entry in data.values()):
-        return PerNode(tuple(data.values()))  # {client: {"x": ..., "y": ...}}
+    if isinstance(data, Mapping) and data and (is_dict_of_sets(data) or not _is_dict_of_arrays(data)):
+        return PerNode(tuple(data.values()), tuple(map(str, data)))
     if isinstance(data, str | Mapping | Dataset | DataLoader) or not (entries := tuple(data)):
-        raise ValueError("per_node takes a list with the data of each node, or a function of the node's ID")
+        raise ValueError("per_node takes a list or a dict with the data of each node, or a function of the node's ID")
     return PerNode(entries)
 
 
@@ -129,8 +135,12 @@ def to_datasets(sets: Mapping[str, Any], target: str | int | None, hosting: Host
 
 
 def warn_about_indices(columns: Sequence[str], remedy: str) -> None:
-    """Warns about features that only number the rows: with the warnings of the run, if its task is being built."""
-    messages = [f"{column} seems to only number the rows, but is used as a feature; {remedy}" for column in columns]
+    """Warns about features that only number the rows."""
+    warn_about_data(*(f"{name} seems to only number the rows, but is used as a feature; {remedy}" for name in columns))
+
+
+def warn_about_data(*messages: str) -> None:
+    """Warns with the warnings of the run if its task is being built, and otherwise at once."""
     if is_built_by_user():
         warn_caller(messages)
     else:

@@ -36,7 +36,7 @@ class Partition(Protocol):
 
     - ``homogeneous = True``: all nodes sample from the same distribution. Default: they may differ.
     - ``transform(inputs, shards, generator) -> inputs``: changes the training inputs of the nodes, keeping their shape.
-      `generator` is shared by all nodes. Held-out sets are not changed.
+      `generator` is shared by all nodes. Held-out sets are not changed, so the nodes have no own test data.
     """
 
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator) -> list[Tensor]:

@@ -56,6 +56,7 @@ class Problem:
     shards = _Member[Any](None)
     val_shards = _Member[Any](None)
     test_shards = _Member[Any](None)
+    node_names = _Member[Sequence[object] | None](None)
     groups = _Member[Any](None)
     test_groups = _Member[Any](None)
     homogeneous = _Member[bool](False)

@@ -286,8 +286,9 @@ class Table:
         names: names of the features, "" for those without one.
         place: returns file and line of a sample, for messages.
         choices: the reader's guesses, in one line.
-        categories: the categories of the columns of texts, by their names.
+        categories: the categories of the columns of texts, by their names: those of the training set and of this file.
         kept_indices: the features that only number the rows. Only a first column is left out for that.
+        dropped_rows: the number of rows that are omitted because of missing cells.
     """
 
     features: Any
@@ -299,6 +300,7 @@ class Table:
     choices: str = ""
     categories: Mapping[str, list[str]] = field(default_factory=dict)
     kept_indices: Sequence[str] = ()
+    dropped_rows: int = 0
 
 
 @dataclass
@@ -367,11 +369,16 @@ class ColumnRoles:
         locate_row = (
             table.locate_row if len(used_rows) == len(labels) else lambda row: table.locate_row(int(used_rows[row]))
         )
-        categories = {self._train_table.describe_column(k): texts for k, texts in self._features.items() if texts}
+        categories = {}
+        for column, (train_column, texts) in zip(feature_columns, self._features.items(), strict=True):
+            if texts:
+                found = filter(None, to_text_column(columns[column]).unique())
+                categories[self._train_table.describe_column(train_column)] = sorted({*texts, *found})
         guesses = self._describe_guesses(table)
         may_be_index = table is self._train_table and (self.leave_out is None or len(self.leave_out))
         indices = [table.describe_column(k) for k in feature_columns if may_be_index and table.is_index(k)]
-        return Table(features, targets[rows], labels[rows], groups, names, locate_row, guesses, categories, indices)
+        samples = features, targets[rows], labels[rows], groups
+        return Table(*samples, names, locate_row, guesses, categories, indices, len(labels) - len(used_rows))
 
     def _select_features(self, table: Columns) -> dict[int, list[str] | None]:
         """The features of a training set."""

@@ -37,7 +37,7 @@ from gossipsim.tasks.model_loss import LABELS, LabelUse
 from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits, move_classes_last, reshape_as_target
 from gossipsim.tasks.reductions import SAMPLE_MEAN, Reduction
 from gossipsim.tasks.set_reading import hold_sets, index_sets, read_sets, read_texts
-from gossipsim.tasks.sets import Sets
+from gossipsim.tasks.sets import Sets, warn_about_dropped_parts
 from gossipsim.tasks.signatures import list_forward_parameters, takes_any_keyword, takes_by_name
 from gossipsim.tasks.text import compute_perplexity
 from gossipsim.tasks.text_batches import TextCollator, pad_samples
@@ -311,6 +311,11 @@ class DatasetTask:
         return self._sets.shards("val")
 
     @property
+    def node_names(self) -> tuple[str, ...] | None:
+        """The names of the clients; None unless the training data has them."""
+        return self._sets.names.get("train")
+
+    @property
     def sources(self) -> Mapping[str, Sequence[Source]]:
         """The data sets and loaders of each role."""
         return self._sets.sources
@@ -442,6 +447,7 @@ def _collect_data(train: Any, val: Any, test: Any) -> tuple[Problem, dict[str, A
     base = Problem(None)
     if Problem(train).loss_fn is not None:
         base = Problem(train)
+        warn_about_dropped_parts(train, ())
         train = None
     data = {}
     for role, given in {"train": train, "val": val, "test": test}.items():

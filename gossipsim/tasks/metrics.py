@@ -15,7 +15,7 @@ from __future__ import annotations
 import copy
 import math
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, get_args
 
 import torch
@@ -113,6 +113,24 @@ def update_metric(metric: Any, output: object, target: Tensor) -> None:
 def _squeeze_output(output: object, target: Tensor) -> object:
     """The output, without a last dimension of 1 if the target has none."""
     return output[..., 0] if isinstance(output, Tensor) and output.shape == (*target.shape, 1) else output
+
+
+class FunctionMetric:
+    """A function (logits, targets) -> number as a metric. It gets a whole set at once."""
+
+    def __init__(self, function: Callable[[Tensor, Tensor], Any]) -> None:
+        self._function = function
+        self.reset()
+
+    def reset(self) -> None:
+        self._parts: list[tuple[Tensor, Tensor]] = []
+
+    def update(self, output: object, target: Tensor) -> None:
+        self._parts.append((get_logits(output), target))
+
+    def compute(self) -> Any:
+        outputs, targets = zip(*self._parts, strict=True)
+        return self._function(torch.cat(outputs), torch.cat(targets))
 
 
 class Kind(NamedTuple):

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import itertools
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
+from gossipsim.config.build_errors import abbreviate_names
 from gossipsim.config.runs import hash_file
+from gossipsim.data.forms import warn_about_data
 from gossipsim.files.paths import FileError
 from gossipsim.files.tables import Table, read_tables
-from gossipsim.world.hosting import Hosting
-
-PLACEHOLDER = "{node}"
+from gossipsim.world.hosting import PLACEHOLDER, Hosting, get_hosting
 
 
 def is_per_node_path(path: object) -> bool:
@@ -21,14 +22,24 @@ def is_per_node_path(path: object) -> bool:
     return isinstance(path, str) and PLACEHOLDER in path
 
 
+def count_consecutive(numbers: set[int]) -> int:
+    """The count of the numbers 0, 1, ... up to the first gap."""
+    return next(number for number in itertools.count() if number not in numbers)
+
+
 def list_node_paths(pattern: str, hosting: Hosting, digest: Callable[[str], str | None] = hash_file) -> list[str]:
-    """The paths of the hosted nodes. Records the digests of all nodes' files, for the key of the run. Collective."""
+    """The paths of the hosted nodes. A single node gets all files. Records their digests for the key. Collective."""
     if hosting.size > hosting.nodes:
         raise ValueError(f"{pattern} needs a node on every rank, but {hosting.size} ranks have {hosting.nodes} nodes")
-    paths = [pattern.replace(PLACEHOLDER, str(node)) for node in range(hosting.nodes)]
-    digests = hosting.gather_nodes(f"files {pattern}", [digest(paths[node]) for node in hosting.hosted])
+    numbers = hosting.find_file_numbers(pattern)
+    count = hosting.nodes if hosting.nodes > 1 else max(1, count_consecutive(numbers))
+    if unused := [pattern.replace(PLACEHOLDER, str(number)) for number in sorted(numbers) if number >= count]:
+        warn_about_data(f"only the files of the nodes 0 to {count - 1} are used, and not {abbreviate_names(unused)}")
+    paths = [pattern.replace(PLACEHOLDER, str(node)) for node in range(count)]
+    hosted = paths if hosting.size == 1 else [paths[node] for node in hosting.hosted]
+    digests = hosting.gather_nodes(f"files {pattern}", list(map(digest, hosted)))
     hosting.files |= {path: sha256 for path, sha256 in zip(paths, digests, strict=True) if sha256 is not None}
-    return [paths[node] for node in hosting.hosted]
+    return hosted
 
 
 def check_held_out(path: object, held_out: Mapping[str, Any], hosting: Hosting) -> None:
@@ -44,27 +55,33 @@ def check_held_out(path: object, held_out: Mapping[str, Any], hosting: Hosting) 
 
 
 def read_node_tables(
-    files: Mapping[str, str], held_out: Mapping[str, str], hosting: Hosting, *, unite: bool, **options: Any
+    files: Mapping[str, str], held_out: Mapping[str, str], hosting: Hosting, **options: Any
 ) -> dict[str, Table]:
-    """The tables of the hosted nodes and the held-out ones, with the features of node 0. Collective.
+    """The tables of the hosted nodes and the held-out ones, with the columns of node 0. Collective.
 
     Args:
         files, held_out: Paths by their names in messages.
-        unite: Whether columns have the categories of all nodes, instead of those of node 0.
         options: See :func:`~gossipsim.files.tables.read_tables`.
     """
     tables = {name: read_tables({name: path}, **options)[name] for name, path in files.items()}
     if any(not isinstance(table.features, np.ndarray) for table in tables.values()):
         raise FileError("files in SVMlight's format do not declare their columns; use CSV or Parquet for each node")
-    known: dict[str, list[str]] = {}
-    by_node = hosting.gather_nodes("categories", [table.categories for table in tables.values()])
-    for categories in by_node if unite else by_node[:1]:
-        known |= {column: sorted({*known.get(column, ()), *texts}) for column, texts in categories.items()}
+    known = unite_categories(tables.values(), hosting)
     for k, (name, path) in enumerate(files.items()):
         if tables[name].categories != known or (held_out and not k):
             tables |= read_tables({name: path, **({} if k else held_out)}, known_categories=known, **options)
     columns = hosting.gather_nodes("features", [tables[name].names for name in files])[0]
     return {name: _order_features(name, table, columns) for name, table in tables.items()}
+
+
+def unite_categories(tables: Iterable[Table], hosting: Hosting) -> dict[str, list[str]]:
+    """The categories of each column in the tables of all nodes, from those of the hosted ones. Collective."""
+    known: dict[str, list[str]] = {}
+    by_node = hosting.gather_nodes("categories", [table.categories for table in tables])
+    for categories in by_node:
+        known |= {column: sorted({*known.get(column, ()), *texts}) for column, texts in categories.items()}
+    get_hosting(None).has_added_categories |= known != by_node[0]
+    return known
 
 
 def _order_features(name: str, table: Table, columns: list[str]) -> Table:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from os import PathLike, fspath
 from typing import Any
 
@@ -14,16 +14,29 @@ import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset
 
-from gossipsim.data.forms import PerNode, is_frame, select_held_out_shares, split_held_out, to_datasets
-from gossipsim.data.problem import ROLES
+from gossipsim.config.build_errors import abbreviate_names
+from gossipsim.data.forms import PerNode, is_frame, select_held_out_shares, split_held_out, to_datasets, warn_about_data
+from gossipsim.data.problem import ROLES, Problem
 from gossipsim.data.sources import Collate, LoaderOrder, RemoteSource, Source
 from gossipsim.data.untouched import reading
+from gossipsim.files.paths import FileError
 from gossipsim.tasks.batches import Key, is_nested
-from gossipsim.tasks.node_files import PLACEHOLDER, is_per_node_path, list_node_paths
-from gossipsim.tasks.table import read_pairs
+from gossipsim.tasks.node_files import is_per_node_path, list_node_paths
+from gossipsim.tasks.table import TableTask, read_pairs
 from gossipsim.tasks.text_samples import read_text_sets
 from gossipsim.utils.streams import seeded
-from gossipsim.world.hosting import Hosting, get_hosting
+from gossipsim.world.hosting import PLACEHOLDER, Hosting, get_hosting
+
+_TASK_PARTS = {
+    "regularizer": "penalty (regularizer or l2)",
+    "constraint": "constraint",
+    "proximal": "nonsmooth regularizer",
+    "gradient_noise": "gradient noise",
+    "metrics": "metrics",
+}
+"""Members of a task that decide its results besides the samples and the loss, and their names in messages."""
+
+_ONE_TABLE_TASK = 'pass one task for all files, such as gossipsim.tasks.TableTask("site_{node}.csv", missing="mean")'
 
 
 class Sets:
@@ -36,6 +49,7 @@ class Sets:
 
     Attributes:
         per_node: The roles with data for each node.
+        names: The names of the clients, for the roles that have them.
         target: The key of the target in samples; None if it was a column of tables.
         hosting: The nodes whose training data is loaded. The sources of the others are remote.
 
@@ -61,6 +75,10 @@ class Sets:
         self.hosting = _choose_hosting(data, shares, nodes)
 
         given = {role: value for role, value in data.items() if role not in shares}
+        self.names = {role: value.names for role, value in given.items() if isinstance(value, PerNode) and value.names}
+        for role, names in self.names.items():
+            if others := sorted({*names} - {*self.names.get("train", names)}):
+                warn_about_data(f"no node has the {role} samples of {abbreviate_names(others)}, which train lacks")
         datasets, has_columns = _load_datasets(given, target, nodes, self.hosting, of_texts=of_texts)
         self.target = None if has_columns else target
         if shares:
@@ -74,6 +92,10 @@ class Sets:
         }
         if self.hosting.size > 1:
             self._add_remote_sources()
+
+    def __key_state__(self) -> dict[str, Any]:
+        """The attributes in stored keys. The fingerprint of a run covers the names."""
+        return {name: value for name, value in vars(self).items() if name != "names"}
 
     def _add_remote_sources(self) -> None:
         hosting, local = self.hosting, self.sources["train"]
@@ -143,7 +165,10 @@ class Sets:
         for source in self.sources[role]:
             shards.append(start + (source.selected if role == "train" else torch.arange(len(source.evaluated))))
             start += len(source) if role == "train" else len(source.evaluated)
-        return shards
+        if role == "train" or not {role, "train"} <= self.names.keys():
+            return shards
+        by_name = dict(zip(self.names[role], shards, strict=True))
+        return [by_name.get(name, torch.arange(0)) for name in self.names["train"]]
 
     def order(self) -> LoaderOrder | None:
         """The data order that the loaders of the training data define; None without any."""
@@ -156,8 +181,9 @@ def _expand_node_path(data: Any, nodes: int | None) -> Any:
     """A path with `{node}` as data per node. Records the digests of the files. Collective."""
     if not is_per_node_path(data):
         return data
-    list_node_paths(data, get_hosting(nodes))
-    return PerNode(lambda node: data.replace(PLACEHOLDER, str(node)))
+    hosting = get_hosting(nodes)
+    paths = list_node_paths(data, hosting)
+    return PerNode(tuple(paths) if hosting.nodes == 1 else lambda node: data.replace(PLACEHOLDER, str(node)))
 
 
 def _choose_hosting(data: Mapping[str, Any], shares: Mapping[str, float], nodes: int | None) -> Hosting:
@@ -218,21 +244,27 @@ def _load_datasets(
     entries: dict[str, Any] = {}
     names_by_role = {}
     for role, value in data.items():
-        # Only the training data is divided among the ranks.
-        named = _name_entries(role, value, nodes, hosting if role == "train" else Hosting(1))
+        # Named clients are matched by name, so a held-out set may have fewer or more of them.
+        is_matched = role != "train" and all(
+            isinstance(part, PerNode) and part.names for part in (value, data["train"])
+        )
+        ranks = hosting if role == "train" else Hosting(1)  # only the training data is divided among the ranks
+        named = _name_entries(role, value, None if is_matched else nodes, ranks)
+        if isinstance(value, PerNode):
+            named = _take_sets_of_tasks(role, named, ranks, unused_roles=[r for r in ROLES if r not in data])
         entries.update(named)
         names_by_role[role] = list(named)
     # All roles are read together, so they agree on columns and classes.
     if of_texts:
         entries = read_text_sets(entries, target)
     has_columns = any(is_frame(entry) or isinstance(entry, str | PathLike) for entry in entries.values())
-    datasets = to_datasets(_read_files(entries, target, hosting), target, hosting)
+    datasets = to_datasets(_read_files(entries, len(names_by_role["train"]), target, hosting), target, hosting)
     by_role = {role: [datasets[name] for name in names] for role, names in names_by_role.items()}
     return by_role, has_columns
 
 
 def _name_entries(role: str, data: Any, nodes: int | None, hosting: Hosting) -> dict[str, Any]:
-    """The data of a role by its names in messages. A task stands for its set of that role."""
+    """The data of a role by its names in messages."""
     if not isinstance(data, PerNode):
         if isinstance(data, list) and len(data) == nodes != 1 and all(map(_is_pair_of_arrays, data)):
             raise ValueError(
@@ -251,8 +283,30 @@ def _name_entries(role: str, data: Any, nodes: int | None, hosting: Hosting) -> 
             f"{role} is loaded for all nodes on every rank, and that failed ({error}); each rank needs a node and the "
             "whole held-out sets, so pass test and val as data that all ranks have, not per node or as a share"
         ) from error
-    sets = [getattr(entry, role) if hasattr(entry, "loss_fn") else entry for entry in entries]
-    return {f"{role} of node {node}": entry for node, entry in enumerate(sets, hosting.hosted.start)}
+    return {f"{role} of node {node}": entry for node, entry in enumerate(entries, hosting.hosted.start)}
+
+
+def _take_sets_of_tasks(role: str, named: dict[str, Any], hosting: Hosting, unused_roles: list[str]) -> dict[str, Any]:
+    """The entries of the nodes, in which a task stands for its set of that role. Collective."""
+    tasks = {name: entry for name, entry in named.items() if hasattr(entry, "loss_fn")}
+    encodings = [[task.classes, task.columns] for task in tasks.values() if isinstance(task, TableTask)]
+    if len(set(map(str, hosting.gather_nodes("classes and columns", encodings)))) > 1:
+        raise ValueError(
+            f"{role} has tables whose classes or categories differ, and each task numbers its own; {_ONE_TABLE_TASK}"
+        )
+    for task in tasks.values():
+        warn_about_dropped_parts(task, unused_roles)
+    return named | {name: getattr(task, role) for name, task in tasks.items()}
+
+
+def warn_about_dropped_parts(task: Any, unused_roles: Iterable[str]) -> None:
+    """Warns about the parts of a task that have no effect if it provides only its samples."""
+    problem = Problem(task)
+    parts = [label for name, label in _TASK_PARTS.items() if getattr(problem, name) not in (None, {})]
+    parts += [f"{role} set" for role in unused_roles if role in problem.datasets]
+    if parts:
+        warn_about_data(f"{type(task).__name__} provides only samples here, without its {', '.join(parts)}")
+    warn_about_data(*problem.assumptions)
 
 
 def _is_pair_of_arrays(sample: object) -> bool:
@@ -262,12 +316,17 @@ def _is_pair_of_arrays(sample: object) -> bool:
     return len(inputs) > 1 and inputs[:1] == targets[:1] and inputs[0] > 1
 
 
-def _read_files(named: dict[str, Any], target: Key, hosting: Hosting) -> dict[str, Any]:
-    """Replaces paths of tables by (inputs, targets)."""
+def _read_files(named: dict[str, Any], count: int, target: Key, hosting: Hosting) -> dict[str, Any]:
+    """Replaces paths of tables by (inputs, targets). The first `count` entries are the training data."""
     files = {name: fspath(entry) for name, entry in named.items() if isinstance(entry, str | PathLike)}
     if files and len(files) < len(named):
         raise ValueError(f"{next(iter(files))} is a path, but other data is not; use files for all sets, or for none")
-    return read_pairs(files, target, hosting) if files else named
+    try:
+        return read_pairs(files, count, target, hosting) if files else named
+    except FileError as error:
+        if "set missing" in str(error) or "leave_out" in str(error):
+            raise FileError(f"{error}; for that option, {_ONE_TABLE_TASK}") from error
+        raise
 
 
 def _read_first_sample(source: Source) -> object:

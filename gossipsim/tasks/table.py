@@ -45,7 +45,13 @@ from gossipsim.tasks.linear_problem import (
     find_hinge_optimum,
     find_optimum,
 )
-from gossipsim.tasks.node_files import check_held_out, is_per_node_path, list_node_paths, read_node_tables
+from gossipsim.tasks.node_files import (
+    check_held_out,
+    is_per_node_path,
+    list_node_paths,
+    read_node_tables,
+    unite_categories,
+)
 from gossipsim.tasks.objectives import CLASSIFICATION_LOSSES, Name, Objective
 from gossipsim.tasks.task import InMemory, Optimum, Project
 from gossipsim.world.hosting import Hosting, get_hosting
@@ -86,11 +92,11 @@ class TableTask(InMemory):
         delta: Error at which Huber's loss changes from quadratic to linear.
         leave_out: Names or indices of columns that are not features. An index column is also left out, unless this is
             an empty list.
-        missing: Treatment of missing cells. "error" rejects the table, "drop" omits their rows, "mean" fills in the
-            mean of the column over the training set.
+        missing: Treatment of missing cells. "error" rejects the table, "drop" omits their rows and reports their
+            number, "mean" fills in the mean of the column over the training set.
         categories: Treatment of text columns. "one-hot" encodes them, "error" rejects them.
         header: Whether the first row has the names of the columns. Default: detected.
-        nodes: Number of nodes, for `{node}` in the path.
+        nodes: Number of nodes, for `{node}` in the path. Default: the number of files.
 
     Attributes:
         objective: The selected loss.
@@ -148,6 +154,14 @@ class TableTask(InMemory):
         self.regularizer = self._penalty if l2 else None
         self._optima: dict[tuple[str, Readout], Optimum | None] = {}
 
+    def __key_state__(self) -> dict[str, Any]:
+        """The attributes in stored keys."""
+        return {name: value for name, value in vars(self).items() if name != "assumptions"}
+
+    def _note_dropped_rows(self, counts: Sequence[str]) -> None:
+        if dropped := list(filter(None, counts)):
+            self.assumptions = (f'missing="drop" has dropped {", ".join(dropped)}',)
+
     def _load_table(
         self,
         path: str,
@@ -159,6 +173,7 @@ class TableTask(InMemory):
     ) -> tuple[Table, Targets]:
         """Reads the sets from one training file and the held-out `files`."""
         tables = read_tables({"path": path} | files, **options)
+        self._note_dropped_rows([_count_dropped(file, tables[role]) for role, file in ({"path": path} | files).items()])
         table = tables.pop("path")
         targets = Targets.of(table, objective)
         rows = split_rows(len(table.targets), shares)
@@ -193,7 +208,9 @@ class TableTask(InMemory):
         if options["groups"] is not None:
             raise ValueError("groups has no effect, because each node has its own file; remove it")
         paths = {f"path of node {k}": p for k, p in enumerate(list_node_paths(pattern, hosting), hosting.hosted.start)}
-        tables = read_node_tables(paths, files, hosting, unite=True, **options)
+        tables = read_node_tables(paths, files, hosting, **options)
+        dropped = hosting.gather_nodes("dropped rows", [_count_dropped(p, tables[name]) for name, p in paths.items()])
+        self._note_dropped_rows([*dropped, *(_count_dropped(file, tables[role]) for role, file in files.items())])
         targets = Targets.of_nodes([tables[name] for name in paths], objective, hosting)
         pieces: dict[str, list[tuple[Any, Tensor]]] = {}
         for name, table in tables.items():
@@ -283,24 +300,33 @@ class TableTask(InMemory):
         return self.l2 / 2 * torch.stack([p.square().sum() for p in model.parameters()]).sum()
 
 
-def read_pairs(
-    files: Mapping[str, str], target: str | int | None, hosting: Hosting | None = None
-) -> dict[str, tuple[Tensor, Tensor]]:
-    """(inputs, targets) of several tables with the same columns. Classes are numbered over all of them.
+def _count_dropped(path: str, table: Table) -> str:
+    """The dropped rows of a file, for a message; "" without any."""
+    dropped = table.dropped_rows
+    return f"{dropped} of {dropped + len(table.targets)} rows of {path}" if dropped else ""
 
-    If `hosting` has several ranks, the first files are those of the hosted nodes, and the call is collective.
+
+def read_pairs(
+    files: Mapping[str, str], count: int, target: str | int | None, hosting: Hosting
+) -> dict[str, tuple[Tensor, Tensor]]:
+    """(inputs, targets) of several tables with the same columns. Classes are numbered over all of them. Collective.
+
+    The first `count` files have the training data of the hosted nodes, whose categories all tables get.
     """
 
     def join_columns(name: str) -> Any:
         return to_column(np.concatenate([np.asarray(getattr(table, name)) for table in tables.values()]))
 
-    if hosting is None or hosting.size == 1:
+    if hosting.size == 1:
         tables = read_tables(files, target)
+        training = list(tables.values())[:count]
+        if (known := unite_categories(training, hosting)) != training[0].categories:
+            tables = read_tables(files, target, known_categories=known)
         joined = replace(next(iter(tables.values())), targets=join_columns("targets"), labels=join_columns("labels"))
         targets = Targets.of(joined, None)
     else:
-        paths, count = list(files.items()), len(hosting.hosted)
-        tables = read_node_tables(dict(paths[:count]), dict(paths[count:]), hosting, unite=False, target=target)
+        paths = list(files.items())
+        tables = read_node_tables(dict(paths[:count]), dict(paths[count:]), hosting, target=target)
         counted = list(tables.values())[: count if hosting.rank else None]  # held-out sets count once
         targets = Targets.of_nodes(counted, None, hosting)
     warn_about_indices(next(iter(tables.values())).kept_indices, "remove it from the file")

@@ -4,6 +4,7 @@
 of most tasks of this package. Optional attributes:
 
 - ``shards``: list of index tensors, one per node. The task then defines the partition itself.
+- ``node_names``: the name of each shard's client, recorded with the results.
 - ``val_shards``: list of index tensors into the validation set, one per node, for `nodes.loss(data="val")`.
 - ``optimum(...)``: an :class:`Optimum`, the minimizer alone, or None. It is called with those of `model`, `shards`,
   `project` and `regularizer` that are in its signature. `project` maps x (d,) float64 to the nearest feasible point.

@@ -64,6 +64,7 @@ class ActiveRun:
             train,
             held_out,
             test_shards=components.test_shards or (),
+            shifted_test_inputs=components.shifted_test_inputs,
             samples=trainer.eval_samples,
             batch_size=trainer.eval_batch_size,
             metrics=components.run.metrics or {},

@@ -36,6 +36,7 @@ class Components:
         run: The specs. Formulas of the length of the run, such as "=steps", are evaluated.
         shards: The training samples of each node, as index tensors.
         test_shards: The test samples of each node, split like the training set; None: no split.
+        shifted_test_inputs: The test inputs as their nodes see them; None without a feature shift.
         node_config: How to build the model and the optimizer of a node.
         optimum: x* and f* of the honest nodes' mean objective, if they are known.
         epoch_length: Local steps per epoch; None if the trainer is not a `SupervisedTrainer`.
@@ -50,6 +51,7 @@ class Components:
     samples: Samples
     shards: list[torch.Tensor]
     test_shards: list[torch.Tensor] | None
+    shifted_test_inputs: torch.Tensor | None
     node_config: NodeConfig
     optimum: Optimum | None
     epoch_length: int | None

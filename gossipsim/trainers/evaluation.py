@@ -112,6 +112,7 @@ class EvaluationPlan:
         local_eval: Which nodes' own models to evaluate; see :func:`select_evaluated_nodes`.
         metrics: Settings of the experiment's metrics: name -> "class", "params" and "mode".
         test_shards: Index tensors into the test set for all nodes, if they have test data of their own.
+        shifted_test_inputs: The inputs that `test_shards` index, if they are not those of the test set.
         samples: Size of the subsets of the data; see :meth:`Evaluator.use_subsets`.
         honest: Mask (N,) of the nodes that metrics cover. None: all.
         presence: Says which nodes are absent. None: the reported model never leaves one out.
@@ -129,6 +130,7 @@ class EvaluationPlan:
     held_out: Mapping[str, Pair]
     _: KW_ONLY
     test_shards: Sequence[torch.Tensor] = ()
+    shifted_test_inputs: torch.Tensor | None = None
     samples: int | None = None
     batch_size: int | None = None
 
@@ -746,6 +748,8 @@ class Evaluator:
         if "test" not in self._held_out or not (test_shards and self._evaluated_ids):
             return {}
         test = self._held_out["test"]
+        if (shifted := self.plan.shifted_test_inputs) is not None:
+            test = Split(shifted.to(test.device, test.inputs.dtype), test.labels)
         test_sets = {}
         for k, node in enumerate(self.nodes.ids):
             if len(test_shards[node]) and (self.plan.honest is None or self.plan.honest[node]):
@@ -754,14 +758,20 @@ class Evaluator:
         return test_sets
 
     def summarize_local_metrics(self, local_metrics: LocalMetrics) -> MetricValues:
-        """`..._mean` over the evaluated nodes, and `..._worst` if the metric's direction is known."""
+        """`..._mean` over the evaluated nodes, and `..._worst` if the metric's direction is known.
+
+        `own_test_..._weighted` is the mean in which each node counts with its number of test samples.
+        """
         metrics: MetricValues = {}
         for name, by_node in local_metrics.items():
             values = [value for value in by_node if value is not None]
             mean = metrics[f"{name}_mean"] = _compute_mean(np.array(values)) if values else None
-            if mode := mode_of(name, self.modes):
+            if mode := mode_of(f"{name}_mean", self.modes):  # the name itself may end like a statistic: f1_weighted
                 worst = min if mode == "max" else max
                 metrics[f"{name}_worst"] = mean if mean is None or math.isnan(mean) else worst(values)
+            if name.startswith("own_test_"):
+                sizes = [len(self.plan.test_shards[node]) for node, value in enumerate(by_node) if value is not None]
+                metrics[f"{name}_weighted"] = float(np.average(values, weights=sizes)) if values else None
         return metrics
 
     # Constraints

@@ -6,14 +6,20 @@ building the task again needs no other rank.
 
 from __future__ import annotations
 
+import glob
 import json
 import os
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
+from gossipsim.spec import get_import_path
 from gossipsim.world import World, blocks, join_torchrun
+
+PLACEHOLDER = "{node}"
+"""Stands for the number of a node in a path."""
 
 _current: ContextVar[Hosting | None] = ContextVar("hosting", default=None)
 
@@ -31,7 +37,10 @@ class Hosting:
         rows: The training samples that this rank has loaded, if the others are stand-ins. None: it has all.
         files: Path -> SHA-256 of the files of all nodes.
         notes: Warnings about how the data was loaded.
+        has_added_categories: Whether the table of another node has a category that the first one lacks.
     """
+
+    has_added_categories = False
 
     def __init__(self, nodes: int, rank: int = 0, size: int = 1) -> None:
         self.nodes, self.rank, self.size = nodes, rank, size
@@ -64,6 +73,15 @@ class Hosting:
     def gather_nodes(self, subject: str, values: Sequence[Any]) -> list[Any]:
         """A JSON value of every node, from those of the hosted nodes. See :meth:`gather_ranks`."""
         return [value for of_rank in self.gather_ranks(subject, list(values)) for value in of_rank]
+
+    def find_file_numbers(self, pattern: str) -> set[int]:
+        """The numbers for `{node}` in a path with which any rank has a file or a folder. Collective."""
+        expanded = os.path.expanduser(pattern)
+        wildcards = glob.escape(expanded).replace(PLACEHOLDER, "*")
+        numbered = re.escape(expanded).replace(re.escape(PLACEHOLDER), "(0|[1-9][0-9]*)")
+        paths = [path for folder in (".", *get_import_path()) for path in glob.glob(wildcards, root_dir=folder)]
+        numbers = [int(match[1]) for path in paths if (match := re.fullmatch(numbered, path))]
+        return set().union(*self.gather_ranks(f"numbers {pattern}", numbers))
 
     def report_failure(self, message: str) -> None:
         """Answers the next exchange of the other ranks with an error."""

@@ -37,7 +37,7 @@ class Task:
         self.train = TensorDataset(inputs[:SAMPLES], labels[:SAMPLES])
         self.val = self.test = TensorDataset(inputs[SAMPLES:], labels[SAMPLES:])
         self.shards = list(torch.arange(SAMPLES).split(SHARD_SIZES))
-        self.val_shards = list(torch.arange(24).split([2, 4, 8, 10]))
+        self.val_shards = self.test_shards = list(torch.arange(24).split([2, 4, 8, 10]))
 
     def loss_fn(self, output, target):
         return nn.functional.cross_entropy(output, target)

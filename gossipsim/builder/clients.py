@@ -1,0 +1,47 @@
+"""The names of a run's nodes, and partitions that list the samples of each client."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from gossipsim.config import RunSpec
+from gossipsim.data.assigned import FromFile
+from gossipsim.data.problem import Problem
+from gossipsim.spec.build import iter_specs
+from gossipsim.tasks.node_files import is_per_node_path
+from gossipsim.world.hosting import PLACEHOLDER
+
+LISTED_CLIENTS: WeakKeyDictionary[Callable[..., Any], tuple[str, ...]] = WeakKeyDictionary()
+"""The functions that stand for lists of indices, with the names of their clients. An attribute would change the key."""
+
+
+def list_node_names(run: RunSpec, task: Any, partition: Any) -> list[str]:
+    """The name of each node's client or file. Empty if the data has none."""
+    nodes = run.network["nodes"]
+    if nodes == 1:
+        return []
+    for spec in iter_specs(run.task):
+        if is_per_node_path(path := spec["params"].get("path", spec["params"].get("train"))):
+            return [path.replace(PLACEHOLDER, str(node)) for node in range(nodes)]
+    return list(map(str, Problem(task).node_names or _find_listed_clients(partition) or ()))
+
+
+def explain_renumbering(run: RunSpec, partition: Any) -> str | None:
+    """A warning if saved indices meet a held-out share, which renumbers the samples."""
+    if not isinstance(partition, FromFile) and _find_listed_clients(partition) is None:
+        return None
+    for spec in iter_specs(run.task):
+        for role in ("test", "val"):
+            if isinstance(share := spec["params"].get(role), float) and share:
+                return (
+                    f"the indices count only the samples that remain after {role}={share}; if they count all samples, "
+                    f"pass a separate set as {role}, or the clients' data with gossipsim.per_node"
+                )
+    return None
+
+
+def _find_listed_clients(partition: Any) -> tuple[str, ...] | None:
+    function: Any = getattr(partition, "__wrapped__", None)
+    return LISTED_CLIENTS[function] if function in LISTED_CLIENTS else None  # noqa: SIM401  `get` rejects None
