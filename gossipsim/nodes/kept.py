@@ -1,11 +1,14 @@
-"""The state that a strategy keeps between rounds: `nodes.rows`, `nodes.server` and `nodes.outer_optimizers`."""
+"""What a strategy keeps between rounds with `nodes.rows`, `server`, `outer_optimizers` and `record`."""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 import torch
 
 from gossipsim.engines.layout import allocate_zero_rows
 from gossipsim.engines.node import RowOptimizer
+from gossipsim.nodes.records import Records
 from gossipsim.utils.trees import Tree
 
 
@@ -20,6 +23,7 @@ class KeptState:
         server: Vectors that are identical on every process, by name.
         node_optimizers: One for each hosted node, or none.
         server_optimizers: One, or none.
+        records: The values of `record` that no evaluation has read yet.
     """
 
     def __init__(self, X: torch.Tensor) -> None:
@@ -28,6 +32,12 @@ class KeptState:
         self.server: dict[str, torch.Tensor] = {}
         self.node_optimizers: list[RowOptimizer] = []
         self.server_optimizers: list[RowOptimizer] = []
+        self.records = Records()
+
+    @property
+    def has_state(self) -> bool:
+        """Whether the strategy has asked for rows of state or for a server's vector."""
+        return bool(self.rows or self.server)
 
     def provide_rows(self, name: str, width: int, dtype: torch.dtype | None) -> torch.Tensor:
         """The matrix of this name. The first call creates it."""
@@ -40,6 +50,17 @@ class KeptState:
         if name not in self.server:
             self.server[name] = self._X.new_zeros(width, dtype=dtype)
         return self.server[name]
+
+    def count_bytes(self, inner_optimizers: Sequence[torch.optim.Optimizer]) -> tuple[int, int]:
+        """The size of the rows and vectors, and the size of the state of the inner and the outer optimizers."""
+        algorithm_bytes = sum(rows.nbytes for rows in (*self.rows.values(), *self.server.values()))
+        outer_optimizers = [outer.optimizer for outer in self.node_optimizers + self.server_optimizers]
+        optimizer_bytes = 0
+        for optimizer in (*inner_optimizers, *outer_optimizers):
+            for state in optimizer.state.values():
+                tensors = [value for value in state.values() if isinstance(value, torch.Tensor)]
+                optimizer_bytes += sum(tensor.numel() * tensor.element_size() for tensor in tensors)
+        return algorithm_bytes, optimizer_bytes
 
     def read_server(self) -> dict[str, Tree]:
         """The state of the server, for a checkpoint."""

@@ -7,33 +7,64 @@ The first two operations are all that most strategies need: `grad` and `apply`. 
 
     nodes.apply(nodes.grad())
     nodes.X[:] = mix(nodes.X)
+
+Four members do the bookkeeping. A strategy never needs them:
+
+    HostedModels   the models, their optimizers and the engine
+    StepLedger     the step of each operation, its cost, and the nodes that take part
+    KeptState      the state of the algorithm
+    StateSaver     saves and restores the other three
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
 from gossipsim.compression import Compressor, Shapes
-from gossipsim.engines.node import MakeOptimizer, RowOptimizer, clear_optimizer, starts_without_state
-from gossipsim.engines.queries import Data, Query
-from gossipsim.mixing import Compressed
-from gossipsim.network import Mask
+from gossipsim.data.batches import Batches
+from gossipsim.data.columns import Pair
+from gossipsim.engines.base import Engine, EngineContext, Finiteness
+from gossipsim.engines.node import COMMON, MakeOptimizer, Node, NodeConfig, RowOptimizer, Streams
+from gossipsim.engines.queries import Data
+from gossipsim.engines.reading import BatchReader
+from gossipsim.mixing.messages import Compressed, Compression, Encoder
+from gossipsim.network import Clock, Mask
 from gossipsim.nodes.buffers import fill_buffers, join_buffers
-from gossipsim.nodes.resumable import ResumableNodes
-from gossipsim.nodes.step_clock import Phase
-from gossipsim.nodes.stepping import SET_ORACLES
+from gossipsim.nodes.hosted import HostedModels
+from gossipsim.nodes.kept import KeptState
+from gossipsim.nodes.objective import ObjectiveOracles
+from gossipsim.nodes.records import Records
+from gossipsim.nodes.resumable import StateSaver
+from gossipsim.nodes.sample import StepSample
+from gossipsim.nodes.stepping import StepLedger
 from gossipsim.utils.aliases import warn_deprecated
-from gossipsim.utils.equal_work import share_equal_work
 from gossipsim.utils.streams import draws, generator, stream_key
+from gossipsim.utils.trees import Tree
+from gossipsim.world import World
+
+if TYPE_CHECKING:
+    from gossipsim.engines.fast import CompiledModel
+    from gossipsim.nodes.oracles import Oracles
+    from gossipsim.optim.constraints import ConstraintSet
+    from gossipsim.tasks.task import Task
 
 
-class Nodes(ResumableNodes):
+def _delegate(path: str) -> Any:
+    """A property that reads and writes the attribute of a member. Reading it runs no Python code."""
+    owner, _, name = path.rpartition(".")
+    return property(attrgetter(path), lambda nodes, value: setattr(attrgetter(owner)(nodes), name, value))
+
+
+class Nodes:
     """The nodes that this process hosts: their rows, their oracles and the state of the algorithm.
 
     Attributes:
@@ -49,6 +80,66 @@ class Nodes(ResumableNodes):
         buffer_width: The number b of their entries.
         buffer_bytes: Their size in a message, in their own types.
     """
+
+    step: int = _delegate("step_clock.step")
+    round: int = _delegate("step_clock.round")
+    acting: Mask = _delegate("_ledger.acting")
+    batch_size: int | None = _delegate("recipe.batch_size")
+    shapes: Shapes = _delegate("layout.shapes")
+    shared_buffers: list[str] = _delegate("_models.shared_buffers")
+    buffer_width: int = _delegate("_models.buffer_width")
+    buffer_bytes: int = _delegate("_models.buffer_bytes")
+
+    def __init__(
+        self,
+        world: World,
+        task: Task,
+        recipe: NodeConfig,
+        shards: list[torch.Tensor],
+        train: Pair | None,
+        streams: Sequence[int] | None = None,
+        engine: Callable[[EngineContext], Engine] | None = None,
+    ) -> None:
+        self._models = HostedModels(world, task, recipe, shards, train, streams, engine)
+        context = self._models.context
+        self._ledger = StepLedger(self._models)
+        self._kept = KeptState(context.X)
+        self._states = StateSaver(self._models, self._ledger, self._kept)
+        self.encoder = Encoder(world)
+
+        self.world = world
+        self.task = task
+        self.recipe = recipe
+        self.ids = world.hosted
+        self.layout = context.layout
+        self.step_clock = self._ledger.clock
+        self.used = self._ledger.used
+        self._rows = context.X
+        self._keys = None if streams is None else context.keys
+        self._shard_sizes = torch.tensor([len(shard) for shard in shards], dtype=torch.float64).unsqueeze(1)
+
+        # A hook of the trainer: whether the loss of the given step will be read. Reading a loss makes a GPU wait.
+        self.keeps_loss: Callable[[int], bool] = lambda _: True
+
+    def __len__(self) -> int:
+        return len(self.ids)
+
+    def __iter__(self) -> Iterator[Node]:
+        return self._models.iterate_nodes()
+
+    @property
+    def X(self) -> torch.Tensor:  # noqa: N802  the field's name for a matrix
+        return self._rows
+
+    @X.setter
+    def X(self, value: torch.Tensor) -> None:  # noqa: N802
+        if value is not self._rows:  # `nodes.X += ...` is in place and calls this too
+            raise ValueError("nodes.X holds the models' parameters: write `nodes.X[:] = ...`, not `nodes.X = ...`")
+
+    @property
+    def sets(self) -> Sequence[ConstraintSet | None]:
+        self.used.add("sets")
+        return self.oracles.sets
 
     # Local steps
 
@@ -68,14 +159,15 @@ class Nodes(ResumableNodes):
         Raises:
             ValueError: As for :meth:`loss`, unless `data` is "batch".
         """
+        ledger = self._ledger
         if data != "batch":
-            return self._answer(self.objective.build_query("grad", data, at))
-        self._open_step()
-        self._count_pass("grad", "batch")
-        rows = self._list_acting_rows()
+            return ledger.answer(ledger.objective.build_query("grad", data, at))
+        ledger.open_step()
+        ledger.count_pass("grad", "batch")
+        rows = ledger.list_acting_rows()
         is_complete = len(rows) == len(self)  # the engine then writes every entry
         G = torch.empty_like(self.X) if is_complete else torch.zeros_like(self.X)
-        self.sample.compute_gradients(rows, at, G, self.keeps_loss(self.step + 1))
+        ledger.sample.compute_gradients(rows, at, G, self.keeps_loss(self.step + 1))
         return G
 
     def apply(self, G: torch.Tensor) -> None:
@@ -89,33 +181,28 @@ class Nodes(ResumableNodes):
         """
         if G.shape != self.X.shape:
             raise ValueError(f"apply: G must be {tuple(self.X.shape)}, a row per hosted node, not {tuple(G.shape)}")
-        self._open_undecided_step()
-        rows = self._list_acting_rows()
-        self.sample.settle(rows, self.round)
-        with self._share_factorizations(G):
-            self._supervisor.call_engine(lambda engine, pending: engine.step(pending, G), rows)
-        self.step_clock.note_apply()
+        ledger = self._ledger
+        ledger.open_undecided_step()
+        rows = ledger.list_acting_rows()
+        ledger.sample.settle(rows, self.round)
+        with self._models.share_factorizations(G):
+            self._models.supervisor.call_engine(lambda engine, pending: engine.step(pending, G), rows)
+        ledger.clock.note_apply()
         self.end_step()
-
-    def _share_factorizations(self, G: torch.Tensor) -> AbstractContextManager[object]:
-        """A context in which the nodes factorize equal matrices once, if their directions look equal."""
-        if len(G) < 2 or not G.is_cpu or not getattr(self.template_optimizer, "lmo_based", False):
-            return nullcontext()
-        # A few entries are enough, since each matrix is compared before its result is reused.
-        return share_equal_work(G.shape[1]) if torch.equal(G[0, -16:], G[-1, -16:]) else nullcontext()
 
     def descend(self) -> None:
         """`apply(grad())`: a plain local step of every node, with the same bits but faster."""
-        if self.sample.differentiated:  # the shortcut is only for the first gradient of a sample
+        ledger = self._ledger
+        if ledger.sample.differentiated:  # the shortcut is only for the first gradient of a sample
             self.apply(self.grad())
             return
-        self._open_step()
-        self._count_pass("grad", "batch")
-        rows = self._list_acting_rows()
-        self.sample.drop_stand_ins(rows)
-        keeps_loss = self.keeps_loss(self.step_clock.step + 1)
-        self._supervisor.call_engine(lambda engine, left: engine.descend(left, keeps_loss), rows)
-        self.step_clock.note_apply()
+        ledger.open_step()
+        ledger.count_pass("grad", "batch")
+        rows = ledger.list_acting_rows()
+        ledger.sample.drop_stand_ins(rows)
+        keeps_loss = self.keeps_loss(ledger.clock.step + 1)
+        self._models.supervisor.call_engine(lambda engine, left: engine.descend(left, keeps_loss), rows)
+        ledger.clock.note_apply()
         self.end_step()
 
     def limit_steps(self, count: int) -> int:
@@ -150,7 +237,7 @@ class Nodes(ResumableNodes):
         if self.engine.get_users_model() is not None:
             raise ValueError("local_epochs needs the data, which only your loop has; set local_steps instead")
         # Every process makes as many calls as the largest shard needs, so that `step` may be collective.
-        with self._take_epochs(epochs) as counts:
+        with self._ledger.take_epochs(epochs) as counts:
             for index in range(counts.max()):
                 with self.only(counts > index):
                     step()
@@ -161,18 +248,13 @@ class Nodes(ResumableNodes):
 
         A strategy that updates X itself needs it only for several steps per round: a round without it is one step.
         """
-        self._open_undecided_step()
+        self._ledger.open_undecided_step()
         self.next_batch()
-        self._end_update()
-
-    def _open_undecided_step(self) -> None:
-        """An update shows that the queries before it have belonged to a new step."""
-        if self.step_clock.phase is Phase.UNDECIDED:
-            self._open_step()
+        self._ledger.end_update()
 
     def next_batch(self) -> None:
         """Makes the nodes draw a new sample within the step, for methods that average over several batches."""
-        self.sample.end(self._list_acting_rows(), self.step_clock.round)
+        self._ledger.sample.end(self._ledger.list_acting_rows(), self.step_clock.round)
 
     # Further oracles
 
@@ -195,7 +277,7 @@ class Nodes(ResumableNodes):
             ValueError: `at` does not have the shape of X, a node has no validation data, or the run has `privacy`.
                 Under `Decentralized`: `data` is not "batch", or the step has no closure that returns the loss.
         """
-        return self._answer(self.objective.build_query("loss", data, at))
+        return self._ledger.answer(self.objective.build_query("loss", data, at))
 
     def hvp(self, V: torch.Tensor, at: torch.Tensor | None = None, data: Data = "batch") -> torch.Tensor:
         """The Hessian of each hosted node's :meth:`loss` times its row of V (n, d), as a new matrix (n, d).
@@ -210,19 +292,7 @@ class Nodes(ResumableNodes):
             ValueError: As for :meth:`loss`. Also if V does not have the shape of X, if the gradient is a function of
                 the user instead of autograd, and under `Decentralized`.
         """
-        return self._answer(self.objective.build_query("hvp", data, at, V))
-
-    def _answer(self, query: Query) -> torch.Tensor:
-        # After `apply`, the call may serve the exchange of this round. Only another step shows that it has begun one.
-        is_undecided = self.step_clock.defer_query()
-        if not is_undecided:
-            self._open_step()
-        self._count_pass(query.oracle, query.data, in_step=not is_undecided)
-        rows = self._list_acting_rows()
-        out = self.X.new_zeros(len(self) if query.oracle == "loss" else self.X.shape)
-        self.sample.answer(rows, query, out, self.round)
-        self.objective.count(query, rows, self.engine)
-        return out
+        return self._ledger.answer(self.objective.build_query("hvp", data, at, V))
 
     def lmo(self, G: torch.Tensor) -> torch.Tensor:
         """argmin <g, v> over the problem's feasible set, for each row of G (n, d). Counts as `lmo_calls`.
@@ -232,7 +302,7 @@ class Nodes(ResumableNodes):
         Raises:
             ValueError: The problem has no bounded set, or G does not have the shape of X.
         """
-        rows = self._begin_set_oracle("lmo", G, calls_per_node=len(self.oracles.sets))
+        rows = self._ledger.begin_set_oracle("lmo", G, calls_per_node=len(self.oracles.sets))
         if rows is None:
             return self.oracles.lmo(G)
         return self.X.index_put((rows,), self.oracles.lmo(G[rows]))
@@ -248,28 +318,13 @@ class Nodes(ResumableNodes):
         Raises:
             ValueError: The set has no projection, or X does not have the shape of the rows.
         """
-        rows = self._begin_set_oracle("prox", X, calls_per_node=self.oracles.projections)
+        rows = self._ledger.begin_set_oracle("prox", X, calls_per_node=self.oracles.projections)
         if not isinstance(step, torch.Tensor):
             step = torch.tensor(step, dtype=torch.float64)
         steps = step.expand(X.shape)
         if rows is None:
             return self.oracles.prox(X, steps)
         return X.index_put((rows,), self.oracles.prox(X[rows], steps[rows.to(steps.device)]))
-
-    def _begin_set_oracle(self, name: str, X: torch.Tensor, calls_per_node: int) -> torch.Tensor | None:
-        """Counts a call, and returns the positions of the nodes that take part; None for all."""
-        if X.shape != self.X.shape:
-            raise ValueError(f"{name}: expected {tuple(self.X.shape)}, a row per hosted node, not {tuple(X.shape)}")
-        self.step_clock.note_set_oracle()
-        self.oracle_requests += 1
-        self.used.add(name)
-        column = SET_ORACLES.index(name)
-        rows = self._list_acting_rows()
-        if rows is self._all_rows:
-            self.oracle_calls[:, column] += calls_per_node
-            return None
-        self.oracle_calls[list(rows), column] += calls_per_node
-        return torch.tensor(rows, dtype=torch.int64, device=X.device)
 
     def learning_rates(self) -> torch.Tensor:
         """The current learning rate of each entry of the rows, (n, d). It can differ between parameter groups.
@@ -335,7 +390,7 @@ class Nodes(ResumableNodes):
         """The `shared_buffers` of each hosted node, such as BatchNorm's statistics: a new matrix (n, b) of float64."""
         if not (self.shared_buffers and len(self)):
             return self.X.new_zeros(len(self), self.buffer_width, dtype=torch.float64)
-        by_node = self.engine.select_buffers(self._all_rows, self.shared_buffers)
+        by_node = self.engine.select_buffers(self._ledger.all_rows, self.shared_buffers)
         return torch.stack([join_buffers(buffers) for buffers in by_node]).to(self.X.device)
 
     def write_buffers(self, B: torch.Tensor) -> None:
@@ -352,8 +407,8 @@ class Nodes(ResumableNodes):
         if not self.shared_buffers:
             return
         if B.ndim == 2 and not B.is_cuda:  # stacked nodes have common buffers on a CPU
-            self._supervisor.require_individual_nodes()
-        rows = self._list_acting_rows()
+            self._models.supervisor.require_individual_nodes()
+        rows = self._ledger.list_acting_rows()
         for k, buffers in zip(rows, self.engine.select_buffers(rows, self.shared_buffers), strict=True):
             fill_buffers(buffers, B if B.ndim == 1 else B[k])
 
@@ -378,16 +433,7 @@ class Nodes(ResumableNodes):
         Learning rates and the step sizes of Frank-Wolfe keep following their schedules. Under `Decentralized`, it
         empties the rest of `optimizer.state`.
         """
-        rows = self._list_acting_rows()
-        if self.engine.get_users_model() is None and not starts_without_state(self.template_optimizer):
-            # The user's optimizer may fill its state when it is built, and fail with an empty one.
-            self._rebuild_optimizers(rows)
-        elif self.engine.shares_models:  # all nodes take part
-            for optimizer in self.engine.optimizers:
-                clear_optimizer(optimizer)
-        else:
-            for k in rows:
-                clear_optimizer(self.engine.optimizers[k])
+        self._models.reset_optimizers(self._ledger.list_acting_rows(), self.round)
 
     def split(self, X: torch.Tensor) -> dict[str, torch.Tensor]:
         """The parameters in rows X (n, d), as {name: view (n, *shape)}. Writing to a view changes X.
@@ -462,7 +508,7 @@ class Nodes(ResumableNodes):
         numbers = torch.as_tensor(values, dtype=torch.float64)
         if numbers.shape != (len(self),):
             raise ValueError(f"record: {name} must be ({len(self)},), one per hosted node, not {tuple(numbers.shape)}")
-        self.records.add(name, self._list_acting_rows(), numbers.tolist())
+        self.records.add(name, self._ledger.list_acting_rows(), numbers.tolist())
 
     def only(self, chosen: Mask | torch.Tensor, *, events: bool = False) -> AbstractContextManager[None]:
         """A context in which oracles and `apply` affect only the chosen nodes.
@@ -484,9 +530,9 @@ class Nodes(ResumableNodes):
         if chosen.shape == (world.nodes,):
             # With one node on several processes, its host cannot tell the two kinds apart. So all take the same path.
             if world.nodes > 1 or world.size == 1:
-                return self._restrict(chosen, events=events)
+                return self._ledger.restrict(chosen, events=events)
             chosen = chosen[: len(self)]
-        return self._restrict(self._share_flags("only", chosen), events=events)
+        return self._ledger.restrict(self._share_flags("only", chosen), events=events)
 
     def any(self, flags: torch.Tensor) -> bool:
         """Whether any of the N nodes that take part has set its flag, (n,). Collective, and the same on every process.
@@ -547,3 +593,76 @@ class Nodes(ResumableNodes):
         """Deprecated: `grad(data="shard")`."""
         warn_deprecated("gossipsim.nodes.Nodes.grad_on_shards", 'grad(data="shard")')
         return self.grad(data="shard")
+
+    # The rest is for the loop that drives a strategy: the trainer, `Decentralized` or a dry run. See the members.
+
+    PARAMETERS = ""  # the name of X among the rows of state
+
+    template: torch.nn.Module = _delegate("_models.template")
+    template_optimizer: torch.optim.Optimizer = _delegate("_models.template_optimizer")
+    oracles: Oracles = _delegate("_models.oracles")
+    has_given_step_size: bool = _delegate("_models.has_given_step_size")
+    reader: BatchReader = _delegate("_models.reader")
+    batches: Batches = _delegate("_models.context.batches")
+    streams: Streams = _delegate("_models.context.streams")
+    finiteness: Finiteness = _delegate("_models.context.finiteness")
+    engine: Engine = _delegate("_models.supervisor.engine")
+    engine_choice: str = _delegate("_models.supervisor.description")
+    compiled: CompiledModel | None = _delegate("_models.supervisor.compiled")
+    gradient_evals: int = _delegate("engine.gradient_evals")
+
+    between_steps: Callable[[], None] = _delegate("step_clock.between_steps")
+    has_applied: bool = _delegate("step_clock.has_applied")
+    has_open_step: bool = _delegate("_ledger.has_open_step")
+    sample: StepSample = _delegate("_ledger.sample")
+    objective: ObjectiveOracles = _delegate("_ledger.objective")
+    oracle_calls: NDArray[np.int64] = _delegate("_ledger.oracle_calls")
+    oracle_requests: int = _delegate("_ledger.oracle_requests")
+
+    has_state: bool = _delegate("_kept.has_state")
+    records: Records = _delegate("_kept.records")
+
+    def get_named_rows(self) -> dict[str, torch.Tensor]:
+        return {self.PARAMETERS: self.X} | self._kept.rows
+
+    def holds_anywhere(self, condition: bool) -> bool:  # on any process that hosts a node; collective
+        return bool(self.world.share_numbers(torch.full((len(self), 1), condition)).any())
+
+    def make_compression(self, compressor: Compressor, shapes: Shapes | None = None) -> Compression:
+        purpose = COMMON if getattr(compressor, "common", False) else "compression"
+        if shapes is None:
+            shapes = self.layout.shapes
+        return Compression(compressor, self.encoder, shapes, partial(self.streams.of, purpose))
+
+    def losses(self) -> torch.Tensor:
+        return self.engine.losses()
+
+    def epsilon(self) -> float:
+        return self._models.compute_epsilon()
+
+    def at_averages(self) -> AbstractContextManager[None]:
+        return self._models.at_averages()
+
+    def step_schedulers(self) -> None:
+        self._models.step_schedulers(self.step)
+
+    def charge_work_to(self, clock: Clock) -> None:
+        self._ledger.charge_work_to(clock)
+
+    def without(self, absent: Mask) -> AbstractContextManager[None]:
+        return self._ledger.leave_out(absent, self.get_named_rows)
+
+    def state_bytes(self) -> tuple[int, int]:
+        return self._kept.count_bytes(self.engine.optimizers)
+
+    def state_dict(self) -> Tree:
+        return self._states.read_shared()
+
+    def algorithm_state_dict(self) -> dict[str, Tree]:
+        return self._states.read_algorithm()
+
+    def node_states(self) -> list[Tree]:
+        return self._states.read_nodes()
+
+    def load_state_dict(self, shared: Tree, trees: Sequence[Tree]) -> None:
+        self._states.load(shared, trees)

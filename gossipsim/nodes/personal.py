@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from functools import cached_property
 from itertools import compress
 from typing import TYPE_CHECKING, Any
 
@@ -272,16 +271,9 @@ class SharedNodes(Nodes):
     def learning_rates(self) -> Tensor:
         return self._narrow(self._whole.learning_rates())
 
-    def compute_step_size(self, default: Callable[[int], float] | None = None) -> float:
-        return self._whole.compute_step_size(default)
-
     def reset_optimizers(self) -> None:
         with self._on_models() as whole:
             whole.reset_optimizers()
-
-    @cached_property
-    def shared_buffers(self) -> list[str]:
-        return self._whole.shared_buffers
 
     @property
     def sets(self) -> Sequence[ConstraintSet | None]:

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 import pytest
 import torch
 
-from gossipsim.nodes import Nodes
+from gossipsim.nodes.hosted import HostedModels
 from gossipsim.optim.constraints.norms import find_largest
 from gossipsim.optim.orthogonalize import _rescale_exactly, orthogonalize_all
 from gossipsim.utils.equal_work import compute_or_reuse, share_equal_work
@@ -33,7 +33,7 @@ def test_all_reduce_factorizes_for_one_node(name, engine, tmp_path, monkeypatch)
     shared = fit(tmp_path / "shared", {"steps": 3, "eval_every": None, "engine": engine}, **sections)
     once = factorized.count((5, 6))
     factorized.clear()
-    monkeypatch.setattr(Nodes, "_share_factorizations", lambda *_: nullcontext())
+    monkeypatch.setattr(HostedModels, "share_factorizations", lambda *_: nullcontext())
     separate = fit(tmp_path / "separate", {"steps": 3, "eval_every": None, "engine": engine}, **sections)
     assert factorized.count((5, 6)) - once == 3 * (4 - 1)
     assert shared.summary["params_sha256"] == separate.summary["params_sha256"]
