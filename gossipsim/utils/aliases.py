@@ -38,14 +38,18 @@ _MERGED = {
     "models.hub": "models.pretrained",
     "own_loop.loads": "own_loop.member",
     "own_loop.tape": "own_loop.engine",
+    "parts": "builder",
     "planning.memory": "world.memory",
     "planning.preflight": "builder.preflight",
     "testing.causes": "testing.operations",
     "verification.papers_page": "verification.findings",
     "world.failure_board": "world.failure",
     "world.turns": "world.in_memory",
+    "own_loop:OwnData": "compat.placeholders:RecordedPart",
+    "own_loop:OwnLoop": "compat.placeholders:RecordedPart",
+    "own_loop:OwnModel": "compat.placeholders:RecordedPart",
 }
-"""Modules that are now a part of another one, which keeps its own path in the keys of stored runs."""
+"""Modules and names that are now a part of another one, which keeps its own path in the keys of stored runs."""
 
 ALIASES = {
     **_MERGED,
@@ -78,7 +82,6 @@ ALIASES = {
     "nodes.stacked": "engines.stacked.tensor",
     "nodes.stacked_engine": "engines.stacked.engine",
     "options": "execution.options",
-    "parts": "builder",
     "planning": "builder",
     "planning.preview": "execution.preview",
     "progress": "execution.progress",
@@ -110,9 +113,6 @@ ALIASES = {
     "nodes:stacked_obstacle": "engines.selection:find_unstackable_reason",
     "nodes:trainable": "nodes:list_trainable_parameters",
     "own_loop.decentralized:_ForwardHook": "own_loop.model_hooks:_ForwardHook",
-    "own_loop:OwnData": "compat.placeholders:RecordedPart",
-    "own_loop:OwnLoop": "compat.placeholders:RecordedPart",
-    "own_loop:OwnModel": "compat.placeholders:RecordedPart",
     "own_loop:OwnOptimizer": "compat.placeholders:RecordedPart",
     "parts:forget": "builder:clear_caches",
     "progress:clock": "execution.progress:format_duration",
@@ -191,7 +191,10 @@ ALIASES = {
     "strategies.strategy:Claims.everyone": "strategies.strategy:Claims.full_participation",
     "strategies.strategy:Claims.whole": "strategies.strategy:Claims.incompressible",
 }
-"""Deprecated path -> current path, both below `gossipsim`: "module", "module:name" or "module:Class.member"."""
+"""Deprecated path -> current path, both below `gossipsim`: "module", "module:name" or "module:Class.member".
+
+Outside of `_MERGED`, no two rows have the same current path. Otherwise their order would decide stored keys.
+"""
 
 
 def find_current_module(module: str) -> str:

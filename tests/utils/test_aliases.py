@@ -5,6 +5,7 @@ import dataclasses
 import importlib
 import pkgutil
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -12,10 +13,11 @@ from gossipsim.builder import Parts
 from gossipsim.config import ConfigError, plan
 from gossipsim.introspection.identity import identify_object
 from gossipsim.strategies import Claims, claims_of
-from gossipsim.utils import streams
-from gossipsim.utils.aliases import ALIASES, find_stored_path
+from gossipsim.utils import aliases, streams
+from gossipsim.utils.aliases import ALIASES, find_current_module, find_stored_path
 from tests.helpers import config
 
+ROOT = Path(__file__).parents[2]
 MODULES = [path for path in ALIASES if ":" not in path]
 NAMES = [path for path in ALIASES if ":" in path and "." not in path.partition(":")[2]]
 
@@ -106,3 +108,20 @@ def test_digest_is_that_of_the_release(value, digest):
 )
 def test_module_that_takes_in_another_keeps_its_path_in_keys(module, in_release):
     assert find_stored_path(f"gossipsim.{module}", "name") == f"gossipsim.{in_release}.name"
+
+
+def test_no_two_rows_compete_for_a_stored_path():
+    """If two old paths lead to one current path, the one that keys do not have belongs in `_MERGED`."""
+    targets = [current for deprecated, current in ALIASES.items() if deprecated not in aliases._MERGED]
+    assert [current for current in targets if targets.count(current) > 1] == []
+
+
+@pytest.mark.parametrize("order", [list, reversed])
+def test_every_module_keeps_its_stored_path(monkeypatch, order):
+    """A line of stored_paths.txt goes if its module is deleted or merged. A module that moves needs an alias."""
+    monkeypatch.setattr(aliases, "ALIASES", dict(order(ALIASES.items())))
+    for stored in Path(__file__).with_name("stored_paths.txt").read_text().split():
+        module = find_current_module(stored)
+        path = ROOT.joinpath(*module.split("."))
+        assert path.with_suffix(".py").exists() or (path / "__init__.py").exists(), f"{module} is gone"
+        assert find_stored_path(module) == stored
