@@ -49,7 +49,7 @@ from gossipsim.optim.roles import (
 )
 from gossipsim.results.metrics import get_node_prefix
 from gossipsim.spec import is_spec
-from gossipsim.strategies.strategy import steps_per_round, takes_local_steps
+from gossipsim.strategies.round_lengths import steps_per_round, takes_local_steps
 from gossipsim.tasks.chats import is_chat
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.outputs import IGNORE_INDEX

@@ -36,7 +36,7 @@ from gossipsim.nodes.oracles import Oracles
 from gossipsim.own_loop.engine import Request, Tape, UserLoopEngine, UserStep, copy_on_write
 from gossipsim.own_loop.settings import Setup
 from gossipsim.strategies import rounds_within
-from gossipsim.strategies.strategy import predict_round_steps
+from gossipsim.strategies.round_lengths import predict_round_steps
 from gossipsim.utils.torch_private import list_versions, pytree
 from gossipsim.utils.trees import Tree
 from gossipsim.world import World

@@ -3,20 +3,15 @@
 A strategy needs no base class, only `init`, `round` and, optionally, `claims`. :mod:`gossipsim.algorithm.rounds` calls
 them. The strategy computes through :class:`~gossipsim.nodes.Nodes` and communicates through
 :class:`~gossipsim.mixing.Mix`, so it never learns how many processes there are.
-
-The rest of this module says what is known about a strategy before it runs: its claims, the steps in its rounds, and
-the convergence rate and the stability limit that follow from its characteristic polynomial.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
-import numpy as np
 import torch
 from torch import Size, Tensor
 
@@ -24,9 +19,8 @@ from gossipsim.compression import Compressor
 from gossipsim.mixing import Mix
 from gossipsim.network import Collective, Network, rows_sent
 from gossipsim.nodes import MakeOptimizer, Nodes
-from gossipsim.spec.formulas import is_formula
-from gossipsim.strategies.local_steps import Steps, rounds_of, steps_of
-from gossipsim.utils.aliases import forward_members, translate_keywords
+from gossipsim.strategies.local_steps import Steps
+from gossipsim.utils.aliases import forward_members, forward_names, translate_keywords
 from gossipsim.utils.hooks import get_hook
 
 if TYPE_CHECKING:
@@ -91,7 +85,8 @@ class Claims:
         outer: The outer optimizer when N = 1, applied after every `outer.every` steps. None: there is none.
         characteristic: (lambda, a) -> coefficients, highest power first, of the polynomial whose roots multiply the
             error in the eigenspace of W's eigenvalue lambda once per round, for a = eta h with equal curvature h, a
-            symmetric W and SGD. :func:`convergence_rate` and :func:`stability_limit` use it. None: unknown.
+            symmetric W and SGD. :func:`~gossipsim.strategies.convergence_rate` and
+            :func:`~gossipsim.strategies.stability_limit` use it. None: unknown.
         closure: Whether the optimizer gets the plain gradient at the node's own row, so it may evaluate the same batch
             again (line search, LBFGS).
         citation: Source of the method, as free text. `gossipsim cite` reads citations/sources.json instead.
@@ -301,127 +296,4 @@ class Fragments:
         return outer + self.alpha * (own - outer)
 
 
-# The steps in the rounds of a strategy, which plans and warnings need before it runs.
-
-
-def rounds_within(strategy: Any, steps: int, seed: int, *, shortens_last_round: bool = False) -> int | None:
-    """Number of complete rounds, each with its exchange, in a run of `steps` local steps.
-
-    None if the strategy has neither a method of this name nor `local_steps`.
-
-    Args:
-        shortens_last_round: Whether the last step ends a round in any case, as it does with `epochs`.
-    """
-    if shortens_last_round:
-        earlier_rounds = rounds_within(strategy, steps - 1, seed)
-        return None if earlier_rounds is None else earlier_rounds + 1
-    count_rounds = getattr(strategy, "rounds_within", None)
-    if callable(count_rounds):
-        return int(count_rounds(steps, seed))
-    local_steps = _get_local_steps(strategy)
-    if local_steps is None:
-        return None
-    rounds, _ = rounds_of(local_steps, steps)
-    return rounds
-
-
-def steps_after_rounds(strategy: Any, steps: int) -> int:
-    """Number of local steps after the last exchange of a run; 0 if the strategy has no `local_steps`."""
-    local_steps = _get_local_steps(strategy)
-    if local_steps is None:
-        return 0
-    _, remaining_steps = rounds_of(local_steps, steps)
-    return remaining_steps
-
-
-def takes_local_steps(strategy: Any, steps: int, seed: int) -> bool:
-    """Whether a strategy declares that a round of this run has several steps."""
-    return rounds_within(strategy, steps, seed) not in (None, steps)
-
-
-def steps_per_round(strategy: Any) -> int | None:
-    """The number of local steps per round, or None if it varies."""
-    local_steps = _get_local_steps(strategy)
-    return local_steps if isinstance(local_steps, int) else None
-
-
-def predict_round_steps(strategy: Any, round_: int) -> int | None:
-    """The local steps of a round if they are certain, otherwise None. Only the built-in rounds are known."""
-    # A user's subclass may inherit `local_steps` and still take other steps, so the owner of `round` decides.
-    is_built_in = getattr(strategy.round, "__module__", "").startswith("gossipsim.strategies.")
-    if not is_built_in or hasattr(strategy, "rounds_within"):
-        return None
-    local_steps = _get_local_steps(strategy)
-    if local_steps is not None:
-        return steps_of(local_steps, round_)
-    if claims_of(strategy).full_participation:
-        return 1
-    return None
-
-
-def _get_local_steps(strategy: object) -> Steps | None:
-    """The attribute `local_steps`; None if it is missing or something else."""
-    local_steps = getattr(strategy, "local_steps", None)
-    is_rule = callable(local_steps) or is_formula(local_steps)
-    is_count = isinstance(local_steps, int) and local_steps > 0
-    return local_steps if is_rule or is_count else None
-
-
-# What follows from `Claims.characteristic`.
-
-
-def convergence_rate(characteristic: Characteristic, eigenvalues: Sequence[float], a: float) -> float:
-    """Asymptotic factor by which the error shrinks per round: the largest modulus of an excited root.
-
-    Args:
-        eigenvalues: Eigenvalues of a symmetric W with unit row sums, including 1.
-        a: Step size times curvature, eta h, for SGD on functions of equal curvature h.
-    """
-    distinct_eigenvalues = {round(w, 12) for w in eigenvalues}  # a multiple one appears with rounding errors
-    return max(_find_largest_root(characteristic, w, a) for w in distinct_eigenvalues)
-
-
-def _find_largest_root(characteristic: Characteristic, w: float, a: float) -> float:
-    """The largest modulus of a root; infinite if the coefficients overflow, as they can for many local steps.
-
-    For the mean (w = 1) a root at 1 is a conserved sum. The error has no part in it, so it does not count.
-    """
-    with np.errstate(over="ignore", invalid="ignore"):
-        coefficients = characteristic(w, np.float64(a))
-    if not np.isfinite(coefficients).all():
-        return math.inf
-    roots = np.roots(coefficients)
-    if abs(w - 1) < 1e-9:
-        nearest = np.argsort(np.abs(roots - 1))[:1]  # a second root at 1 is an error that does not shrink
-        roots = np.delete(roots, nearest[np.abs(roots[nearest] - 1) < 1e-6])
-    return float(np.abs(roots).max(initial=0.0))
-
-
-def stability_limit(characteristic: Characteristic, eigenvalues: Sequence[float]) -> float:
-    """The largest stable eta h, with relative precision 1e-9: the end of the first stable interval.
-
-    Infinite if eta h = 1000 is still stable, 0 if no step size above 1e-7 is.
-    """
-
-    def is_stable(a: float) -> bool:
-        return convergence_rate(characteristic, eigenvalues, a) < 1
-
-    # The stable step sizes need not be one interval, so a grid finds the first one before a bisection refines its end.
-    # It is coarse where limits are rare. Below 1e-7, the rounding errors of double roots would decide.
-    grid = np.concatenate([np.geomspace(1e-7, 0.01, 16, endpoint=False), np.geomspace(0.01, 1000, 400)])
-    start = next((k for k in range(len(grid)) if is_stable(grid[k])), None)
-    if start is None:
-        return 0.0
-    stop = next((k for k in range(start + 1, len(grid)) if not is_stable(grid[k])), None)
-    if stop is None:
-        return math.inf
-
-    stable = grid[stop - 1]
-    unstable = grid[stop]
-    while unstable - stable > 1e-9 * unstable:
-        middle = (stable + unstable) / 2
-        if is_stable(middle):
-            stable = middle
-        else:
-            unstable = middle
-    return float(stable)
+forward_names(__name__)

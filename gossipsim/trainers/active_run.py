@@ -8,7 +8,7 @@ from functools import partial
 
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import select_personal
-from gossipsim.strategies.strategy import steps_per_round, takes_local_steps
+from gossipsim.strategies.round_lengths import steps_per_round, takes_local_steps
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.trainers.checkpointing import Checkpointing
 from gossipsim.trainers.components import Components

@@ -51,6 +51,12 @@ _MERGED = {
 }
 """Modules and names that are now a part of another one, which keeps its own path in the keys of stored runs."""
 
+_SPLIT = {
+    "strategies.round_lengths": "strategies.strategy",
+    "strategies.stability": "strategies.strategy",
+}
+"""Modules with exported names that were a part of another one, whose path they keep in the keys of stored runs."""
+
 ALIASES = {
     **_MERGED,
     # modules, with everything in them
@@ -157,6 +163,11 @@ ALIASES = {
     "spec:show": "spec:describe_value",
     "spec:signature_problems": "spec:find_signature_problems",
     "spec:with_objects": "spec:expand_class_paths",
+    "strategies.strategy:convergence_rate": "strategies.stability:convergence_rate",
+    "strategies.strategy:rounds_within": "strategies.round_lengths:rounds_within",
+    "strategies.strategy:stability_limit": "strategies.stability:stability_limit",
+    "strategies.strategy:steps_after_rounds": "strategies.round_lengths:steps_after_rounds",
+    "strategies.strategy:steps_per_round": "strategies.round_lengths:steps_per_round",
     "world.transport:Alone": "world.transport:SingleProcessTransport",
     "world:Alone": "world:SingleProcessTransport",
     "world:Arriving": "world:IncomingRows",
@@ -215,7 +226,7 @@ def find_stored_path(module: str, name: str = "") -> str:
     first_paths = {current: deprecated for deprecated, current in ALIASES.items() if deprecated not in _MERGED}
     if (renamed := first_paths.get(f"{module.removeprefix(_PREFIX)}:{name}")) and module.startswith(_PREFIX):
         name = renamed.partition(":")[2]
-    return f"{_translate_module(module, first_paths)}.{name}".rstrip(".")
+    return f"{_translate_module(module, first_paths | _SPLIT)}.{name}".rstrip(".")
 
 
 def _translate_module(module: str, table: dict[str, str]) -> str:

@@ -57,7 +57,7 @@ from gossipsim.strategies import (
     steps_after_rounds,
     steps_per_round,
 )
-from gossipsim.strategies.strategy import predict_round_steps
+from gossipsim.strategies.round_lengths import predict_round_steps
 from tests.oracles.federated import coin
 from tests.strategies.rounds import LR, N, make_centers, make_ring, run_rounds
 

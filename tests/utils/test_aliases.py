@@ -12,7 +12,7 @@ import pytest
 from gossipsim.builder import Parts
 from gossipsim.config import ConfigError, plan
 from gossipsim.introspection.identity import identify_object
-from gossipsim.strategies import Claims, claims_of
+from gossipsim.strategies import Claims, claims_of, rounds_within, stability_limit
 from gossipsim.utils import aliases, streams
 from gossipsim.utils.aliases import ALIASES, find_current_module, find_stored_path
 from tests.helpers import config
@@ -125,3 +125,9 @@ def test_every_module_keeps_its_stored_path(monkeypatch, order):
         path = ROOT.joinpath(*module.split("."))
         assert path.with_suffix(".py").exists() or (path / "__init__.py").exists(), f"{module} is gone"
         assert find_stored_path(module) == stored
+
+
+@pytest.mark.parametrize("function", [rounds_within, stability_limit])
+def test_function_of_a_split_module_keeps_its_path_in_keys(function):
+    name = function.__name__
+    assert find_stored_path(function.__module__, name) == f"gossipsim.strategies.strategy.{name}"
