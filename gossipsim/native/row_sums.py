@@ -6,11 +6,43 @@ added. :func:`add_rows` serves the sums over all nodes in :mod:`gossipsim.world.
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from gossipsim.native.function import Floats, Integers, native
-from gossipsim.native.intrinsics import LANES, registers
+from gossipsim.native.intrinsics import LANES, moved, registers
 
 SUM_COLUMNS = 1024
 """Number of columns that are summed at a time, so that the sum stays in the L1 cache."""
+
+
+class _Sums(NamedTuple):
+    """Sum i has the terms from starts[i] to starts[i + 1] - 1, and goes to row targets[i]."""
+
+    length: int
+    starts: Integers
+    sources: Integers
+    weights: Floats
+    targets: Integers
+
+
+class _Block(NamedTuple):
+    """Some columns of a matrix. Row p begins at first[p * stride]."""
+
+    first: Floats
+    stride: int
+
+
+class _Received(NamedTuple):
+    """The same columns of the received rows, whose numbers begin at `first_row`.
+
+    Machine code cannot read at an address that is an integer. A row is therefore reached by its distance from `base`,
+    the address of the hosted rows, whose block begins at `origin`.
+    """
+
+    first_row: int
+    addresses: Integers
+    base: int
+    origin: Floats
 
 
 @native()
@@ -39,6 +71,8 @@ def sums(
 ) -> None:
     """Computes sums of rows, and then copies of these sums.
 
+    The entry to machine code takes only numbers and addresses, so the arguments are grouped after it.
+
     Args:
         n: Number of hosted rows.
         columns: Length of a row.
@@ -58,91 +92,63 @@ def sums(
         out_stride: Distance between rows of `out`.
         scratch: Scratch memory for (n, width) numbers.
     """
+    formed = _Sums(count, starts, sources, weights, targets)
+    copies = _Sums(copied, copied_starts, copied_sources, ones, copied_targets)
     for begin in range(0, columns, width):
         size = min(width, columns - begin)
-        source, step, offset = rows, stride, begin
+        hosted = _Block(moved(rows, begin), stride)
+        results = _Block(moved(out, begin), out_stride)
+        received = _Received(n, remote, base, hosted.first)
         if copies_rows:
             for p in range(n):
                 for c in range(size):
-                    scratch[p * size + c] = rows[p * stride + begin + c]
-            source, step, offset = scratch, size, 0
-        for i in range(count):
-            terms, target = (starts[i], starts[i + 1]), targets[i] * out_stride + begin
-            _compute_sum(size, terms, sources, weights, n, source, step, offset, rows, base, remote, begin, out, target)
-        for i in range(copied):
-            terms, target = (copied_starts[i], copied_starts[i + 1]), copied_targets[i] * out_stride + begin
-            _compute_sum(
-                size, terms, copied_sources, ones, n, out, out_stride, begin, rows, base, remote, begin, out, target
-            )
+                    scratch[p * size + c] = hosted.first[p * stride + c]
+            hosted = _Block(scratch, size)
+        _compute_block(size, formed, hosted, received, results)
+        _compute_block(size, copies, results, received, results)
 
 
-def _compute_sum(
-    size: int,
-    terms: tuple[int, int],
-    sources: Integers,
-    weights: Floats,
-    n: int,
-    source: Floats,
-    step: int,
-    offset: int,
-    rows: Floats,
-    base: int,
-    remote: Integers,
-    begin: int,
-    out: Floats,
-    target: int,
-) -> None:
-    """Computes one sum, strip by strip."""
-    c = 0
-    while size - c >= 8 * LANES:
-        _compute_strip(
-            8 * LANES, c, terms, sources, weights, n, source, step, offset, rows, base, remote, begin, out, target
-        )
-        c += 8 * LANES
-    while size - c >= LANES:
-        _compute_strip(
-            LANES, c, terms, sources, weights, n, source, step, offset, rows, base, remote, begin, out, target
-        )
-        c += LANES
-    while c < size:
-        _compute_strip(1, c, terms, sources, weights, n, source, step, offset, rows, base, remote, begin, out, target)
-        c += 1
+def _compute_block(size: int, sums: _Sums, hosted: _Block, received: _Received, results: _Block) -> None:
+    """Computes `size` columns of all sums, in the widest strips that fit."""
+    for i in range(sums.length):
+        target = moved(results.first, sums.targets[i] * results.stride)
+        terms = sums, i, hosted, received
+        column = 0
+        while size - column >= 8 * LANES:
+            _compute_strip(8 * LANES, column, terms, target)
+            column += 8 * LANES
+        while size - column >= LANES:
+            _compute_strip(LANES, column, terms, target)
+            column += LANES
+        while column < size:
+            _compute_strip(1, column, terms, target)
+            column += 1
 
 
-def _compute_strip(
-    width: int,
-    first: int,
-    terms: tuple[int, int],
-    sources: Integers,
-    weights: Floats,
-    n: int,
-    source: Floats,
-    step: int,
-    offset: int,
-    rows: Floats,
-    base: int,
-    remote: Integers,
-    begin: int,
-    out: Floats,
-    target: int,
-) -> None:
-    """Computes `width` columns of a sum. They stay in registers because `width` is constant at each call."""
-    sums = registers(out)
-    zero = 0.0 if terms[0] == terms[1] else -0.0  # adding to -0.0 changes no number
+def _compute_strip(width: int, column: int, terms: tuple[_Sums, int, _Block, _Received], target: Floats) -> None:
+    """Computes `width` columns of sum i. They stay in registers because `width` is constant at each call."""
+    sums, i, hosted, received = terms
+    start = sums.starts[i]
+    stop = sums.starts[i + 1]
+    totals = registers(target)
+    zero = 0.0 if start == stop else -0.0  # adding to -0.0 changes no number
     for c in range(width):
-        sums[c] = zero
-    for k in range(terms[0], terms[1]):
-        p, weight = sources[k], weights[k]
-        if p < n:
-            row = p * step + offset + first
-            for c in range(width):
-                sums[c] += weight * source[row + c]
-        else:
-            row = (remote[p - n] - base) // (32 // LANES) + begin + first
-            for c in range(width):
-                sums[c] += weight * rows[row + c]
+        totals[c] = zero
+    for k in range(start, stop):
+        row = _find_row(sums.sources[k], hosted, received)
+        weight = sums.weights[k]
+        for c in range(width):
+            totals[c] += weight * row[column + c]
     for c in range(width):
-        out[target + first + c] = sums[c]
+        target[column + c] = totals[c]
+
+
+def _find_row(p: int, hosted: _Block, received: _Received) -> Floats:
+    """The block's first number in row p."""
+    if p < received.first_row:
+        return moved(hosted.first, p * hosted.stride)
+    distance = received.addresses[p - received.first_row] - received.base
+    return moved(received.origin, distance // (32 // LANES))  # from bytes to numbers
 
 
 @native()
