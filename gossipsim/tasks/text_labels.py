@@ -36,6 +36,11 @@ class SeenLabels:
     floats: bool = False
     commas: bool = False
 
+    @property
+    def texts(self) -> list[str]:
+        """The cells and the strings, in order."""
+        return sorted(self.cells | self.strings)
+
     def add(self, label: Any) -> None:
         """Adds the label of a sample."""
         if isinstance(label, list):
@@ -51,21 +56,22 @@ class SeenLabels:
                 self.floats |= isinstance(part, float)
 
     def gather(self, hosting: Hosting, name: str) -> SeenLabels:
-        """Those of all ranks. Scores are data of their nodes, so a single fraction stands for them. Collective."""
+        """The labels of all ranks. Collective."""
         parsed = parse_labels(sorted(self.cells), name) if self.cells else {}
         is_numeric = parsed is not None and not self.strings
         has_fractions = any(number % 1 > 0 for number in (*self.numbers, *(parsed or {}).values()))
-        has_commas = any("," in text for text in self.cells | self.strings)
+        has_commas = any("," in text for text in self.texts)
         local = [is_numeric, has_fractions, has_commas, self.floats, sorted(self.widths)]
         numeric, fractions, commas, floats, widths = zip(*hosting.gather_ranks("kinds of labels", local), strict=True)
         seen = replace(self, widths=set().union(*widths), floats=any(floats), commas=any(commas))
+
+        # Scores are data of their nodes, and stay there. A single fraction shows every rank that they are no classes.
         if all(numeric) and any(fractions):
             return replace(seen, numbers=self.numbers | {0.5})
-        by_rank = hosting.gather_ranks(
-            "labels of texts", [sorted(self.cells), sorted(self.strings), sorted(self.numbers)]
-        )
-        cells, strings, numbers = (set().union(*sets) for sets in zip(*by_rank, strict=True))
-        return replace(seen, cells=cells, strings=strings, numbers=numbers)
+
+        local = [sorted(self.cells), sorted(self.strings), sorted(self.numbers)]
+        cells, strings, numbers = zip(*hosting.gather_ranks("labels of texts", local), strict=True)
+        return replace(seen, cells=set().union(*cells), strings=set().union(*strings), numbers=set().union(*numbers))
 
 
 @dataclass(frozen=True)
@@ -75,6 +81,7 @@ class Labels:
     Attributes:
         num_outputs: The number of classes, or of numbers per label; None if the labels are completions.
         names: The names of the classes, if they have any.
+        per_token: Whether each word or token has a class.
         values: The number for each label that is not one already. NaN marks a missing label.
         marks_classes: Whether a label is the list of the classes that apply.
         may_be_numbers: Whether the classes are whole numbers, which a model with one output takes as quantities.
@@ -112,14 +119,20 @@ class Labels:
 
     def describe(self, mapping: str) -> str:
         """The kind of model for these labels, with `mapping` for its entries, and the classes."""
-        if not (self.names or self.per_token or self.marks_classes or self.may_be_numbers):
-            is_single = self.num_outputs == 1
-            return f"regression: {mapping}" if is_single else f"model with {self.num_outputs} outputs: {mapping}"
+        if self.per_token:
+            kind = "token classifier"
+        elif self.marks_classes:
+            kind = "multi-label classifier"
+        elif self.names or self.may_be_numbers:
+            kind = "classifier"
+        elif self.num_outputs == 1:
+            return f"regression: {mapping}"
+        else:
+            return f"model with {self.num_outputs} outputs: {mapping}"
         names = ", ".join(self.names[:_MAX_LISTED_CLASSES]) or f"0 to {(self.num_outputs or 1) - 1}"
         if len(self.names) > _MAX_LISTED_CLASSES:
             names += ", ..."
-        prefix = "token " * self.per_token + "multi-label " * self.marks_classes
-        return f"{prefix}classifier: {mapping}, {self.num_outputs} classes ({names})"
+        return f"{kind}: {mapping}, {self.num_outputs} classes ({names})"
 
     def to_numbers(self, classes: Tensor) -> Tensor:
         """The whole numbers that some class indices stand for, as float64."""
@@ -135,10 +148,11 @@ def interpret_list_labels(seen: SeenLabels, name: str, declared: tuple[str, ...]
     if names:
         return Labels(len(names), names, per_token=not of_text, marks_classes=of_text)
     classes = len(declared) or max(2, 1 + int(max(seen.numbers, default=0)))
-    if not (of_text or seen.floats):
+    if not (of_text or seen.floats):  # an index for each word or token
         return Labels(classes, declared, per_token=True)
-    if len(seen.widths) == 1 or not of_text:
+    if len(seen.widths) == 1 or not of_text:  # a number for each output
         return Labels(max(seen.widths) or 1)
+    # Lists of different lengths can only hold the indices of the classes that apply.
     if seen.floats or min(seen.numbers) < 0:
         raise ValueError(f"{name} has lists of {min(seen.widths)} to {max(seen.widths)} numbers; use one length")
     return Labels(classes, marks_classes=True)
@@ -155,20 +169,33 @@ def interpret_labels(
         as_numbers: Whether the user has asked for a regression.
         as_written: Whether the user's own loss gets the labels, so that numbers keep their types and values.
     """
-    texts = sorted(seen.cells | seen.strings)
-    parsed = parse_labels(texts, name)
-    has_odd_cells = parsed is not None and (seen.commas or any(map(math.isnan, parsed.values())))
-    # Outside of CSV, "1.1" is a name, unless the column is of strings only because of its commas or missing cells.
-    if texts and (parsed is None or (seen.strings and not (has_odd_cells or as_numbers or seen.numbers))):
-        _check_one_type(seen, name)
-        if decide_label_kind(texts, samples) == "texts":
-            return Labels(None)
-        note = ""
-        if parsed is not None and decide_label_kind(parsed.values(), samples, may_be_indices=True) == "numbers":
-            note = f"{name} has numbers as strings, which are taken as classes; for a regression, pass num_classes=1"
-        return Labels(len(texts), tuple(texts), note=note)
+    parsed = parse_labels(seen.texts, name)
+    if _are_names(seen, parsed, as_numbers=as_numbers):
+        return _interpret_names(seen, parsed, name, samples)
     labels = _interpret_numbers(seen, parsed or {}, name, declared, as_numbers=as_numbers, as_written=as_written)
     return replace(labels, has_unclear_type=labels.has_unclear_type or seen.commas)
+
+
+def _are_names(seen: SeenLabels, parsed: dict[str, float] | None, *, as_numbers: bool) -> bool:
+    """Whether the labels are names. `parsed` has the number in each text, or is None if some text has none."""
+    if parsed is None:
+        return bool(seen.texts)
+    if as_numbers or seen.numbers or not seen.strings:
+        return False
+    # Outside of CSV, "1.1" is a name, unless the column is of strings only because of its commas or missing cells.
+    return not (seen.commas or any(map(math.isnan, parsed.values())))
+
+
+def _interpret_names(seen: SeenLabels, parsed: dict[str, float] | None, name: str, samples: int) -> Labels:
+    """Labels that are names: classes, or completions if they hardly recur."""
+    _check_one_type(seen, name)
+    names = tuple(seen.texts)
+    if decide_label_kind(names, samples) == "texts":
+        return Labels(None)
+    note = ""
+    if parsed is not None and decide_label_kind(parsed.values(), samples, may_be_indices=True) == "numbers":
+        note = f"{name} has numbers as strings, which are taken as classes; for a regression, pass num_classes=1"
+    return Labels(len(names), names, note=note)
 
 
 def _interpret_numbers(
@@ -186,12 +213,13 @@ def _interpret_numbers(
     present = {number for number in values.values() if not math.isnan(number)}
     kind = decide_label_kind(present - {IGNORE_INDEX} or {0}, len(present), may_be_indices=True)
     has_decimals = seen.floats or any("." in cell for cell in parsed)
-    is_unclear = kind == "classes or numbers"
-    is_requested = as_numbers or (as_written and seen.floats)
-    # Large whole numbers may be class indices or prices, but an index is rarely written as 1200.0.
-    if is_requested or kind == "numbers" or (is_unclear and has_decimals):
+    is_unclear = kind == "classes or numbers"  # large whole numbers may be class indices or prices
+
+    # An index is rarely written as 1200.0, and the user's own loss expects its floats.
+    if as_numbers or kind == "numbers" or (is_unclear and has_decimals) or (as_written and seen.floats):
         quantities = {label: float(number) for label, number in values.items()}
         return Labels(1, values=quantities, has_unclear_type=is_unclear and not seen.floats)
+
     labels = _index_classes(values, present, name, declared, as_written=as_written)
     note = ""
     if labels.is_renumbered and labels.names[:2] == ("-1", "0"):  # unlike -1 and 1, which are usual for two classes
@@ -225,5 +253,5 @@ def _index_classes(
 
 
 def _check_one_type(seen: SeenLabels, name: str) -> None:
-    if seen.numbers and (texts := seen.cells | seen.strings):
-        raise ValueError(f"{name} has both strings, such as {min(texts)!r}, and numbers; use one kind")
+    if seen.numbers and seen.texts:
+        raise ValueError(f"{name} has both strings, such as {seen.texts[0]!r}, and numbers; use one kind")
