@@ -5,6 +5,72 @@
     <function run at ...>
 
 Public names are resolved when they are first used, so that `import gossipsim` costs nothing.
+
+The folders form five groups. Users import from those with a star; the others are internal.
+
+    Kernel: one round of a strategy
+      * strategies/     one algorithm per file
+      * nodes/          how a strategy computes: gradients, steps and state
+      * mixing/         how it communicates: W X, means and servers
+      * world/          which process hosts which rows, and how rows move between them
+        algorithm/      calls a strategy, with its network, compressor and links
+        engines/        the interface of engines, and the plain PyTorch loop
+        utils/          random streams, deprecated names, small helpers
+
+    Parts: what a user chooses for a run, or replaces
+      * tasks/          data with its loss and metrics
+      * data/           partitions, augmentation, the order of batches
+      * models/         built-in models
+      * optim/          optimizers, feasible sets, step sizes
+      * network/        graphs, mixing matrices, links
+      * compression/    compressors of messages
+      * spec/           builds a part from its class path and arguments
+        objects/        copies the user's model and optimizer for each node
+        files/          reads the user's tables and arrays
+
+    Fast engines: shortcuts, each only for the runs that it is known to support
+        engines/        stacked/ for many nodes at once, closed/ for linear models, fast/ for compiled networks
+        native/         machine code from numba
+        introspection/  reads the user's code, also for keys and records
+
+    Experiments: from a configuration to stored runs and their report
+      * trainers/       the training loop, callbacks, evaluations, checkpoints
+      * results/        stored runs and their tables
+        config/         from JSON to a plan of runs
+        builder/        probes, checks and builds one run
+        execution/      runs a plan: locally, under torchrun or on Slurm
+        report/         figures and the HTML report
+        compat/         serves the results of earlier versions
+        given.py        Python objects in configurations
+
+    Entrances: what users call
+      * integrations/   Accelerate, transformers, Lightning
+      * testing/        the laws
+        api/            `gossipsim.train`, `minimize`, `sweep` and `tune`
+        own_loop/       `gossipsim.Decentralized`
+        cli/            the commands, which __main__.py, runner.py and legacy_runner.py start
+        verification/   `gossipsim check` and `gossipsim reproduce`
+        caller.py       restores the state of the caller's process
+
+Pairs that are easily confused:
+
+    strategies/ has the methods; algorithm/ runs any of them.
+    nodes/ is what a strategy calls; engines/ computes it.
+    network/ defines the neighbors; mixing/ does the exchange.
+    network/ connects simulated nodes; world/ connects real processes.
+    tasks/ says what is learned; data/ deals out its samples.
+    files/ reads the user's inputs; results/ reads and writes stored runs.
+    spec/ describes one part; config/ describes a whole experiment.
+    builder/ prepares one run; execution/ decides which runs start, and where.
+    trainers/ drives the rounds itself; in own_loop/, the user's loop drives them.
+    objects/ copies the user's objects; introspection/ only reads them.
+    engines/fast/ compiles models; native/ compiles any loop.
+    results/ reads runs; report/ draws them.
+    testing/ has laws for the user's classes; verification/ checks results and the claims of papers.
+    compat/ keeps old results working; utils/aliases.py keeps old names working.
+
+Imports point downward through the layers in docs/development.md. The `register_hook` lines below are the exceptions:
+they let a lower layer call a higher one by name, which the import contracts cannot see.
 """
 
 from __future__ import annotations
