@@ -55,7 +55,8 @@ from gossipsim.spec.user_frames import format_user_frames, join_frames
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.outputs import get_logits
 from gossipsim.trainers.components import Samples
-from gossipsim.trainers.evaluation import EvaluationPlan, Evaluator
+from gossipsim.trainers.evaluation import Evaluator
+from gossipsim.trainers.evaluation_plan import EvaluationPlan
 from gossipsim.trainers.metrics import MetricValues, list_tensors
 from gossipsim.trainers.supervised import SupervisedTrainer
 from gossipsim.utils.containers import group_by
@@ -430,7 +431,8 @@ def _evaluate_trial_samples(nodes: Nodes, shards: list[Tensor], samples: Samples
     subsets = {name: (inputs[:TRIAL_SAMPLES], targets[:TRIAL_SAMPLES]) for name, (inputs, targets) in held_out.items()}
     hosted = [shard.to(nodes.world.device) for shard in shards[: len(nodes)]]
     with suppress(Exception):
-        return Evaluator(nodes, EvaluationPlan(hosted, train, subsets, local_eval=False)).held_out_metrics(nodes.X[0])
+        evaluator = Evaluator(nodes, EvaluationPlan(hosted, train, subsets, local_eval=False))
+        return evaluator.held_out.measure(nodes.X[0])
     return None
 
 

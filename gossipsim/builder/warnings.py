@@ -23,7 +23,7 @@ from gossipsim.results.metrics import get_node_prefix
 from gossipsim.strategies import AllReduce, Claims, convergence_rate, stability_limit
 from gossipsim.tasks.signatures import warn_vocabularies
 from gossipsim.trainers.checkpoints import keeps_nodes
-from gossipsim.trainers.evaluation import select_evaluated_nodes
+from gossipsim.trainers.evaluation_plan import select_evaluated_nodes
 
 MAX_SPECTRUM_NODES = 500
 """Maximum number of nodes for computing all eigenvalues of W."""

@@ -40,7 +40,9 @@ from gossipsim.optim.roles import record_assignments
 from gossipsim.results import LABELS
 from gossipsim.strategies import rounds_within, steps_after_rounds
 from gossipsim.trainers import SupervisedTrainer
-from gossipsim.trainers.evaluation import ConsensusState, EvaluationPlan, Evaluator, select_evaluated_nodes
+from gossipsim.trainers.consensus import ConsensusState
+from gossipsim.trainers.evaluation import Evaluator
+from gossipsim.trainers.evaluation_plan import EvaluationPlan, select_evaluated_nodes
 from gossipsim.trainers.merging import COLLECTIVE
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.text_table import Column
@@ -415,8 +417,9 @@ def _time_evaluations(
     evaluator = Evaluator(nodes, plan)
     models = 1 + len(select_evaluated_nodes(nodes.world.nodes, objects.trainer.local_eval))
     timed_samples, samples = sum(map(len, shards)), sum(map(len, objects.data.shards))
-    record = _measure_seconds(lambda: evaluator.optimality(nodes.world.mean(nodes.X)), clock) * samples / timed_samples
-    record += _measure_seconds(lambda: evaluator.distances(nodes.world.mean(nodes.X)), clock)
+    record = _measure_seconds(lambda: evaluator.objective.optimality(nodes.world.mean(nodes.X)), clock)
+    record *= samples / timed_samples
+    record += _measure_seconds(lambda: ConsensusState(evaluator.reported).distances, clock)
     timed_samples += models * sum(len(x) for x, _ in subsets.values())
     limit = objects.trainer.eval_samples or math.inf
     subset_samples = samples if plan.optimum is not None else min(samples, limit)
@@ -424,7 +427,7 @@ def _time_evaluations(
     samples += models * sum(len(x) for x, _ in held_out.values())
 
     def evaluate() -> None:
-        evaluator.all_metrics(ConsensusState(evaluator), evaluator.local_metrics())
+        evaluator.all_metrics(ConsensusState(evaluator.reported), evaluator.held_out.local_metrics())
 
     return record, _measure_seconds(evaluate, clock) * samples / timed_samples, subset_samples / samples
 

@@ -13,7 +13,8 @@ from gossipsim.tasks.functions import FunctionTask
 from gossipsim.trainers.checkpointing import Checkpointing
 from gossipsim.trainers.components import Components
 from gossipsim.trainers.divergence import Diverged, DivergenceCheck
-from gossipsim.trainers.evaluation import EvaluationPlan, Evaluator
+from gossipsim.trainers.evaluation import Evaluator
+from gossipsim.trainers.evaluation_plan import EvaluationPlan
 from gossipsim.trainers.loop import TrainingLoop
 from gossipsim.trainers.options import TrainerOptions
 from gossipsim.trainers.presence import Presence
@@ -81,7 +82,7 @@ class ActiveRun:
         self.evaluator = Evaluator(self.nodes, plan)
         self.callbacks = RunCallbacks(trainer, components, self.evaluator, self.mix)
         self.evaluator.watch_drift(self.mix, trainer.frequencies.get("drift"), int(self.nodes.step_clock.total))
-        self.divergence = DivergenceCheck(self.evaluator, emit, stops_run=trainer.on_divergence == "stop")
+        self.divergence = DivergenceCheck(self.nodes, emit, stops_run=trainer.on_divergence == "stop")
         self.timer = RunTimer(self.nodes, self.mix, traffic, EvaluationCost(trainer.evaluation_rule), emit)
         self._writer = self._build_writer(emit)
 

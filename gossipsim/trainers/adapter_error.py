@@ -40,7 +40,7 @@ class AdapterError(Callback):
         return nodes.world.nodes > 1 and any(trains) and (all(trains) or nodes.recipe.init == "same")
 
     def metrics(self, run: Training) -> Mapping[str, Any]:
-        error = _compute_error(run.nodes, run.evaluator.reported_nodes)
+        error = _compute_error(run.nodes, run.evaluator.reported.mask)
         return {"lora_error": all_gather_json(run.nodes.world, [error])[0]}
 
 

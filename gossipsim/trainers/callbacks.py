@@ -13,7 +13,8 @@ from torch import Tensor, nn
 
 from gossipsim.data.untouched import changing_datasets
 from gossipsim.nodes import Nodes
-from gossipsim.trainers.evaluation import ConsensusState, Evaluator
+from gossipsim.trainers.consensus import ConsensusState
+from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.metrics import all_gather_json, flatten_metrics
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.trees import Tree, is_tree
@@ -72,7 +73,7 @@ class Training:
 
     def mean_model(self) -> nn.Module:
         """The mean model, or a strategy's `server_model`, in evaluation mode. Valid until the callback returns."""
-        return self.evaluator.model_at(ConsensusState(self.evaluator).model.clone())
+        return self.evaluator.reported.model_at(ConsensusState(self.evaluator.reported).model.clone())
 
     def stop(self) -> None:
         """Completes the run at this step; with `merge` or `eval_samples` at the next one."""
@@ -110,20 +111,21 @@ class MovingAverage(Callback):
         self._get_average(run).mul_(self._decay).add_(self._read_models(run) * (1 - self._decay))
 
     def _get_average(self, run: Training) -> Tensor:
-        if run.evaluator.follows_server:  # the average of a client that was away would contain its stale model
+        if run.evaluator.reported.follows_server:  # the average of a client that was away would contain its stale model
             return run.nodes.server(EMA_ROWS)
         return run.nodes.rows(EMA_ROWS)
 
     def _read_models(self, run: Training) -> Tensor:
-        if run.evaluator.follows_server:
-            return ConsensusState(run.evaluator).model
-        return run.evaluator.select_model(run.nodes.X)
+        if run.evaluator.reported.follows_server:
+            return ConsensusState(run.evaluator.reported).model
+        return run.evaluator.reported.select_model(run.nodes.X)
 
     def metrics(self, run: Training) -> Mapping[str, Any]:
         average = self._get_average(run)
-        if not run.evaluator.follows_server:
-            average = run.evaluator.mean(average)
-        metrics = {"train_loss": run.evaluator.train_loss(average)[0]} | run.evaluator.held_out_metrics(average)
+        if not run.evaluator.reported.follows_server:
+            average = run.evaluator.reported.mean(average)
+        loss, _ = run.evaluator.objective.train_loss(average)
+        metrics = {"train_loss": loss} | run.evaluator.held_out.measure(average)
         return {f"ema_{name}": value for name, value in metrics.items()}
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 
-from gossipsim.trainers.evaluation import ConsensusState, Evaluator
+from gossipsim.nodes import Nodes
+from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.world.launcher import Emit
 
 MAX_LOSS_RATIO = 1e6
@@ -28,8 +29,8 @@ class DivergenceCheck:
         start_loss: Training loss of the initial mean model.
     """
 
-    def __init__(self, evaluator: Evaluator, emit: Emit, *, stops_run: bool) -> None:
-        self._evaluator = evaluator
+    def __init__(self, nodes: Nodes, emit: Emit, *, stops_run: bool) -> None:
+        self._nodes = nodes
         self._emit = emit
         self.stops_run = stops_run
         self.is_diverged = False
@@ -38,7 +39,7 @@ class DivergenceCheck:
 
     def judge(self, train_loss: float, state: ConsensusState) -> bool:
         """Checks an evaluation. Returns whether the run must stop."""
-        if self._evaluator.nodes.step == 0:
+        if self._nodes.step == 0:
             self.start_loss = train_loss
         self.is_diverged = has_diverged(train_loss, state, self.start_loss)
         return self.is_diverged and self.stops_run
@@ -46,9 +47,8 @@ class DivergenceCheck:
     def report(self, state: ConsensusState) -> None:
         """Reports the first sign of divergence, once."""
         if self.origin is None:
-            nodes = self._evaluator.nodes
-            self.origin, message = find_divergence_origin(self._evaluator, state, nodes.step)
-            if nodes.world.rank == 0:
+            self.origin, message = find_divergence_origin(state, self._nodes.step)
+            if self._nodes.world.rank == 0:
                 self._emit({"note": message})
 
 
@@ -69,9 +69,9 @@ def has_diverged(train_loss: float, state: ConsensusState, start_loss: float) ->
     return distance > MAX_DISTANCE_RATIO and distance > MAX_DISTANCE_RATIO * float(state.mean.double().norm())
 
 
-def find_divergence_origin(evaluator: Evaluator, state: ConsensusState, step: int) -> tuple[dict[str, int | None], str]:
+def find_divergence_origin(state: ConsensusState, step: int) -> tuple[dict[str, int | None], str]:
     """The first non-finite "node" (None if it was no single node) and its "step", and a message. Collective."""
-    first = evaluator.find_first_non_finite()
+    first = state.find_first_non_finite()
     if first is not None:
         return {"node": first.node, "step": first.step}, f"node {first.node} is not finite from step {first.step} on"
     distance = math.sqrt(state.consensus)

@@ -16,14 +16,14 @@ from gossipsim.results.selection import is_reached
 from gossipsim.spec import did_you_mean
 from gossipsim.trainers.buffers import list_stored_buffers
 from gossipsim.trainers.callbacks import Callback, Training
-from gossipsim.trainers.evaluation import Evaluator
+from gossipsim.trainers.reported_model import ReportedModel
 from gossipsim.utils.trees import Tree
 
 
-def copy_node_models(evaluator: Evaluator) -> list[dict[str, Tensor]]:
+def copy_node_models(reported: ReportedModel) -> list[dict[str, Tensor]]:
     """Copies of the tensors of each hosted node, by their names in parameters.npz. Collective."""
-    nodes = evaluator.nodes
-    attributes = evaluator.changed_attributes()
+    nodes = reported.nodes
+    attributes = reported.changed_attributes()
     models = []
     for node, row, buffers in zip(nodes.ids, nodes.X, list_stored_buffers(nodes), strict=True):
         model = {"params": row} | buffers | {name: values[node] for name, values in attributes.items()}
@@ -80,7 +80,7 @@ class MetricWatcher(Callback):
         if self._is_better(value):
             self.best = {"step": run.step, "value": value}
             self.stale = 0
-            self._keep_models(run.evaluator)
+            self._keep_models(run.evaluator.reported)
         else:
             self.stale += 1
         if self.stale == self._patience:
@@ -91,13 +91,13 @@ class MetricWatcher(Callback):
         to_beat = self._sign * self.best["value"] if self.best else math.inf
         return self._sign * value < to_beat
 
-    def _keep_models(self, evaluator: Evaluator) -> None:
+    def _keep_models(self, reported: ReportedModel) -> None:
         """Copies the reported model, and the nodes' own models if it does not stand for them."""
         if not self._keeps_model:
             return
-        self.model = evaluator.gather_model()
-        if self._keeps_nodes and (evaluator.has_personal_models or not evaluator.is_model_mean_of_nodes):
-            self.node_models = copy_node_models(evaluator)
+        self.model = reported.gather_model()
+        if self._keeps_nodes and (reported.has_personal_models or not reported.is_model_mean_of_nodes):
+            self.node_models = copy_node_models(reported)
 
     def step_schedulers(self, run: Training, record: Mapping[str, Any]) -> None:
         for scheduler in run.nodes.engine.schedulers:

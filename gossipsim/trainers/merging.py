@@ -41,7 +41,7 @@ class FinalMerge(Callback):
         if run.step >= run.total:
             self._mix.catch_up()
             with self._mix.world.transport.meter.charge("algorithm"):
-                merge_nodes(run.nodes, self._mix, self._inputs, self._shards, run.evaluator.reported_nodes)
+                merge_nodes(run.nodes, self._mix, self._inputs, self._shards, run.evaluator.reported.mask)
 
 
 def merge_nodes(nodes: Nodes, mix: Mix, inputs: Values, shards: Sequence[torch.Tensor], present: Mask | None) -> None:

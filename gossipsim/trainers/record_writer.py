@@ -18,8 +18,10 @@ from typing import Any
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.results.metrics import WITHIN_ROUND
+from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.trainers.divergence import Diverged, DivergenceCheck
-from gossipsim.trainers.evaluation import ConsensusState, Evaluator, LocalMetrics
+from gossipsim.trainers.evaluation import Evaluator
+from gossipsim.trainers.held_out import LocalMetrics
 from gossipsim.trainers.record_schedule import Due, RecordSchedule, make_snapshot
 from gossipsim.trainers.recorder import Recorder
 from gossipsim.trainers.round_ends import RoundEnds
@@ -48,7 +50,7 @@ class RecordWriter:
 
     def write_start(self) -> None:
         """Writes the records of step 0, which has had no batch."""
-        state = ConsensusState(self.evaluator)
+        state = ConsensusState(self.evaluator.reported)
         if not self._write_step(self.schedule.fields - {"batch_loss"}, state):
             self._handle_non_finite(state)
         self._write_evaluation(state, is_last=False)
@@ -56,7 +58,7 @@ class RecordWriter:
     def write(self, due: Due) -> None:
         """Writes the records of the current step."""
         self.evaluator.use_subsets(not due.is_last)
-        state = ConsensusState(self.evaluator)
+        state = ConsensusState(self.evaluator.reported)
         if self._kept_batch_loss is not None:
             state.batch_loss = self._kept_batch_loss
         if due.fields:
@@ -83,11 +85,11 @@ class RecordWriter:
         if self.round_ends.owes_evaluation:
             self.evaluator.use_subsets(True)
             with self._read_rows():
-                self._write_evaluation(ConsensusState(self.evaluator), is_last=False)
+                self._write_evaluation(ConsensusState(self.evaluator.reported), is_last=False)
 
     def keep_batch_loss(self) -> None:
         """Keeps the loss of the last step for its record, because a further gradient will overwrite it."""
-        self._kept_batch_loss = self.evaluator.batch_loss()
+        self._kept_batch_loss = ConsensusState(self.evaluator.reported).batch_loss
 
     def _read_rows(self) -> AbstractContextManager[None]:
         """A context in which the rows are the models to evaluate."""
@@ -112,8 +114,8 @@ class RecordWriter:
             values["batch_loss"], _ = state.batch_loss
         if "consensus" in fields:
             values["consensus"] = state.consensus
-        if self.evaluator.knows_optimum and ("suboptimality" in fields or "distance" in fields):
-            gaps = self.evaluator.optimality(state.model)
+        if self.evaluator.objective.knows_optimum and ("suboptimality" in fields or "distance" in fields):
+            gaps = self.evaluator.objective.optimality(state.model)
             values |= {name: gaps[name] for name in gaps if name in fields}
         if extra := [name for name in self.schedule.extra_fields if name in fields]:
             values |= self.evaluator.selected_metrics(extra, state)
@@ -177,7 +179,7 @@ class RecordWriter:
         """A record for history.jsonl, and the metrics of the nodes' own models."""
         nodes = self.nodes
         mix = self.mix
-        local_metrics = self.evaluator.local_metrics(state)
+        local_metrics = self.evaluator.held_out.local_metrics(state)
         epoch = nodes.step / self.epoch_length
         record: dict[str, Any] = {
             "epoch": int(epoch) if epoch.is_integer() else epoch,

@@ -70,17 +70,17 @@ class ResultWriter:
     def _list_arrays(self, rows: StreamedArray) -> dict[str, StreamedArray]:
         """The arrays of parameters.npz, in the same order on all ranks. Collective."""
         run = self._run
-        evaluator = run.evaluator
+        reported = run.evaluator.reported
         world = run.nodes.world
         arrays = {}
         single: Arrays  # the arrays that every rank has
         if run.trainer.keep_nodes:
             arrays = {"params": rows} | stream_by_name(world, list_stored_buffers(run.nodes), BUFFER_PREFIX)
-            single = {name: values.numpy() for name, values in evaluator.changed_attributes().items()}
-            if not evaluator.is_model_mean_of_nodes:  # a reader could not compute it from the rows
-                single |= model_to_arrays(evaluator.gather_model(), SERVER_PREFIX)
+            single = {name: values.numpy() for name, values in reported.changed_attributes().items()}
+            if not reported.is_model_mean_of_nodes:  # a reader could not compute it from the rows
+                single |= model_to_arrays(reported.gather_model(), SERVER_PREFIX)
         else:
-            single = model_to_arrays(evaluator.gather_model())
+            single = model_to_arrays(reported.gather_model())
         best_nodes = {}
         if (watcher := run.callbacks.watcher) is not None:
             single |= model_to_arrays(watcher.model, BEST_PREFIX)
@@ -90,10 +90,10 @@ class ResultWriter:
 
     def _measure_end_norm(self) -> float | None:
         """The norm of the mean model, if the run gets a verdict. Collective."""
-        evaluator = self._run.evaluator
-        if not evaluator.plan.measures_optimality:
+        reported = self._run.evaluator.reported
+        if not reported.plan.measures_optimality:
             return None
-        return float(evaluator.mean(self._run.nodes.X).double().norm())
+        return float(reported.mean(self._run.nodes.X).double().norm())
 
     def _summarize(self, params_sha256: str, end_norm: float | None) -> dict[str, Any]:
         """The fields of summary.json that say how the run went."""

@@ -31,7 +31,7 @@ def measure_by_hand(row, indices):
 @pytest.mark.parametrize("optimizer", [FRANK_WOLFE, PROJECTED])
 def test_constrained_runs_use_the_subset_of_sgd_until_the_last_evaluation(optimizer, tmp_path):
     trainer = {"steps": 2, "eval_every": 1, "eval_samples": 20}
-    (subset,) = build_run(trainer, optimizer=SGD, **PROBLEM).evaluator._shards
+    (subset,) = build_run(trainer, optimizer=SGD, **PROBLEM).evaluator.objective._shards
     start = build_run(trainer, optimizer=optimizer, **PROBLEM).nodes.X
     run = fit(tmp_path, trainer, optimizer=optimizer, **PROBLEM)
     first, _, last = ((record["train_loss"], record["fw_gap"]) for record in run.history)
@@ -52,13 +52,15 @@ def test_tol_stops_on_all_samples_even_below_the_sampling_error(tol, tmp_path):
 
 
 def test_small_estimate_does_not_stop_a_run(tmp_path, monkeypatch):
-    monkeypatch.setattr("gossipsim.trainers.evaluation.Evaluator._measure_stationarity", report_zero_on_subsets)
+    monkeypatch.setattr(
+        "gossipsim.trainers.train_objective.TrainObjective.measure_stationarity", report_zero_on_subsets
+    )
     run = fit(tmp_path, {"steps": 3, "eval_every": 1, "eval_samples": 20, "tol": 0.1}, optimizer=PROJECTED, **PROBLEM)
     assert [record["fw_gap"] for record in run.history] == [1.0] * 4
 
 
-def report_zero_on_subsets(evaluator, row, gradient):
-    return {"fw_gap": float(len(evaluator._shards[0]) > 20)}
+def report_zero_on_subsets(objective, row, gradient):
+    return {"fw_gap": float(len(objective._shards[0]) > 20)}
 
 
 def test_estimate_is_confirmed_if_it_is_small_or_has_settled():

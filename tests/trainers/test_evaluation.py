@@ -17,7 +17,9 @@ from gossipsim.config import plan
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.results.metrics import MAX_LOCAL_EVAL_NODES
-from gossipsim.trainers.evaluation import ConsensusState, EvaluationPlan, Evaluator, select_evaluated_nodes
+from gossipsim.trainers.consensus import ConsensusState
+from gossipsim.trainers.evaluation import Evaluator
+from gossipsim.trainers.evaluation_plan import EvaluationPlan, select_evaluated_nodes
 from gossipsim.world import World
 from tests import helpers
 
@@ -148,19 +150,19 @@ class TestBuffers:
         for name, buffer in model.named_buffers():
             if buffer.is_floating_point():
                 buffer.copy_(torch.stack([b[name] for b in buffers]).mean(0))
-        metrics = evaluator.held_out_metrics(nodes.X.mean(0))
+        metrics = evaluator.held_out.measure(nodes.X.mean(0))
         loss, accuracy = _test_metrics(parts, model)
         assert metrics == {"test_loss": pytest.approx(loss, rel=1e-5), "test_accuracy": pytest.approx(accuracy)}
         own = [_test_metrics(parts, _fill(node.model, nodes.X[k]))[0] for k, node in enumerate(nodes)]
-        assert evaluator.local_metrics()["local_test_loss"] == pytest.approx(own, rel=1e-5)
-        worst = evaluator.summarize_local_metrics(evaluator.local_metrics())["local_test_loss_worst"]
+        assert evaluator.held_out.local_metrics()["local_test_loss"] == pytest.approx(own, rel=1e-5)
+        worst = evaluator.summarize_local_metrics(evaluator.held_out.local_metrics())["local_test_loss_worst"]
         assert worst == pytest.approx(max(own), rel=1e-5)
 
     def test_evaluation_leaves_the_nodes_unchanged(self) -> None:
         _, nodes, evaluator = self._played()
         rows, modes = nodes.X.clone(), [node.model.training for node in nodes]
         buffers = [{name: b.clone() for name, b in node.model.named_buffers()} for node in nodes]
-        evaluator.all_metrics(ConsensusState(evaluator), evaluator.local_metrics())
+        evaluator.all_metrics(ConsensusState(evaluator.reported), evaluator.held_out.local_metrics())
         assert torch.equal(nodes.X, rows)
         assert [node.model.training for node in nodes] == modes == [True] * NODES
         for node, before in zip(nodes, buffers, strict=True):
@@ -170,9 +172,9 @@ class TestBuffers:
         """The mean model is one that has seen no batch, whatever was evaluated before."""
         parts, nodes, evaluator = self._played(f"{__name__}.Lazy")
         mean = nodes.X.mean(0)
-        first = evaluator.held_out_metrics(mean)
-        own = evaluator.local_metrics()["local_test_loss"]
-        assert evaluator.held_out_metrics(mean) == first
+        first = evaluator.held_out.measure(mean)
+        own = evaluator.held_out.local_metrics()["local_test_loss"]
+        assert evaluator.held_out.measure(mean) == first
         expected = [_test_metrics(parts, node.model.eval())[0] for node in nodes]
         assert own == pytest.approx(expected, rel=1e-6)
 

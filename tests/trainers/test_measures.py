@@ -11,10 +11,11 @@ from torch import nn
 from torch.nn.functional import cosine_similarity, cross_entropy
 
 from gossipsim.nodes import RowLayout
-from gossipsim.trainers import adapter_error, batch_metrics, evaluation, metrics
+from gossipsim.trainers import adapter_error, batch_metrics, consensus, metrics
 from gossipsim.trainers.buffers import compute_first_and_mean, read_node_buffers, restore_mean
 from gossipsim.trainers.callbacks import EMA_ROWS
-from gossipsim.trainers.evaluation import ConsensusState, Evaluator
+from gossipsim.trainers.consensus import ConsensusState
+from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.merging import list_batch_norms
 from gossipsim.world import World
 from tests.helpers import DIGITS
@@ -46,7 +47,7 @@ def compute_loss(row, inputs, labels):
 @pytest.mark.parametrize(("batch_size", "kept_outputs"), [(None, 1000), (16, 1000), (7, 15)])
 def test_metrics_cover_the_honest_nodes_however_the_work_is_divided(monkeypatch, batch_size, kept_outputs):
     monkeypatch.setattr(metrics, "MAX_OUTPUT_BYTES", 80 * kept_outputs)
-    monkeypatch.setattr(evaluation, "MAX_DIFFERENCES", 100 * kept_outputs)
+    monkeypatch.setattr(consensus, "MAX_DIFFERENCES", 100 * kept_outputs)
     evaluator = build_evaluator(honest=np.arange(4) > 0, batch_size=batch_size, measures_optimality=True, local_eval=2)
     plan = evaluator.plan
     rows = evaluator.nodes.X[1:]
@@ -63,8 +64,8 @@ def test_metrics_cover_the_honest_nodes_however_the_work_is_divided(monkeypatch,
         "local_val_loss_worst": max(own),
         "consensus": (rows - mean).square().sum() / 3,
     }
-    state = ConsensusState(evaluator)
-    record = evaluator.all_metrics(state, evaluator.local_metrics(state))
+    state = ConsensusState(evaluator.reported)
+    record = evaluator.all_metrics(state, evaluator.held_out.local_metrics(state))
     for name, value in expected.items():
         assert record[name] == pytest.approx(value.item(), rel=1e-12), name
     assert evaluator.describe_models() == {"evaluated_nodes": {"local": 2, "own": 3}}
@@ -82,7 +83,7 @@ def test_metrics_cover_the_honest_nodes_however_the_work_is_divided(monkeypatch,
 def test_personal_parameters_count_in_the_spread(options, shared, own):
     evaluator = build_evaluator(options, is_isolated=not options, local_eval=False)
     variances = evaluator.nodes.X.var(0, correction=0)
-    record = evaluator.all_metrics(ConsensusState(evaluator), {})
+    record = evaluator.all_metrics(ConsensusState(evaluator.reported), {})
     assert record["consensus"] == pytest.approx(variances[shared].sum().item())
     assert record["personal_spread"] == pytest.approx(variances[own].sum().item())
     assert "which no node has" in evaluator.warnings[0]
@@ -92,11 +93,11 @@ def test_personal_parameters_count_in_the_spread(options, shared, own):
 def test_the_first_non_finite_node_is_found_by_its_loss_or_its_row():
     run = build_run({})
     run.nodes.step_clock.step = 5
-    assert run.evaluator.find_first_non_finite() is None
+    assert ConsensusState(run.evaluator.reported).find_first_non_finite() is None
     run.nodes.X[1, 0] = math.inf
-    assert run.evaluator.find_first_non_finite() == (1, 5)
+    assert ConsensusState(run.evaluator.reported).find_first_non_finite() == (1, 5)
     run.nodes.finiteness.since[3] = 2
-    assert run.evaluator.find_first_non_finite() == (3, 2)
+    assert ConsensusState(run.evaluator.reported).find_first_non_finite() == (3, 2)
 
 
 def test_one_diverged_node_is_the_worst():

@@ -17,7 +17,8 @@ from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.models import MLP, LoRA
 from gossipsim.nodes import Nodes
-from gossipsim.trainers.evaluation import EvaluationPlan, Evaluator
+from gossipsim.trainers.evaluation import Evaluator
+from gossipsim.trainers.evaluation_plan import EvaluationPlan
 from gossipsim.world import World
 from tests.helpers import DIGITS, SGD, config, spec
 
@@ -115,7 +116,7 @@ def test_frozen_parameters_stay_shared(model):
     nodes.descend()
     Evaluator(
         nodes, EvaluationPlan(parts.shards, parts.task.train.tensors, {"val": parts.task.val.tensors})
-    ).local_metrics()
+    ).held_out.local_metrics()
     nodes.load_state_dict(nodes.state_dict(), nodes.node_states())
     models = [nodes.template, *(node.model for node in nodes)]
     places = {torch._C._data_address(p) for one in models for p in one.parameters() if not p.requires_grad}

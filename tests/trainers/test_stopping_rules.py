@@ -8,18 +8,18 @@ import torch
 
 from gossipsim.nodes.step_clock import StepClock
 from gossipsim.trainers import Training, early_stopping
+from gossipsim.trainers.consensus import NonFiniteNode
 from gossipsim.trainers.divergence import DivergenceCheck, has_diverged
 from gossipsim.trainers.early_stopping import MetricWatcher, TargetStopper
-from gossipsim.trainers.evaluation import NonFiniteNode
 
 
 def show(callback, records, *, delay=0, is_personal=False, is_mean=True):
     """Shows one record per step to a callback, until it stops the run. Returns the run's length, at most 99."""
     nodes = SimpleNamespace(step=0, step_clock=StepClock())
-    evaluator = SimpleNamespace(
+    reported = SimpleNamespace(
         gather_model=lambda: {"step": nodes.step}, has_personal_models=is_personal, is_model_mean_of_nodes=is_mean
     )
-    run = Training(nodes, evaluator, 99, delay)
+    run = Training(nodes, SimpleNamespace(reported=reported), 99, delay)
     for step, record in enumerate(records):
         if step <= run.total:
             nodes.step = step
@@ -46,7 +46,7 @@ def test_records_within_a_round_do_not_decide_the_result(patience, keeps_model, 
 @pytest.mark.parametrize("keeps_nodes", [False, True])
 @pytest.mark.parametrize("models", [{}, {"is_personal": True}, {"is_mean": False}])
 def test_best_nodes_are_kept_if_the_model_does_not_stand_for_them(monkeypatch, keeps_nodes, models):
-    monkeypatch.setattr(early_stopping, "copy_node_models", lambda evaluator: [evaluator.gather_model()])
+    monkeypatch.setattr(early_stopping, "copy_node_models", lambda reported: [reported.gather_model()])
     watcher = MetricWatcher("val_loss", {}, None, keeps_model=True, keeps_nodes=keeps_nodes)
     show(watcher, [{"val_loss": value} for value in (3, 1, 2)], **models)
     assert watcher.model == {"step": 1}
@@ -105,10 +105,9 @@ def test_divergence_is_relative_to_the_start_and_to_the_mean(loss, start, state,
 def test_divergence_is_reported_once(stops_run, first, distance, note):
     nodes = SimpleNamespace(step=0, world=SimpleNamespace(rank=0))
     messages = []
-    check = DivergenceCheck(
-        SimpleNamespace(nodes=nodes, find_first_non_finite=lambda: first), messages.append, stops_run=stops_run
-    )
+    check = DivergenceCheck(nodes, messages.append, stops_run=stops_run)
     state = make_state(distance=distance)
+    state.find_first_non_finite = lambda: first
     assert not check.judge(1e7, state)
     nodes.step = 7
     assert check.judge(1e14, state) == stops_run

@@ -17,7 +17,8 @@ from gossipsim.builder import Parts
 from gossipsim.config import plan
 from gossipsim.nodes import Nodes
 from gossipsim.trainers import metrics
-from gossipsim.trainers.evaluation import EvaluationPlan, Evaluator
+from gossipsim.trainers.evaluation import Evaluator
+from gossipsim.trainers.evaluation_plan import EvaluationPlan
 from gossipsim.trainers.metrics import join_outputs
 from gossipsim.world import World
 from tests import helpers
@@ -102,9 +103,9 @@ def test_metrics_are_those_of_the_whole_set(monkeypatch: pytest.MonkeyPatch) -> 
         **{f"test_recall_{c}": value for c, value in wanted["recall"].items()},
         **exact,
     }
-    assert found.held_out_metrics(row) == pytest.approx(expected, rel=1e-6)
+    assert found.held_out.measure(row) == pytest.approx(expected, rel=1e-6)
     assert found.warnings == []
-    own = found.local_metrics()
+    own = found.held_out.local_metrics()
     assert own["local_test_f1"] == pytest.approx([expected["test_f1"]] * 2, rel=1e-6)
     assert found.summarize_local_metrics(own)["local_test_median_margin_worst"] == pytest.approx(
         expected["test_median_margin"]
@@ -112,7 +113,7 @@ def test_metrics_are_those_of_the_whole_set(monkeypatch: pytest.MonkeyPatch) -> 
 
     monkeypatch.setattr(metrics, "MAX_OUTPUT_BYTES", 12_000)  # 1000 samples: the outputs do not fit any more
     _, found, _, _ = evaluator(config("Own", metrics={"auroc": "torchmetrics.classification.MulticlassAUROC"}))
-    in_parts = found.held_out_metrics(row)
+    in_parts = found.held_out.measure(row)
     assert {name: in_parts[name] for name in exact} == pytest.approx(exact, rel=1e-6)
     assert in_parts.keys() == expected.keys()  # the first part has samples of one class only
     assert in_parts["test_recall_0"] == pytest.approx(expected["test_recall_0"], rel=0.2)
@@ -125,11 +126,11 @@ def test_the_training_loss_is_that_of_whole_shards_and_so_is_its_gradient() -> N
     assert min(map(len, parts.shards)) > metrics.EVAL_BATCH_SIZE
     losses = [parts.task.loss_fn(model(inputs[shard]), targets[shard]) for shard in parts.shards]
     gradient = torch.autograd.grad(torch.stack(losses).mean(), list(model.parameters()))
-    loss, G = found.train_loss(row, gradient=True)
+    loss, G = found.objective.train_loss(row, gradient=True)
     assert loss == pytest.approx(float(sum(losses).detach()) / 2, rel=1e-6)
     assert G is not None
     torch.testing.assert_close(G, nn.utils.parameters_to_vector(gradient))
-    assert found.train_loss(row)[0] == pytest.approx(loss, rel=1e-6)
+    assert found.objective.train_loss(row)[0] == pytest.approx(loss, rel=1e-6)
 
 
 @pytest.mark.sampled(0, slow=1)

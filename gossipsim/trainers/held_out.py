@@ -1,0 +1,174 @@
+"""The metrics on validation and test data: of the model at any row, and of the nodes' own models."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import torch
+
+from gossipsim.data.splits import Split
+from gossipsim.engines.layout import aligned, find_unequal
+from gossipsim.engines.node import restore_attributes
+from gossipsim.trainers.buffers import read_hosted_attributes
+from gossipsim.trainers.consensus import ConsensusState
+from gossipsim.trainers.evaluation_plan import draw_subset, select_evaluated_nodes
+from gossipsim.trainers.metrics import LoadModel, MetricValues, SetMetrics, all_gather_json
+from gossipsim.trainers.reported_model import ReportedModel
+
+LocalMetrics = dict[str, list[float | None]]
+"""Metrics of nodes' own models by name, a number for each of the N nodes; None if a node has none."""
+
+
+def _add_prefix(prefix: str, metrics: MetricValues) -> MetricValues:
+    return {f"{prefix}_{name}": value for name, value in metrics.items()}
+
+
+class HeldOutSets:
+    """Evaluates models on the held-out sets. Its methods are collective.
+
+    Attributes:
+        sets: The "val" and "test" sets of further evaluations.
+        evaluated_ids: The nodes that the `local_` metrics cover.
+    """
+
+    def __init__(self, reported: ReportedModel, metrics: SetMetrics) -> None:
+        nodes = reported.nodes
+        plan = reported.plan
+        self._reported = reported
+        self._plan = plan
+        self._nodes = nodes
+        self._world = nodes.world
+        self._model = reported.model
+        self._metrics = metrics
+        self._measured_mean: tuple[torch.Tensor, MetricValues] | None = None  # see `local_metrics`
+
+        honest_ids = reported.honest_ids
+        self.evaluated_ids = [honest_ids[k] for k in select_evaluated_nodes(len(honest_ids), plan.local_eval)]
+        self._evaluated_rows = [node - nodes.ids.start for node in self.evaluated_ids if node in nodes.ids]
+
+        self.sets = {name: Split(*pair) for name, pair in plan.held_out.items()}
+        self._node_test_sets = self._select_node_test_sets(plan.test_shards)
+        self._full_sets = self.sets
+        if plan.samples is not None:
+            draw = partial(draw_subset, count=plan.samples, seed=nodes.recipe.seed, node=None)
+            self.sets = {name: Split(draw(data.inputs), draw(data.labels)) for name, data in self.sets.items()}
+        self._subsets = self.sets
+        for data in (*self._full_sets.values(), *self._subsets.values()):
+            metrics.find_chunk_sizes(data)  # runs the model before it has the state of any node
+
+    def use_subsets(self, subsets: bool) -> None:
+        """Selects the samples of further evaluations: the subsets of the sets, or all."""
+        self.sets = self._subsets if subsets else self._full_sets
+
+    # One model
+
+    def measure(self, row: torch.Tensor) -> MetricValues:
+        """`val_loss`, `test_accuracy`, ... of the model at `row`."""
+        measured, self._measured_mean = self._measured_mean, None
+        if measured is not None and measured[0] is row:
+            return measured[1]
+        if self._world.size == 1 and (stacked := self._measure_stacked(row.unsqueeze(0), "")) is not None:
+            return {name: value for name, (value,) in stacked.items()}
+        self._reported.model_at(row)
+        by_split = {split: self._metrics.measure_collectively(data) for split, data in self.sets.items()}
+        return {f"{split}_{name}": value for split, metrics in by_split.items() for name, value in metrics.items()}
+
+    def _measure_stacked(self, rows: torch.Tensor, prefix: str) -> dict[str, list[float]] | None:
+        """The held-out metrics of the models at some rows (m, d), if they can be computed at once."""
+        metrics = {}
+        for split, data in self.sets.items():
+            if (by_name := self._metrics.measure_stacked(rows, data)) is None:
+                return None
+            for name, values in by_name.items():
+                metrics[f"{prefix}{split}_{name}"] = values
+        return metrics
+
+    # The nodes' own models
+
+    def local_metrics(self, state: ConsensusState | None = None) -> LocalMetrics:
+        """`local_<split>_<metric>` of the evaluated nodes, and `own_test_<metric>` of all honest nodes with test data.
+
+        Args:
+            state: The state of the same record. Its model then sees the batches that are read here.
+        """
+        if not self.evaluated_ids or not self.sets:
+            return {}
+        by_node = all_gather_json(self._world, self._measure_own_models(state))
+        return {
+            name: [node_metrics.get(name) for node_metrics in by_node]
+            for name in dict.fromkeys(n for node_metrics in by_node for n in node_metrics)
+        }
+
+    def _measure_own_models(self, state: ConsensusState | None) -> list[MetricValues]:
+        """The metrics of each hosted node. Neighbors with equal models share their `local_` metrics."""
+        X, attributes = self._nodes.X, read_hosted_attributes(self._nodes)
+        buffers = [{}] * len(X) if self._model.has_no_buffers else self._nodes.engine.buffers()
+        first_entries = X[:, :1].tolist()  # they tell most rows apart, with one wait for a GPU
+
+        def load_model(k: int) -> None:
+            self._model.move_to(X[k])
+            restore_attributes(self._model.module, attributes[k])
+            if buffers[k]:
+                self._model.load_buffers(buffers[k])
+
+        def are_equal(k: int, other: int) -> bool:
+            if first_entries[k] != first_entries[other] or attributes[k] != attributes[other]:
+                return False
+            has_same_row = buffers[k].keys() == buffers[other].keys() and torch.equal(X[k], X[other])
+            return has_same_row and not find_unequal(buffers[k], [buffers[other]])
+
+        distinct: list[int] = []
+        positions = {}
+        for k in self._evaluated_rows:
+            if not (distinct and are_equal(k, distinct[-1])):
+                distinct.append(k)
+            positions[k] = len(distinct) - 1
+        measured = self._measure_held_out(distinct, load_model, state) if distinct else []
+        hosted_metrics = [measured[positions[k]] if k in positions else {} for k in range(len(X))]
+        for k, test_set in self._node_test_sets.items():
+            hosted_metrics[k] = hosted_metrics[k] | _add_prefix("own_test", self._measure_node(k, test_set, load_model))
+        return hosted_metrics
+
+    def _measure_node(self, k: int, data: Split, load_model: Callable[[int], None]) -> MetricValues:
+        """The metrics of one hosted node. On few samples, loading its model would cost more than running it."""
+        if (stacked := self._metrics.measure_stacked(self._nodes.X[k : k + 1], data)) is not None:
+            return {name: value for name, (value,) in stacked.items()}
+        load_model(k)
+        return self._metrics.measure_locally(data)
+
+    def _measure_held_out(
+        self, rows: list[int], load_model: Callable[[int], None], state: ConsensusState | None
+    ) -> list[MetricValues]:
+        """`local_<split>_<metric>` of some hosted nodes."""
+        X = self._nodes.X
+        if (stacked := self._measure_stacked(X if len(rows) == len(X) else aligned(X[rows]), "local_")) is not None:
+            return [dict(zip(stacked, values, strict=True)) for values in zip(*stacked.values(), strict=True)]
+        loaders: list[LoadModel] = [partial(load_model, k) for k in rows]
+        # The mean model sees the batches that are read for the nodes, unless several processes divide its work.
+        counts = map(self._metrics.count_models_per_pass, self.sets.values())
+        mean = None
+        if state is not None and self._world.size == 1 and any(count > 1 for count in counts):
+            mean = state.model
+            loaders.append(partial(self._reported.model_at, mean))
+        measured: list[MetricValues] = [{} for _ in loaders]
+        for split, data in self.sets.items():
+            for metrics, of_split in zip(measured, self._metrics.measure_models(data, loaders), strict=True):
+                metrics.update(_add_prefix(split, of_split))
+        if mean is not None:
+            self._measured_mean = mean, measured.pop()
+        return [_add_prefix("local", metrics) for metrics in measured]
+
+    def _select_node_test_sets(self, test_shards: Sequence[torch.Tensor]) -> dict[int, Split]:
+        """The test data of the hosted honest nodes that have some, by their rows."""
+        if "test" not in self.sets or not (test_shards and self.evaluated_ids):
+            return {}
+        test = self.sets["test"]
+        if (shifted := self._plan.shifted_test_inputs) is not None:
+            test = Split(shifted.to(test.device, test.inputs.dtype), test.labels)
+        test_sets = {}
+        for k, node in enumerate(self._nodes.ids):
+            if len(test_shards[node]) and (self._plan.honest is None or self._plan.honest[node]):
+                indices = test_shards[node].to(test.device)
+                test_sets[k] = Split(test.inputs[indices], test.labels[indices])
+        return test_sets

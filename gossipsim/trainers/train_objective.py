@@ -1,0 +1,195 @@
+"""The training problem at a row: f(x) + r(x), its gradient, and the distance from a solution.
+
+f is the mean of the honest nodes' objectives f_i. Each process evaluates those of its own nodes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import torch
+
+from gossipsim.data.splits import Split
+from gossipsim.mixing.averaging import average_masked
+from gossipsim.tasks.task import Optimum
+from gossipsim.trainers.batch_metrics import BatchMetrics
+from gossipsim.trainers.consensus import ConsensusState
+from gossipsim.trainers.evaluation_plan import draw_subset
+from gossipsim.trainers.metrics import MetricValues, Objective, PartMetrics, SetMetrics, all_gather_json, average_parts
+from gossipsim.trainers.reported_model import ReportedModel, compute_mean
+
+
+class TrainObjective:
+    """Evaluates rows on the shards of all nodes. Its methods are collective.
+
+    Args:
+        objective: Computes f_i on a shard, and adds its gradient to a row.
+    """
+
+    def __init__(
+        self, reported: ReportedModel, train: Split, metrics: SetMetrics, objective: Callable[..., float]
+    ) -> None:
+        plan = reported.plan
+        self._reported = reported
+        self._plan = plan
+        self._nodes = reported.nodes
+        self._world = reported.world
+        self._model = reported.model
+        self._oracles = reported.nodes.oracles
+        self._metrics = metrics
+        self._objective = objective
+        self._optimum = plan.optimum if plan.optimum is not None and self._belongs_to_problem(plan.optimum) else None
+        self._chunk = metrics.find_chunk_sizes(train)[0]  # runs the model before it has the state of any node
+        self._stacks_objectives: bool | None = None  # whether the engine evaluates all objectives at once, same bits
+
+        self._shards = plan.shards
+        if plan.samples is not None and self._optimum is None:  # gaps to the optimum need the exact objective
+            count = math.ceil(plan.samples / self._world.nodes)
+            by_node = zip(plan.shards, self._nodes.ids, strict=True)
+            self._shards = [draw_subset(shard, count, self._nodes.recipe.seed, node) for shard, node in by_node]
+        self._subsets = self._shards
+
+    def use_subsets(self, subsets: bool) -> None:
+        """Selects the samples of further evaluations: the subsets of the shards, or all."""
+        shards = self._subsets if subsets else self._plan.shards
+        if shards is not self._shards:
+            self._shards = shards
+            self._stacks_objectives = None
+
+    # The objective
+
+    def train_loss(self, row: torch.Tensor, *, gradient: bool = False) -> tuple[float, torch.Tensor | None]:
+        """The objective f(row) + r(row), with f the mean over nodes of f_i, and on request the gradient of f (d,)."""
+        loss, slope = self._evaluate_smooth_part(row, gradient=gradient)
+        return loss if self._oracles.regularizer is None else loss + self._oracles.compute_penalty(row), slope
+
+    def _compute_gradient(self, row: torch.Tensor) -> torch.Tensor:
+        _, gradient = self.train_loss(row, gradient=True)
+        assert gradient is not None
+        return gradient
+
+    def _evaluate_smooth_part(self, row: torch.Tensor, *, gradient: bool) -> tuple[float, torch.Tensor | None]:
+        engine = self._nodes.engine
+        G = torch.zeros_like(self._nodes.X) if gradient else None
+        at_once = engine.is_layout_invariant and self._shards is self._plan.shards
+        # A user's function may make only some processes leave the shortcut, so what is collective comes first.
+        may_disagree = self._world.size > 1 and self._nodes.recipe.user_code
+        if may_disagree:
+            self._reported.model_at(row)
+        if at_once and (objectives := engine.compute_objectives(row, self._shards, self._chunk, G)) is not None:
+            return self._average_over_nodes(objectives), None if G is None else self._average_gradients(G)
+        if not may_disagree:
+            self._reported.model_at(row)
+        if G is None:
+            return self._average_over_nodes(self._evaluate_objectives(row)), None
+        losses = torch.zeros(len(self._shards), dtype=torch.float64)
+        with self._model.differentiating():
+            for k, shard in enumerate(self._shards):
+                losses[k] = self._objective(shard, G[k])
+        return self._average_over_nodes(losses), self._average_gradients(G)
+
+    def _evaluate_objectives(self, row: torch.Tensor) -> torch.Tensor:
+        """f_i(row) on the shards of the hosted nodes, (n,) float64. The evaluation model must be at `row`."""
+        if self._stacks_objectives is None:
+            is_full = self._shards is self._plan.shards  # engines may keep the samples of their shards
+            self._stacks_objectives = (
+                is_full and max(map(len, self._shards), default=0) <= self._chunk and self._can_stack(row)
+            )
+            self._model.move_to(row)
+        if (
+            self._stacks_objectives
+            and (objectives := self._nodes.engine.compute_objectives(row, self._shards, self._chunk)) is not None
+        ):
+            return objectives
+        if isinstance(self._objective, Objective):
+            return torch.tensor(self._objective.measure_each(self._shards), dtype=torch.float64)
+        return torch.tensor([self._objective(shard) for shard in self._shards], dtype=torch.float64)
+
+    def _can_stack(self, row: torch.Tensor) -> bool:
+        """Whether the engine evaluates all objectives at once, bitwise identical to one after the other.
+
+        Compares them at a random point, because special ones such as zero give equal bits by any method.
+        """
+        nearby = row + torch.randn(row.shape, generator=torch.Generator().manual_seed(0)).to(row)
+        stacked = self._nodes.engine.compute_objectives(nearby, self._shards, self._chunk)
+        if stacked is None:
+            return False
+        self._model.move_to(nearby)
+        return all(float(stacked[k]) == self._objective(self._shards[k]) for k in (0, -1))
+
+    def _average_over_nodes(self, values: torch.Tensor) -> float:
+        """The mean over the honest nodes of one float64 number per hosted node."""
+        return compute_mean(self._reported.select_honest(self._reported.gather_per_node(values)).numpy())
+
+    def _average_gradients(self, G: torch.Tensor) -> torch.Tensor:
+        """The gradient of the objective, which is the mean over the honest nodes: (n, d) -> (d,)."""
+        return average_masked(self._world, G, self._plan.honest)
+
+    def average_step_metrics(self) -> MetricValues:
+        """The further results of the `training_step` in the last :meth:`train_loss`, as means over the nodes."""
+        if not isinstance(self._metrics, BatchMetrics):
+            return {}
+        by_node = all_gather_json(self._world, [self._metrics.shard_metrics[id(shard)] for shard in self._shards])
+        means = average_parts([PartMetrics(1, by_node[node]) for node in self._reported.honest_ids])
+        return {f"train_{name}": value for name, value in means.items()}
+
+    # Optimality and feasibility
+
+    @property
+    def knows_optimum(self) -> bool:
+        """Whether x* and f* are known for this run."""
+        return self._optimum is not None and self._optimum.x is not None
+
+    def _belongs_to_problem(self, optimum: Optimum) -> bool:
+        """Whether the task's optimum is also that over the optimizer's set."""
+        if optimum.x is None or self._oracles.belong_to_task:
+            return True
+        return self._oracles.contains(optimum.x.to(self._nodes.X), tolerance=1e-9)
+
+    def optimality(self, mean: torch.Tensor, loss: float | None = None) -> dict[str, float]:
+        """`suboptimality` f(mean) - f* and `distance` ||mean - x*||, if the optimum is known."""
+        if self._optimum is None:
+            return {}
+        loss = self.train_loss(mean)[0] if loss is None else loss
+        if math.isnan(self._optimum.value) and self._optimum.x is not None:
+            self._optimum = Optimum(self._optimum.x, self.train_loss(self._optimum.x.to(mean))[0])
+        has_objective = self._oracles.regularizer is None or self._oracles.regularizer.has_value
+        gaps = {"suboptimality": loss - self._optimum.value} if has_objective else {}
+        if self._optimum.x is not None:
+            gaps["distance"] = float(torch.dist(mean.cpu(), self._optimum.x))
+        return gaps
+
+    def measure_stationarity(self, row: torch.Tensor, gradient: torch.Tensor) -> dict[str, float]:
+        """`fw_gap` if there is an oracle, otherwise the norm of the gradient or of its mapping, at a row (d,)."""
+        oracles = self._oracles
+        if oracles.has_gap:
+            return {"fw_gap": oracles.compute_gap(row, gradient)}
+        if oracles.regularizer is None and not oracles.has_sets:
+            return {"grad_norm": float(torch.linalg.vector_norm(gradient.double()))}
+        if not oracles.has_projection:
+            return {}
+        step = float(self._nodes.template_optimizer.param_groups[0].get("lr") or 1.0)
+        moved = row - step * gradient
+        nearest = oracles.prox(moved[None], torch.full_like(moved[None], step))[0]
+        # Equal to (row - nearest) / step, which would be zero for a step below the rounding of the row.
+        mapping = gradient + (moved - nearest) / step
+        return {"grad_mapping": float(torch.linalg.vector_norm(mapping.double()))}
+
+    def find_worst_violation(self) -> float:
+        """The largest violation of the feasible set by an honest node."""
+        violations = torch.tensor([self._oracles.compute_violation(row) for row in self._nodes.X], dtype=torch.float64)
+        return float(self._reported.select_honest(self._reported.gather_per_node(violations)).max())
+
+    def measure_fields(self, names: list[str], state: ConsensusState) -> MetricValues:
+        """The requested fields that describe the reported model on the training problem."""
+        values: MetricValues = {}
+        if "train_loss" in names:
+            values["train_loss"], _ = self.train_loss(state.model)
+        if "grad_norm" in names:
+            values["grad_norm"] = float(torch.linalg.vector_norm(self._compute_gradient(state.model).double()))
+        if "feasibility" in names and self._oracles.has_violation:
+            values["feasibility"] = self._oracles.compute_violation(state.model)
+        if "fw_gap" in names and self._oracles.has_gap:
+            values["fw_gap"] = self._oracles.compute_gap(state.model, self._compute_gradient(state.model))
+        return values
