@@ -15,8 +15,7 @@ from gossipsim.caller import warn_caller
 from gossipsim.config import Plan
 from gossipsim.config.runs import SECTIONS
 from gossipsim.execution.environment import find_script
-from gossipsim.given import find_object_paths
-from gossipsim.introspection.loaded_code import read_running_script, read_running_texts
+from gossipsim.introspection.loaded_code import read_running_script, read_running_text
 from gossipsim.introspection.module_source import hash_text
 from gossipsim.introspection.outside import MISSING
 from gossipsim.introspection.own_code import OwnCode, iter_class_paths
@@ -39,7 +38,6 @@ def store_code(plan: Plan, experiment: Path) -> None:
         return
     folders = [Path(folder).absolute() for folder in (*map(str, plan.search_paths), *list_own_folders())]
     specs = [getattr(run, section) for run in plan.runs for section in SECTIONS]
-    objects = [path.value for path in find_object_paths(specs)]
     needed = _list_needed_modules(specs)
     main = sys.modules.get("__main__")
     # The imports of an installed program, such as pytest, say nothing about the runs.
@@ -55,8 +53,7 @@ def store_code(plan: Plan, experiment: Path) -> None:
         versions = [texts.get(path), _read_file(experiment / "code" / path), _read_file(file)]
         matches = (text for text in versions if text is not None and digests == {hash_text(text, file)[:DIGITS]})
         texts[path] = next(matches, None)
-    running = read_running_texts(modules.values(), objects)
-    texts |= {path: running[module] for path, module in modules.items()}
+    texts |= {path: read_running_text(module) for path, module in modules.items()}
     if script := find_script():
         name = getattr(getattr(main, "__spec__", None), "name", script.stem)  # with `python -m`, it has a package
         texts[_choose_path(name, script, folders)] = read_running_script(script)

@@ -11,7 +11,6 @@ pyproject.toml therefore list the packages that may import this one, and keep `d
     own_code         digests of the user's modules as they were imported, for the keys of runs; frozen
     module_source    the statements of one module and their digests; frozen
     loaded_code      the text that a module had when it was imported
-    text_comparison  compares a text with a module in memory
     values           the code and the values in memory that the user's objects name, for the records of runs
     reads            observes the files and environment variables that the user's code reads
     outside          digests of those files and variables

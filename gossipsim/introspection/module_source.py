@@ -41,18 +41,14 @@ class ModuleSource:
         statements: Statements at the top level.
         side_effects: Indices of the statements that do more than define a name, and are always needed.
         defined: Name -> indices of the statements that define it.
-        differences: Index of a statement -> the code that was imported instead of it.
-        is_exact: Whether the text was read at the import. A constant that differs has then been assigned later.
     """
 
     def __init__(self, content: bytes, *, readable: bool) -> None:
         self.content = content
-        self.is_exact = False
         self._readable = readable
         self.statements: list[ast.stmt] = ast.parse(content).body if readable else []
         self.has_content = bool(self.statements) or not readable
         self.side_effects: list[int] = []
-        self.differences: dict[int, str] = {}
         self.defined: dict[str, list[int]] = {}
         for index, statement in enumerate(self.statements):
             if _has_side_effects(statement):
@@ -79,10 +75,7 @@ class ModuleSource:
         """The SHA-256 of some statements, or of the file for a compiled module."""
         if not self._readable:
             return hashlib.sha256(self.content).hexdigest()
-        indices = sorted(indices)
-        digest = _hash_statements(*(self.statements[index] for index in indices))
-        loaded = [self.differences[index] for index in indices if index in self.differences]
-        return hashlib.sha256(repr([digest, loaded]).encode()).hexdigest() if loaded else digest
+        return _hash_statements(*(self.statements[index] for index in sorted(indices)))
 
 
 @lru_cache(maxsize=4096)

@@ -240,10 +240,3 @@ def get_locate_cache() -> dict[Any, Any]:
     """A cache that lasts as long as the current import path."""
     path = _current.get()
     return {} if path is None else path.located
-
-
-def is_known_current(module: ModuleType) -> bool:
-    """Whether a module is managed, and its file has not changed since the import."""
-    if (path := _current.get()) is not None:
-        path.register_imports()
-    return module in _managed and _managed[module].modified == _read_modification_time(module)

@@ -9,19 +9,11 @@ from contextlib import suppress
 from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
-from typing import NamedTuple
 
 _ATTRIBUTE = "_gossipsim_text"
 """The attribute of a module's `__spec__` with its text. Each import and each reload makes a new spec."""
 
 _LIBRARY_FOLDERS = os.path.dirname(os.__file__) + os.sep, os.path.dirname(os.path.dirname(__file__)) + os.sep
-
-
-class ImportedText(NamedTuple):
-    """The text of a module, and whether it was read at its import, rather than at the later import of gossipsim."""
-
-    content: bytes
-    is_exact: bool
 
 
 def keep_imported_texts() -> None:
@@ -31,12 +23,12 @@ def keep_imported_texts() -> None:
             with suppress(OSError):
                 read_first_text(file)
         else:
-            _keep_text(getattr(module, "__spec__", None), is_exact=False)  # `python -m pdb` removes that of the script
+            _keep_text(getattr(module, "__spec__", None))  # `python -m pdb` removes that of the script
     if PathFinder in sys.meta_path:
         sys.meta_path.insert(sys.meta_path.index(PathFinder), _TextFinder())
 
 
-def get_imported_text(module: ModuleType) -> ImportedText | None:
+def get_imported_text(module: ModuleType) -> bytes | None:
     """The text of a module; None if another finder than Python's own has found it."""
     return getattr(getattr(module, "__spec__", None), _ATTRIBUTE, None)
 
@@ -66,14 +58,14 @@ class _TextFinder:
         if (self, PathFinder) not in zip(sys.meta_path, sys.meta_path[1:], strict=False):
             return None  # a finder in between must get its turn
         spec = PathFinder.find_spec(name, path, target)
-        _keep_text(spec, is_exact=True)
+        _keep_text(spec)
         return spec
 
 
-def _keep_text(spec: ModuleSpec | None, *, is_exact: bool) -> None:
+def _keep_text(spec: ModuleSpec | None) -> None:
     if spec is not None and type(spec.loader) is SourceFileLoader and not _is_installed(spec.loader.path):
         with suppress(OSError):
-            vars(spec)[_ATTRIBUTE] = ImportedText(spec.loader.get_data(spec.loader.path), is_exact)
+            vars(spec)[_ATTRIBUTE] = spec.loader.get_data(spec.loader.path)
 
 
 def _is_installed(file: str) -> bool:

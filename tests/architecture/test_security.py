@@ -26,7 +26,7 @@ POOL_NAMES = ("concurrent.futures.", "multiprocessing.current_process")
 
 EVALUATES = {
     "gossipsim/spec/signature.py": {"eval"},
-    "gossipsim/introspection/text_comparison.py": {"loader.source_to_code"},
+    "gossipsim/introspection/loaded_code.py": {"loader.source_to_code"},
 }
 """Both concern modules that are imported already: postponed annotations, and bytecode that is compared but not run."""
 

@@ -103,14 +103,11 @@ def test_assigned_constant_is_not_an_edit():
     assert describe_edited_modules() == []
 
 
-def test_reloaded_text_is_stored_once_the_old_code_is_unused(method):
+def test_reloaded_text_is_stored_beside_the_old_one():
     store()
     edited = HELPER.replace("0.75", "0.5")
     Path("anchor/helper.py").write_text(edited)
     importlib.reload(sys.modules["anchor.helper"])
-    with pytest.warns(gs.ExperimentWarning, match="helper.py is not stored"):
-        assert store().keys() ^ FILES.keys() == {"anchor/helper.py", "anchor/helper.py.unknown"}
-    importlib.reload(method)
     assert store() == FILES | {"anchor/helper.py": edited}
     assert Path("exp/code_1/anchor/helper.py").read_text() == HELPER
 
@@ -132,7 +129,7 @@ AUTORELOAD = """
 import os, sys, time
 from pathlib import Path
 from IPython.core.interactiveshell import InteractiveShell
-from gossipsim.introspection.loaded_code import read_running_texts
+from gossipsim.introspection.loaded_code import read_running_text
 from gossipsim.introspection.own_code import OwnCode, describe_edited_modules
 
 shell = InteractiveShell.instance()
@@ -149,10 +146,10 @@ for seconds, (name, old, new) in enumerate(edits, start=1):
     before, digests = file.read_text(), OwnCode([f"anchor.{name}"], ["."]).digests
     file.write_text(before.replace(old, new))
     os.utime(file, (time.time() + seconds,) * 2)
-    assert read_running_texts(modules.values(), [])[modules[name]] == before.encode(), new
+    assert read_running_text(modules[name]) == before.encode(), new
     assert describe_edited_modules(), new
     shell.run_cell("pass")
-    assert read_running_texts(modules.values(), [])[modules[name]] == file.read_bytes(), new
+    assert read_running_text(modules[name]) == file.read_bytes(), new
     assert not describe_edited_modules(), new
     assert OwnCode([f"anchor.{name}"], ["."]).digests != digests, new
 """
