@@ -45,7 +45,7 @@ from gossipsim.data.sparse import SparseRows
 from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.given import find_object_paths
 from gossipsim.introspection.identity import Identity, identify_object
-from gossipsim.introspection.references import find_reachable, is_library_code, read_closure, read_globals
+from gossipsim.introspection.references import find_reachable, read_closure, read_globals
 from gossipsim.introspection.values import UNKNOWN, describe_object
 from gossipsim.nodes import NodeConfig, Nodes
 from gossipsim.results.existing import is_own_seed, read_run_directories, read_stored_run
@@ -61,6 +61,7 @@ from gossipsim.trainers.metrics import MetricValues, list_tensors
 from gossipsim.trainers.supervised import SupervisedTrainer
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.streams import seeded
+from gossipsim.utils.user_code import is_user_file
 from gossipsim.utils.waiting import explain_wait
 from gossipsim.world import deterministic_mode, single_thread_mode
 from gossipsim.world.isolation import call_isolated
@@ -444,7 +445,7 @@ def _read_shared_numbers(run: RunSpec) -> dict[str, str]:
     for path in find_object_paths(functions):
         variables |= getattr(path.value, "__dict__", {})
     for function in find_reachable(values).values():
-        if inspect.isfunction(function) and not is_library_code(function.__code__.co_filename):
+        if inspect.isfunction(function) and is_user_file(function.__code__.co_filename):
             variables |= read_closure(function) | read_globals(function)
     return {name: repr(value) for name, value in variables.items() if isinstance(value, int | float)}
 

@@ -26,7 +26,7 @@ from gossipsim.builder.inspection import has_user_code, warn_modes
 from gossipsim.config import RunSpec
 from gossipsim.config.build_errors import config_errors_at
 from gossipsim.given import find_object_paths
-from gossipsim.introspection.references import is_library_code, list_defaults
+from gossipsim.introspection.references import list_defaults
 from gossipsim.introspection.structure import describe_structure, describe_value
 from gossipsim.models.precision import find_frozen_bfloat16
 from gossipsim.models.pretrained import Origin, list_origins
@@ -37,6 +37,7 @@ from gossipsim.spec.build import Spec
 from gossipsim.utils.sharing import copy_sharing
 from gossipsim.utils.streams import save_generators, seeded
 from gossipsim.utils.torch_private import get_gradient_hooks, get_storage_address, is_tagged_by_compiler, pytree
+from gossipsim.utils.user_code import is_user_file
 from gossipsim.world import release_freed_memory
 
 LARGE_MODEL_BYTES = 32 * MIB
@@ -244,7 +245,7 @@ def _is_copied_exactly(value: object) -> bool:
         return False
     for name in ("__deepcopy__", "__getstate__", "__setstate__", "__reduce__", "__reduce_ex__"):
         code = getattr(getattr(type(value), name, None), "__code__", None)
-        if code is not None and not is_library_code(code.co_filename):
+        if code is not None and is_user_file(code.co_filename):
             return False
     return not any(map(_hides_references, _list_entries(value)))
 

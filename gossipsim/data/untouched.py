@@ -25,7 +25,8 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from gossipsim.introspection.references import CONTAINERS, Snapshot, find_objects, is_user_class
+from gossipsim.introspection.references import CONTAINERS, Snapshot, find_objects
+from gossipsim.utils.user_code import is_user_object
 
 MAX_SEARCHED_ENTRIES = 64
 """Longer lists and dicts of plain values hold samples. Searching them could take longer than reading them."""
@@ -110,7 +111,7 @@ os.register_at_fork(before=close_datasets, after_in_child=_restore_in_fork)
 
 
 def _is_own(value: object) -> bool:
-    return isinstance(value, _OWN_TYPES) or is_user_class(type(value))
+    return isinstance(value, _OWN_TYPES) or is_user_object(type(value))
 
 
 def _is_new_state(value: Any) -> bool:

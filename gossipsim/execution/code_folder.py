@@ -22,7 +22,7 @@ from gossipsim.introspection.own_code import OwnCode, iter_class_paths
 from gossipsim.introspection.values import DIGITS
 from gossipsim.results.existing import module_to_path
 from gossipsim.results.files import INPUTS, read_json, write_bytes
-from gossipsim.spec.imports import is_user_file, list_own_folders
+from gossipsim.spec.imports import is_project_file, list_own_folders
 from gossipsim.utils.imported_texts import iter_loaded_files
 
 _UNKNOWN_SUFFIX = ".unknown"
@@ -45,7 +45,7 @@ def store_code(plan: Plan, experiment: Path) -> None:
     modules = {
         _choose_path(name, Path(file), folders): module
         for name, module, file in iter_loaded_files()
-        if module is not main and (name in needed or (is_called_by_user and is_user_file(Path(file), folders)))
+        if module is not main and (name in needed or (is_called_by_user and is_project_file(Path(file), folders)))
     }
     texts = _read_named_modules(plan, [module.__name__ for module in modules.values()], folders)
     for file, digests in _read_recorded_modules(plan, experiment).items():

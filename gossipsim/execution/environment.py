@@ -20,7 +20,7 @@ from typing import Any
 import torch
 
 from gossipsim.execution.terminal import format_command, is_interactive
-from gossipsim.spec.imports import is_library
+from gossipsim.utils.user_code import is_user_file
 
 PACKAGES = ("gossipsim", "torch", "numpy", "networkx", "scipy", "numba", "llvmlite")
 """Packages that results depend on."""
@@ -67,7 +67,7 @@ def describe_environment(command: Sequence[str] | None = None, import_path: Sequ
 def find_script() -> Path | None:
     """The user's script that Python is running; None in a notebook, or in an installed program."""
     file = Path(getattr(sys.modules.get("__main__"), "__file__", None) or "").absolute()
-    return file if file.suffix == ".py" and file.is_file() and not is_library(file) else None
+    return file if file.suffix == ".py" and file.is_file() and is_user_file(file) else None
 
 
 def describe_commit(folder: Path) -> dict[str, Any]:

@@ -59,8 +59,8 @@ from gossipsim.results.existing import (
     read_stored_runs,
 )
 from gossipsim.results.files import SET_ASIDE_FOLDER, mark_as_last_used, set_aside
-from gossipsim.spec.imports import is_library
 from gossipsim.trainers.checkpoints import keeps_nodes
+from gossipsim.utils.user_code import is_user_file
 from gossipsim.world import Failure
 
 UNFINISHED = ".unfinished"
@@ -387,7 +387,7 @@ class Experiment:
             launch["script"] = source.name
         elif not self.plan.allow:  # a repository can make git run programs, so it is read only for a trusted file
             source = self.plan.source
-        if source is not None and not is_library(source.absolute()):
+        if source is not None and is_user_file(source.absolute()):
             launch |= describe_commit(source.parent)
         return launch
 

@@ -26,7 +26,6 @@ from typing import Any, NamedTuple
 from gossipsim.introspection.bytecode import walk_code
 from gossipsim.introspection.own_code import OwnCode, list_own_folders
 from gossipsim.introspection.references import (
-    is_library_code,
     list_hook_tables,
     read_closure,
     read_globals,
@@ -36,6 +35,7 @@ from gossipsim.spec.plain import is_omegaconf, to_plain
 from gossipsim.spec.signature import RECORDED_ARGUMENTS
 from gossipsim.utils.aliases import find_stored_path
 from gossipsim.utils.hooks import get_hook
+from gossipsim.utils.user_code import is_user_file
 
 _IGNORED_CLASS_ATTRIBUTES = {
     *("__module__", "__dict__", "__weakref__", "__doc__", "__firstlineno__", "__static_attributes__", "__slotnames__"),
@@ -222,7 +222,7 @@ def _is_misnamed(definition: Any) -> bool:
     """Whether the user's code has the name of something else: after a reload, or by `functools.wraps`."""
     module = sys.modules[definition.__module__ or "builtins"]
     is_function = isinstance(definition, types.FunctionType)
-    if is_library_code(definition.__code__.co_filename if is_function else getattr(module, "__file__", None)):
+    if not is_user_file(definition.__code__.co_filename if is_function else getattr(module, "__file__", None)):
         return False
     named: Any = module
     for name in definition.__qualname__.split("."):
@@ -298,7 +298,7 @@ def _read_settings(function: types.FunctionType, variables: Iterable[Any]) -> di
     names = {name for block in walk_code(function.__code__) for name in block.co_names}
     settings: dict[str, Any] = {}
     for module in variables:
-        if isinstance(module, types.ModuleType) and not is_library_code(vars(module).get("__file__")):
+        if isinstance(module, types.ModuleType) and is_user_file(vars(module).get("__file__")):
             settings |= {f"{module.__name__}.{name}": vars(module)[name] for name in names & vars(module).keys()}
     if names & {"environ", "getenv"}:
         texts = {text for block in walk_code(function.__code__) for text in block.co_consts if isinstance(text, str)}

@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 
 from gossipsim.introspection.bytecode import describe_instructions
 from gossipsim.introspection.module_source import ModuleSource, hash_text, load_source, parse_source
-from gossipsim.spec.imports import is_user_file, list_own_folders
+from gossipsim.spec.imports import is_project_file, list_own_folders
 from gossipsim.utils.imported_texts import get_imported_text, read_first_text
 
 _imported_sources: WeakKeyDictionary[ModuleType, tuple[object, ModuleSource]] = WeakKeyDictionary()
@@ -92,7 +92,7 @@ def describe_edited_modules() -> list[str]:
         f"to use the file, call importlib.reload({module.__name__}) or restart Python"
         for module in list(_imported_sources)
         if sys.modules.get(module.__name__) is module
-        if is_user_file(file := Path(str(module.__file__)), folders) and _differs_from_file(module, file)
+        if is_project_file(file := Path(str(module.__file__)), folders) and _differs_from_file(module, file)
     ]
 
 

@@ -34,7 +34,7 @@ from gossipsim.introspection.module_source import (
     hash_source,
 )
 from gossipsim.spec.build import iter_specs
-from gossipsim.spec.imports import is_user_file, list_own_folders
+from gossipsim.spec.imports import is_project_file, list_own_folders
 
 __all__ = ["OwnCode", "describe_edited_modules", "hash_source", "iter_class_paths", "list_own_folders"]
 
@@ -131,7 +131,7 @@ class OwnCode:
         """The source of an own module; None for other, missing and unreadable modules."""
         if module not in self._module_files:
             file = _find_module_file(module)
-            is_user_code = file is not None and is_user_file(file, self._folders) and os.access(file, os.R_OK)
+            is_user_code = file is not None and is_project_file(file, self._folders) and os.access(file, os.R_OK)
             self._module_files[module] = file if is_user_code else None
         own_file = self._module_files[module]
         return None if own_file is None else find_running_source(module, own_file)

@@ -20,8 +20,8 @@ from types import CodeType, FrameType
 from typing import Any
 
 from gossipsim.introspection.outside import Outside, name_path
-from gossipsim.introspection.references import is_library_code
-from gossipsim.introspection.values import UNKNOWN, is_own_code
+from gossipsim.introspection.values import UNKNOWN
+from gossipsim.utils.user_code import is_user_file, is_user_object
 
 Reads = dict[str, str]
 """Digests by the names of :mod:`~gossipsim.introspection.outside`."""
@@ -136,7 +136,7 @@ class ReadWatch:
             if subject not in _JOB_VARIABLES:
                 self._note_read(f"variable:{subject}", readers)
         elif event == "exec":
-            if subject.co_filename.endswith(".py") and not is_library_code(subject.co_filename):
+            if subject.co_filename.endswith(".py") and is_user_file(subject.co_filename):
                 self._note_read(f"module:{name_path(subject.co_filename)}", readers)
         elif event == "os.rename":
             self._note_write(name_path(arguments[1]), readers, appends=False)
@@ -154,7 +154,7 @@ class ReadWatch:
     def _note_path(self, kind: str, path: str, readers: Readers) -> None:
         name = f"{kind}:{path}"
         folder = os.path.dirname(path)
-        if name in self._written or path.startswith(("/proc/", "/sys/")) or is_library_code(folder):
+        if name in self._written or path.startswith(("/proc/", "/sys/")) or not is_user_file(folder):
             return
         self._note_read(name, readers)
 
@@ -212,7 +212,7 @@ def _find_readers(frame: FrameType | None, event: str) -> Readers | None:
         if module.startswith("gossipsim."):
             if is_for_user or event == "variable" or not module.startswith(_FILE_READERS):
                 break
-        elif is_own_code(code, frame.f_globals):
+        elif is_user_object(frame):
             readers.append(code)
             is_for_user = True
         elif event == "variable":

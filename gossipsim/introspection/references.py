@@ -11,11 +11,10 @@ import types
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterable, Mapping
-from pathlib import Path
 from typing import Any
 
 from gossipsim.introspection.bytecode import iter_instructions
-from gossipsim.spec.imports import is_library
+from gossipsim.utils.user_code import is_user_file
 
 MAX_ENTRIES = 10_000
 """Larger lists and dicts are data, and are not searched for references to the model."""
@@ -141,7 +140,7 @@ def list_hook_tables(tensor: object) -> list[Any]:
 
 def read_user_globals(function: types.FunctionType) -> dict[str, Any]:
     """Like :func:`read_globals`, but empty for the functions of libraries."""
-    return {} if is_library_code(function.__code__.co_filename) else read_globals(function)
+    return read_globals(function) if is_user_file(function.__code__.co_filename) else {}
 
 
 def read_closure(function: types.FunctionType) -> dict[str, Any]:
@@ -161,12 +160,6 @@ def list_assigned_variables(function: types.FunctionType) -> list[str]:
     code = function.__code__
     stores = (step for step in iter_instructions(code) if step.opname in ("STORE_GLOBAL", "STORE_DEREF"))
     return [step.argval for step in stores if step.opname == "STORE_GLOBAL" or step.argval in code.co_freevars]
-
-
-@functools.lru_cache(maxsize=1 << 14)
-def is_library_code(file: str | None) -> bool:
-    """Whether the file of a function or module, if it has one, belongs to Python, a package or gossipsim."""
-    return file is None or file.startswith("<frozen") or is_library(Path(file))
 
 
 @functools.lru_cache(maxsize=1024)
@@ -191,12 +184,6 @@ def find_objects(roots: Iterable[Any], enters: Callable[[Any], bool]) -> dict[in
             objects[id(value)] = value
             waiting += list_referents(value)
     return objects
-
-
-def is_user_class(cls: type) -> bool:
-    """Whether a class is defined in a script, a notebook or a module of the user."""
-    file = getattr(sys.modules.get(cls.__module__), "__file__", None)
-    return cls.__module__ == "__main__" or not is_library_code(file)
 
 
 class Snapshot:

@@ -27,13 +27,12 @@ from typing import Any, NamedTuple
 from gossipsim.introspection.bytecode import describe_instructions, list_dotted_reads, list_imports, walk_code
 from gossipsim.introspection.identity import ObjectHasher
 from gossipsim.introspection.references import (
-    is_library_code,
-    is_user_class,
     list_defaults,
     read_closure,
     read_globals,
 )
-from gossipsim.spec.imports import is_user_file, list_own_folders
+from gossipsim.spec.imports import is_project_file, list_own_folders
+from gossipsim.utils.user_code import is_user_object
 
 UNKNOWN = "unknown"
 """Stands for the digest of what cannot be compared."""
@@ -146,7 +145,7 @@ class NamedValues(ObjectHasher):
         if self._is_searching and isinstance(value, type | FunctionType | ModuleType | _CACHED_FUNCTION):
             self._definitions.append(value)
         if isinstance(value, ModuleType):
-            if _is_own_scope(vars(value)):
+            if is_user_object(value):
                 self._queue_scope(vars(value))
             return [value.__name__.encode()]
         if isinstance(value, _CACHED_FUNCTION) and _is_setting(value.__wrapped__):
@@ -157,16 +156,16 @@ class NamedValues(ObjectHasher):
             # Samples of one type lead to the same code.
             value = list({id(item) if callable(item) else type(item): item for item in value}.values())
         digests = list(super()._split_value(value, path))
-        if isinstance(value, dict | list | tuple | set) and is_user_class(type(value)):
+        if isinstance(value, dict | list | tuple | set) and is_user_object(type(value)):
             digests.append(self.digest([type(value), getattr(value, "__dict__", None)], path))
         return digests
 
     def _hash_definition(self, value: Any, path: str) -> Iterable[bytes]:
         parts: list[object] = [value.__qualname__]
-        if isinstance(value, FunctionType) and is_own_code(value.__code__, value.__globals__):
+        if isinstance(value, FunctionType) and is_user_object(value):
             self._visit_function(value)
             parts += [describe_instructions(value.__code__), list_defaults(value), _read_variables(value)]
-        elif isinstance(value, type) and is_user_class(value):
+        elif isinstance(value, type) and is_user_object(value):
             self._visit_class(value)
             parts += value.__bases__
         elif isinstance(value, FunctionType):
@@ -217,7 +216,7 @@ class NamedValues(ObjectHasher):
         for name, members in imports:
             with suppress(ImportError, KeyError, TypeError):
                 module = sys.modules[resolve_name(name, function.__globals__.get("__package__"))]
-                if _is_own_scope(vars(module)):
+                if is_user_object(module):
                     for attributes in [[member] for member in members] or [[]]:
                         self._queue_attribute(module.__name__, module, attributes)
 
@@ -234,7 +233,7 @@ class NamedValues(ObjectHasher):
         for attribute in attributes:
             if isinstance(value, ModuleType):
                 name = value.__name__
-                is_of_library = not _is_own_scope(vars(value))
+                is_of_library = not is_user_object(value)
                 if not is_of_library:
                     self.modules.add(name)
             elif hasattr(type(value), attribute) or isinstance(value, type):
@@ -272,38 +271,21 @@ def describe_object(root: object, skipped: Iterable[object]) -> dict[str, Value]
     return named.values | {"": Value(UNKNOWN if unknown else digest)}
 
 
-def is_own_code(code: CodeType, scope: Mapping[str, Any]) -> bool:
-    """Whether code with these globals is the user's. Generated code, as of a dataclass, belongs to its module."""
-    if code.co_filename.startswith("<"):
-        return _is_own_scope(scope)
-    return not is_library_code(code.co_filename)
-
-
-def _is_own_scope(scope: Mapping[str, Any]) -> bool:
-    """Whether these are the globals of a script, a notebook, or a module or package of the user."""
-    file = scope.get("__file__")
-    if file is None and scope.get("__spec__") is not None:  # a package without __init__.py
-        file = next(iter(scope.get("__path__", ())), None)
-    return scope.get("__name__") == "__main__" or not is_library_code(file)
-
-
 def _list_importable(code: CodeType) -> list[str]:
     """The modules that a computed import may mean: those that the code spells out, or else all of the project."""
     folders = [Path(folder) for folder in list_own_folders()]
     names = []
     for name, module in list(sys.modules.items()):
         file = getattr(module, "__dict__", {}).get("__file__")
-        if not name.endswith("main__") and not is_library_code(file) and is_user_file(Path(str(file)), folders):
+        if not name.endswith("main__") and file and is_project_file(Path(str(file)), folders):
             names.append(name)
     return sorted({*names}.intersection(code.co_consts) or names)
 
 
 def _is_setting(value: object) -> bool:
     """Whether an attribute of a library is something that the user may have set."""
-    if isinstance(value, FunctionType):
-        return is_own_code(value.__code__, value.__globals__)
-    if isinstance(value, type):
-        return is_user_class(value)
+    if isinstance(value, FunctionType | type):
+        return is_user_object(value)
     return isinstance(value, int | float | str | functools.partial) or value is sys.argv
 
 
@@ -311,7 +293,7 @@ def _is_output(value: object) -> bool:
     cls = type(value)
     if isinstance(value, io.IOBase):
         return value.closed or not value.readable() or value in (sys.stdout, sys.stderr)
-    if is_user_class(cls):
+    if is_user_object(cls):
         return False
     return cls.__name__ in _STATELESS_TYPES or any(f"{cls.__module__}.".startswith(f"{m}.") for m in _OUTPUT_MODULES)
 
@@ -333,7 +315,7 @@ def _list_parts(value: Any) -> list[Any] | None:  # noqa: PLR0911  one case afte
     if inspect.ismethod(value):  # such as `random.uniform`, whose generator each run seeds
         is_global = getattr(sys.modules.get(value.__module__), value.__name__, None) is value
         return [value.__func__] if is_global and not _is_setting(value.__func__) else None
-    if callable(value) and not _is_setting(value) and not is_user_class(type(value)):
+    if callable(value) and not _is_setting(value) and not is_user_object(type(value)):
         attributes = getattr(value, "__dict__", {})
         if "__wrapped__" in attributes and not isinstance(value, type):
             return [attributes["__wrapped__"], list(attributes.get("registry", {}).values())]  # of singledispatch
@@ -351,7 +333,7 @@ def _list_entries(value: Any) -> dict[str, Any] | None:
     cls = type(value)
     if cls is dict and len(value) <= MAX_NAMED_ENTRIES and all(str(key).isidentifier() for key in value):
         return {f"[{key!r}]": entry for key, entry in value.items()}
-    is_plain = is_user_class(cls) and cls.__bases__ == (object,) and not hasattr(cls, "__slots__")
+    is_plain = is_user_object(cls) and cls.__bases__ == (object,) and not hasattr(cls, "__slots__")
     if is_plain or cls in (argparse.Namespace, SimpleNamespace):
         return {f".{name}": entry for name, entry in getattr(value, "__dict__", {}).items()} or None
     return None

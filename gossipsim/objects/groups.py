@@ -28,8 +28,6 @@ from gossipsim.introspection.references import (
     ReferenceGraph,
     Snapshot,
     find_objects,
-    is_library_code,
-    is_user_class,
     list_assigned_variables,
     list_referents,
     read_closure,
@@ -37,6 +35,7 @@ from gossipsim.introspection.references import (
 )
 from gossipsim.objects.handles import is_handle, works_across_forks
 from gossipsim.objects.replicas import list_model_parts
+from gossipsim.utils.user_code import is_user_file, is_user_object
 
 _LINKS = (tuple, types.FunctionType, types.MethodType, partial)
 """Types that lead to state, but have none."""
@@ -191,8 +190,8 @@ def _list_parts(model: nn.Module) -> list[Any]:
 
 def _is_searched(value: Any) -> bool:
     if inspect.isfunction(value):
-        return not is_library_code(value.__code__.co_filename)
-    is_known = isinstance(value, (*_LINKS, *_STATE)) or is_user_class(type(value))
+        return is_user_file(value.__code__.co_filename)
+    is_known = isinstance(value, (*_LINKS, *_STATE)) or is_user_object(type(value))
     return not isinstance(value, Dataset) and (is_known or is_scheduler(value))
 
 
@@ -214,7 +213,7 @@ def _find_reachable(member: Any, ends: Container[int]) -> dict[int, Any]:
 
 
 def _list_methods(cls: type, *, with_constructor: bool = False) -> list[Any]:
-    attributes = (item for base in cls.__mro__ if is_user_class(base) for item in vars(base).items())
+    attributes = (item for base in cls.__mro__ if is_user_object(base) for item in vars(base).items())
     methods = [(name, value) for name, value in attributes if inspect.isfunction(value)]
     return [method for name, method in methods if with_constructor or name != "__init__"]
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import importlib
 import os
 import sys
-import sysconfig
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -22,8 +21,7 @@ from types import ModuleType
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-_INSTALL_FOLDERS = {"site-packages", "dist-packages"}
-_LIBRARY_FOLDERS = Path(__file__).parents[1], Path(sysconfig.get_path("stdlib"))
+from gossipsim.utils.user_code import is_user_file
 
 
 class _Origin(NamedTuple):
@@ -70,7 +68,7 @@ class _ImportPath:
         folder_by_name = {name: folder for folder in reversed(self.folders) for name in _list_loaded_names(folder)}
         for name, folder in folder_by_name.items():
             location = _find_location(sys.modules[name])
-            if location is None or is_library(location) or location.parent.resolve() == Path(folder).resolve():
+            if location is None or not is_user_file(location) or location.parent.resolve() == Path(folder).resolve():
                 continue
             # The last folder is the working directory. Only files beside a configuration hide the caller's modules.
             if name in managed or folder != self.folders[-1]:
@@ -84,7 +82,7 @@ class _ImportPath:
         packages = {name: _managed[module].folder for name, module in _list_managed().items()}
         for name in names:
             location = None if "." in name else _find_location(sys.modules[name])
-            if location is not None and is_user_file(location, map(Path, _add_script_folder(self.folders))):
+            if location is not None and is_project_file(location, map(Path, _add_script_folder(self.folders))):
                 packages[name] = location.parent
         for name in names:
             module, folder = sys.modules[name], packages.get(name.partition(".")[0])
@@ -161,14 +159,9 @@ def _detect_edits(modules: Iterable[ModuleType]) -> bool:
     return bool(edited)
 
 
-def is_library(file: Path) -> bool:
-    """Whether a file belongs to an installed package, the standard library or gossipsim."""
-    return bool(_INSTALL_FOLDERS & set(file.parts)) or any(map(file.is_relative_to, _LIBRARY_FOLDERS))
-
-
-def is_user_file(file: Path, folders: Iterable[Path]) -> bool:
-    """Whether a file is the user's own source code."""
-    return not is_library(file) and any(map(file.is_relative_to, folders))
+def is_project_file(file: Path, folders: Iterable[Path]) -> bool:
+    """Whether a file of the user is below one of some folders."""
+    return is_user_file(file) and any(map(file.is_relative_to, folders))
 
 
 def _add_script_folder(folders: Sequence[str]) -> list[str]:

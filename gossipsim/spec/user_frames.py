@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import traceback
-from pathlib import Path
-from types import FrameType, TracebackType
+from types import TracebackType
 
-from gossipsim.spec.imports import is_library
+from gossipsim.utils.user_code import is_user_object
 
 
 def find_user_exception(error: BaseException | None) -> BaseException | None:
@@ -30,7 +28,7 @@ def select_user_frames(error: BaseException) -> TracebackType | None:
         entry = entry.tb_next
     selected = None
     for entry in reversed(entries):
-        if _is_user_frame(entry.tb_frame):
+        if is_user_object(entry.tb_frame):
             selected = TracebackType(selected, entry.tb_frame, entry.tb_lasti, entry.tb_lineno)
     return selected
 
@@ -59,9 +57,3 @@ class TracedMessage(str):
             place = "".join(traceback.format_exception_only(error.__cause__)[:-1])
             message.frames = join_frames(message.frames, place).strip("\n")
         return message
-
-
-def _is_user_frame(frame: FrameType) -> bool:
-    # Code without a file is generated or compiled by a library, unless it was typed into a notebook or a prompt.
-    file = frame.f_code.co_filename
-    return not is_library(Path(file)) if os.path.isfile(file) else frame.f_globals.get("__name__") == "__main__"

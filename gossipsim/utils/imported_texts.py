@@ -10,10 +10,10 @@ from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 
+from gossipsim.utils.user_code import is_user_file
+
 _ATTRIBUTE = "_gossipsim_text"
 """The attribute of a module's `__spec__` with its text. Each import and each reload makes a new spec."""
-
-_LIBRARY_FOLDERS = os.path.dirname(os.__file__) + os.sep, os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
 def keep_imported_texts() -> None:
@@ -45,7 +45,7 @@ def iter_loaded_files() -> Iterator[tuple[str, ModuleType, str]]:
     for name, module in list(sys.modules.items()):
         if issubclass(type(module), ModuleType):
             file = object.__getattribute__(module, "__dict__").get("__file__")  # getattr would load a lazy module
-            if isinstance(file, str) and os.path.isabs(file) and not _is_installed(file):
+            if isinstance(file, str) and os.path.isabs(file) and is_user_file(file):
                 yield name, module, file
 
 
@@ -53,7 +53,7 @@ class _TextFinder:
     """Finds the modules that Python's next finder would find, and reads their texts."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if path is not None and all(_is_installed(f"{folder}{os.sep}") for folder in path):
+        if path is not None and not any(map(is_user_file, path)):
             return None
         if (self, PathFinder) not in zip(sys.meta_path, sys.meta_path[1:], strict=False):
             return None  # a finder in between must get its turn
@@ -63,11 +63,6 @@ class _TextFinder:
 
 
 def _keep_text(spec: ModuleSpec | None) -> None:
-    if spec is not None and type(spec.loader) is SourceFileLoader and not _is_installed(spec.loader.path):
+    if spec is not None and type(spec.loader) is SourceFileLoader and is_user_file(spec.loader.path):
         with suppress(OSError):
             vars(spec)[_ATTRIBUTE] = spec.loader.get_data(spec.loader.path)
-
-
-def _is_installed(file: str) -> bool:
-    """Like :func:`gossipsim.spec.imports.is_library`, but fast enough for thousands of modules."""
-    return "site-packages" in file or "dist-packages" in file or file.startswith(_LIBRARY_FOLDERS)

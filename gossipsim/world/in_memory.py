@@ -13,9 +13,7 @@ import functools
 import inspect
 import math
 import os
-import site
 import sys
-import sysconfig
 import threading
 import traceback
 from collections import Counter
@@ -32,6 +30,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gossipsim.utils.streams import save_generators
+from gossipsim.utils.user_code import is_user_file
 from gossipsim.world.group_transport import GroupTransport
 from gossipsim.world.mailbox import Letter, Mailbox, receive_letter, send_letter
 from gossipsim.world.team import AsynchronousTeam, Progress
@@ -81,17 +80,15 @@ class ProcessState:
         self._gpus = torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else []  # type: ignore[no-untyped-call]
 
     def _is_own(self, name: str, module: ModuleType) -> bool:
-        """Whether a module is the user's Python code. An environment or this package may lie in the same folder."""
+        """Whether a module is Python code of the user in the folder of this rank."""
         attributes: dict[str, Any] = getattr(module, "__dict__", {})
         source: str | None = attributes.get("__file__")
         package = name.partition(".")[0]
         if source is None and package not in self._shared:  # a package without __init__.py
             source = next((f"{folder}/__init__.py" for folder in attributes.get("__path__", ())), None)
-        if not isinstance(source, str) or not source.endswith(".py") or package == "gossipsim":
+        if not isinstance(source, str) or not source.endswith(".py"):
             return False
-        path = Path(source).resolve()
-        libraries = [*site.getsitepackages(), site.getusersitepackages(), sysconfig.get_path("stdlib")]
-        return path.is_relative_to(self._folder) and not any(path.is_relative_to(Path(f).resolve()) for f in libraries)
+        return is_user_file(source) and Path(source).resolve().is_relative_to(self._folder)
 
 
 class Turns:
