@@ -22,7 +22,7 @@ from torch import Tensor
 from gossipsim.config import ConfigError
 from gossipsim.data.forms import PerNode
 from gossipsim.engines.functions import GENERATORS
-from gossipsim.introspection.python_code import CodeReport
+from gossipsim.introspection.python_code import read_code
 from gossipsim.objects.devices import FollowsDevice, find_misplaced
 from gossipsim.optim.constraints import ConstraintSet, OracleSet
 from gossipsim.optim.constraints.custom import as_constraint_set, takes_arguments, to_tensor_like
@@ -173,7 +173,7 @@ class Problem:
     def _needs_isolation(self) -> bool:
         """Forks take long beside a small problem. With a GPU, a backward pass here would prevent later ones."""
         oracles = [self.params.get("constraint"), self.params.get("regularizer")]
-        code = CodeReport([[objective.parts for objective in self._objectives], oracles])
+        code = read_code([[objective.parts for objective in self._objectives], oracles])
         has_generator = any(isinstance(value, GENERATORS) for value in code.objects.values())
         return bool(code.state or code.unknown or has_generator or count_gpus())
 

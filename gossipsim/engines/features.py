@@ -14,7 +14,7 @@ from gossipsim.engines.layout import RowLayout, list_trainable_parameters
 from gossipsim.engines.node import NodeConfig, has_train_eval_modes
 from gossipsim.engines.refusals import GLOBAL_HOOKS_REASON, Refusal
 from gossipsim.engines.support import STACKED, STACKED_ON_GPU, Feature, Support
-from gossipsim.introspection.python_code import CodeReport, is_built_in
+from gossipsim.introspection.python_code import CodeReport, is_built_in, read_code
 from gossipsim.introspection.structure import (
     ModelWatch,
     describe_structure,
@@ -64,14 +64,14 @@ class RunProfile:
         self, recipe: NodeConfig, task: Task | None = None, keys: Sequence[int] = (0, 1), *, on_gpu: bool = False
     ) -> None:
         self.recipe, self.features = recipe, dict(_describe_settings(recipe, on_gpu))
-        self.code, self.module_types, self.elementwise = CodeReport(()), set[type](), False
+        self.code, self.module_types, self.elementwise = CodeReport(), set[type](), False
         self._structure: Hashable = None
         self._stacking = STACKED_ON_GPU if on_gpu else STACKED
         if recipe.privacy is not None or Feature.PLAIN_LOOP in self.features:
             return
         model = recipe.initial_model(0)
         buffers = (name for module in model.modules() for name in get_buffer_slots(module))
-        self.code = CodeReport([model, Problem(task).regularizer], buffers)
+        self.code = read_code([model, Problem(task).regularizer], buffers)
         self.layout = RowLayout(model)
         self.module_types = set(map(type, model.modules()))
         self._structure = describe_structure(model), self.code.describe_variables()
@@ -79,7 +79,7 @@ class RunProfile:
         self._add_optimizer(model)
         self._add_features(_describe_model_code(self.code))
         self._add_features(_describe_shared_code(recipe, task))
-        self.code.release_objects()
+        self.code.objects.clear()  # they can be large
 
     def find_refusal(self, support: Support) -> Refusal | None:
         """Why an engine does not support these features, or None."""
@@ -212,7 +212,7 @@ def _describe_model_code(code: CodeReport) -> DescribedFeatures:
 
 
 def _describe_shared_code(recipe: NodeConfig, task: Task | None) -> DescribedFeatures:
-    loss = CodeReport([recipe.loss or Problem(task).loss_fn])
+    loss = read_code([recipe.loss or Problem(task).loss_fn])
     for _, description in _describe_modules(value for value in loss.objects.values() if isinstance(value, nn.Module)):
         yield Feature.LOSS_HOOKS, description
     if loss.autograd_function or loss.checkpoints:
@@ -222,7 +222,7 @@ def _describe_shared_code(recipe: NodeConfig, task: Task | None) -> DescribedFea
     if loss.unknown:
         yield Feature.UNKNOWN_LOSS_CODE, f"the loss {loss.unknown}"
     steps = Augmentation.of(recipe.augment).steps
-    if state := CodeReport(getattr(step, "with_targets", step) for step in steps).state:
+    if state := read_code(getattr(step, "with_targets", step) for step in steps).state:
         yield Feature.SHARED_STATE, f"the augmentation {state}"
 
 
@@ -247,7 +247,7 @@ def _find_unshareable_reason(recipe: NodeConfig, optimizer: torch.optim.Optimize
     if recipe.init == "independent" and (not is_elementwise(optimizer) or _depends_on_node(recipe, optimizer)):
         return f"{name} may depend on the initial parameters of a node"
     if scheduler is not None:
-        code = CodeReport([scheduler.step, getattr(scheduler, "get_lr", None)])
+        code = read_code([scheduler.step, getattr(scheduler, "get_lr", None)])
         holds_model = any(isinstance(value, nn.Module | nn.Parameter) for value in code.objects.values())
         if holds_model or code.custom_names & {"params", "state", "add_param_group"}:
             return f"{type(scheduler).__name__} uses the parameters or the optimizer state of a node"

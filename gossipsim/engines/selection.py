@@ -66,7 +66,7 @@ from gossipsim.engines.stacked.engine import (
 )
 from gossipsim.engines.supervisor import Choice, EngineSupervisor
 from gossipsim.engines.trials import try_stacked_forward_pass, try_stacking, try_steps
-from gossipsim.introspection.python_code import CodeReport
+from gossipsim.introspection.python_code import read_code
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.tasks.task import Task
@@ -186,7 +186,7 @@ def _plan_functions(request: Request) -> Plan | Refusal:
         return NOT_APPLICABLE
     if request.context is not None and not has_own_samples(request.context, task):
         return NOT_APPLICABLE
-    code = CodeReport(objective.parts for objective in task.objectives)
+    code = read_code(objective.parts for objective in task.objectives)
     if refusal := find_function_refusal(request.recipe, code):
         return Plan(LoopEngine, "loop", refusal.reason)
     make = partial(FunctionEngine, shares_backward=code.unknown is None and code.autograd_function is None)

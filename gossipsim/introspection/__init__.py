@@ -6,6 +6,7 @@ pyproject.toml therefore list the packages that may import this one, and keep `d
     bytecode         what the instructions of a function do
     references       takes functions, methods, partials and closures apart, for all other modules
     python_code      the verdict on the purity of a model, a loss or a scheduler
+    forward_pass     whether a trace of a model's forward pass is complete
     structure        compares and watches the layers and settings of models
     identity         digests of objects, for the keys of runs; frozen
     own_code         digests of the user's modules as they were imported, for the keys of runs; frozen

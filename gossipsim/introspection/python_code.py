@@ -1,9 +1,9 @@
 """Reads the Python code of models, losses and schedulers, without running it.
 
-A trial shows what code does now. Only its text shows that it counts its calls, and may do something else later. The
-reader follows the names that a function uses to other functions and objects. It does not enter PyTorch.
+A trial shows what code does now. Only its text shows that it counts its calls, and may do something else later.
+:func:`read_code` follows the names that a function uses to other functions and objects. It does not enter PyTorch.
 
-:class:`CodeReport` is the verdict on purity. It has three grades, and engines differ in those that they accept:
+Its :class:`CodeReport` has three grades, and engines differ in those that they accept:
 
     state          the code changes objects that outlive a call, so nodes cannot share it
     unknown        it calls something that is not known to be free of effects
@@ -16,41 +16,38 @@ import builtins
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from types import BuiltinFunctionType, FunctionType, ModuleType
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 from gossipsim.introspection.bytecode import Action, Operation, list_operations
-from gossipsim.introspection.references import list_call_parts, list_defaults, read_closure
+from gossipsim.introspection.forward_pass import TRACEABLE_BUILTINS, check_forward
+from gossipsim.introspection.references import CONTAINERS, list_call_parts, list_defaults, read_closure
 from gossipsim.utils.torch_private import get_buffer_slots
+from gossipsim.utils.user_code import is_user_file
 
 CONSTANT_TYPES = (type(None), int, float, complex, str, bytes, torch.dtype, torch.device, np.generic)
-CONTAINER_TYPES = (list, dict, set, deque)
+"""Values that cannot change, and lead to no code."""
 
 PURE_PACKAGES = frozenset(
     {"torch", "numpy", "math", "operator", "_operator", "functools", "_functools", "itertools", "typing", "collections"}
 )
-TRACEABLE_BUILTINS = frozenset(
-    {"len", "range", "zip", "enumerate", "reversed", "super", "isinstance", "int", "tuple"}
-    | {"AssertionError", "NotImplementedError", "RuntimeError", "TypeError", "ValueError"}
-)
-"""The builtins that a compiled forward pass may use. The last bits of stored results depend on this set."""
+"""Packages whose functions change only their arguments, so their code is not read. Random draws are found by name."""
 
 PURE_BUILTINS = (
     TRACEABLE_BUILTINS
     | {"abs", "all", "any", "callable", "divmod", "getattr", "hasattr", "issubclass", "iter"}
     | {"max", "min", "next", "pow", "repr", "round", "sorted", "sum"}
 )
+"""The builtins without effects. Others, such as `print` or `open`, must run once per node."""
 
-UNTRACEABLE_ACTIONS = {
-    **dict.fromkeys((Action.SET_ATTRIBUTE, Action.SET_VARIABLE, Action.SET_CELL), "an assignment to a shared variable"),
-    Action.SET_ITEM: "an assignment to an item",
-    Action.IMPORT: "an import",
-}
-"""The actions by which a forward pass may do more than compute its output."""
+GLOBAL_STATE_NAMES = ("random", "manual_seed", "fork_rng", "autocast", "register_hook")
+"""Members of pure packages that do have a hidden state: a generator, the precision, or the hooks of a tensor."""
 
 IMPLICIT_METHODS = ("forward", "__call__", "__getattr__", "__getitem__", "__iter__", "__enter__", "__exit__")
 """Methods that run although no code names them."""
@@ -59,6 +56,7 @@ MUTATING_METHODS = frozenset(
     {"append", "appendleft", "extend", "insert", "add", "update", "setdefault"}
     | {"pop", "popleft", "popitem", "remove", "discard", "clear", "reverse", "rotate"}
 )
+"""Methods that change a container. Those that change a tensor end with an underscore."""
 
 IGNORED_ATTRIBUTES = frozenset({"_replica", "_initial_norm"})
 """Attributes that this package gives to models, and that no forward pass reads."""
@@ -86,12 +84,9 @@ def is_built_in(value: object) -> bool:
     return get_package(value) in ("torch", "gossipsim") and (wrapped is None or is_built_in(wrapped))
 
 
+@dataclass(eq=False)
 class CodeReport:
-    """Properties of all code that calls of some objects can reach.
-
-    Args:
-        roots: Modules, functions or other callables.
-        buffers: Names of attributes that may change, because engines keep track of them.
+    """Properties of all code that calls of some objects can reach. Each text names the first finding of its kind.
 
     Attributes:
         state: How the code changes Python objects that outlive a call, or None.
@@ -102,60 +97,96 @@ class CodeReport:
         checkpoints: Whether it uses activation checkpointing.
         objects: The objects that it can reach, by their id.
         custom_names: The attributes and strings in code that is not built in.
+        variables: Name, getter and value of each global, enclosing and class variable that it reads as a constant.
     """
 
-    def __init__(self, roots: Iterable[object], buffers: Iterable[str] = ()) -> None:
-        self.state: str | None = None
-        self.unknown: str | None = None
-        self.untraceable: str | None = None
-        self.raises = False
-        self.autograd_function: str | None = None
-        self.checkpoints = False
-        self.objects: dict[int, object] = {}
-        self.custom_names: set[str] = set()
-        self._buffers, self._names, self._function_count = set(buffers), set(IMPLICIT_METHODS), 0
-        self._owners: list[tuple[object, set[str]]] = []
-        self._mutations: list[tuple[str, FunctionType, bool]] = []
-        self._variables: list[tuple[str, Callable[[], object], object]] = []
-        pending = deque(roots)
-        for model in (root for root in pending if isinstance(root, nn.Module)):
-            self.untraceable = self.untraceable or next(filter(None, map(self._check_forward, model.modules())), None)
-        while pending:
-            while pending:
-                value = pending.popleft()
-                if not isinstance(value, CONSTANT_TYPES) and id(value) not in self.objects:
-                    self.objects[id(value)] = value
-                    pending.extend(self._visit_value(value))
-            pending.extend(self._read_attributes())
-        self._check_mutations()
-
-    def release_objects(self) -> None:
-        """Drops the references to the examined objects, which can be large."""
-        self.objects, self._owners, self._mutations = {}, [], []
+    state: str | None = None
+    unknown: str | None = None
+    untraceable: str | None = None
+    raises: bool = False
+    autograd_function: str | None = None
+    checkpoints: bool = False
+    objects: dict[int, object] = field(default_factory=dict)
+    custom_names: set[str] = field(default_factory=set)
+    variables: list[tuple[str, Callable[[], object], object]] = field(default_factory=list)
 
     def describe_variables(self) -> tuple[str, ...]:
-        """The values of the global, enclosing and class variables that the code reads as constants."""
-        return tuple(repr(value) for _, _, value in self._variables)
+        """The values of the variables when the code was read."""
+        return tuple(repr(value) for _, _, value in self.variables)
 
     def find_changed_variable(self) -> str | None:
-        """The name of one of these variables that has another value by now, or None."""
-        for name, read, value in self._variables:
+        """The name of a variable that has another value by now, or None."""
+        for name, read, value in self.variables:
             if (current := read()) is not value and repr(current) != repr(value):
                 return name
         return None
 
+
+def read_code(roots: Iterable[object], buffers: Iterable[str] = ()) -> CodeReport:
+    """The report on some modules, functions or other callables.
+
+    Args:
+        buffers: Names of attributes that may change, because engines keep track of them.
+    """
+    roots = list(roots)
+    report = _CodeReader(buffers).read(roots)
+    for model in roots:
+        if isinstance(model, nn.Module):
+            for obstacle, raises in map(check_forward, model.modules()):
+                report.untraceable = report.untraceable or obstacle
+                report.raises |= raises
+    return report
+
+
+class _Mutation(NamedTuple):
+    """A call such as `x.append(...)`. Bytecode shows the method, but not the object."""
+
+    method: str
+    function: FunctionType
+    on_local: bool
+
+
+class _CodeReader:
+    """Fills one report.
+
+    Bytecode does not show the owner of an attribute. So every name that any function uses is looked up on every object
+    that has been reached, until neither adds anything.
+    """
+
+    def __init__(self, buffers: Iterable[str]) -> None:
+        self._report = CodeReport()
+        self._buffers = set(buffers)
+        self._names = set(IMPLICIT_METHODS)
+        self._owners: list[tuple[object, set[str]]] = []  # each with the names that have been looked up on it
+        self._mutations: list[_Mutation] = []
+        self._function_count = 0
+
+    def read(self, roots: Iterable[object]) -> CodeReport:
+        objects = self._report.objects
+        pending = deque(roots)
+        while pending:
+            value = pending.popleft()
+            if not isinstance(value, CONSTANT_TYPES) and id(value) not in objects:
+                objects[id(value)] = value
+                pending.extend(self._visit_value(value))
+            if not pending:
+                pending.extend(self._read_attributes())
+        self._check_mutations()
+        return self._report
+
+    # Following names. Each method examines a value, and returns those that it leads to.
+
     def _visit_value(self, value: object) -> Iterable[object]:
-        """Examines a value, and returns those that it leads to."""
         if isinstance(value, FunctionType):
             return self._visit_function(value)
-        if isinstance(value, (*CONTAINER_TYPES, tuple)):
+        if isinstance(value, (*CONTAINERS, tuple)):
             return value.values() if isinstance(value, dict) else value
         if (parts := list_call_parts(value)) is not None:
             return parts
         if isinstance(value, Iterator | torch.Generator):
-            self.state = self.state or f"advances a {type(value).__name__} object"
+            self._report.state = self._report.state or f"advances a {type(value).__name__} object"
         elif isinstance(value, type) and issubclass(value, torch.autograd.Function):
-            self.autograd_function = value.__name__
+            self._report.autograd_function = value.__name__
         elif not isinstance(value, Tensor | np.ndarray | torch.optim.Optimizer):
             return self._visit_object(value)
         return ()
@@ -163,19 +194,19 @@ class CodeReport:
     def _visit_object(self, value: object) -> Iterator[object]:
         package = get_package(value)
         if "random" in _get_module_name(value).split(".") and package != "torch":
-            self.unknown = self.unknown or "uses numpy.random or random"
+            self._record_unknown("uses numpy.random or random")
         elif isinstance(value, BuiltinFunctionType):
             if not isinstance(value.__self__, ModuleType):
                 yield value.__self__
             if package not in PURE_PACKAGES and not (package == "builtins" and value.__name__ in PURE_BUILTINS):
-                self.unknown = self.unknown or f"calls {value.__name__}"
+                self._record_unknown(f"calls {value.__name__}")
         elif not isinstance(value, type | ModuleType):
             self._owners.append((value, set()))
             yield type(value)
             if isinstance(value, nn.Module):
                 yield from value.children()
                 yield from (buffer for name, buffer in get_buffer_slots(value).items() if name not in self._buffers)
-            if package == "torch":
+            if package == "torch":  # its code is not read, so no name leads to these
                 yield from _list_callbacks(value)
         elif package not in PURE_PACKAGES and package != "builtins":
             self._owners.append((value, set()))
@@ -196,13 +227,13 @@ class CodeReport:
     def _visit_function(self, function: FunctionType) -> Iterator[object]:
         package = get_package(function)
         yield getattr(function, "__wrapped__", None)
-        if package == "gossipsim":
+        if package == "gossipsim":  # our code is pure, but it calls methods and functions of the user
             self._names.update(function.__code__.co_names)
             yield from filter(callable, read_closure(function).values())
         elif package not in PURE_PACKAGES:
             self._function_count += 1
             if package in sys.stdlib_module_names or self._function_count > MAX_FUNCTIONS:
-                self.unknown = self.unknown or f"calls {package}.{function.__qualname__}"
+                self._record_unknown(f"calls {package}.{function.__qualname__}")
                 return
             yield from list_defaults(function)
             for operation in list_operations(function.__code__):
@@ -226,75 +257,63 @@ class CodeReport:
     def _watch_variable(self, name: str, read: Callable[[], object]) -> object:
         value = read()
         if isinstance(value, (*CONSTANT_TYPES, tuple)):
-            self._variables.append((name, read, value))
+            self._report.variables.append((name, read, value))
         return value
+
+    # Judging what the code does
 
     def _check_operation(self, function: FunctionType, operation: Operation) -> None:
         action, name, on_local = operation
         if action is Action.SET_VARIABLE or (action is Action.SET_ATTRIBUTE and name not in self._buffers):
             self._record_state_change(function, f"assigns to {name}")
         elif action in (Action.SET_ITEM, Action.DELETE_ITEM):
-            self._mutations.append(("__setitem__", function, False))
+            self._mutations.append(_Mutation("__setitem__", function, on_local=False))
         elif action is Action.IMPORT and name.partition(".")[0] not in ("torch", "math"):
-            self.unknown = self.unknown or f"imports {name}"
-        elif action in (Action.READ_ATTRIBUTE, Action.READ_TEXT):
+            self._record_unknown(f"imports {name}")
+        elif action in (Action.READ_ATTRIBUTE, Action.READ_TEXT):  # a text may be the argument of `getattr`
             self._names.add(name)
-            self.custom_names.add(name)
-            if action is Action.READ_TEXT:
-                return
-            if name in MUTATING_METHODS or (name.endswith("_") and not name.endswith("__")):
-                self._mutations.append((name, function, on_local))
-            elif name in ("checkpoint", "checkpoint_sequential"):
-                self._record_checkpointing(function)
-            elif name in ("random", "manual_seed", "fork_rng", "autocast", "register_hook"):
-                self.unknown = self.unknown or f"uses {name}"
+            self._report.custom_names.add(name)
+            if action is Action.READ_ATTRIBUTE:
+                self._check_attribute(function, name, on_local=on_local)
 
-    def _check_forward(self, module: nn.Module) -> str | None:
-        """What the forward pass of one module does that a trace would miss, or None.
-
-        Only the names in this module's own methods count: an attribute that no forward pass reads may hold anything.
-        """
-        names = ["forward", "__call__"]
-        for name in names:  # grows during the loop
-            if not _is_inert(vars(module).get(name)):
-                return f"uses self.{name}"
-            for method in (vars(cls).get(name) for cls in type(module).__mro__):
-                if _is_inert(method):
-                    continue
-                if not isinstance(method, FunctionType):
-                    return f"uses self.{name}"
-                if (obstacle := _find_untraceable_operation(method)) is not None:
-                    return obstacle
-                operations = list_operations(method.__code__)
-                names += sorted({step.name for step in operations if step.action is Action.READ_ATTRIBUTE} - set(names))
-                self.raises |= any(step.action is Action.RAISE for step in operations)
-        return None
+    def _check_attribute(self, function: FunctionType, name: str, *, on_local: bool) -> None:
+        is_in_place = name.endswith("_") and not name.endswith("__")
+        if is_in_place or name in MUTATING_METHODS:
+            self._mutations.append(_Mutation(name, function, on_local))
+        elif name in ("checkpoint", "checkpoint_sequential"):
+            self._record_checkpointing(function)
+        elif name in GLOBAL_STATE_NAMES:
+            self._record_unknown(f"uses {name}")
 
     def _check_mutations(self) -> None:
         """Looks for lasting objects that the mutating methods in the code apply to."""
-        by_type = {type(value): value for value in self.objects.values()}  # a library reaches thousands of objects
-        candidates = [value for value in by_type.values() if isinstance(value, (*CONTAINER_TYPES, Tensor, np.ndarray))]
+        by_type = {type(value): value for value in self._report.objects.values()}  # a library reaches thousands
         for method, function, on_local in dict.fromkeys(self._mutations):
-            mutable = CONTAINER_TYPES if method in MUTATING_METHODS else (*CONTAINER_TYPES, Tensor, np.ndarray)
-            for value in candidates:
-                if isinstance(value, mutable) and hasattr(value, method):
-                    change = f"may change a {type(value).__name__} with {method}"
-                    if on_local or (method == "__setitem__" and not isinstance(value, CONTAINER_TYPES)):
-                        self.unknown = self.unknown or change  # usually a temporary object
-                    else:
-                        self._record_state_change(function, change)
+            mutable = CONTAINERS if method in MUTATING_METHODS else (*CONTAINERS, Tensor, np.ndarray)
+            for value in by_type.values():
+                if not isinstance(value, mutable) or not hasattr(value, method):
+                    continue
+                change = f"may change a {type(value).__name__} with {method}"
+                if on_local or (method == "__setitem__" and not isinstance(value, CONTAINERS)):
+                    self._record_unknown(change)  # usually a temporary object
+                else:
+                    self._record_state_change(function, change)
+
+    def _record_unknown(self, finding: str) -> None:
+        self._report.unknown = self._report.unknown or finding
 
     def _record_state_change(self, function: FunctionType, change: str) -> None:
-        if _is_installed(function):
-            self.unknown = self.unknown or f"{change} in {function.__name__}"
-        else:
-            self.state = self.state or f"{change} in {function.__name__}"
+        finding = f"{change} in {function.__name__}"
+        if is_user_file(function.__code__.co_filename):
+            self._report.state = self._report.state or finding
+        else:  # a library has caches and unused branches, so its text proves little
+            self._record_unknown(finding)
 
     def _record_checkpointing(self, function: FunctionType) -> None:
-        if _is_installed(function):
-            self.unknown = self.unknown or "may use activation checkpointing"
+        if is_user_file(function.__code__.co_filename):
+            self._report.checkpoints = True
         else:
-            self.checkpoints = True
+            self._record_unknown("may use activation checkpointing")
 
 
 def _list_callbacks(instance: object) -> Iterator[object]:
@@ -305,32 +324,3 @@ def _list_callbacks(instance: object) -> Iterator[object]:
                 yield from (entry.step, entry.get_lr)
             elif callable(entry) and name not in IGNORED_ATTRIBUTES:
                 yield entry
-
-
-def _is_installed(function: FunctionType) -> bool:
-    """Whether it belongs to a library. Those have caches and unused branches, so their text proves little."""
-    return "-packages" in function.__code__.co_filename
-
-
-def _find_untraceable_operation(function: FunctionType) -> str | None:
-    """The first effect of a method of a forward pass, or the first variable in it that is more than PyTorch."""
-    closure = read_closure(function)
-    for action, name, _ in list_operations(function.__code__):
-        if action in UNTRACEABLE_ACTIONS:
-            return f"has {UNTRACEABLE_ACTIONS[action]}"
-        if action is Action.READ_VARIABLE:
-            scope = closure if name in closure else function.__globals__
-            is_traceable = _is_inert(scope[name]) if name in scope else name in TRACEABLE_BUILTINS
-            if not is_traceable:
-                return f"uses {name}"
-    return None
-
-
-def _is_inert(value: object) -> bool:
-    """Whether a value is a constant, a class of modules, or part of PyTorch, whose functions a trace sees."""
-    if value is None or isinstance(value, int | float | str | tuple | torch.device | torch.dtype):
-        return True
-    if isinstance(value, type) and issubclass(value, nn.Module):
-        return True
-    origin = value.__name__ if isinstance(value, ModuleType) else getattr(value, "__module__", None)
-    return str(origin).partition(".")[0] in ("torch", "math")
