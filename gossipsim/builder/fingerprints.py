@@ -69,7 +69,8 @@ from gossipsim.world.isolation import call_isolated
 Fingerprint = dict[str, Any]
 """The "digests", the "objects", "platform" and "witness", and the numbers "loss" and "outputs"; or an "error".
 
-Without code of the user it has only the digest of a chat template. In run.json it may also list "corrections"."""
+Without code of the user it has only the digest of a chat template. In run.json it may also list "corrections",
+and the "deviations" of :mod:`gossipsim.execution.replay`."""
 
 STRUCTURE, FROZEN = "module structure", "frozen weights"
 TEMPLATE = "chat template"
@@ -102,8 +103,8 @@ def _try_or_recall(plan: Plan, runs: Sequence[RunSpec]) -> dict[RunSpec, Fingerp
     """
     if not runs:
         return {}
-    by_parts = group_by([*plan.first_stage.runs, *plan.runs], _describe_user_parts)
-    witnesses = {run: by_parts[_describe_user_parts(run)][0].key for run in runs}
+    by_parts = group_by([*plan.first_stage.runs, *plan.runs], describe_user_parts)
+    witnesses = {run: by_parts[describe_user_parts(run)][0].key for run in runs}
     stored = _read_fingerprints(plan, [run for run in runs if run.key != witnesses[run]])
     with explain_wait("taking trial steps with your code, to recognize stored runs"):
         fingerprints = try_runs([run for run in runs if run not in stored])
@@ -116,7 +117,8 @@ def _try_or_recall(plan: Plan, runs: Sequence[RunSpec]) -> dict[RunSpec, Fingerp
     return {run: fingerprints[run] | {"witness": digests[witnesses[run]]} for run in runs}
 
 
-def _describe_user_parts(run: RunSpec) -> str:
+def describe_user_parts(run: RunSpec) -> str:
+    """A text that is equal for runs with the same task, model, and other parts of the user."""
     parts = [run.deciding[name] for name in ("optimizer", "trainer", "strategy", "partition", "network")]
     return cache_key([run.deciding["task"], run.deciding["model"], *filter(has_user_code, parts)])
 
@@ -135,7 +137,7 @@ def _read_fingerprints(plan: Plan, runs: Sequence[RunSpec]) -> dict[RunSpec, Fin
             if stored is None or stored.key != run.key or not (stored.directory / INPUTS).exists():
                 continue
             fingerprint = stored.fingerprint or {}
-            is_comparable = "witness" in fingerprint and fingerprint.get("platform") == _digest_platform()
+            is_comparable = "witness" in fingerprint and fingerprint.get("platform") == digest_platform()
             if is_comparable and not explain_changed_inputs(run, stored.directory):
                 fingerprints[run] = fingerprint
     return fingerprints
@@ -213,7 +215,7 @@ def find_model_change(model: nn.Module, input_shape: Any, stored: Fingerprint) -
     """What distinguishes a new initial model from that of a run, apart from the values that the run has stored."""
     if "digests" not in stored:
         return None
-    digests = _describe_model(model) if stored["platform"] == _digest_platform() else {}
+    digests = _describe_model(model) if stored["platform"] == digest_platform() else {}
     for name, digest in digests.items():
         if stored["digests"][name] != digest:
             return name
@@ -265,7 +267,7 @@ def _describe_start(objects: RunObjects, facts: Facts, node_config: NodeConfig) 
     if (trace := facts.schedule) is not None:  # the name differs for a longer run, which may continue this one
         digests[f"learning rates of {trace.steps} steps"] = _compute_digest(np.array(trace.rates))
     portable = _digest_objects(run, digests)
-    return {"platform": _digest_platform(), "digests": digests, "objects": portable, "outputs": outputs, "loss": []}
+    return {"platform": digest_platform(), "digests": digests, "objects": portable, "outputs": outputs, "loss": []}
 
 
 def _digest_objects(run: RunSpec, digests: Mapping[str, str]) -> dict[str, str]:
@@ -471,7 +473,7 @@ def _compute_digest(*values: object) -> str:
 
 
 @cache
-def _digest_platform() -> str:
+def digest_platform() -> str:
     """A digest of what determines the last bits of results: the processor, and the versions of the libraries."""
     file = Path("/proc/cpuinfo")
     lines = file.read_text().splitlines() if file.exists() else []

@@ -20,10 +20,10 @@ from typing import Any
 from gossipsim.builder.fingerprints import Fingerprint
 from gossipsim.builder.inputs import has_changed_values
 from gossipsim.builder.probe import depends_on_length, probe
-from gossipsim.compat.revisions import LENGTH_PARAMS, Changes, examine_stored_runs, explain_mismatch
+from gossipsim.compat.revisions import LENGTH_PARAMS, Changes, examine_stored_runs
 from gossipsim.config import Plan, RunSpec
 from gossipsim.config.runs import hash_json
-from gossipsim.execution.reuse import define_metrics
+from gossipsim.execution.reuse import define_metrics, explain_refusal
 from gossipsim.results import RESULT_STATES, read_json, replace_atomically, run_to_experiment
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
 from gossipsim.results.files import INPUTS
@@ -58,7 +58,7 @@ class ShorterRuns:
             if not candidates:
                 self.refused['eval_every "auto" evaluates the shorter runs at other steps'] += 1
                 return ()
-        reasons = [explain_mismatch(run, fingerprint, changes, shorter) for shorter in candidates]
+        reasons = [explain_refusal(run, fingerprint, changes, shorter) for shorter in candidates]
         if reasons and all(reasons):
             self.refused[str(reasons[0])] += 1
             return ()

@@ -23,6 +23,7 @@ from gossipsim.execution.continuation import ShorterRuns, find_shorter_elsewhere
 from gossipsim.execution.copies import copy_result, read_origin
 from gossipsim.execution.environment import describe_commit, describe_environment, find_script
 from gossipsim.execution.newest import find_newest, find_replaced
+from gossipsim.execution.replay import OTHER_OUTCOME, explain_replay, trust_result
 from gossipsim.execution.reuse import find_matches
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.results import (
@@ -183,6 +184,7 @@ class Experiment:
                 source = run_to_experiment(stored.directory)
                 with _as_config_error(), wrap_write_errors(entry.directory):
                     copy_result(stored, entry.directory, entry.description, entry.fingerprint, read_origin(source))
+                trust_result(entry.directory)
                 self.taken[source] += 1
         return [entry for entry in pending if entry.run not in newest]
 
@@ -196,7 +198,8 @@ class Experiment:
         """Moves away the results that no run of the plan would overwrite, but that must not count. Returns warnings.
 
         These are other seeds of the plan's cells with other inputs, which would be averaged with the new runs, and runs
-        of an earlier version of its code, which would keep the name of the method.
+        of an earlier version of its code, which would keep the name of the method. Results that a replay has refuted
+        leave too: after an interruption, a new run would be their witness.
 
         Args:
             replaced: Whether those of :meth:`list_replaced` are among them, to be taken again.
@@ -206,8 +209,12 @@ class Experiment:
         others = [stored for stored in self._assignment.others if stored.status in RESULT_STATES]
         by_cell = {digest_cell(run.deciding): run for run in self.plan.runs} if others else {}
         for stored in others:
-            if stored.cell in by_cell and (reason := explain_changed_inputs(by_cell[stored.cell], stored.directory)):
+            if (run := by_cell.get(stored.cell)) is None:
+                continue
+            fingerprint = self.plan.fingerprints.get(run.key)
+            if reason := explain_changed_inputs(run, stored.directory) or explain_replay(run, fingerprint, stored):
                 stale[stored.directory] = reason
+        stale |= {entry.directory: OTHER_OUTCOME for entry in self.entries if entry.explain_mismatch() == OTHER_OUTCOME}
         with _as_config_error(), wrap_write_errors(self.directory):
             if stale:
                 remove_derived_files(self.directory)

@@ -424,7 +424,7 @@ def _load_finished(plan: Plan, options: Options, warnings: _WarningReporter, con
     if directory is None:
         return None
     if not plan.has_next_stage:
-        _print_reuse({directory: len(plan.runs)}, len(plan.runs), options)
+        _print_reuse({directory: len(plan.runs)}, len(plan.runs), plan, options)
     try:
         mark_as_last_used(directory)
     except CannotWrite as error:
@@ -439,12 +439,14 @@ def _load_finished(plan: Plan, options: Options, warnings: _WarningReporter, con
     return replace(results, report=_make_report(results, console, full=options.report, plots=options.plots))
 
 
-def _print_reuse(counts: Mapping[Path, int], total: int, options: Options) -> None:
+def _print_reuse(counts: Mapping[Path, int], total: int, plan: Plan, options: Options) -> None:
     """Says how many runs are not trained, even in a call that prints no progress."""
     sources = ", ".join(map(str, counts))
     untracked = ", which are not tracked" if options.track else ""
-    text = f"reusing {sum(counts.values())} of {total} runs: results of {sources}{untracked}; new=True trains again"
-    print_plain(make_console(), text)
+    text = f"reusing {sum(counts.values())} of {total} runs: results of {sources}{untracked}"
+    if any(run.trainer["params"].get("callbacks") for run in plan.runs):
+        text += "; their callbacks were not called"
+    print_plain(make_console(), f"{text}; new=True trains again")
 
 
 def _launch_with_torchrun(
@@ -555,7 +557,7 @@ def _prepare_runs(experiment: Experiment, options: Options, warnings: _WarningRe
     if options.reuse:
         pending = experiment.add_shorter_runs(experiment.take_results(pending))
         if experiment.taken:
-            _print_reuse(experiment.taken, experiment.taken.total() + len(pending), options)
+            _print_reuse(experiment.taken, experiment.taken.total() + len(pending), experiment.plan, options)
     return pending
 
 

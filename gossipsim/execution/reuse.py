@@ -8,10 +8,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from gossipsim.builder.fingerprints import take_fingerprints
+from gossipsim.builder.fingerprints import Fingerprint, take_fingerprints
 from gossipsim.compat.keys import find_digest_form
-from gossipsim.compat.revisions import examine_stored_runs, explain_mismatch
+from gossipsim.compat.revisions import Changes, examine_stored_runs, explain_mismatch
 from gossipsim.config import Plan, RunSpec
+from gossipsim.execution.replay import explain_replay
 from gossipsim.results import RESULT_STATES, Results, find_changed_files, read_json
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
 from gossipsim.trainers.model_metrics import select_model_metrics
@@ -34,6 +35,13 @@ class Match:
         return self.mismatch is None and not find_changed_files(stored.directory, stored.key, stored.status)
 
 
+def explain_refusal(
+    run: RunSpec, fingerprint: Fingerprint | None, changes: Changes | None, stored: StoredRun
+) -> str | None:
+    """Why a stored run cannot stand for a current one; None if it can. The replay costs most, so it comes last."""
+    return explain_mismatch(run, fingerprint, changes, stored) or explain_replay(run, fingerprint, stored)
+
+
 def find_matches(plan: Plan, runs: Iterable[RunSpec], experiment: Path) -> dict[RunSpec, Match]:
     """The results that an experiment has for some runs of a plan. The files of its other runs are not read."""
     directories = read_run_directories(experiment)
@@ -47,7 +55,7 @@ def find_matches(plan: Plan, runs: Iterable[RunSpec], experiment: Path) -> dict[
     take_fingerprints(met)
     examine_stored_runs(met, [stored for _, stored in candidates.values()])
     return {
-        run: Match(stored, explain_mismatch(form, plan.fingerprints.get(form.key), plan.changes.get(form.key), stored))
+        run: Match(stored, explain_refusal(form, plan.fingerprints.get(form.key), plan.changes.get(form.key), stored))
         for run, (form, stored) in candidates.items()
     }
 

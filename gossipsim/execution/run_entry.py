@@ -11,12 +11,13 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from gossipsim.builder.fingerprints import Fingerprint
+from gossipsim.builder.fingerprints import Fingerprint, digest_platform
 from gossipsim.builder.inspection import has_user_code
-from gossipsim.compat.revisions import REVISION, Changes, explain_mismatch
+from gossipsim.compat.revisions import REVISION, Changes
 from gossipsim.config import RunSpec
 from gossipsim.execution.newest import date_result
-from gossipsim.execution.reuse import define_metrics
+from gossipsim.execution.replay import digest_source, trust_result
+from gossipsim.execution.reuse import define_metrics, explain_refusal
 from gossipsim.results import (
     LABELS,
     MANIFEST,
@@ -104,12 +105,13 @@ class RunEntry:
     def explain_mismatch(self) -> str | None:
         """Why the result or the checkpoints do not belong to what the code builds now; None if they do."""
         is_checked = self.fingerprint is not None or self.changes is not None or (self.directory / INPUTS).exists()
+        is_checked = is_checked or self._read_record().get("source") not in (None, digest_source())
         if not is_checked or not self._has_progress():
             return None
         stored = read_stored_run(self.directory)
         if stored is None:
             return "its run.json is damaged"
-        return explain_mismatch(self.run, self.fingerprint, self.changes, stored)
+        return explain_refusal(self.run, self.fingerprint, self.changes, stored)
 
     def is_unverified(self) -> bool:
         """Whether a result or a checkpoint of the user's code is used, although it has no record of its inputs."""
@@ -181,6 +183,7 @@ class RunEntry:
         if status in RESULT_STATES:
             durable = not is_brief(self.directory)
             write_manifest(self.directory, self.run.key, status, durable=durable)
+            trust_result(self.directory)
         error = None
         if failure is not None:
             error = {name: getattr(failure, name) for name in ("message", "node", "rank", "traceback")}
@@ -200,5 +203,7 @@ class RunEntry:
             **({"metrics": metrics} if (metrics := define_metrics(self.run)) else {}),
             "version": VERSION,
             "revision": REVISION,
+            "source": digest_source(),
+            "platform": digest_platform(),
         }
         write_json(self.directory / "run.json", record, durable=durable)

@@ -59,6 +59,7 @@ class StoredRun:
         fingerprint: see :mod:`gossipsim.builder.fingerprints`. If the run has not begun: that of another seed.
         revision: see :mod:`gossipsim.compat.revisions`. If the run has not begun: that of another seed.
         lacks: the corrections that are known to affect it, but that it does not have.
+        source, platform: digests of the gossipsim and the machine that have trained it; None in earlier releases.
     """
 
     directory: Path
@@ -75,6 +76,8 @@ class StoredRun:
     lacks: tuple[str, ...] = ()
     stage: Stage | None = None
     swept_labels: dict[str, str] = field(default_factory=dict)
+    source: str | None = None
+    platform: str | None = None
 
     @property
     def corrections(self) -> list[str]:
@@ -156,6 +159,8 @@ def read_stored_run(directory: Path, listed: Mapping[str, Any] | None = None) ->
             get_revision(record),
             stage=entry.get("stage"),
             swept_labels=entry.get("swept_labels", {}),
+            source=record.get("source"),
+            platform=record.get("platform"),
         )
     except (KeyError, TypeError):
         return None

@@ -6,11 +6,14 @@ import math
 from dataclasses import astuple
 from functools import partial
 
+from torch import Tensor
+
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import select_personal
 from gossipsim.strategies.round_lengths import steps_per_round, takes_local_steps
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.trainers.checkpointing import Checkpointing
+from gossipsim.trainers.checkpoints import Checkpoint, broadcast_state, scatter_state
 from gossipsim.trainers.components import Components
 from gossipsim.trainers.divergence import Diverged, DivergenceCheck
 from gossipsim.trainers.evaluation import Evaluator
@@ -19,7 +22,7 @@ from gossipsim.trainers.loop import TrainingLoop
 from gossipsim.trainers.options import TrainerOptions
 from gossipsim.trainers.presence import Presence
 from gossipsim.trainers.real_traffic import RealTraffic
-from gossipsim.trainers.record_schedule import EvaluationCost, RecordSchedule, Snapshots
+from gossipsim.trainers.record_schedule import EmptySchedule, EvaluationCost, RecordSchedule, Snapshots
 from gossipsim.trainers.record_writer import RecordWriter
 from gossipsim.trainers.recorder import Recorder
 from gossipsim.trainers.round_ends import RoundEnds
@@ -127,11 +130,7 @@ class ActiveRun:
     def train(self, checkpoints: Checkpointing) -> str:
         """Trains from the start, or from the newest checkpoint, to the end. Returns the run's status."""
         world = self.nodes.world
-        with world.transport.meter.charge("algorithm"):
-            runner = self.components.algorithm.start(
-                self.nodes, self._personal, mixes_state=self.trainer.mixes_state, mix=self.mix
-            )
-        self.loop = TrainingLoop(runner, self.callbacks, self._writer.schedule, self._writer)
+        self._start_strategy(self._writer.schedule)
         try:
             if not checkpoints.resume(self):
                 self.loop.start()
@@ -142,6 +141,27 @@ class ActiveRun:
         except Diverged:
             return "diverged"
         return "diverged" if self.divergence.is_diverged else "complete"
+
+    def replay(self, checkpoint: Checkpoint, steps: int) -> tuple[Tensor, Tensor]:
+        """Trains from a checkpoint up to a step, without records. Returns the rows before and after that."""
+        nodes = self.nodes
+        self._start_strategy(EmptySchedule({}, None, Snapshots(0, 0)))
+        shared = broadcast_state(nodes.world, checkpoint.shared)
+        self.load_state_dict(shared, scatter_state(nodes.world, checkpoint.nodes))
+        with nodes.at_averages():
+            before = nodes.X.clone()
+        nodes.step_clock.total = steps
+        self.loop.train(after_round=lambda: False)
+        self.mix.catch_up()
+        with nodes.at_averages():
+            return before, nodes.X.clone()
+
+    def _start_strategy(self, schedule: RecordSchedule) -> None:
+        with self.nodes.world.transport.meter.charge("algorithm"):
+            runner = self.components.algorithm.start(
+                self.nodes, self._personal, mixes_state=self.trainer.mixes_state, mix=self.mix
+            )
+        self.loop = TrainingLoop(runner, self.callbacks, schedule, self._writer)
 
     def state_dict(self) -> Tree:
         """The state between two rounds that is identical on every process, and the recorder's files on rank 0."""

@@ -338,6 +338,13 @@ class RecordSchedule:
         return self.logs(step, total) or self.evaluates(step, total)
 
 
+class EmptySchedule(RecordSchedule):
+    """The schedule of a replay: not even the last step has records."""
+
+    def find_due(self, step: int, total: float, *, repeats_evaluation: bool = False) -> None:
+        return None
+
+
 def make_snapshot(
     step: int, round_: int, distances: Sequence[float], local_metrics: Mapping[str, Sequence[float | None]]
 ) -> dict[str, Any]:

@@ -160,8 +160,8 @@ def forget_modules():
 
 
 def take_trained_steps():
-    """The steps after the trial that any process has taken since the last question."""
+    """The steps after the trial that any process has taken since the last question, unless it only replayed."""
     log = Path("steps.log")
     steps = set(map(int, log.read_text().split())) if log.exists() else set()
     log.unlink(missing_ok=True)
-    return steps
+    return steps if len(steps) > 1 else set()

@@ -1,0 +1,134 @@
+"""The last round of a stored run is repeated before it is reused."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+
+import gossipsim as gs
+from gossipsim.execution import replay
+from gossipsim.results import read_json, write_json
+from tests.helpers import FULL_BATCHES, config
+from tests.stored.test_inputs import bits, command
+from tests.stored.test_single_runs import read_files
+
+X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
+
+
+@pytest.fixture(autouse=True)
+def _work_in_temporary_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(replay, "MAX_SECONDS", 60)  # the machine may be busy
+
+
+class Damped:
+    """No record sees its settings, and they first matter after the trial steps."""
+
+    claims = {"sends": 1}  # noqa: RUF012
+
+    def init(self, nodes, mix):
+        pass
+
+    def round(self, nodes, mix):
+        nodes.apply(nodes.grad())
+        gamma = 1 - 0.5 * Path("much").exists() - 1e-5 * Path("little").exists() if mix.round >= 2 else 1
+        nodes.X[:] += gamma * (mix(nodes.X) - nodes.X)
+
+
+def train(**options):
+    defaults = {"nodes": 2, "steps": 4, "batch_size": 4, "eval_every": 2, "engine": "loop", "strategy": Damped}
+    return gs.train(gs.models.LogisticRegression, (X, (X[:, 0] > 0).long()), name="t", **defaults | options)
+
+
+def edit_record(results, **fields):
+    for run in results.runs:
+        write_json(run.directory / "run.json", read_json(run.directory / "run.json") | fields)
+
+
+def test_unseen_change_trains_all_seeds_again(capsys):
+    before = train(seeds=[0, 1])
+    Path("much").touch()
+    after = train(seeds=[0, 1])
+    assert "its last round now gives other parameters" in capsys.readouterr().out
+    assert {*bits(after)}.isdisjoint(bits(before))
+    Path("much").unlink()
+    assert train(seeds=[0, 1]).directory == before.directory
+
+
+def note_step(run):
+    with open("calls", "a") as calls:
+        print(run.step, file=calls)
+
+
+@pytest.mark.parametrize("forks", [True, False])
+def test_replay_leaves_no_trace(forks, capsys, monkeypatch):
+    monkeypatch.setattr("gossipsim.world.isolation.can_fork", lambda: forks)
+    first = train(callbacks=[note_step])
+    files = read_files(first.directory), Path("calls").read_text()
+    assert train(callbacks=[note_step]).directory == first.directory
+    assert (read_files(first.directory), Path("calls").read_text()) == files
+    assert "callbacks were not called" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_longer_run_does_not_continue_a_refuted_one():
+    train()
+    Path("much").touch()
+    assert bits(train(steps=6)) == bits(train(steps=6, new=True))
+
+
+@pytest.mark.slow
+def test_command_sets_refuted_seeds_aside():
+    strategy = f"{__name__}.Damped"
+    command("--seeds", "0,1", strategy=strategy)
+    Path("much").touch()
+    results = command("--seeds", "1", strategy=strategy)
+    assert [run.seed for run in results.runs if run.status == "complete"] == [1]
+    assert len(list(results.directory.glob("set_aside/**/summary.json"))) == 2
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    ("change", "platform", "is_reused"), [("little", "other", True), ("much", "other", False), ("little", None, False)]
+)
+def test_only_another_platform_has_a_tolerance(change, platform, is_reused):
+    first = train()
+    if platform:
+        edit_record(first, platform=platform)
+    Path(change).touch()
+    assert (train().directory == first.directory) == is_reused
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("obstacle", ["no state", "expensive"])
+def test_other_checks_decide_without_a_replay(obstacle, monkeypatch):
+    first = train()
+    if obstacle == "no state":
+        shutil.rmtree(first.directory / "last_states")
+    else:
+        monkeypatch.setattr(replay, "MAX_SECONDS", 0)
+    Path("much").touch()
+    assert train().directory == first.directory
+
+
+class Shrinking:
+    def on_step(self, run):
+        run.nodes.X.mul_(0.9)
+
+
+@pytest.mark.slow
+def test_run_that_no_replay_matches_is_trained_only_twice():
+    names = [train(callbacks=[Shrinking]).directory.name for _ in range(3)]
+    assert names == ["exp_0001", "exp_0002", "exp_0002"]
+    Path("much").touch()
+    assert train(callbacks=[Shrinking]).directory.name == "exp_0003"
+
+
+def test_built_in_run_is_replayed_after_an_edit_of_the_package(monkeypatch):
+    document = config(trainer=FULL_BATCHES | {"engine": "loop", "steps": 4}, strategy="LocalThenGossip")
+    first = gs.run(document)
+    edit_record(first, source="before the edit")
+    assert gs.run(document).directory == first.directory
+    monkeypatch.setattr(gs.strategies.LocalThenGossip, "round", lambda self, nodes, mix: nodes.apply(nodes.grad()))
+    assert bits(gs.run(document)) != bits(first)
