@@ -354,10 +354,12 @@ def launch(
         warnings.add(messages)
         warnings.issue()
         from gossipsim.execution.newest import warn_about_conflicts
-        from gossipsim.execution.reuse import warn_about_stored_metrics
+        from gossipsim.execution.reuse import check_in_one_fork, warn_about_stored_metrics
         from gossipsim.utils.torch_private import defer_compiler
 
         with defer_compiler():
+            if options.reuse and not is_under_torchrun():
+                check_in_one_fork(plan)
             while plan.has_next_stage:
                 from gossipsim.execution.study import plan_next_stage
                 from gossipsim.execution.work_ahead import WorkAhead

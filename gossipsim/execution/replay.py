@@ -65,14 +65,14 @@ def digest_source() -> str:
     return digest.hexdigest()[:16]
 
 
-def _get_verdicts() -> dict[object, str | None]:
+def get_verdicts() -> dict[str, str | None]:
     """The outcomes of this call's replays, by the directory of a result, by witness, and by method."""
     return cached("replays", None, dict)
 
 
 def trust_result(directory: Path) -> None:
     """Exempts a result that this call has trained, or has checked and copied."""
-    _get_verdicts()[directory.resolve()] = None
+    get_verdicts()[os.path.realpath(directory)] = None
 
 
 def explain_replay(run: RunSpec, fingerprint: Fingerprint | None, stored: StoredRun) -> str | None:
@@ -80,17 +80,18 @@ def explain_replay(run: RunSpec, fingerprint: Fingerprint | None, stored: Stored
     is_edited = stored.source != digest_source()
     if stored.source is None or stored.status != "complete" or not (is_edited or has_user_code(run.deciding)):
         return None
-    verdicts = _get_verdicts()
-    if stored.directory.resolve() in verdicts:
+    verdicts = get_verdicts()
+    if os.path.realpath(stored.directory) in verdicts:
         return None
     built_in_parts = sorted(iter_class_paths(run.deciding)) if is_edited else []
-    method = run_to_experiment(stored.directory), cache_key([describe_user_parts(run), stored.source, built_in_parts])
+    experiment = os.path.realpath(run_to_experiment(stored.directory))
+    method = cache_key([experiment, describe_user_parts(run), stored.source, built_in_parts])
     if method not in verdicts:
         if not _can_replay(run, stored):
             return None
         try:
             summary = read_json(stored.directory / "summary.json")
-            witness = stored.key, summary["params_sha256"], cache_key(stored.fingerprint)  # equal for copies
+            witness = cache_key([stored.key, summary["params_sha256"], stored.fingerprint])  # equal for copies
             if witness not in verdicts:
                 verdicts[witness] = _judge_witness(run, fingerprint, stored, summary)
         except (OSError, ValueError, LookupError):  # files are missing or damaged, so the next run is the witness

@@ -9,13 +9,16 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.builder.fingerprints import Fingerprint, take_fingerprints
+from gossipsim.builder.inspection import has_user_code
 from gossipsim.compat.keys import find_digest_form
 from gossipsim.compat.revisions import Changes, examine_stored_runs, explain_mismatch
 from gossipsim.config import Plan, RunSpec
-from gossipsim.execution.replay import explain_replay
-from gossipsim.results import RESULT_STATES, Results, find_changed_files, read_json
+from gossipsim.execution.replay import explain_replay, get_verdicts
+from gossipsim.results import RESULT_STATES, Results, find_changed_files, find_experiments, read_json
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
 from gossipsim.trainers.model_metrics import select_model_metrics
+from gossipsim.utils.waiting import explain_wait
+from gossipsim.world.isolation import call_in_one_fork
 
 
 @dataclass(frozen=True)
@@ -58,6 +61,26 @@ def find_matches(plan: Plan, runs: Iterable[RunSpec], experiment: Path) -> dict[
         run: Match(stored, explain_refusal(form, plan.fingerprints.get(form.key), plan.changes.get(form.key), stored))
         for run, (form, stored) in candidates.items()
     }
+
+
+def check_in_one_fork(plan: Plan) -> None:
+    """Takes the fingerprints of a plan and replays its results in the newest experiment, and keeps the outcomes.
+
+    Both would otherwise follow on demand. But a second fork would nearly double the time of repeating a small call.
+    """
+    experiments = find_experiments(Path(plan.workflow))
+
+    def run_checks() -> tuple[Any, Any]:
+        take_fingerprints(plan)
+        find_matches(plan, plan.runs, experiments[-1])
+        return plan.fingerprints, get_verdicts()
+
+    if experiments and any(has_user_code(run.deciding) for run in plan.runs):
+        with explain_wait("taking trial steps with your code, to recognize stored runs"):
+            outcome = call_in_one_fork(run_checks)
+        if outcome is not None:  # after a crash, the separate checks find the run that has caused it
+            plan.fingerprints.update(outcome[0])
+            get_verdicts().update(outcome[1])
 
 
 def define_metrics(run: RunSpec) -> dict[str, Any]:

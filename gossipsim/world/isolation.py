@@ -13,6 +13,7 @@ import sys
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from multiprocessing.connection import Connection, Pipe, wait
 from typing import NoReturn, TypeVar
@@ -32,18 +33,35 @@ MAX_IDLE_SECONDS = 5.0
 fork_problems: list[str] = []
 """Why forks cannot read the data of the current experiment. If there is a reason, it does without them."""
 
+_shares_fork = ContextVar("shares_fork", default=False)
+
 
 def call_isolated(functions: Sequence[Callable[[], T]]) -> list[T | None]:
     """The results of the functions, which are JSON values; None for one that kills its process or does not end.
 
     A process that cannot fork, see :mod:`gossipsim.world.gpus` and :data:`fork_problems`, calls them itself.
     """
+    if _shares_fork.get():
+        return [_call_sharing(function, shares=False) for function in functions]
     if functions and (fork_problems or not can_fork()):
         return [function() for function in functions]
     results: list[T | None] = []
     while len(results) < len(functions):
         results += _call_until_failure(functions[len(results) :])
     return results
+
+
+def call_in_one_fork(function: Callable[[], T]) -> T | None:
+    """Like :func:`call_isolated`, for a function that calls it several times. These calls share the one fork."""
+    return call_isolated([partial(_call_sharing, function, shares=True)])[0]
+
+
+def _call_sharing(function: Callable[[], T], *, shares: bool) -> T:
+    token = _shares_fork.set(shares)
+    try:
+        return function()
+    finally:
+        _shares_fork.reset(token)
 
 
 def try_fork(reads: Sequence[Callable[[], object]]) -> str | None:
