@@ -201,7 +201,7 @@ class RunData:
     def _read_classes(self) -> dict[str, torch.Tensor] | None:
         """The class of each sample of "train" and "test"; None unless both have classes."""
         splits = Problem(self.task).splits
-        by_role = {}
+        by_role: dict[str, torch.Tensor] = {}
         for role in ("train", "test"):
             if (
                 role not in splits
