@@ -472,7 +472,9 @@ class _Planner(_SectionPlanner):
                         values = [
                             self.label_value((kind, path, i), label, values[i]) for i, label in enumerate(written)
                         ]
-                    valid_sweep[path] = disambiguate_specs(values) if is_spec_path(path) else values
+                    # The settings that are paired with an optimizer tell it from its namesakes.
+                    is_paired = kind == "zip" and path == "optimizer" and all(map(_has_given_name, values))
+                    valid_sweep[path] = disambiguate_specs(values) if is_spec_path(path) and not is_paired else values
                     if kind == "grid":
                         self.check_grid_values(path, values)
         paired = broadcast_formulas(sweeps["zip"])
@@ -602,6 +604,10 @@ class _Planner(_SectionPlanner):
         if paths not in self.own_code:
             self.own_code[paths] = OwnCode(paths, list_own_folders())
         return self.own_code[paths].digests
+
+
+def _has_given_name(spec: object) -> bool:
+    return isinstance(spec, Mapping) and "name" in spec
 
 
 def _label_cells(all_cells: list[_Cell], combinations: list[list[Combination]], swept: list[str]) -> list[str]:

@@ -266,3 +266,17 @@ def test_plan_reads_targets_and_selection() -> None:
 def test_invalid_targets_and_selection_are_reported(changes: Config, expected: str) -> None:
     (line,) = errors_of(experiment(**changes))
     assert expected in line
+
+
+def test_zipped_optimizers_keep_their_given_name():
+    optimizers = [{"name": "SGD", "class": "SGD", "params": {"lr": lr}} for lr in (0.1, 0.2)]
+    task = {"task": "DigitsSupervisedTask", "models": ["LogisticRegression"], "optimizers": ["SGD"]}
+    document = {"name": "paired", "tasks": [task]}
+
+    paired = plan(document | {"zip": {"optimizer": optimizers, "network.nodes": [2, 4]}})
+    assert [(run.labels["optimizer"], run.labels["cell"]) for run in paired.runs] == [
+        ("SGD", "nodes=2"),
+        ("SGD", "nodes=4"),
+    ]
+    alone = plan(document | {"zip": {"optimizer": optimizers}})
+    assert len({tuple(run.labels.values()) for run in alone.runs}) == 2
