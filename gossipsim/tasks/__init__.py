@@ -12,6 +12,7 @@ from gossipsim.tasks.markov_text import MarkovTextTask
 from gossipsim.tasks.matrix_completion import MatrixCompletionTask
 from gossipsim.tasks.photographs import CIFAR10SupervisedTask, CIFAR100SupervisedTask, SVHNSupervisedTask
 from gossipsim.tasks.quadratic import QuadraticTask
+from gossipsim.tasks.shakespeare import ShakespeareTask
 from gossipsim.tasks.table import TableTask
 from gossipsim.tasks.task import InMemory, Optimum, Task
 from gossipsim.tasks.text import TextTask
@@ -38,6 +39,7 @@ __all__ = [
     "Optimum",
     "QuadraticTask",
     "SVHNSupervisedTask",
+    "ShakespeareTask",
     "TableTask",
     "Task",
     "TextTask",

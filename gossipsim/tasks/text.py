@@ -86,7 +86,8 @@ class TextTask(LanguageModeling):
         test: Fraction of the text for the test set, or the path of another text. Default: 0.1, or 0 with `{node}`.
         val: Validation set, in the same form as `test`.
         groups: Group of each sequence, for :class:`gossipsim.data.ByGroup`: "file" for the files of a folder (or help
-            topics), or a string that separates the groups in a file, such as "<|endoftext|>".
+            topics), a string that separates the groups in a file, such as "<|endoftext|>", or a number of contiguous
+            parts of equal length.
         num_tokens: Vocabulary size of a file of tokens. Default: determined from all tokens.
         nodes: Number of nodes, for `{node}` in the path.
 
@@ -104,7 +105,7 @@ class TextTask(LanguageModeling):
         tokens: str = "bytes",
         test: ProperFraction | str | None = None,
         val: ProperFraction | str = 0.0,
-        groups: Literal["file"] | str | None = "file",
+        groups: Literal["file"] | str | PositiveInt | None = "file",
         num_tokens: int | None = None,
         nodes: int | None = None,
     ) -> None:
@@ -122,8 +123,10 @@ class TextTask(LanguageModeling):
             paths = list_node_paths(path, hosting, lambda source: hash_file(source) or hash_texts(source))
         files = {role: value for role, value in held_out.items() if isinstance(value, str)}
         corpora, self.num_classes, self.bytes_per_token = _load_tokens(
-            paths, list(files.values()), tokens, groups, num_tokens, hosting
+            paths, list(files.values()), tokens, None if isinstance(groups, int) else groups, num_tokens, hosting
         )
+        if isinstance(groups, int):
+            corpora = [_cut_into_parts(corpus, groups) for corpus in corpora]
         self.input_shape = (context,)
 
         training_texts = corpora[: len(paths)]
@@ -146,6 +149,12 @@ class TextTask(LanguageModeling):
         unnamed = [source for source in sources if source is None or Path(resolve_spelling(source)).is_dir()]
         texts = {source or HELP_TOPICS: digest for source in unnamed if (digest := hash_texts(source)) is not None}
         return texts if tokens in ("bytes", "characters") else texts | hash_tokenizer_files(tokens)
+
+
+def _cut_into_parts(corpus: dict[str, Tokens], count: int) -> dict[str, Tokens]:
+    """An ungrouped text as contiguous groups of equal length."""
+    (tokens,) = corpus.values()
+    return {f"part {index}": part for index, part in enumerate(np.array_split(tokens, count))}
 
 
 def _split_texts(
@@ -179,16 +188,17 @@ class _Pieces:
     """Sequences of the texts by index, as (tokens, next tokens)."""
 
     def __init__(self, parts: dict[str, Tokens], selection: Sequence[tuple[str, Tokens]], context: int) -> None:
-        self._places = [(parts[name], int(start)) for name, starts in selection for start in starts]
+        self._parts = [parts[name] for name, _ in selection]
+        self._starts = np.concatenate([starts for _, starts in selection])
         self._context = context
-        group_index = np.repeat(np.arange(len(selection)), [len(starts) for _, starts in selection])
-        self.groups = Groups(torch.from_numpy(group_index), tuple(name for name, _ in selection))
+        self._part_index = np.repeat(np.arange(len(selection)), [len(starts) for _, starts in selection])
+        self.groups = Groups(torch.from_numpy(self._part_index), tuple(name for name, _ in selection))
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._starts)
 
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
-        part, start = self._places[index]
+        part, start = self._parts[self._part_index[index]], self._starts[index]
         piece = torch.from_numpy(part[start : start + self._context + 1].astype(np.int64))
         return piece[:-1], piece[1:]
 
