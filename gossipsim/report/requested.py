@@ -27,7 +27,14 @@ from gossipsim.report.typesetting import (
     table_to_csv,
 )
 from gossipsim.results import Results, target_columns
-from gossipsim.results.baselines import Difference, compare_with_baseline, format_setting
+from gossipsim.results.baselines import (
+    FRONTIER,
+    Baseline,
+    Difference,
+    compare_with_baseline,
+    compare_with_frontier,
+    format_setting,
+)
 from gossipsim.results.metrics import AT_BEST_VAL
 from gossipsim.results.tables import format_csv
 from gossipsim.utils.containers import group_by
@@ -45,7 +52,7 @@ def format_table(
     *,
     percent: bool = False,
     spread: Spread = "std",
-    baseline: Mapping[str, Any] | None = None,
+    baseline: Baseline | None = None,
     where: Sequence[str] = (),
 ) -> str:
     """A table of the winners as text; see :meth:`Results.to_latex`."""
@@ -64,27 +71,36 @@ def format_table(
         raise ValueError("--baseline with --format csv takes a single metric, and no --columns")
     parts = [typeset(table, spread=spread)] if columns else []
     for metric in compared:
-        differences = compare_with_baseline(table.cells, results.paths, metric, baseline)
+        differences = _compare_cells(results, table, metric, baseline)
         if form == "csv":
             return _differences_to_csv(differences, 100 if metric in table.percent else 1)
         parts.append(typeset(_tabulate_differences(differences, table, metric, baseline), spread=spread))
     return "\n".join(parts)
 
 
-def list_differences(results: Results, metric: str, baseline: Mapping[str, Any]) -> list[dict[str, Any]]:
+def list_differences(results: Results, metric: str, baseline: Baseline) -> list[dict[str, Any]]:
     """The rows of :meth:`Results.compare`."""
     table = _build_table(results, [metric], [], [], ())
     if metric in results.columns and not (metric.startswith("last_") or is_summary(metric) or metric in table.metrics):
         raise ValueError(f"{metric!r} is not a metric; there are {', '.join(results.metrics)}")
-    differences = compare_with_baseline(table.cells, results.paths, table.metrics[0], baseline)
+    differences = _compare_cells(results, table, table.metrics[0], baseline)
     if unmatched := [each.labels for each in differences if each.baseline is None]:
         more = f", and of {len(unmatched) - 1} more" if len(unmatched) > 1 else ""
-        warnings.warn(f"no baseline has the other settings of {unmatched[0]}{more}", ExperimentWarning, stacklevel=3)
+        lack = "sends as few bytes as" if baseline == FRONTIER else "has the other settings of"
+        warnings.warn(f"no baseline {lack} {unmatched[0]}{more}", ExperimentWarning, stacklevel=3)
     # With other data, the two values do not even measure the same thing.
     if other_data := [each for each in differences if each.differs.startswith(("data", "file "))]:
         text = f"{other_data[0].labels} and its baseline have different data; see the column `differs`"
         warnings.warn(text, ExperimentWarning, stacklevel=3)
+    if baseline == FRONTIER:
+        return [each.to_row() | {"baseline": each.baseline_labels or None} for each in differences]
     return [each.to_row() for each in differences]
+
+
+def _compare_cells(results: Results, table: Table, metric: str, baseline: Baseline) -> list[Difference]:
+    if baseline == "frontier":
+        return compare_with_frontier(table.cells, results.paths, metric, results.directory)
+    return compare_with_baseline(table.cells, results.paths, metric, baseline)
 
 
 def _split(names: Names) -> list[str]:
@@ -129,9 +145,7 @@ def _differences_to_csv(differences: Sequence[Difference], scale: float) -> str:
     return format_csv(list(differences[0].to_row()), rows)
 
 
-def _tabulate_differences(
-    differences: Sequence[Difference], table: Table, metric: str, baseline: Mapping[str, Any]
-) -> Table:
+def _tabulate_differences(differences: Sequence[Difference], table: Table, metric: str, baseline: Baseline) -> Table:
     """A block per baseline: its own row, then a row for each method that it is compared with."""
     scale = 100 if metric in table.percent else 1
     matched = [each for each in differences if each.baseline is not None]
@@ -160,7 +174,8 @@ def _tabulate_differences(
         rows = [replace(row, texts=row.texts[:-1]) for row in rows]
     footnotes = [f"({number}) Differs from its baseline in {text}." for number, text in enumerate(remarks, 1)]
     if unmatched := len(differences) - len(matched):
-        footnotes.append(f"Left out: {format_count(unmatched, 'cell')} without a baseline that has the same settings.")
+        need = "sends no more bytes" if baseline == FRONTIER else "has the same settings"
+        footnotes.append(f"Left out: {format_count(unmatched, 'cell')} without a baseline that {need}.")
     return Table(
         list(differences[0].labels),
         [table.label(metric)],
@@ -187,8 +202,10 @@ def _format_test(difference: Difference, scale: float) -> list[str]:
     return [size, f"[{row['low']:+.3g}, {row['high']:+.3g}]", *p_values, seeds]
 
 
-def _explain_differences(baseline: Mapping[str, Any], *, are_alike: bool) -> str:
-    name = ", ".join(f"{setting}={format_setting(value)}" for setting, value in baseline.items())
+def _explain_differences(baseline: Baseline, *, are_alike: bool) -> str:
+    name = "the best baseline that sends no more bytes"
+    if isinstance(baseline, Mapping):
+        name = ", ".join(f"{setting}={format_setting(value)}" for setting, value in baseline.items())
     alike = ", which has the same other settings and costs" if are_alike else ""
     return (
         f"Difference: this row minus {name}{alike}. "

@@ -1,14 +1,16 @@
 """Compares each method with the baseline that has the same swept settings, with Holm's correction over all of them."""
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from pathlib import Path
+from typing import Any, Literal
 
 from gossipsim.config.names import shorten_paths
 from gossipsim.results.cells import Cell
 from gossipsim.results.differences import describe_differences
 from gossipsim.results.files import LABELS
+from gossipsim.results.frontier import find_rival, is_entry
 from gossipsim.results.statistics import Comparison, adjust_holm, compare
 from gossipsim.spec import did_you_mean
 from gossipsim.utils.containers import group_by
@@ -44,6 +46,11 @@ class Difference:
         return row
 
 
+FRONTIER = "frontier"
+"""As a baseline, it stands for the best cell of the first experiment that sends no more bytes."""
+
+Baseline = Mapping[str, Any] | Literal["frontier"]
+
 REAL_COLUMNS = ("difference", "low", "high", "p", "p_holm")
 
 _COMPONENTS = LABELS[:3]
@@ -63,7 +70,7 @@ def compare_with_baseline(
     Raises:
         ValueError: if `baseline` names no cell or all of them, or if several baselines fit a cell.
     """
-    settings = [cell.runs[0].labeled_values | cell.labels for cell in cells]
+    settings = list(map(_read_settings, cells))
     short_names = dict(zip(paths, shorten_paths(paths), strict=True))
     wanted = _resolve_baseline(baseline, settings, short_names)
     bases = _find_baselines(settings, wanted)
@@ -79,26 +86,54 @@ def compare_with_baseline(
         if index in bases:
             continue
         matches = [k for k in bases if _agree(row, settings[k], conditions)]
-        labels = {title: row.get(name) for name, title in titles.items()}
         if len(matches) > 1:
+            labels = _label_cell(cell, titles)
             names = "; ".join(cells[k].labels["cell"] for k in matches)
             raise ValueError(f"baseline: several cells fit {labels}: {names}; add the setting in which they differ")
-        if not matches:
-            differences.append(Difference(cell, labels, None, _count_lost_seeds([cell], metric)))
-            continue
-        base = cells[matches[0]]
-        differences.append(
-            Difference(
-                cell,
-                labels,
-                compare(cell, base, metric),
-                _count_lost_seeds([cell, base], metric),
-                baseline=base,
-                baseline_labels={title: settings[matches[0]].get(name) for name, title in titles.items()},
-                differs=describe_differences(cell, base, besides=wanted),
-            )
-        )
+        differences.append(_subtract(cell, cells[matches[0]] if matches else None, metric, titles, besides=wanted))
     return _add_holm_correction(differences)
+
+
+def compare_with_frontier(
+    cells: Sequence[Cell], paths: Sequence[str], metric: str, first_experiment: Path
+) -> list[Difference]:
+    """The difference of each entry from its rival; see :mod:`~gossipsim.results.frontier`.
+
+    Raises:
+        ValueError: if the cells are only baselines, or only entries.
+    """
+    entries = [cell for cell in cells if is_entry(cell, first_experiment)]
+    baselines = [cell for cell in cells if not is_entry(cell, first_experiment)]
+    if not (entries and baselines):
+        raise ValueError(f"baseline={FRONTIER!r} needs cells of two experiments: gs.load(baselines, mine)")
+    titles = _choose_titles(list(map(_read_settings, cells)), dict(zip(paths, shorten_paths(paths), strict=True)))
+    differences = [_subtract(entry, find_rival(entry, baselines, metric), metric, titles) for entry in entries]
+    return _add_holm_correction(differences)
+
+
+def _read_settings(cell: Cell) -> dict[str, Any]:
+    return cell.runs[0].labeled_values | cell.labels
+
+
+def _label_cell(cell: Cell, titles: Mapping[str, str]) -> dict[str, Any]:
+    settings = _read_settings(cell)
+    return {title: settings.get(name) for name, title in titles.items()}
+
+
+def _subtract(
+    cell: Cell, base: Cell | None, metric: str, titles: Mapping[str, str], besides: Collection[str] = ()
+) -> Difference:
+    if base is None:
+        return Difference(cell, _label_cell(cell, titles), None, _count_lost_seeds([cell], metric))
+    return Difference(
+        cell,
+        _label_cell(cell, titles),
+        compare(cell, base, metric),
+        _count_lost_seeds([cell, base], metric),
+        baseline=base,
+        baseline_labels=_label_cell(base, titles),
+        differs=describe_differences(cell, base, besides),
+    )
 
 
 def _find_baselines(settings: Sequence[Mapping[str, Any]], wanted: Mapping[str, Any]) -> list[int]:

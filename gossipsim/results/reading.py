@@ -22,7 +22,7 @@ from gossipsim.config.names import shorten_paths
 from gossipsim.config.shipped import RESULTS_PREFIX, find_builtin_results
 from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.results.archive import RECORDS, unpack_archive
-from gossipsim.results.baselines import REAL_COLUMNS
+from gossipsim.results.baselines import REAL_COLUMNS, Baseline
 from gossipsim.results.cells import (
     Cell,
     Run,
@@ -253,6 +253,7 @@ class Results:
         best_so_far: bool = False,
         panels: str | bool = False,
         candidates: bool = False,
+        final: bool = False,
     ) -> Any:
         """Plots a metric over the epochs, or another counter, and returns the matplotlib axes.
 
@@ -272,6 +273,9 @@ class Results:
             best_so_far: draw the best value of each seed up to each point.
             panels: a swept setting, such as "strategy", to get a panel per value. True chooses it as the report does.
             candidates: draw all candidates of tuned methods, instead of their :attr:`winners`.
+            final: draw a point per cell, at the final values of the metric and of the counter `x`, such as
+                "bytes_sent". A gray line is the frontier: the best value within each budget. In joined results, it is
+                that of the first experiment, and the cells of the others are stars.
 
         Returns:
             The `Axes`. With `panels`, those of the first; the others share its limits, and are in `ax.figure.axes`.
@@ -280,18 +284,20 @@ class Results:
             ValueError: for a metric or a counter that no run has recorded, or panels of a setting that is not swept.
         """
         shown = self._select_shown(candidates=candidates)
-        return get_hook("Results.plot")(shown, metric, x, ax, best_so_far=best_so_far, panels=panels)
+        return get_hook("Results.plot")(shown, metric, x, ax, best_so_far=best_so_far, panels=panels, final=final)
 
     def protocol(self) -> str:
         """A paragraph on the tuning: values tried, candidates, metric, seeds and winners; "" without any."""
         return str(get_hook("Results.protocol")(self))
 
-    def compare(self, metric: str, baseline: Mapping[str, Any]) -> Any:
+    def compare(self, metric: str, baseline: Baseline) -> Any:
         """Compares each of the :attr:`winners` with the baseline that has the same swept settings, paired by seed.
 
         Args:
             metric: A recorded metric, whose final values are compared, a best value, or the cost of a target.
-            baseline: Its labels, as in :meth:`where`, such as ``{"strategy": "gossip"}``.
+            baseline: Its labels, as in :meth:`where`, such as ``{"strategy": "gossip"}``. In joined results,
+                "frontier" compares each cell of the later experiments with the best cell of the first that sends no
+                more bytes. The validation set chooses that cell, and the column `baseline` has its labels.
 
         Returns:
             A ``pandas.DataFrame`` with a row per cell other than the baselines: the swept settings, `difference`
@@ -314,7 +320,7 @@ class Results:
         columns: str | Sequence[str] | None = None,
         percent: bool = False,
         spread: str = "std",
-        baseline: Mapping[str, Any] | None = None,
+        baseline: Baseline | None = None,
     ) -> str:
         """The table of the :attr:`winners` that `gossipsim table` prints, as a ``tabular`` for booktabs.
 
@@ -342,7 +348,7 @@ class Results:
         columns: str | Sequence[str] | None = None,
         percent: bool = False,
         spread: str = "std",
-        baseline: Mapping[str, Any] | None = None,
+        baseline: Baseline | None = None,
     ) -> str:
         """The table of :meth:`to_latex` in Markdown."""
         format_table = get_hook("Results.format_table")

@@ -1,7 +1,7 @@
 """Figures of an experiment on the user's own matplotlib axes, for notebooks and papers: :meth:`Results.plot`."""
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from matplotlib.artist import Artist
@@ -26,13 +26,17 @@ from gossipsim.report.figures.dots import (
     estimate_panel_width,
     merge_sparse_panels,
 )
+from gossipsim.report.figures.frontier import draw_over_cost
 from gossipsim.report.figures.graph_properties import build_property_handles, draw_over_property, select_drawable_cells
 from gossipsim.report.figures.lines import Line
 from gossipsim.report.figures.names import fit_names
 from gossipsim.report.labels import name_lines
+from gossipsim.report.provenance import format_count
 from gossipsim.report.style import Composition, Styles, make_distinct
 from gossipsim.results import COUNTERS, Cell, Results
+from gossipsim.results.cells import is_finite
 from gossipsim.results.files import LABELS
+from gossipsim.results.frontier import read_cost
 from gossipsim.results.methods import TOPOLOGY
 from gossipsim.results.metrics import DERIVED_COUNTERS, GRAPH_PROPERTIES, format_label, format_unknown_mode
 from gossipsim.results.within_round import advise_on_axis
@@ -54,10 +58,11 @@ def plot(
     *,
     best_so_far: bool = False,
     panels: str | bool = False,
+    final: bool = False,
 ) -> Axes:
     """Draws a metric against `x`: a line for each cell, the mean over its seeds, in a band of one standard deviation.
 
-    If `x` is a setting or a property of the graph, draws the final values instead.
+    With `final`, or if `x` is a setting or a property of the graph, draws the final values instead.
 
     Returns:
         The axes of the first panel. All panels share its limits and scales.
@@ -75,6 +80,10 @@ def plot(
             return _plot_over_property(results, metric, path, ax, panels)
         return _plot_final_values(results, metric, path, ax, panels)
     x, cells = _resolve_axis(results, x), results.cells
+    if final:
+        if best_so_far:
+            raise ValueError("best_so_far needs curves; final=True shows final values")
+        return _plot_over_cost(results, metric, x, ax, panels)
     facets = _choose_panels(results, panels)
     lines, remarks = _build_lines(cells, facets, x, metric, best_so_far=best_so_far)
     advice = advise_on_axis(cells, x)
@@ -91,13 +100,11 @@ def plot(
     if best_so_far:
         for axes in by_axes:
             label_best_so_far(axes)
-    first, *others = all_axes.values()
-    if others:
-        _keep_outer_labels([first, *others])
+    first = _keep_outer_labels(all_axes)
     if len(cells) > 1:
         by_name = {handle.get_label(): handle for axes in by_axes for handle in axes.get_legend_handles_labels()[0]}
         handles = [*by_name.values(), *(Line2D([], [], ls="", label=text) for text in remarks)]
-        _add_legend(first, handles, below=bool(others), handle_length=3.5)  # fits every dash pattern
+        _add_legend(first, handles, below=len(all_axes) > 1, handle_length=3.5)  # fits every dash pattern
     return first
 
 
@@ -116,10 +123,23 @@ def _plot_over_property(results: Results, metric: str, x: str, ax: Axes | None, 
     facets = _choose_panels(results, panels, without=[TOPOLOGY])
     all_axes = _create_axes(*facets.arrange(cells)) if ax is None else {"": ax}
     draw_over_property(all_axes, cells, facets, metric, x)
-    first, *others = all_axes.values()
-    if others:
-        _keep_outer_labels([first, *others])
+    first = _keep_outer_labels(all_axes)
     _add_legend(first, build_property_handles(cells, facets), below=ax is None, handle_length=2.0)
+    return first
+
+
+def _plot_over_cost(results: Results, metric: str, x: str, ax: Axes | None, panels: str | bool) -> Axes:
+    cells = [cell for cell in results.cells if is_finite(cell.statistics(metric)[0]) and read_cost(cell, x) is not None]
+    if not cells:
+        raise ValueError(f"no complete run has final values of both {metric} and {x}")
+    if len(cells) < len(results.cells):
+        missing = format_count(len(results.cells) - len(cells), "cell")
+        warnings.warn(f"not drawn: {missing} without final values of {metric} and {x}", stacklevel=4)
+    facets = _choose_panels(results, panels)
+    all_axes = _create_axes(*facets.arrange(cells)) if ax is None else {"": ax}
+    handles = draw_over_cost(all_axes, cells, facets, metric, x, results.directory)
+    first = _keep_outer_labels(all_axes)
+    _add_legend(first, handles, below=ax is None, handle_length=2.0)
     return first
 
 
@@ -138,9 +158,7 @@ def _plot_final_values(results: Results, metric: str, path: str, ax: Axes | None
     else:
         all_axes = {"": ax}
     draw_strips(all_axes, strips, FigureConfig(name="final", metric=metric, over=path))
-    first, *others = all_axes.values()
-    if others:
-        _keep_outer_labels([first, *others])
+    first = _keep_outer_labels(all_axes)
     if handles := build_handles(strips):
         _add_legend(first, handles, below=ax is None, handle_length=1.0)  # inside, its marks would look like data
     return first
@@ -241,8 +259,11 @@ def _create_axes(titles: Sequence[str], columns: int, width: float | None = None
     return panels
 
 
-def _keep_outer_labels(panels: Sequence[Axes]) -> None:
-    """Removes labels that the panel to the left or below has too."""
+def _keep_outer_labels(by_title: Mapping[str, Axes]) -> Axes:
+    """Removes labels that the panel to the left or below has too, and returns the first panel."""
+    panels = list(by_title.values())
+    if len(panels) == 1:  # it may be the user's
+        return panels[0]
     grid = panels[0].get_gridspec()
     assert grid is not None
     for index, axes in enumerate(panels):
@@ -253,6 +274,7 @@ def _keep_outer_labels(panels: Sequence[Axes]) -> None:
             axes.set_ylabel("")
         if not is_lowest:
             axes.set_xlabel("")
+    return panels[0]
 
 
 def _add_legend(axes: Axes, handles: Sequence[Artist], *, below: bool, handle_length: float) -> None:

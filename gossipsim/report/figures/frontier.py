@@ -1,0 +1,106 @@
+"""Final values over a cost, such as the bytes sent.
+
+Each cell is a point: the mean over its seeds, with a bar of one standard deviation. A line joins the budgets of one
+method. These are the cells whose strategies have the same name up to a comma or a parenthesis, such as "CHOCO, top 1%".
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.lines import Line2D
+
+from gossipsim.config.names import format_spec, shorten_paths
+from gossipsim.report.curves import Curve
+from gossipsim.report.facets import Facets
+from gossipsim.report.figures.axes import scale_horizontally, scale_vertically
+from gossipsim.report.figures.names import fit_names
+from gossipsim.report.scales import add_margin
+from gossipsim.report.style import MARKERS, PALETTE
+from gossipsim.results import Cell
+from gossipsim.results.baselines import format_setting
+from gossipsim.results.frontier import is_entry, list_frontier, read_cost
+from gossipsim.results.methods import METHODS
+from gossipsim.utils.containers import group_by
+
+_BUDGET_PATHS = ("strategy.params", "network.compression")
+_LINE_LOOK: dict[str, Any] = {"linewidth": 1.0, "markersize": 5}
+_FRONTIER_LOOK: dict[str, Any] = {"color": "#d9d9d9", "linewidth": 3.0, "drawstyle": "steps-post", "zorder": 1.6}
+_ENTRY_LOOK: dict[str, Any] = {"marker": "*", "markersize": 13, "markeredgecolor": "black", "zorder": 4}
+_LOST_LOOK: dict[str, Any] = {"marker": "o", "markersize": 11, "color": "#c00000", "fillstyle": "none", "linestyle": ""}
+_MARKERS = [marker for marker in MARKERS if marker != _ENTRY_LOOK["marker"]]
+
+
+def draw_over_cost(
+    panels: Mapping[str, Axes], cells: Sequence[Cell], facets: Facets, metric: str, x: str, first_experiment: Path
+) -> list[Line2D]:
+    """Draws cells that have both values on the axes of their panels, and returns the entries of the legend."""
+    methods = _group_methods(cells, facets)
+    labels = fit_names(list(methods))
+    handles = []
+    for index, (name, members) in enumerate(methods.items()):
+        look = _LINE_LOOK | {"color": PALETTE[index % len(PALETTE)], "marker": _MARKERS[index % len(_MARKERS)]}
+        if all(is_entry(cell, first_experiment) for cell in members):
+            look |= _ENTRY_LOOK
+        for title, line in group_by(members, facets.get_title).items():
+            curve = _build_curve(line, metric, x)
+            panels[title].errorbar(curve.x, curve.mean, curve.std, elinewidth=0.8, **look)
+        handles.append(Line2D([], [], label=labels[name], **look))
+
+    points = [_build_curve([cell], metric, x) for cell in cells]
+    for axes in panels.values():
+        scale_horizontally(axes, points, x)
+        if axes.get_xscale() == "log":  # room for the markers at both ends
+            axes.set_xlim(*np.exp(add_margin(*np.log(axes.get_xlim()))))
+        scale_vertically(axes, points, metric, cells, bands=True)
+
+    baselines = [cell for cell in cells if not is_entry(cell, first_experiment)]
+    for title, members in group_by(baselines, facets.get_title).items():
+        _draw_frontier(panels[title], members, metric, x)
+    handles.append(Line2D([], [], label="best within budget", **_FRONTIER_LOOK))
+    lost = [(cell, point) for cell, point in zip(cells, points, strict=True) if cell.is_biased(metric)]
+    for cell, point in lost:
+        panels[facets.get_title(cell)].plot(point.x, point.mean, **_LOST_LOOK)
+    return [*handles, Line2D([], [], label="has lost seeds", **_LOST_LOOK)] if lost else handles
+
+
+def _build_curve(cells: Sequence[Cell], metric: str, x: str) -> Curve:
+    """A point per cell, in the order of their costs."""
+    points = np.array([(read_cost(cell, x), *cell.statistics(metric)) for cell in cells], dtype=np.float64)
+    cost, mean, std = points[np.argsort(points[:, 0])].T
+    return Curve("", "", cost, mean, np.nan_to_num(std))
+
+
+def _draw_frontier(axes: Axes, cells: Sequence[Cell], metric: str, x: str) -> None:
+    if frontier := [cell for _, cell in list_frontier(cells, metric, x)]:
+        curve = _build_curve(frontier, metric, x)
+        axes.plot([*curve.x, axes.get_xlim()[1]], [*curve.mean, curve.mean[-1]], **_FRONTIER_LOOK)
+
+
+def _group_methods(cells: Sequence[Cell], facets: Facets) -> dict[str, list[Cell]]:
+    """The cells that differ only in their budget or their panel, by name."""
+    rows = {id(cell): _list_settings(cell, facets) for cell in cells}
+
+    def varies(name: str, among: Sequence[Cell]) -> bool:
+        return len({rows[id(cell)].get(name) for cell in among}) > 1
+
+    # A setting that the method determines, such as a graph of its own, needs no mention.
+    methods = group_by(cells, lambda cell: tuple(rows[id(cell)].get(name) for name in METHODS)).values()
+    names = dict.fromkeys(name for row in rows.values() for name in row)
+    shown = [name for name in names if any(varies(name, group) for group in ([cells] if name in METHODS else methods))]
+    return group_by(cells, lambda cell: ", ".join(rows[id(cell)].get(name, "") for name in shown or ["strategy"]))
+
+
+def _list_settings(cell: Cell, facets: Facets) -> dict[str, str]:
+    """The texts that name a cell, without its budget and its panel."""
+    run = cell.runs[0]
+    strategy = str(run.labeled_values.get("strategy") or format_spec(run.spec["strategy"]))
+    settings = {"strategy": re.split(r"[,(]", strategy)[0]}
+    settings |= {name: cell.labels[name] for name in ("optimizer", "model", "task")}
+    paths = [path for path in run.swept if path not in settings and not path.startswith(_BUDGET_PATHS)]
+    for path, short in zip(paths, shorten_paths(paths), strict=True):
+        settings[path] = f"{short}={format_setting(run.labeled_values[path])}"
+    return {name: text for name, text in settings.items() if name not in facets.paths}

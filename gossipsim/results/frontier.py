@@ -1,0 +1,51 @@
+"""Quality over a cost: the frontier of the baselines, and the entries that compete with it.
+
+In joined results, the first experiment has the baselines. The cells of the other experiments are the *entries*.
+"""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from gossipsim.results.cells import Cell, is_finite
+from gossipsim.results.differences import COST_TOLERANCE
+
+
+def is_entry(cell: Cell, first_experiment: Path) -> bool:
+    """Whether a cell comes from another experiment than the first."""
+    return not cell.runs[0].directory.is_relative_to(first_experiment)
+
+
+def read_cost(cell: Cell, cost: str) -> float | None:
+    """The mean final value of a counter over the complete seeds; None if they have not recorded it."""
+    counts = [[record[cost] for record in run.history_with_costs if cost in record] for run in cell.complete]
+    totals = [values[-1] for values in counts if values]
+    return sum(totals) / len(totals) if totals else None
+
+
+def list_frontier(cells: Sequence[Cell], metric: str, cost: str) -> list[tuple[float, Cell]]:
+    """The cells that are better than all cheaper ones, with their costs in ascending order.
+
+    Cells that have lost seeds do not count. Neither do any if the metric has no direction.
+    """
+    points = []
+    for cell in cells:
+        price, (mean, _), mode = read_cost(cell, cost), cell.statistics(metric), cell.mode(metric)
+        if price is not None and is_finite(mean) and mode is not None and not cell.is_biased(metric):
+            points.append((price, -mean if mode == "max" else mean, cell))
+    frontier = []
+    lowest_error = float("inf")
+    for price, error, cell in sorted(points, key=lambda point: point[:2]):
+        if error < lowest_error:
+            frontier.append((price, cell))
+            lowest_error = error
+    return frontier
+
+
+def find_rival(entry: Cell, baselines: Sequence[Cell], metric: str) -> Cell | None:
+    """The best baseline that sends no more bytes than an entry. The validation set chooses it, if there is one."""
+    of_validation = metric.replace("test_", "val_")
+    if all(cell.values(of_validation) for cell in baselines if cell.complete):
+        metric = of_validation
+    budget = (1 + COST_TOLERANCE) * (read_cost(entry, "bytes_sent") or 0.0)
+    affordable = [cell for sent, cell in list_frontier(baselines, metric, "bytes_sent") if sent <= budget]
+    return affordable[-1] if affordable else None
