@@ -99,11 +99,16 @@ def test_one_trial_stands_for_all_stored_seeds(monkeypatch):
         return gs.train(MODELS["forward pass"], (X, Y), steps=2, seeds=range(3), engine="loop", name="t")
 
     first = call()
-    tried = []
     try_runs = fingerprints.try_runs
-    monkeypatch.setattr(fingerprints, "try_runs", lambda runs: tried.extend(runs) or try_runs(runs))
+
+    def note_and_try(runs):
+        with Path("tried").open("a") as file:  # this can run in a fork
+            file.writelines(f"{run.seed}\n" for run in runs)
+        return try_runs(runs)
+
+    monkeypatch.setattr(fingerprints, "try_runs", note_and_try)
     assert call().directory == first.directory
-    assert [run.seed for run in tried] == [0]
+    assert Path("tried").read_text().split() == ["0"]
     Path("setting").write_text("2")
     assert all(new.last != old.last for new, old in zip(call().runs, first.runs, strict=True))
 
