@@ -97,8 +97,28 @@ nav:
       - frameworks.md
       - clusters.md
       - failures.md
+      - reuse.md
       - speed.md
       - extend.md
+  - Rules:
+      - Methods: reference/methods.md
+      - Training: reference/training.md
+      - Data: reference/data.md
+      - Sweeps and tuning: reference/experiments.md
+      - Graph files: reference/graphs.md
+      - Simulated networks: reference/networks.md
+      - reference/metrics.md
+      - Tables, tests and plots: reference/results.md
+      - reference/files.md
+      - Constrained optimization: reference/constrained.md
+      - Fine-tuning: reference/fine_tuning.md
+      - Your own loop: reference/own_loop.md
+      - Frameworks: reference/frameworks.md
+      - Clusters and GPUs: reference/clusters.md
+      - Failures and divergence: reference/failures.md
+      - Engines: reference/engines.md
+      - Your own parts: reference/extend.md
+      - Your own strategy: reference/own_strategy.md
   - Explanations:
       - simulation.md
       - reproducibility.md
@@ -125,15 +145,8 @@ nav:
       - reference/configuration.md
       - reference/commands.md
       - reference/compatibility.md
-      - reference/training.md
-      - reference/input_formats.md
-      - reference/graph_files.md
-      - reference/experiments.md
-      - reference/own_loop.md
-      - reference/rounds.md
-      - reference/protocols.md
-      - reference/files.md
-      - reference/limits.md
+      - reference/systems.md
+      - reference/earlier_versions.md
   - Project:
       - development.md
       - faq.md

@@ -110,8 +110,8 @@ def test_readme_counts_the_algorithms_of_the_table_of_methods() -> None:
 
 
 def test_docs_list_every_correction() -> None:
-    text = (ROOT / "docs/reference/compatibility.md").read_text()
-    listed = re.findall(r"\| `(\w+)` \| (\d+) \|$", text.partition("## Stored results")[2], re.MULTILINE)
+    text = (ROOT / "docs/reference/earlier_versions.md").read_text()
+    listed = re.findall(r"\| `(\w+)` \| (\d+) \|$", text, re.MULTILINE)
     assert sorted(listed) == sorted((row.name, str(row.revision)) for row in CORRECTIONS)
 
 

@@ -146,7 +146,7 @@ def test_faq_quotes_existing_messages() -> None:
 
 
 @pytest.mark.slow
-def test_files_reference_lists_every_field_of_snapshots(tmp_path: Path) -> None:
+def test_metrics_reference_lists_every_field_of_snapshots(tmp_path: Path) -> None:
     results = gossipsim.train(
         gossipsim.models.LogisticRegression,
         gossipsim.tasks.DigitsSupervisedTask,
@@ -157,7 +157,7 @@ def test_files_reference_lists_every_field_of_snapshots(tmp_path: Path) -> None:
     )
     names = {name for snapshot in results.runs[0].frames() for name in snapshot}
     written = {re.sub(r"_(loss|accuracy)$", "_<metric>", name) for name in names}
-    section = (ROOT / "docs" / "reference" / "files.md").read_text().partition("### Snapshots of the nodes")[2]
+    section = (ROOT / "docs" / "reference" / "metrics.md").read_text().partition("### Snapshots of the nodes")[2]
     first_cells = re.findall(r"^\| (`.+?) \|", section.partition("\n#")[0], re.MULTILINE)
     assert set(re.findall(r"`(.+?)`", " ".join(first_cells))) == written
 
