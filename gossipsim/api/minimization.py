@@ -99,8 +99,8 @@ def minimize(
         strategy: The decentralized algorithm: one of :mod:`gossipsim.strategies`, or your own. None: `DeFW` with a
             constraint, `NIDS` with a regularizer or a set that has only a projection, otherwise `GradientTracking`.
         optimizer: The local update, in any form that :func:`train` accepts. A class that takes a `constraint` or a
-            `regularizer` gets that of the problem. None: Frank-Wolfe or a projected, proximal or plain gradient step,
-            to suit the problem and the strategy.
+            `regularizer` gets it from the problem. None: Frank-Wolfe or a projected, proximal or plain gradient step,
+            depending on the problem and the strategy.
         lr: Learning rate of gradient steps. None: 0.5/L, with the smoothness constant L estimated at x0, unless trial
             steps show that this is too large or too small.
         step_size: Step size of Frank-Wolfe, such as `"1/(t+1)**0.75"`. None: 2/(t+2) from t = 0, or the rule of the
@@ -117,13 +117,13 @@ def minimize(
         All runs with their metrics and iterates, including failed and diverged ones; see their status.
 
     Raises:
-        ConfigError: naming the invalid arguments; nothing has been written.
+        ConfigError: An argument is invalid. Nothing has been written.
 
     Warns:
         ExperimentWarning: for unusual settings, likely mistakes in gradients and oracles, and failed runs.
 
     Example:
-        The mean of eight points, each of which only one node knows::
+        The mean of eight points. Each node knows only one of them::
 
             points = torch.randn(8, 20)
             results = gs.minimize([lambda x, c=c: (x - c).square().sum() for c in points], torch.zeros(20), steps=200)

@@ -113,8 +113,8 @@ def train(
     name, such as "GradientTracking". The objects that are passed are not changed.
 
     Args:
-        model: Module whose weights are the initial ones of all nodes, or a class or function that creates a module,
-            with different weights for each seed.
+        model: A module, or a class or function that creates one. All nodes start from the weights of a module. A class
+            or function gives different weights for each seed.
         train: Data set, DataLoader, (inputs, targets), DataFrame, path of a table, :func:`~gossipsim.per_node` of
             these, a file or folder in LEAF's format, or a task such as `gs.tasks.DigitsSupervisedTask`.
 
@@ -126,23 +126,23 @@ def train(
         collate: Function that makes a batch of a list of samples.
         tokenizer: Tokenizer of transformers, or the name or folder of its model. Samples then have a "text" and
             optionally a "label", or a "prompt" and a "completion". Paths are files of them: CSV, JSON Lines or Parquet.
-        max_length: Tokens per text, after which it is cut. None: the limit of the tokenizer and the model.
+        max_length: Maximum number of tokens per text. None: the limit of the tokenizer and the model.
 
     Objective:
         loss: Function (output, target) -> scalar. None: the model's own loss if it takes the `labels` of the samples,
             otherwise cross-entropy for classes and the mean squared error for numbers.
-        metrics: Name -> function (output, target) -> number, or a metric of torchmetrics. A task keeps its own.
+        metrics: Name -> function (output, target) -> number, or a metric of torchmetrics. A task keeps its metrics.
         training_step: Function (model, batch) that returns the loss, or a dict with "loss" and further metrics.
 
     Training:
         optimizer: Optimizer, its class, or a function that creates it from the parameters. If the argument of that
             function is called `model`, it gets the model instead. None: SGD with lr=0.05 and momentum=0.9.
-        lr: Learning rate, overriding that of `optimizer`. :func:`tune` selects the best of several.
+        lr: Learning rate, which overrides the one in `optimizer`. :func:`tune` selects the best of several.
         schedule: An lr_scheduler, or a function or class that creates one from an optimizer.
         schedule_every: When the scheduler steps: "epoch", the default, or "step".
         epochs: Passes over the data. Default: 10.
         steps: Local steps per node, instead of `epochs`.
-        batch_size: Batch size per node. Default: that of the DataLoader, or 32. None: all samples of a node.
+        batch_size: Batch size per node. Default: the DataLoader's, or 32. None: all samples of a node.
         initial: Initial weights: a module, or a state dict in a .pt or .safetensors file.
             :func:`~gossipsim.per_node` of modules, state dicts or files gives each node its own.
         augment: Data augmentation: a function (batch, generator) -> batch, or a list that is applied in order.
@@ -167,7 +167,7 @@ def train(
             round.
         eval_samples: Size of the subset of each data set that is evaluated during training. None: all samples.
         eval_batch_size: Samples per forward pass in evaluations. None: chosen from the data and the model.
-        patience: Evaluations without a better `watch` metric, after which a run stops.
+        patience: Early stopping: a run stops after this number of evaluations without a better `watch` metric.
         watch: Metric for `patience`, `keep_best` and ReduceLROnPlateau. None: "val_loss", or else "train_loss". With
             `personal`, or if nodes never communicate, "local_val_loss_mean" replaces "val_loss".
         keep_best: Whether to store the model of the best evaluation. None: only if `patience` is set.
@@ -177,7 +177,7 @@ def train(
         All runs with their metrics and models, including failed and diverged ones; see their status.
 
     Raises:
-        ConfigError: naming the invalid arguments; nothing has been written.
+        ConfigError: An argument is invalid. Nothing has been written.
 
     Warns:
         ExperimentWarning: for unusual settings and failed runs.

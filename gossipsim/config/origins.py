@@ -89,7 +89,7 @@ def sort_issues(issues: Iterable[Issue]) -> list[Issue]:
 class ConfigError(Exception):
     """An invalid configuration, or invalid arguments.
 
-    Its text shows the lines of the user's code below each error that they have raised.
+    If your code has raised an error, the message shows the lines of your code that led to it.
 
     Attributes:
         errors: One line per error: ``file:line: path: message``, or ``argument: message``.

@@ -78,7 +78,7 @@ def run(
     Args:
         config: Experiment file, name of a built-in experiment, or the content of a file as a dict or a
             `DictConfig` of Hydra. A dict can hold Python objects in place of class paths.
-        overrides: {dotted path: value}, which replace those of the configuration.
+        overrides: Settings that replace those of the configuration, as {dotted path: value}.
         allow: Prefixes of allowed class paths such as "torch.optim"; those of gossipsim are always allowed. Empty: all
             class paths are allowed.
 
@@ -98,8 +98,8 @@ def run(
         All runs of the experiment, including failed and diverged ones; see their status.
 
     Raises:
-        ConfigError: listing every error of the configuration; nothing has been written.
-        CannotWrite: if the tables cannot be written, e.g. on a full disk. The files of the runs remain.
+        ConfigError: The configuration is invalid. All errors are listed, and nothing has been written.
+        CannotWrite: The tables cannot be written, e.g. on a full disk. The files of the runs remain.
 
     Warns:
         ExperimentWarning: for each warning that `gossipsim run` would print, and for failed runs.
@@ -340,7 +340,7 @@ def launch(
         everywhere: Whether every rank of a torchrun job returns the results. False: only rank 0, others return None.
 
     Raises:
-        ConfigError: listing every error of the configuration; nothing has been written.
+        ConfigError: The configuration is invalid. All errors are listed, and nothing has been written.
         CannotWrite: if the tables cannot be written.
         KeyboardInterrupt: after Ctrl-C, once the runs in progress have been saved.
         Exception: that of the first failed run, if `options.raises`. Under torchrun, a failure ends the job instead.

@@ -122,7 +122,7 @@ class _Gossip:
 class GossipStrategy(_Gossip, DDPStrategy):
     """Gossip in Lightning's Trainer: `Trainer(strategy=GossipStrategy(strategy="DPSGD", topology="ring"))`.
 
-    Validation and checkpoints use the mean of all nodes, and so does every rank after `fit()`.
+    Validation and checkpoints use the mean of all nodes. After `fit()`, every rank has that mean.
 
     Args:
         settings: Arguments of :class:`~gossipsim.Decentralized`, and these of DDPStrategy: `cluster_environment`,

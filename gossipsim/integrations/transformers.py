@@ -41,8 +41,8 @@ ONLY_LOG_WHAT_THEY_GATHER = ("trl.trainer.sft_trainer",)
 class GossipTrainer(Trainer):
     """A Trainer with gossip instead of DDP. For a subclass of Trainer: `class Mine(GossipTrainer, SFTTrainer)`.
 
-    Evaluations, predictions and saved models use the mean of all nodes, and so does every rank after `train()`. Each
-    rank adds its own state to a checkpoint. `average_tokens_across_devices` is switched off.
+    Evaluations, predictions and saved models use the mean of all nodes. After `train()`, every rank has that mean.
+    Each rank adds its own state to a checkpoint. `average_tokens_across_devices` is switched off.
 
     Args:
         gossip: Settings of :class:`~gossipsim.Decentralized`, such as `{"strategy": "DPSGD", "topology": "ring"}`.

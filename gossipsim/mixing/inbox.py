@@ -54,8 +54,8 @@ class Inbox:
     def reply(self, Z: Tensor, *, compress: bool = True) -> Inbox:
         """Sends `Z[i, j]` to the sender of each valid slot, and returns the inbox of the answers.
 
-        Each answer has the slot of the node that gives it: in ascending ID, or as in `to`. With the neighbors of an
-        undirected graph, these are the slots of this inbox. An empty slot has the node's own `Z[i, j]`, or zeros.
+        The answers are sorted by ascending ID of their senders, or in the order of `to`. On an undirected graph, the
+        neighbors keep the slots of this inbox. An empty slot has the node's own `Z[i, j]`, or zeros.
 
         Args:
             Z: The answers (n, k, width), of any width.

@@ -328,7 +328,7 @@ class Mix(MixState):
         Args:
             weights: See :meth:`to_server`.
             collective: The all-reduce algorithm, for traffic and time. Default: every node sends its row to all others.
-                Compressed rows cannot be added on their way, so "ring" and "tree" then mean the default.
+                "ring" and "tree" cannot sum compressed rows, so with compression they mean the default.
         """
         if not isinstance(G, Compressed):
             mean = self._all_reduce(G, self.present, weights, collective)
@@ -411,7 +411,7 @@ class Mix(MixState):
     def from_server(
         self, x: torch.Tensor | Compressed, taking_part: Mask, *, buffers: bool = False, extra_bytes: int = 0
     ) -> torch.Tensor:
-        """Sends `x` (d,) from a server to the nodes in the mask `taking_part` (N,), and returns it as they get it.
+        """Sends `x` (d,) from a server to the nodes in the mask `taking_part` (N,), and returns what they receive.
 
         Args:
             x: A vector, or the result of `nodes.compress_answer`, which counts with its compressed size.
@@ -460,7 +460,7 @@ class Mix(MixState):
         Computation in between overlaps with both messages, also in simulated time if the clock supports it.
 
         Args:
-            answer: Compresses the mean for its way back, which counts as many bytes as the way there.
+            answer: Compresses the server's answer. It counts as many bytes as a node's message.
             extra_bytes: See :meth:`from_server`.
         """
         departures = self._read_departures()
@@ -500,7 +500,7 @@ class Mix(MixState):
     # postpone it until a record needs it.
 
     def serve_participants_only(self, X: torch.Tensor, x: torch.Tensor, *state: torch.Tensor) -> None:
-        """Allows a server's state to reach only the processes that need it, between records.
+        """Saves traffic between records: the server's state is sent only to the processes that need it.
 
         The mean of :meth:`to_server` is then valid on one process, and :meth:`from_server` really sends. The strategy
         must pass all of the server's state through it in every round.
@@ -524,7 +524,7 @@ class Mix(MixState):
         self._update_from_server = update
 
     def defer(self, update: Callable[[], None]) -> None:
-        """Runs a collective update that only records need: now, or before the next one unless another replaces it."""
+        """Runs a collective update now, or delays it until the next record. A newer update replaces a delayed one."""
         self._deferred = update
         if not self._can_defer:
             self.catch_up()

@@ -75,8 +75,8 @@ class Nodes:
         batch_size: Samples per node and step. None if a batch is the node's whole shard.
         shapes: The shapes of the parameters in a row.
         sets: The feasible set of each parameter; None for one without.
-        shared_buffers: The names of the buffers that travel with a model: those that a trial pass changes, without
-            non-persistent and personal ones. Under `Decentralized`, the running statistics of normalization layers.
+        shared_buffers: The names of the buffers that are sent with a model. These are the persistent, non-personal
+            buffers that training changes. Under `Decentralized`, only the statistics of normalization layers.
         buffer_width: The number b of their entries.
         buffer_bytes: Their size in a message, in their own types.
     """
@@ -173,8 +173,8 @@ class Nodes:
     def apply(self, G: torch.Tensor) -> None:
         """Steps each node's own optimizer, with its row of G (n, d) as the gradient.
 
-        As in PyTorch, a parameter without a gradient and its optimizer state do not change. That is one which the
-        node's last loss did not depend on, and for which G is zero.
+        As in PyTorch, an unused parameter and its optimizer state do not change. A parameter is unused if the node's
+        last loss did not depend on it, and its entries of G are zero.
 
         Raises:
             ValueError: G does not have the shape of X.
@@ -206,17 +206,17 @@ class Nodes:
         self.end_step()
 
     def limit_steps(self, count: int) -> int:
-        """The local steps to take instead of `count`, as in `for _ in range(nodes.limit_steps(5))`.
+        """Returns the number of local steps to take, as in `for _ in range(nodes.limit_steps(5))`.
 
-        They are fewer only in the last round of a run whose length is given in epochs. That round then still has its
-        exchange.
+        It is `count`, except in the last round of a run whose length is given in epochs. That round can be shorter,
+        so that it still has its exchange.
         """
         return self.step_clock.limit_steps(count)
 
     def repeat(self, step: Callable[[], None], count: int) -> None:
         """Takes :meth:`limit_steps` local steps, as in `nodes.repeat(nodes.descend, 5)`.
 
-        `step` must not read the rows. A user's own loop then need not keep a copy of them for every step.
+        `step` must not read the rows. This saves `Decentralized` a copy of the rows for every step.
         """
         for _ in range(self.limit_steps(count)):
             step()
@@ -246,7 +246,7 @@ class Nodes:
     def end_step(self) -> None:
         """Counts a local step, after which `grad` draws new batches. `apply` calls it.
 
-        A strategy that updates X itself needs it only for several steps per round: a round without it is one step.
+        Call it if your strategy updates X itself and takes several steps per round. A round without it is one step.
         """
         self._ledger.open_undecided_step()
         self.next_batch()
@@ -261,9 +261,9 @@ class Nodes:
     def loss(self, at: torch.Tensor | None = None, data: Data = "batch") -> torch.Tensor:
         """The loss of each hosted node, (n,); 0 for nodes that do not take part. Counts as `function_evals`.
 
-        It has the random draws of the step's gradient, and changes neither buffers, `batch_loss` nor later draws. If a
-        step has no gradient on its batch, as in zeroth-order methods, its first call on "batch" or "shard" has these
-        effects when the step is taken. A call after `apply` sees the sample of the next step.
+        It uses the same random draws as the step's gradient. It does not change buffers, `batch_loss` or later draws.
+        The exception is a step without a batch gradient, as in zeroth-order methods. There, the first call on "batch"
+        or "shard" updates them when the step is taken. A call after `apply` sees the sample of the next step.
 
         Args:
             at: Rows (n, d) at which to evaluate. Default: X.
@@ -347,7 +347,7 @@ class Nodes:
     def compute_step_size(self, default: Callable[[int], float] | None = None) -> float:
         """The step size of Frank-Wolfe as a number: the optimizer's `step_size` at t = `nodes.step`, within [0, 1].
 
-        As in the optimizer, `lr` and its schedule are a factor of it. `apply` and `end_step` advance t.
+        As in the optimizer, it is multiplied by `lr` and its schedule. `apply` and `end_step` advance t.
 
         Args:
             default: The strategy's own rule of t, for runs without a `step_size` or with one that needs more than t.
@@ -428,7 +428,7 @@ class Nodes:
         return copy.deepcopy(self.template)
 
     def reset_optimizers(self) -> None:
-        """Gives the nodes that take part the state of a new optimizer, such as no momentum.
+        """Resets the optimizer state, such as the momentum, of the nodes that take part.
 
         Learning rates and the step sizes of Frank-Wolfe keep following their schedules. Under `Decentralized`, it
         empties the rest of `optimizer.state`.
@@ -513,7 +513,7 @@ class Nodes:
     def only(self, chosen: Mask | torch.Tensor, *, events: bool = False) -> AbstractContextManager[None]:
         """A context in which oracles and `apply` affect only the chosen nodes.
 
-        The others' gradients and losses are zero, they pay nothing, and their rows do not change.
+        The other nodes have zero gradients and losses. They count no work, and their rows do not change.
 
         Args:
             chosen: Boolean mask (N,) of all nodes, identical on every process. Or a mask (n,) of the hosted nodes, for
@@ -535,7 +535,7 @@ class Nodes:
         return self._ledger.restrict(self._share_flags("only", chosen), events=events)
 
     def any(self, flags: torch.Tensor) -> bool:
-        """Whether any of the N nodes that take part has set its flag, (n,). Collective, and the same on every process.
+        """Whether any node that takes part, on any process, has set its entry of `flags` (n,). Collective.
 
         With :meth:`only`, it lets every node repeat something as often as it needs, as in a line search:
 

@@ -91,7 +91,7 @@ class Decentralized:
         name: Name of the folder in `workflow` that :meth:`log` writes. None: the name of the script.
         personal: Shell patterns of the parameters that this rank trains but never sends, such as ["head.*"]. They keep
             this rank's values at the start and in the mean model, as do the buffers of modules that match entirely.
-        max_age: Rounds for which a node continues without the answer of a neighbor. 0: every exchange waits.
+        max_age: Number of rounds that a node may run without a neighbor's answer. 0: every exchange waits.
         trace: Folder in which each rank records its run, for `gossipsim replay`.
 
     Attributes:
@@ -99,7 +99,7 @@ class Decentralized:
         nodes: Number of nodes.
 
     Raises:
-        ConfigError: naming the invalid arguments, or the settings in which two ranks differ.
+        ConfigError: An argument is invalid, or two ranks differ in a setting.
         PeerLost: A rank does not start.
     """
 
@@ -163,12 +163,12 @@ class Decentralized:
 
     @property
     def is_closed(self) -> bool:
-        """Whether :meth:`close` or an error has ended it."""
+        """Whether :meth:`close` or an error has ended the training."""
         return self._driver.is_closed
 
     @property
     def claims(self) -> Claims:
-        """What the strategy declares, such as `full_participation`."""
+        """The declared properties of the strategy, such as `full_participation`."""
         return self._setup.algorithm.claims
 
     @property
@@ -180,7 +180,7 @@ class Decentralized:
     def common_step(self) -> int:
         """The step for schedules and evaluations: with `max_age` and `steps`, the mean over the ranks, else `step`.
 
-        A rank can skip values, but none at which another rank waits in :meth:`mean_model`.
+        A rank can skip values. It never skips a value at which another rank waits in :meth:`mean_model`.
         """
         return self._member.read_common_step()
 
@@ -225,7 +225,7 @@ class Decentralized:
     def track(self, *modules: object) -> None:
         """Adds weights outside of the model, such as its moving average, to this node's state. Call it on every rank.
 
-        They are then averaged in the mean, and saved by :meth:`state_dict`.
+        :meth:`mean_model` then averages them, and they are saved by :meth:`state_dict`.
 
         Args:
             modules: Modules, tensors, lists or dicts of tensors, or objects whose `state_dict()` has tensors, such as
@@ -285,7 +285,7 @@ class Decentralized:
 
         Save it with `torch.save` or `torch.distributed.checkpoint`. Its entry "step" is :attr:`step`.
 
-        With `max_age`, call it on every rank: it waits as :meth:`join` does, unless that is within :meth:`mean_model`.
+        With `max_age`, call it on every rank. Outside of :meth:`mean_model`, it then waits as :meth:`join` does.
         """
         self._driver.require_between_steps("state_dict()")
         if isinstance(self._member, AsynchronousMember) and not (self.is_closed or self._driver.holds_mean):
@@ -303,8 +303,8 @@ class Decentralized:
         """Restores a state returned by :meth:`state_dict`. Call it on every rank, each with its own state.
 
         Raises:
-            ConfigError: The state is incomplete, or belongs to another rank or to other settings, or the ranks' states
-                differ in step.
+            ConfigError: The state is incomplete, or belongs to another rank or to other settings. Or the ranks have
+                saved at different steps.
         """
         self._driver.require_between_steps("load_state_dict()")
         self._driver.require_training("load_state_dict()")
@@ -337,7 +337,7 @@ class Decentralized:
         """Records numbers at the present step, for `gossipsim report` and :func:`gossipsim.load`.
 
         Rank 0 writes its own values to `workflow/<name>`. Other ranks write nothing, so they need not call it. The
-        record also has the values that the strategy has given to `nodes.record` on rank 0 since the last one.
+        record also has the new values that the strategy has passed to `nodes.record` on rank 0.
         """
         if self.is_closed:
             raise RuntimeError("log() after close()")

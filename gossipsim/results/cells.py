@@ -69,14 +69,14 @@ class Run:
         steps: The records of steps.jsonl.
         timing: The records of timing.jsonl.
         summary: The contents of summary.json.
-        doubts: How its files differ from what was written.
+        doubts: Descriptions of its files that have changed since they were written.
         modes: The directions of metrics, as given by the experiment and the task.
-        revision: Identifies the corrections of results that it has; 0 if its run.json names none.
+        revision: The revision of the code that trained it, which identifies its corrections; 0 if it has none.
         stage: For a candidate, if `selection` has seeds: "tuning" if the run only selects the winner, "final" for the
             winner on a seed of the experiment, "both" if that seed is in `selection`, too. Otherwise None.
         swept_labels: The labels of swept values that are not specs, such as None, by swept path.
-        candidates: Among the `winners`, the number of candidates of its method.
-        tuning_seeds: Likewise, the seeds that have selected it.
+        candidates: For a run in `winners`, the number of candidates of its method.
+        tuning_seeds: For a run in `winners`, the seeds on which it was selected.
     """
 
     directory: Path
@@ -106,7 +106,7 @@ class Run:
 
     @property
     def own_loop(self) -> bool:
-        """Whether its records are those of `gs.Decentralized.log`."""
+        """Whether `gs.Decentralized.log` has written its records."""
         return bool(self.spec.get("trainer", {}).get("class") == OWN_LOOP_TRAINER)
 
     @cached_property
@@ -141,8 +141,8 @@ class Run:
     def is_lost(self, metric: str | None = None) -> bool:
         """Whether it has diverged, raised an error, or ended without the metric, as when it misses a target.
 
-        Such seeds tend to be the worst ones, so the others would flatter their method. A run that is unfinished, was
-        killed or has met a full disk says nothing about its method, and is not lost.
+        Such seeds tend to be the worst ones, so the mean of the others would be too good. A run is not lost if it is
+        unfinished, was killed, or failed on a full disk.
         """
         if self.status == "complete":
             return metric not in (None, *self.last, *GRAPH_PROPERTIES)
@@ -169,7 +169,7 @@ class Run:
 
         Args:
             best: The model of the best evaluation instead of the last one. Needs `keep_best` or `patience`. Single
-                nodes are available in the three cases above, and with absences.
+                nodes are available with a `server_model`, `personal` or absences, or if nodes never communicate.
 
         Raises:
             FileNotFoundError: if the run has no result, or comes from the user's own loop.
@@ -255,7 +255,7 @@ class Cell:
 
     @property
     def plotted(self) -> list[Run]:
-        """The runs behind its curves: the complete ones. Without any, those of the user's own loop with records."""
+        """The runs that its curves show: the complete runs, or else the runs of your own loop that have records."""
         return self.complete or [run for run in self.runs if run.own_loop and run.history]
 
     @property
@@ -279,7 +279,7 @@ class Cell:
 
     @property
     def ends_within_round(self) -> bool:
-        """Whether one of its runs does."""
+        """Whether one of its runs ends within a round; see :attr:`Run.ends_within_round`."""
         return any(run.ends_within_round for run in self.runs)
 
     def is_biased(self, metric: str | None = None) -> bool:

@@ -77,7 +77,7 @@ class Results:
         selection: How the candidates of tuned optimizers are selected.
         report: The report.html that the command has written, or None.
         figures: The figures of the configuration, with their published points.
-        sources: The results that these were cut from or joined from; [] for a whole experiment.
+        sources: The original results, after `where` or a join; [] for a whole experiment.
     """
 
     directory: Path
@@ -147,7 +147,7 @@ class Results:
     def where(self, **labels: Any) -> Results:
         """The runs with these labels, such as ``results.where(strategy="gossip", nodes=[8, 16])``.
 
-        The winners of tuning stay the same, whichever runs are left.
+        This never changes the winners of tuning.
 
         Args:
             labels: A label, or a list of labels to choose from, for "task", "model", "optimizer", "cell", "seed",
@@ -274,11 +274,11 @@ class Results:
             panels: a swept setting, such as "strategy", to get a panel per value. True chooses it as the report does.
             candidates: draw all candidates of tuned methods, instead of their :attr:`winners`.
             final: draw a point per cell, at the final values of the metric and of the counter `x`, such as
-                "bytes_sent". A gray line is the frontier: the best value within each budget. In joined results, it is
-                that of the first experiment, and the cells of the others are stars.
+                "bytes_sent". A gray line is the frontier: the best value within each budget. In joined results, it
+                covers the first experiment, and the cells of the other experiments are stars.
 
         Returns:
-            The `Axes`. With `panels`, those of the first; the others share its limits, and are in `ax.figure.axes`.
+            The `Axes`. With `panels`, the first panel. The others share its limits, and are in `ax.figure.axes`.
 
         Raises:
             ValueError: for a metric or a counter that no run has recorded, or panels of a setting that is not swept.
@@ -379,13 +379,13 @@ class Results:
 
         Args:
             metric: default: a held-out accuracy if there is one (validation first), else a loss. With
-                `personal`, or if nodes never communicate, it is that of the nodes' own models.
+                `personal`, or if nodes never communicate, it is measured on the nodes' own models.
 
         Raises:
             ValueError: if no complete run has the metric, or its direction is unknown.
 
         Warns:
-            ExperimentWarning: if the default is a test metric that chooses among several runs.
+            ExperimentWarning: if the default metric uses test data to choose among several runs.
         """
         names = [name for name in self.metrics if any(name in run.last for run in self.runs)]
         is_default = metric is None
@@ -449,7 +449,7 @@ class Results:
         return f"<table><thead><tr>{cells}</tr></thead><tbody>{body}</tbody></table>{note}"
 
     def overview(self) -> list[list[str]]:
-        """Headings, then a row for each of the :attr:`winners`: the main metrics as mean and standard deviation."""
+        """A table of the :attr:`winners`, with a header row: mean and standard deviation of the main metrics."""
         cells = self._select_shown().cells
         labels = [cell.runs[0].method_labels | {"tuned": format_tuned_values(cell)} for cell in cells]
         heads = [name for name in LABELS if len({row[name] for row in labels}) > 1] or ["optimizer"]
@@ -480,7 +480,7 @@ class Results:
 
 
 def load(directory: Path | str, *others: Path | str, assume_equal: bool = False) -> Results:
-    """Reads an experiment directory, or the experiment of a workflow that the last call or command has used.
+    """Reads the results of an experiment. For a workflow directory, it reads the experiment that was used last.
 
     Files of a run that are damaged are left out. A :class:`ChangedResult` warning and :attr:`Run.doubts` list them,
     with all other files that have changed since they were written.
@@ -495,7 +495,7 @@ def load(directory: Path | str, *others: Path | str, assume_equal: bool = False)
             if the records cannot show that.
 
     Returns:
-        All runs of the experiment, as the call that made it has returned them.
+        All runs of the experiment, as the original call returned them.
 
     Raises:
         FileNotFoundError: if `directory` is none of these.

@@ -46,8 +46,9 @@ AUTO_RADIUS = "auto*"
 class Candidate:
     """One combination of tuned values, ``params``. ``optimizer`` is its label, and ``seeds`` counts its tuning seeds.
 
-    ``validation`` summarizes the metric over those that are complete; None without any. ``lost`` counts those without a
-    complete run or without a value, ``diverged`` those that diverged. ``cell`` has all its runs, even final ones.
+    ``validation`` summarizes the metric over the complete seeds, and is None without any. ``lost`` counts the seeds
+    without a complete run or without a value, and ``diverged`` the seeds that diverged. ``cell`` has all its runs,
+    including the final ones.
     """
 
     optimizer: str
@@ -83,7 +84,7 @@ class Selection:
 
     @property
     def standing(self) -> Cell:
-        """The cell shown for the optimizer: its :attr:`final_runs`. Without any, the best or the first candidate's."""
+        """The cell that tables show for the method: its :attr:`final_runs`, or else its best or first candidate."""
         return self._standing
 
     @cached_property
@@ -93,10 +94,10 @@ class Selection:
 
     @property
     def at_edge(self) -> dict[str, str]:
-        """The tuned numbers whose best value is the "smallest" or the "largest" tried, so that the optimum may lie
-        outside. "auto*V" counts as the number V.
+        """The tuned parameters whose best value is the "smallest" or the "largest" one that was tried.
 
-        0 does not count as an edge if all other values are positive.
+        Their optimum may lie outside of that range. "auto*V" counts as the number V. 0 does not count as an edge if
+        all other values are positive.
         """
         edges = {}
         for name, value in self.chosen.params.items() if self.chosen else ():

@@ -24,7 +24,10 @@ ROUNDING = 1e-6  # relative difference that rounding in float32 can explain
 
 @dataclass(frozen=True)
 class Summary:
-    """``std`` uses n - 1; ``ci95`` is half the width of the confidence interval. Both are None for a single value."""
+    """The mean and the spread of a metric over the seeds.
+
+    ``std`` uses n - 1. ``ci95`` is half the width of the confidence interval. Both are None for a single value.
+    """
 
     n: int
     mean: float
@@ -99,7 +102,7 @@ def summarize(values: Iterable[float]) -> Summary | None:
 
 
 def compare(a: Sample, b: Sample, metric: str) -> Comparison | None:
-    """`a` minus `b`: paired if they share at least two seeds, else by Welch's test.
+    """Tests the difference `a` minus `b`: by a paired t-test if they share two or more seeds, else by Welch's test.
 
     Args:
         a: A :class:`Cell`, or anything else with a value per seed.
@@ -107,9 +110,10 @@ def compare(a: Sample, b: Sample, metric: str) -> Comparison | None:
         metric: A recorded metric, such as "test_accuracy". Its final values are compared.
 
     Returns:
-        None if one of them has no value, or one that is not finite. There is no p-value with one seed, without
-        variance, or if a seed has diverged, raised an error or ended without the metric. Seeds that only selected two
-        winners are left out. If all seeds differ by the same amount, the test is Welch's.
+        The comparison, or None if a cell has no value, or a value that is not finite. There is no p-value with one
+        seed, without variance, or if a seed has diverged, raised an error or ended without the metric. For two winners
+        of tuning, seeds that were only used for tuning are left out. If all seeds differ by the same amount, the test
+        is Welch's.
     """
     runs = [getattr(sample, "runs", ()) for sample in (a, b)]
     values = [dict(sample.values(metric)) for sample in (a, b)]

@@ -36,9 +36,9 @@ class Strategy(Protocol):
     Keep state between rounds in `nodes.rows(name)` and `nodes.server(name)`. Checkpoints also have attributes that are
     numbers or tensors and identical on every rank. Any other state needs `state_dict()` and `load_state_dict(state)`.
 
-    A strategy with several local steps per round has their number, or a rule, as `local_steps`, or a method
-    `rounds_within(steps, seed)`. Runs that end before their first exchange then get a warning. It takes these steps
-    with `nodes.repeat` or `nodes.limit_steps`, so that the last epoch ends with an exchange.
+    Take several local steps per round with `nodes.repeat` or `nodes.limit_steps`, so that the last epoch ends with an
+    exchange. Declare their number, or a rule, as `local_steps`, or define a method `rounds_within(steps, seed)`. Runs
+    that end before their first exchange then get a warning.
     """
 
     claims: Claims
@@ -83,16 +83,16 @@ class Claims:
         single_node_update: The direction passed to the optimizer when N = 1: (state, gradient) -> (direction, new
             state), with a state that starts at zero. None: the gradient, as in plain training.
         outer: The outer optimizer when N = 1, applied after every `outer.every` steps. None: there is none.
-        characteristic: (lambda, a) -> coefficients, highest power first, of the polynomial whose roots multiply the
-            error in the eigenspace of W's eigenvalue lambda once per round, for a = eta h with equal curvature h, a
-            symmetric W and SGD. :func:`~gossipsim.strategies.convergence_rate` and
+        characteristic: The characteristic polynomial, as (lambda, a) -> coefficients, highest power first. Its roots
+            multiply the error once per round, in the eigenspace of W's eigenvalue lambda. It assumes SGD, a symmetric W
+            and equal curvature h, with a = eta h. :func:`~gossipsim.strategies.convergence_rate` and
             :func:`~gossipsim.strategies.stability_limit` use it. None: unknown.
         closure: Whether the optimizer gets the plain gradient at the node's own row, so it may evaluate the same batch
             again (line search, LBFGS).
         citation: Source of the method, as free text. `gossipsim cite` reads citations/sources.json instead.
         fragments: Fragments of the model that are sent in turn. None: every exchange sends all parameters.
-        sarah: Steps between gradients on whole shards, between which differences on batches are added up; 1 if their
-            number depends on the data. None: every gradient is that of a batch.
+        sarah: Steps between two gradients on whole shards; 1 if that depends on the data. In between, differences of
+            batch gradients are added up. None: every gradient is a batch gradient.
         compresses_uplink: Whether it applies `network.compression` to its messages to a server, or to its all-reduce.
         keeps_feasible: Whether every node stays in the feasible set, if W is nonnegative and messages are exact. None:
             unknown.
@@ -103,7 +103,7 @@ class Claims:
         count_sends: network -> `sends`, if that depends on the network.
         single_node_start: Replaces `single_node_update` in the first step. None: that step is like the others.
         attackable_uplink: Whether Byzantine nodes can forge their messages to its server.
-        tolerates_delays: Whether it converges if its exchanges are swaps that do not wait, as with `max_age` of
+        tolerates_delays: Whether it converges if nodes do not wait for their messages, as with `max_age` of
             `Decentralized`. It may then only mix `nodes.X` and `nodes.rows(name)`, and must write the result back.
         server_model: The name of the vector of `nodes.server` that is the model to evaluate and store. None: that is
             the mean of the nodes.
@@ -176,7 +176,7 @@ class Claims:
         return replace(self, sends=sends, compressor=AtomCompressor(sets))
 
     def with_compression(self) -> Claims:
-        """The claims if the network compresses messages, which a ring or a tree then cannot add on their way."""
+        """Returns the claims for compressed messages. A ring or tree all-reduce cannot sum those."""
         if self.compresses_uplink and self.collective in ("ring", "tree"):
             return replace(self, collective=None)
         return self

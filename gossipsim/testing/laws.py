@@ -81,7 +81,7 @@ def degenerate(config: Config, steps: int = 12) -> None:
 def mean_preservation(config: Config, rounds: int = 20, tolerance: float = 1e-12) -> None:
     """Mixing with a doubly stochastic W preserves the mean of the rows (float64).
 
-    Rows of 16 bits have the results of float32, rounded once. Weights of 16 bits would not add up to one.
+    16-bit rows are mixed in float32 and rounded once, because 16-bit weights would not add up to one.
     """
     parts = parts_of(config)
     mix, X = Mix(World(parts.count), parts.network), _draw_random_rows(parts.count)
@@ -401,7 +401,7 @@ MAX_LOOP_NODES = 16
 def own_loop(config: Config, steps: int = 12) -> None:
     """A script with :class:`~gossipsim.Decentralized`, on one gloo process per node, matches the simulator bitwise.
 
-    If all nodes take every step, the script is saved and resumed on the way.
+    If all nodes take every step, the test also saves and resumes the script in the middle of the run.
 
     Raises:
         ValueError: The experiment has a setting that only the simulator has.

@@ -31,7 +31,7 @@ class Training:
     Attributes:
         nodes: The nodes of this process.
         labels: The names of its "task", "model", "optimizer" and "cell", as in tables.
-        depends_on_total: Whether a user's callback has read :attr:`total`. No longer run continues from this one then.
+        depends_on_total: Whether a user's callback has read :attr:`total`. If so, the run cannot be extended.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class Training:
 
     @property
     def total(self) -> int:
-        """Steps of the run."""
+        """The total number of steps of the run."""
         self.depends_on_total |= self._is_in_users_hook
         return int(self.nodes.step_clock.total)
 
@@ -76,12 +76,12 @@ class Training:
         return self.evaluator.reported.model_at(ConsensusState(self.evaluator.reported).model.clone())
 
     def stop(self) -> None:
-        """Completes the run at this step; with `merge` or `eval_samples` at the next one."""
+        """Ends the run at this step. With `merge` or `eval_samples`, it ends at the next step."""
         self.total = int(min(self.nodes.step_clock.total, self.step + self._stop_delay))
 
 
 class Callback:
-    """Base class of callbacks, whose methods do nothing. Your own needs no base class, and only the methods it uses."""
+    """The methods of a callback. Your own callback needs no base class, and only the methods that it uses."""
 
     def on_start(self, run: Training) -> None:
         """Runs before the first evaluation, and not again after a resume."""
@@ -90,7 +90,7 @@ class Callback:
         """Runs after each local step, and after the exchange if the step ends a round."""
 
     def metrics(self, run: Training) -> Mapping[str, Any]:
-        """Further numbers for the record of an evaluation, by name."""
+        """Returns further metrics of an evaluation, by name."""
         return {}
 
     def on_evaluation(self, run: Training, record: Mapping[str, Any]) -> None:
