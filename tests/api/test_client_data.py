@@ -64,7 +64,9 @@ def step_plainly(inputs, labels, weight_decay=0.0):
 
 
 def write_table(path, rows=slice(None), **columns):
-    pd.DataFrame(X[rows].numpy(), columns=list("abcd")).assign(label=Y[rows], **columns).to_csv(path, index=False)
+    pd.DataFrame(X[rows].numpy(), columns=list("abcd")).assign(label=Y[rows].numpy(), **columns).to_csv(
+        path, index=False
+    )
     return path
 
 
