@@ -117,6 +117,8 @@ def _run(config: dict[str, Any], folder: Path, device: str = "cuda", **how: Any)
 @pytest.mark.usefixtures("gpu")
 def test_gpu_run_equals_cpu_run(name: str, tmp_path: Path) -> None:
     config = CASES[name] | {"trainer": with_params(CASES[name]["trainer"], eval_every=None)}
+    if name.startswith("FW, nuclear ball by Lanczos"):  # later a gradient is 0, and then every point is a best vertex
+        config["trainer"] = with_params(config["trainer"], steps=2)
     (there,) = _run(config, tmp_path, processes=1).runs
     if not name.startswith(DROPOUT):
         (here,) = _run(config, tmp_path, "cpu", processes=1).runs
