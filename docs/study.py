@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 
 import pandas as pd
@@ -65,29 +64,11 @@ def format_winner(cell: Cell) -> str:
     return ", ".join(f"{number:.3g}" for number in numbers if number is not None)
 
 
-def compute_leads(study: Results) -> Results:
-    """The winners, with their accuracy minus that of SGD in the same column and seed."""
-    runs = study.winners.runs
-    of_sgd = {(run.labels["cell"], run.seed): run.last[METRIC] for run in runs if run.labels["optimizer"] == "SGD"}
-    leads = [
-        replace(run, history=[{"step": 0, METRIC: run.last[METRIC] - of_sgd[run.labels["cell"], run.seed]}], tuned=None)
-        for run in runs
-        if run.labels["optimizer"] != "SGD"
-    ]
-    return Results(study.directory, leads, swept=study.swept)
-
-
 def tabulate_optimizers(study: Results) -> dict[str, str]:
     columns = split_columns(study)
-    skewed = study.where(partition="skewed")
-    to_sgd = study.compare(METRIC, {"optimizer": "SGD"})
-    to_all_reduce = skewed.compare(METRIC, {"strategy": "all-reduce"})
-    to_gossip = study.compare(METRIC, {"strategy": "gossip", "partition": "skewed"})
-    of_leads = compute_leads(skewed).compare(METRIC, {"strategy": "all-reduce"})
 
     def split(frame: pd.DataFrame) -> dict[str, dict[str, str]]:
-        partitions = frame.get("partition", ["skewed"] * len(frame))
-        names = pd.Series(map(name_column, frame["strategy"], partitions))
+        names = pd.Series(map(name_column, frame["strategy"], frame["partition"]))
         return {name: format_differences(rows) for name, rows in frame.groupby(names, sort=False)}
 
     def describe_cells(describe: Callable[[Cell], str]) -> dict[str, dict[str, str]]:
@@ -99,10 +80,7 @@ def tabulate_optimizers(study: Results) -> dict[str, str]:
     tables = {
         "accuracy": describe_cells(format_mean),
         "winners": describe_cells(format_winner),
-        "to_sgd": split(to_sgd),
-        "to_all_reduce": split(to_all_reduce),
-        "to_gossip": split(to_gossip),
-        "leads": split(of_leads),
+        "to_sgd": split(study.compare(METRIC, {"optimizer": "SGD"})),
     }
     return {name: format_columns(table) for name, table in tables.items()}
 
@@ -136,7 +114,6 @@ def tabulate_networks(study: Results) -> dict[str, str]:
         "networks": describe_cells(format_mean),
         "networks_winners": describe_cells(format_winner),
         "networks_to_sgd": compare({"optimizer": "SGD"}),
-        "networks_to_all_reduce": compare({"strategy": "all-reduce", "topology": "ring"}),
         "costs": format_rows([*heads, "MB sent per node", "simulated seconds"], costs, len(heads)),
     }
 

@@ -51,17 +51,16 @@ def test_archive_is_the_whole_experiment_of_its_file(name, stored):
 def test_page_has_the_tables_of_the_archives(stored):
     text = page.PAGE.read_text()
     assert page.fill_page(*stored.values()) == text
-    assert len(page.TABLE.findall(text)) == 11
+    assert len(page.TABLE.findall(text)) == 7
 
 
 @pytest.mark.slow
-def test_change_of_a_lead_on_the_page_equals_scipy(stored):
-    def read_lead(strategy):
-        results = stored["optimizers_mnist"].where(strategy=strategy, partition="skewed")
-        return 100 * (read_accuracies(results, optimizer="Muon") - read_accuracies(results, optimizer="SGD"))
+def test_lead_on_the_page_equals_scipy(stored):
+    results = stored["optimizers_mnist"].where(strategy="all-reduce")
+    muon, sgd = (100 * read_accuracies(results, optimizer=name) for name in ("Muon", "SGD"))
 
-    low, high = stats.ttest_rel(read_lead("gossip"), read_lead("all-reduce")).confidence_interval()
-    assert f"| Muon | **−{-(low + high) / 2:.2f} ± {(high - low) / 2:.2f}** |" in page.PAGE.read_text()
+    low, high = stats.ttest_rel(muon, sgd).confidence_interval()
+    assert f"| Muon | **+{(low + high) / 2:.2f} ± {(high - low) / 2:.2f}** |" in page.PAGE.read_text()
 
 
 @pytest.mark.slow
