@@ -244,7 +244,7 @@ def _explain_missing_forks(options: Options, processes: int) -> str:
     elif uses_cuda():
         cause = "CUDA is already initialized in this process"
     else:
-        cause = "a trial fork has failed, as it does after training with compiled code or on a machine with GPUs"
+        cause = "a trial fork has failed, as it does after training with compiled code, or after a use of CUDA"
     command = format_torchrun_command(options.config, processes)
     return f"cannot start workers, because {cause}; {remedy}, or add your other arguments to: {command}"
 
