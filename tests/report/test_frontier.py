@@ -59,6 +59,15 @@ def test_figure_joins_budgets_and_has_the_frontier_of_the_baselines():
     assert 0.5 < axes.get_ylim()[0] < 0.59
 
 
+def test_only_unusual_optimizers_are_named():
+    runs = enter(50).runs
+    runs[-3:] = [replace(run, labels=run.labels | {"optimizer": "Muon"}) for run in runs[-3:]]
+    axes = make_results(*runs, swept=["strategy"]).plot("test_accuracy", x="bytes_sent", final=True)
+
+    labels = [text.get_text() for text in axes.figure.legends[0].get_texts()]
+    assert labels[:-1] == ["gossip", "CHOCO", "local SGD", "wasteful", "mine, Muon"]
+
+
 def test_cell_with_a_lost_seed_is_marked_and_not_on_the_frontier():
     runs = enter(50).runs
     runs[0] = replace(runs[0], status="diverged")

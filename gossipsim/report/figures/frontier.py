@@ -5,6 +5,7 @@ method. These are the cells whose strategies have the same name up to a comma or
 """
 
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -91,7 +92,10 @@ def _group_methods(cells: Sequence[Cell], facets: Facets) -> dict[str, list[Cell
     methods = group_by(cells, lambda cell: tuple(rows[id(cell)].get(name) for name in METHODS)).values()
     names = dict.fromkeys(name for row in rows.values() for name in row)
     shown = [name for name in names if any(varies(name, group) for group in ([cells] if name in METHODS else methods))]
-    return group_by(cells, lambda cell: ", ".join(rows[id(cell)].get(name, "") for name in shown or ["strategy"]))
+    usual, count = Counter(cell.labels["optimizer"] for cell in cells).most_common(1)[0]
+    if "strategy" in shown and count > len(cells) / 2:  # only the exceptions name their optimizer
+        rows = {key: row | {"optimizer": ""} if row.get("optimizer") == usual else row for key, row in rows.items()}
+    return group_by(cells, lambda cell: ", ".join(filter(None, map(rows[id(cell)].get, shown or ["strategy"]))))
 
 
 def _list_settings(cell: Cell, facets: Facets) -> dict[str, str]:
