@@ -124,6 +124,7 @@ nav:
       - reproducibility.md
       - engines.md
   - Evidence:
+      - strategies.md
       - optimizers.md
       - papers.md
       - benchmarks.md

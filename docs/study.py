@@ -1,4 +1,4 @@
-"""Writes the tables and the figure of optimizers.md from the results in the package: ``python docs/study.py``."""
+"""Writes the tables and figures of optimizers.md and strategies.md from stored results: ``python docs/study.py``."""
 
 from __future__ import annotations
 
@@ -11,9 +11,12 @@ from matplotlib.figure import Figure
 
 import gossipsim as gs
 from gossipsim.results import Cell, Results
+from gossipsim.results.cells import format_tuned_values
+from gossipsim.results.frontier import list_frontier
 from gossipsim.results.selection import read_tuned_number
 
 PAGE = Path(__file__).with_name("optimizers.md")
+BENCHMARK_PAGE = PAGE.with_name("strategies.md")
 METRIC = "test_accuracy"
 TABLE = re.compile(r"(?<=<!-- table: )(\w+) -->\n.*?(?=<!-- end -->)", re.DOTALL)
 
@@ -118,10 +121,32 @@ def tabulate_networks(study: Results) -> dict[str, str]:
     }
 
 
+def tabulate_leaderboard(benchmark: Results) -> str:
+    """A row per method, the most accurate first."""
+    cells = sorted(benchmark.winners.cells, key=lambda cell: cell.statistics(METRIC)[0], reverse=True)
+    frontier = [cell.labels for _, cell in list_frontier(cells, METRIC, "bytes_sent")]
+    (gossip,) = benchmark.winners.where(strategy="gossip").cells
+    rows = []
+    for cell in cells:
+        name = cell.runs[0].labeled_values["strategy"]
+        share = cell.statistics("bytes_sent")[0] / gossip.statistics("bytes_sent")[0]
+        name = f"**{name}**" if cell.labels in frontier else name
+        tuned = f"`{format_tuned_values(cell)}`"
+        rows.append([name, cell.labels["optimizer"], tuned, f"{share:.2g}", format_mean(cell)])
+    return format_rows(["strategy", "optimizer", "tuned", "bytes, relative to gossip", "test accuracy (%)"], rows, 3)
+
+
+def fill_tables(page: Path, tables: Mapping[str, str]) -> str:
+    """The text of a page, with the tables between their marks."""
+    return TABLE.sub(lambda match: f"{match[1]} -->\n\n{tables[match[1]]}\n\n", page.read_text())
+
+
+def fill_benchmark_page(benchmark: Results) -> str:
+    return fill_tables(BENCHMARK_PAGE, {"leaderboard": tabulate_leaderboard(benchmark)})
+
+
 def fill_page(optimizers: Results, networks: Results) -> str:
-    """The page, with the tables of both experiments between their marks."""
-    tables = tabulate_optimizers(optimizers) | tabulate_networks(networks)
-    return TABLE.sub(lambda match: f"{match[1]} -->\n\n{tables[match[1]]}\n\n", PAGE.read_text())
+    return fill_tables(PAGE, tabulate_optimizers(optimizers) | tabulate_networks(networks))
 
 
 def draw_figure(study: Results) -> Figure:
@@ -134,10 +159,19 @@ def draw_figure(study: Results) -> Figure:
     return axes.figure
 
 
+def draw_benchmark(benchmark: Results) -> Figure:
+    axes = benchmark.plot(METRIC, x="bytes_sent", final=True)
+    axes.set_ylim(0.865, 0.98)
+    return axes.figure
+
+
 def main() -> None:
     optimizers = gs.load("builtin:optimizers_mnist")
     PAGE.write_text(fill_page(optimizers, gs.load("builtin:optimizers_mnist_networks")))
     draw_figure(optimizers).savefig(PAGE.with_name("assets") / "optimizers.png", dpi=170)
+    benchmark = gs.load("builtin:strategies_mnist")
+    BENCHMARK_PAGE.write_text(fill_benchmark_page(benchmark))
+    draw_benchmark(benchmark).savefig(PAGE.with_name("assets") / "strategies_mnist.png", dpi=150)
 
 
 if __name__ == "__main__":
