@@ -137,9 +137,8 @@ def minimize(
                 problem = "be a sweep" if isinstance(choice, Sweep) else "be tuned, as it defines the problem"
                 raise ConfigError([f"{name} cannot {problem}; call minimize once for each value"])
         refuse_misplaced_choices(arguments | call.options)
-        lists = [
-            values for values in (functions, data, grad, getattr(x0, "data", None)) if isinstance(values, list | tuple)
-        ]
+        of_nodes = (functions, getattr(data, "data", data), grad, getattr(x0, "data", None))  # unwraps gs.per_node
+        lists = [values for values in of_nodes if isinstance(values, list | tuple)]
         if nodes is None and not lists:
             nodes, *others = call.list_node_counts() or [1]
             if others:

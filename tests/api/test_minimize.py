@@ -121,6 +121,11 @@ def test_default_with_a_set_is_defw(form: str) -> None:
     assert run.summary["warnings"] == []
 
 
+def test_data_per_node_gives_the_number_of_nodes() -> None:
+    (run,) = gs.minimize(**{"x0": X0} | FORMS["a batch, a loss per sample"], steps=STEPS, **FEW_RECORDS).runs
+    np.testing.assert_allclose(run.parameters(), run_defw_by_hand(), atol=1e-14)
+
+
 def test_default_without_a_set_is_exact() -> None:
     x, value = solve()
     (run,) = gs.minimize(
