@@ -81,7 +81,10 @@ def test_gossip_on_two_machines_is_as_accurate_as_ddp(folder: Path) -> None:
         address = f"127.0.0.1 --master_port={server.getsockname()[1]}"
     commands = [find_command(f"--node_rank={machine}").replace("10.0.0.1", address) for machine in (0, 1)]
     with ExitStack() as stack:
-        first, second = map(read_output, [stack.enter_context(start(command, folder)) for command in commands])
+        machines = [stack.enter_context(start(command, folder)) for command in commands]
+        (first, second), errors = zip(*(machine.communicate(timeout=120) for machine in machines), strict=True)
+    causes = [line for line in "".join(errors).splitlines() if re.search(r"Error|Lost|Exception", line)]
+    assert [machine.returncode for machine in machines] == [0, 0], "\n".join(causes)  # either can fail first
     assert second == ""
     assert read_accuracy(first) > read_accuracy(run("=4 ddp.py", folder)) - 3 > 80
     assert gs.load(folder / "workflow" / "gossip").runs[0].last["epoch"] == 10
