@@ -217,6 +217,8 @@ def _build_selection(
     ]
     # Added or removed runs must not dethrone a winner in favor of a candidate that has nothing to show.
     finalists = [k for k, cell in enumerate(cells) if any(run.stage in ("final", "both") for run in cell.runs)]
+    # After tuning seeds were added, an earlier winner can lack them. Its mean is then not comparable.
+    finalists = [k for k in finalists if candidates[k].seeds == max(candidates[other].seeds for other in finalists)]
     ranks = [
         (rank, k) for k in finalists or range(len(cells)) if (rank := _rank(candidates[k], tuning_cells[k], metric))
     ]

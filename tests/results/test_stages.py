@@ -46,6 +46,11 @@ def test_candidate_without_final_runs_does_not_replace_the_winner():
     assert staged(*TUNING, (1, 0, "final", 3.0)).selections[0].chosen.params == {"lr": 1}
 
 
+def test_earlier_winner_without_the_added_tuning_seeds_does_not_compete():
+    results = staged(*TUNING, (2, 0, "final", 3.0), (1, 101, "tuning", 0.7), (1, 0, "final", 3.0))
+    assert results.selections[0].chosen.params == {"lr": 1}
+
+
 @pytest.mark.parametrize(
     ("stage", "ending"), [("both", "seeds 0 and 1, which overlap with those of"), ("tuning", "0, which had no part in")]
 )
