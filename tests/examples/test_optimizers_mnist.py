@@ -96,7 +96,7 @@ mine = gs.run("""
     Path("short.py").write_text(script.replace('["SGD", "Muon"]', '["SGD"]').replace("\nmine = gs.run(", shortcut))
     names = runpy.run_path("short.py", run_name="__main__")
 
-    assert [run.seed for run in names["mine"].runs] == [100, 101, 0, 1]
+    assert [run.seed for run in names["mine"].runs] == [100, 101, 102, 103, 0, 1]
     printed = capsys.readouterr().out
     assert re.search(r"candidates: 1 vs \d+; seeds: 0, 1 vs 0 to 9", printed)
     gossip = stored["optimizers_mnist"].where(optimizer="SGD", strategy="gossip", partition="skewed")
