@@ -142,3 +142,7 @@ def test_console_block_matches_the_output(block: Block, clone: Path) -> None:
 def test_pages_have_blocks_of_each_language() -> None:
     counts = {language: len(list_blocks(language)) for language in ("python", "json", "bash")}
     assert min(counts.values()) >= 8, counts
+
+
+def test_formatter_has_not_changed_the_lines_that_include_a_script() -> None:
+    assert [page.name for page in PAGES if "--8 <" in page.read_text()] == []
