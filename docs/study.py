@@ -17,7 +17,9 @@ from gossipsim.results.selection import read_tuned_number
 
 PAGE = Path(__file__).with_name("optimizers.md")
 BENCHMARK_PAGE = PAGE.with_name("strategies.md")
+ASSETS = PAGE.with_name("assets")
 METRIC = "test_accuracy"
+TEXT_METRIC = "test_loss"
 TABLE = re.compile(r"(?<=<!-- table: )(\w+) -->\n.*?(?=<!-- end -->)", re.DOTALL)
 
 
@@ -27,9 +29,9 @@ def format_rows(heads: Sequence[str], rows: Iterable[Sequence[str]], names: int 
     return "\n".join(f"| {' | '.join(row)} |" for row in (heads, rule, *rows))
 
 
-def format_mean(cell: Cell) -> str:
-    mean, std = cell.statistics(METRIC)
-    return f"{100 * mean:.2f} ± {100 * std:.2f}"
+def format_mean(cell: Cell, metric: str = METRIC) -> str:
+    mean, std = cell.statistics(metric)
+    return f"{100 * mean:.2f} ± {100 * std:.2f}" if metric == METRIC else f"{mean:.3f} ± {std:.3f}"
 
 
 def format_differences(frame: pd.DataFrame) -> dict[str, str]:
@@ -121,19 +123,20 @@ def tabulate_networks(study: Results) -> dict[str, str]:
     }
 
 
-def tabulate_leaderboard(benchmark: Results) -> str:
-    """A row per method, the most accurate first."""
-    cells = sorted(benchmark.winners.cells, key=lambda cell: cell.statistics(METRIC)[0], reverse=True)
-    frontier = [cell.labels for _, cell in list_frontier(cells, METRIC, "bytes_sent")]
-    (gossip,) = benchmark.winners.where(strategy="gossip").cells
+def tabulate_leaderboard(benchmark: Results, metric: str, head: str) -> str:
+    """A row per method, the best first."""
+    cells = list(benchmark.winners.cells)
+    cells.sort(key=lambda cell: cell.statistics(metric)[0], reverse=cells[0].mode(metric) == "max")
+    frontier = [cell.labels for _, cell in list_frontier(cells, metric, "bytes_sent")]
+    gossip = benchmark.winners.where(strategy="gossip").cells[0]
     rows = []
     for cell in cells:
         name = cell.runs[0].labeled_values["strategy"]
         share = cell.statistics("bytes_sent")[0] / gossip.statistics("bytes_sent")[0]
         name = f"**{name}**" if cell.labels in frontier else name
         tuned = f"`{format_tuned_values(cell)}`"
-        rows.append([name, cell.labels["optimizer"], tuned, f"{share:.2g}", format_mean(cell)])
-    return format_rows(["strategy", "optimizer", "tuned", "bytes, relative to gossip", "test accuracy (%)"], rows, 3)
+        rows.append([name, cell.labels["optimizer"], tuned, f"{share:.2g}", format_mean(cell, metric)])
+    return format_rows(["strategy", "optimizer", "tuned", "bytes, relative to gossip", head], rows, 3)
 
 
 def fill_tables(page: Path, tables: Mapping[str, str]) -> str:
@@ -141,8 +144,12 @@ def fill_tables(page: Path, tables: Mapping[str, str]) -> str:
     return TABLE.sub(lambda match: f"{match[1]} -->\n\n{tables[match[1]]}\n\n", page.read_text())
 
 
-def fill_benchmark_page(benchmark: Results) -> str:
-    return fill_tables(BENCHMARK_PAGE, {"leaderboard": tabulate_leaderboard(benchmark)})
+def fill_benchmark_page(images: Results, text: Results) -> str:
+    tables = {
+        "images": tabulate_leaderboard(images, METRIC, "test accuracy (%)"),
+        "text": tabulate_leaderboard(text, TEXT_METRIC, "test loss"),
+    }
+    return fill_tables(BENCHMARK_PAGE, tables)
 
 
 def fill_page(optimizers: Results, networks: Results) -> str:
@@ -154,12 +161,12 @@ def draw_figure(study: Results) -> Figure:
     axes = skewed.plot(METRIC, x="optimizer")
     (sgd,) = skewed.where(optimizer="SGD", strategy="all-reduce").selected_cells
     axes.axhline(sgd.statistics(METRIC)[0], color="0.3", linestyle="--", linewidth=0.7, zorder=1)
-    axes.set_yticks([0.84, 0.86, 0.88, 0.9, 0.92, 0.94, 0.96, 0.98])
+    axes.set_yticks([0.88, 0.9, 0.92, 0.94, 0.96, 0.98])
     axes.figure.set_figheight(4)
     return axes.figure
 
 
-def draw_benchmark(benchmark: Results) -> Figure:
+def draw_images(benchmark: Results) -> Figure:
     axes = benchmark.plot(METRIC, x="bytes_sent", final=True)
     axes.set_ylim(0.865, 0.98)
     return axes.figure
@@ -168,10 +175,11 @@ def draw_benchmark(benchmark: Results) -> Figure:
 def main() -> None:
     optimizers = gs.load("builtin:optimizers_mnist")
     PAGE.write_text(fill_page(optimizers, gs.load("builtin:optimizers_mnist_networks")))
-    draw_figure(optimizers).savefig(PAGE.with_name("assets") / "optimizers.png", dpi=170)
-    benchmark = gs.load("builtin:strategies_mnist")
-    BENCHMARK_PAGE.write_text(fill_benchmark_page(benchmark))
-    draw_benchmark(benchmark).savefig(PAGE.with_name("assets") / "strategies_mnist.png", dpi=150)
+    draw_figure(optimizers).savefig(ASSETS / "optimizers.png", dpi=170)
+    images, text = gs.load("builtin:strategies_mnist"), gs.load("builtin:strategies_shakespeare")
+    BENCHMARK_PAGE.write_text(fill_benchmark_page(images, text))
+    draw_images(images).savefig(ASSETS / "strategies_mnist.png", dpi=150)
+    text.plot(TEXT_METRIC, x="bytes_sent", final=True).figure.savefig(ASSETS / "strategies_shakespeare.png", dpi=150)
 
 
 if __name__ == "__main__":
