@@ -27,7 +27,7 @@ from tests.stored.test_single_runs import count_reused
 PART_KINDS = [kind for kind in KINDS if kind not in ("model", "optimizer", "schedule", "metric")]
 """The others have weights, or come from other packages."""
 
-NEED_DATA = ("DatasetTask", "FunctionTask", "TableTask", ".TextTask", "MNIST", "CIFAR", "SVHN")
+NEED_DATA = ("DatasetTask", "FunctionTask", "TableTask", ".TextTask", "MNIST", "CIFAR", "SVHN", "Shakespeare")
 
 REQUIRED = {
     **dict.fromkeys(["alpha", "strength", "weight", "gamma", "value", "mean", "median", "sigma", "radius", "L"], 0.5),
