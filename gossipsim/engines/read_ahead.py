@@ -32,8 +32,9 @@ from gossipsim.data.untouched import close_datasets
 from gossipsim.introspection.identity import identify_object
 from gossipsim.introspection.reads import ReadWatch, get_watch
 from gossipsim.spec import format_error_line
+from gossipsim.world.forks import prepare_child
 from gossipsim.world.isolation import fork_problems
-from gossipsim.world.processes import die_with_parent, reopen_files
+from gossipsim.world.processes import die_with_parent
 from gossipsim.world.stopping import block_scheduler_signals, ignore_scheduler_signals
 
 Read = Callable[[Tensor, torch.Generator], Any]
@@ -249,8 +250,7 @@ def _prepare_worker(read: Read, parent: int, _watch: ReadWatch | None) -> None:
         die_with_parent(parent)
     else:  # the child of a fork server
         threading.Thread(target=_exit_with_parent, daemon=True).start()
-    reopen_files()
-    torch.set_num_threads(1)
+    prepare_child()
     signal.set_wakeup_fd(-1)
     ignore_scheduler_signals()
     for number in signal.valid_signals():  # after a request to stop, the run still needs the batches of its round

@@ -54,6 +54,7 @@ _MERGED = {
 _SPLIT = {
     "strategies.round_lengths": "strategies.strategy",
     "strategies.stability": "strategies.strategy",
+    "world.forks": "world.processes",
 }
 """Modules with exported names that were a part of another one, whose path they keep in the keys of stored runs."""
 

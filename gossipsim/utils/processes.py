@@ -70,6 +70,14 @@ def read_process_state(pid: int) -> str:
     return (_read_stat_fields(pid) or [""])[0]
 
 
+def read_cpu_ticks(pid: int) -> int | None:
+    """The CPU time of a process and its finished children, in clock ticks; None if it is unknown."""
+    fields = _read_stat_fields(pid)
+    if not fields:
+        return None
+    return sum(map(int, fields[11:15]))
+
+
 @lru_cache(maxsize=1)
 def _describe_current_process(pid: int) -> Process:
     """Cached by PID, which changes after a fork."""

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from functools import partial
-from multiprocessing import get_context
+from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -34,6 +34,7 @@ from gossipsim.spec import normalize_spec
 from gossipsim.strategies import Claims, convergence_rate, stability_limit
 from gossipsim.utils.streams import generator
 from gossipsim.world import World, can_fork, single_thread_mode
+from gossipsim.world.forks import create_process
 from gossipsim.world.limits import count_cores
 
 Spec = str | Mapping[str, Any]
@@ -107,10 +108,9 @@ def _print_in_parallel(console: Console, strategies: Sequence[Spec]) -> list[Out
     """Measures on all cores, in forked processes, so that torch is not imported again."""
     printed: list[Outcome] = []
     workers = min(count_cores(), len(strategies))
-    context = get_context("fork")
-    pipes = [context.Pipe(duplex=False) for _ in range(workers)]
+    pipes = [Pipe(duplex=False) for _ in range(workers)]
     processes = [
-        context.Process(target=_send_outcomes, args=(strategies[k::workers], child_end), daemon=True)
+        create_process(partial(_send_outcomes, strategies[k::workers], child_end), daemon=True)
         for k, (_, child_end) in enumerate(pipes)
     ]
     with ExitStack() as stack:

@@ -4,6 +4,7 @@ from gossipsim.utils.aliases import forward_names
 from gossipsim.utils.allocator import release_freed_memory
 from gossipsim.world.collectives import blocks
 from gossipsim.world.failure import Failure
+from gossipsim.world.forks import reopen_files
 from gossipsim.world.gpus import (
     can_fork,
     check_device,
@@ -18,7 +19,7 @@ from gossipsim.world.gpus import (
 )
 from gossipsim.world.launcher import Ranks, wait_for_ranks
 from gossipsim.world.process_group import ProcessGroup, has_reported_to_torchrun, hide_process_group, report_to_torchrun
-from gossipsim.world.processes import kill_stuck_process, raise_on_exit, reopen_files, single_thread_mode
+from gossipsim.world.processes import kill_stuck_process, raise_on_exit, single_thread_mode
 from gossipsim.world.rendezvous import connect_torchrun, copy_from_first_rank, join_torchrun
 from gossipsim.world.stopping import (
     STOP_TIMEOUT,

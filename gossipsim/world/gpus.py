@@ -23,6 +23,7 @@ from gossipsim.utils.torch_private import is_bad_cuda_fork
 from gossipsim.world.attention import (
     make_attention_strict,
 )
+from gossipsim.world.forks import fork
 
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 """The environment variable that `import gossipsim` sets, so that scripts can ask for CUDA before ranks are forked."""
@@ -89,19 +90,18 @@ def _call_in_fork(function: Callable[[], int | None]) -> int | None:
     if not system_allows_forks():
         return None
     read, write = os.pipe()
+
+    def send_result() -> None:
+        warnings.simplefilter("ignore")  # a thread of the parent may have held the lock of stderr
+        if (result := function()) is not None:
+            os.write(write, b"%d" % result)
+
     try:
-        child = os.fork()
+        child = fork(send_result)
     except OSError:  # too many processes
         os.close(read)
         os.close(write)
         return None
-    if child == 0:
-        try:
-            warnings.simplefilter("ignore")  # a thread of the parent may have held the lock of stderr
-            if (result := function()) is not None:
-                os.write(write, b"%d" % result)
-        finally:
-            os._exit(0)
     os.close(write)
     with os.fdopen(read, "rb") as answer:
         text = answer.read()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import faulthandler
 import json
-import multiprocessing
 import os
 import pdb
 import signal
@@ -18,14 +17,21 @@ from functools import partial
 from multiprocessing.connection import Connection, Pipe, wait
 from typing import NoReturn, TypeVar
 
-from gossipsim.utils.processes import read_process_state
+from gossipsim.utils.processes import read_cpu_ticks, read_process_state
+from gossipsim.world.forks import create_process, fork
 from gossipsim.world.gpus import can_fork
-from gossipsim.world.processes import CHECK_SECONDS, reopen_files
+from gossipsim.world.processes import CHECK_SECONDS
 
 T = TypeVar("T")
 
 MAX_SECONDS = 900
 """Time limit per function."""
+
+MAX_STALLED_SECONDS = 60
+"""Time after which a function that uses no CPU counts as hanging. It leaves time to wait for a compiler."""
+
+NOTICE_SECONDS = 20
+"""Time after which the wait for a function is announced, even in a log file."""
 
 MAX_IDLE_SECONDS = 5.0
 """Time for which a fork may sleep in one read of :func:`try_fork`. It is well above the latency of a remote server."""
@@ -79,9 +85,8 @@ def try_fork(reads: Sequence[Callable[[], object]]) -> str | None:
             os.dup2(tripwire.fileno(), connections.pop())
         read()
 
-    # Unlike os.fork, it lets the objects of `multiprocessing` connect again.
     functions = [partial(read_alone, read) for read in reads]
-    child = multiprocessing.get_context("fork").Process(target=_run_child, args=(functions, sender))
+    child = create_process(partial(_run_child, functions, sender))
     with alarm, tripwire, receiver, sender:
         child.start()
         try:
@@ -118,20 +123,41 @@ def _fails_here(functions: Sequence[Callable[[], object]]) -> bool:
 
 def _call_until_failure(functions: Sequence[Callable[[], T]]) -> list[T | None]:
     receiver, sender = Pipe(duplex=False)
-    child = os.fork()
-    if child == 0:
+
+    def run_child() -> None:
         receiver.close()
         _run_child(functions, sender)
+
+    child = fork(run_child)
     sender.close()
     results: list[T | None] = []
     try:
         with receiver, suppress(EOFError):
-            while len(results) < len(functions) and receiver.poll(MAX_SECONDS):
+            while len(results) < len(functions) and _wait_for_result(receiver, child):
                 results.append(json.loads(receiver.recv_bytes()))
     finally:
         os.kill(child, signal.SIGKILL)
         os.waitpid(child, 0)
     return results if len(results) == len(functions) else [*results, None]
+
+
+def _wait_for_result(receiver: Connection, child: int) -> bool:
+    """Waits until a child has answered or died. Returns False if it hangs or exceeds its time limit."""
+    waited = 0.0  # counted in checks, so that the time of a suspended job is left out
+    last_progress = 0.0
+    last_ticks = None
+    while not receiver.poll(CHECK_SECONDS):
+        if waited < NOTICE_SECONDS <= waited + CHECK_SECONDS:
+            notice = f"still waiting for a trial of the run in process {child}, for at most {MAX_SECONDS} s"
+            print(notice, file=sys.stderr, flush=True)
+        waited += CHECK_SECONDS
+        ticks = read_cpu_ticks(child)
+        if ticks is None or ticks != last_ticks:
+            last_ticks = ticks
+            last_progress = waited
+        if waited >= MAX_SECONDS or waited - last_progress >= MAX_STALLED_SECONDS:
+            return False
+    return True
 
 
 def _run_child(functions: Sequence[Callable[[], T]], sender: Connection) -> NoReturn:
@@ -141,7 +167,6 @@ def _run_child(functions: Sequence[Callable[[], T]], sender: Connection) -> NoRe
                 os.dup2(devnull.fileno(), descriptor)
             sys.stdout = sys.stderr = devnull
             sys.breakpointhook = pdb.set_trace = lambda *args, **kwargs: None
-            reopen_files()
             faulthandler.disable()
             warnings.simplefilter("ignore")
             for function in functions:

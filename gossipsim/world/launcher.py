@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import gc
 import json
-import multiprocessing
 import os
 import resource
 import signal
@@ -21,12 +20,14 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from multiprocessing.connection import Connection, wait
+from functools import partial
+from multiprocessing.connection import Connection, Pipe, wait
 from typing import Any
 
 from gossipsim.utils.allocator import keep_freed_memory
 from gossipsim.world import processes
 from gossipsim.world.failure import Failure
+from gossipsim.world.forks import create_process
 from gossipsim.world.gpus import require_gpus, system_allows_forks
 from gossipsim.world.processes import CrashTraces, request_trace
 from gossipsim.world.rendezvous import Rendezvous
@@ -82,14 +83,12 @@ class Ranks:
         self._traces = CrashTraces()
         self._rendezvous = Rendezvous(size, device, gpus, shares_memory=shares_memory)
         _allow_open_files(FILES_PER_RANK * size)
-        context = multiprocessing.get_context("fork")
-        pipes = [context.Pipe() for _ in range(size)]
+        pipes = [Pipe() for _ in range(size)]
         self._pipes = [launcher_end for launcher_end, _ in pipes]
         self._rank_pipes = [rank_end for _, rank_end in pipes]
         self._processes = [
-            context.Process(
-                target=_run_rank,
-                args=(rank, target, rank_end, self._rendezvous, self._traces, os.getpid()),
+            create_process(
+                partial(_run_rank, rank, target, rank_end, self._rendezvous, self._traces, os.getpid()),
                 name=f"gossipsim-rank-{rank}",
                 daemon=True,
             )
@@ -239,7 +238,6 @@ def _run_rank(
     for signum in STOP_SIGNALS:  # and these; unlike SIG_IGN, a handler does not pass to programs that a rank starts
         signal.signal(signum, lambda *_: None)
     processes.die_with_parent(parent)
-    processes.reopen_files()
     keep_freed_memory()
     traces.enable()
 

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import ctypes
 import faulthandler
-import fcntl
 import os
 import select
 import signal
-import stat
 import sys
 import time
 from collections.abc import Iterator
@@ -109,28 +107,6 @@ def supervised_by_parent() -> Iterator[None]:
         faulthandler.register(TRACE_SIGNAL, stderr)
         restore.callback(faulthandler.unregister, TRACE_SIGNAL)
         yield
-
-
-def reopen_files() -> None:
-    """Gives a forked process its own offsets in the regular files that are open for reading.
-
-    Otherwise, a data set that seeks in an open file would move the offset for all ranks and their parent. Outputs stay
-    shared: files open only for writing or for appending, and those of stdout and stderr. Does nothing without /proc.
-    """
-    links = {int(link.name): link for link in Path("/proc/self/fd").glob("*")}
-    outputs = [os.fstat(descriptor) for descriptor in (1, 2) if os.path.exists(f"/proc/self/fd/{descriptor}")]
-    for descriptor, link in links.items():
-        with suppress(OSError):  # closed by now, or no longer accessible
-            status, flags = os.fstat(descriptor), fcntl.fcntl(descriptor, fcntl.F_GETFL)
-            is_output = flags & (os.O_WRONLY | os.O_APPEND) or any(os.path.samestat(status, out) for out in outputs)
-            if is_output or not stat.S_ISREG(status.st_mode) or os.readlink(link).startswith("/memfd:gossipsim"):
-                continue
-            reopened = os.open(link, flags & ~(os.O_NOFOLLOW | os.O_TMPFILE))
-            try:
-                os.lseek(reopened, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
-                os.dup2(reopened, descriptor, inheritable=os.get_inheritable(descriptor))
-            finally:
-                os.close(reopened)
 
 
 @contextmanager

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,7 +17,8 @@ from torch import nn
 
 import gossipsim as gs
 from gossipsim.execution.terminal import format_torchrun_command
-from gossipsim.world import can_fork, gpus
+from gossipsim.world import can_fork, gpus, isolation
+from tests import warm
 from tests.helpers import config
 
 DATA = torch.eye(2).repeat(4, 1), torch.arange(8) % 2
@@ -93,3 +97,31 @@ def test_macos_leaves_out_the_laws_that_fork(monkeypatch: pytest.MonkeyPatch) ->
 def test_torchrun_command_names_the_program(program: str, expected: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", [program])
     assert format_torchrun_command("c.json", 2) == f"{TORCHRUN} {expected}"
+
+
+def test_fork_does_not_wait_for_the_threads_of_its_parent() -> None:
+    def add_here_and_in_a_fork() -> None:
+        torch.set_num_threads(2)
+        values = torch.ones(1 << 20)
+        assert values.sum() == 1 << 20
+        isolation.MAX_SECONDS = 10
+        assert isolation.call_isolated([lambda: values.sum().item()]) == [1 << 20]
+
+    def use_new_thread() -> None:  # OpenMP has a pool per thread, and that of pytest's may have been used
+        ThreadPoolExecutor().submit(add_here_and_in_a_fork).result()
+
+    warm.elsewhere(use_new_thread)
+
+
+def test_only_one_module_forks() -> None:
+    files = Path(gs.__file__).parent.rglob("*.py")
+    assert [file.name for file in files if re.search(r'os\.fork\(|get_context\("fork', file.read_text())] == [
+        "forks.py"
+    ]
+
+
+def test_stalled_trial_is_announced_and_given_up(monkeypatch: pytest.MonkeyPatch, capsys) -> None:
+    for name, seconds in {"CHECK_SECONDS": 0.02, "NOTICE_SECONDS": 0.1, "MAX_STALLED_SECONDS": 0.3}.items():
+        monkeypatch.setattr(isolation, name, seconds)
+    assert isolation.call_isolated([lambda: time.sleep(20) or "woke up"]) == [None]
+    assert capsys.readouterr().err.count("still waiting for a trial") == 1

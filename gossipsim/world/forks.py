@@ -1,0 +1,72 @@
+"""The one place where gossipsim forks. Every child is made safe before it runs any other code.
+
+A fork has none of its parent's threads. If the parent has used OpenMP, as torch does for any large tensor, the child's
+first parallel operation would wait for these threads forever. A fork also shares the offsets of open files.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import multiprocessing
+import os
+import stat
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing.process import BaseProcess
+from pathlib import Path
+
+import torch
+from threadpoolctl import threadpool_limits
+
+
+def fork(function: Callable[[], object]) -> int:
+    """Calls a function in a child, which then exits without any cleanup. Returns the child's process ID."""
+    child = os.fork()
+    if child == 0:
+        try:
+            _run_safely(function)
+        finally:
+            os._exit(0)
+    return child
+
+
+def create_process(function: Callable[[], object], *, name: str | None = None, daemon: bool = False) -> BaseProcess:
+    """A process of `multiprocessing`, which is forked when it is started.
+
+    Unlike after :func:`fork`, queues and managers connect again in the child. A daemon cannot start such a process.
+    """
+    return multiprocessing.get_context("fork").Process(target=_run_safely, args=(function,), name=name, daemon=daemon)
+
+
+def prepare_child() -> None:
+    """Makes this process independent of its parent's threads and files. For workers that a library has forked."""
+    torch.set_num_threads(1)
+    threadpool_limits(1, user_api="openmp")  # libraries such as scikit-learn bring their own copy of OpenMP
+    reopen_files()
+
+
+def _run_safely(function: Callable[[], object]) -> None:
+    prepare_child()
+    function()
+
+
+def reopen_files() -> None:
+    """Gives a forked process its own offsets in the regular files that are open for reading.
+
+    Otherwise, a data set that seeks in an open file would move the offset for all ranks and their parent. Outputs stay
+    shared: files open only for writing or for appending, and those of stdout and stderr. Does nothing without /proc.
+    """
+    links = {int(link.name): link for link in Path("/proc/self/fd").glob("*")}
+    outputs = [os.fstat(descriptor) for descriptor in (1, 2) if os.path.exists(f"/proc/self/fd/{descriptor}")]
+    for descriptor, link in links.items():
+        with suppress(OSError):  # closed by now, or no longer accessible
+            status, flags = os.fstat(descriptor), fcntl.fcntl(descriptor, fcntl.F_GETFL)
+            is_output = flags & (os.O_WRONLY | os.O_APPEND) or any(os.path.samestat(status, out) for out in outputs)
+            if is_output or not stat.S_ISREG(status.st_mode) or os.readlink(link).startswith("/memfd:gossipsim"):
+                continue
+            reopened = os.open(link, flags & ~(os.O_NOFOLLOW | os.O_TMPFILE))
+            try:
+                os.lseek(reopened, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
+                os.dup2(reopened, descriptor, inheritable=os.get_inheritable(descriptor))
+            finally:
+                os.close(reopened)
