@@ -50,7 +50,7 @@ def request_huge_pages(address: int, nbytes: int) -> None:
 
     Otherwise, the page faults of the first write take several times as long as the write itself.
     """
-    if nbytes >= MAX_REUSED_BYTES and sys.platform == "linux":
+    if nbytes >= MAX_REUSED_BYTES and hasattr(mmap, "MADV_HUGEPAGE"):  # only Linux, and not older builds by conda
         skipped = -address % mmap.PAGESIZE
         start = ctypes.c_void_p(address + skipped)
         ctypes.CDLL(None).madvise(start, ctypes.c_size_t(nbytes - skipped), mmap.MADV_HUGEPAGE)

@@ -58,13 +58,15 @@ def reopen_files() -> None:
     """
     links = {int(link.name): link for link in Path("/proc/self/fd").glob("*")}
     outputs = [os.fstat(descriptor) for descriptor in (1, 2) if os.path.exists(f"/proc/self/fd/{descriptor}")]
+    # Older builds of Python by conda lack O_TMPFILE, and so cannot have opened such a file.
+    creation_flags = os.O_NOFOLLOW | getattr(os, "O_TMPFILE", 0)
     for descriptor, link in links.items():
         with suppress(OSError):  # closed by now, or no longer accessible
             status, flags = os.fstat(descriptor), fcntl.fcntl(descriptor, fcntl.F_GETFL)
             is_output = flags & (os.O_WRONLY | os.O_APPEND) or any(os.path.samestat(status, out) for out in outputs)
             if is_output or not stat.S_ISREG(status.st_mode) or os.readlink(link).startswith("/memfd:gossipsim"):
                 continue
-            reopened = os.open(link, flags & ~(os.O_NOFOLLOW | os.O_TMPFILE))
+            reopened = os.open(link, flags & ~creation_flags)
             try:
                 os.lseek(reopened, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
                 os.dup2(reopened, descriptor, inheritable=os.get_inheritable(descriptor))

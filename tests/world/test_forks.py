@@ -17,6 +17,7 @@ from torch import nn
 
 import gossipsim as gs
 from gossipsim.execution.terminal import format_torchrun_command
+from gossipsim.utils.allocator import MAX_REUSED_BYTES, request_huge_pages
 from gossipsim.world import can_fork, gpus, isolation
 from tests import warm
 from tests.helpers import config
@@ -125,3 +126,14 @@ def test_stalled_trial_is_announced_and_given_up(monkeypatch: pytest.MonkeyPatch
         monkeypatch.setattr(isolation, name, seconds)
     assert isolation.call_isolated([lambda: time.sleep(20) or "woke up"]) == [None]
     assert capsys.readouterr().err.count("still waiting for a trial") == 1
+
+
+def test_python_may_lack_the_constants_of_newer_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("os.O_TMPFILE", raising=False)
+    monkeypatch.delattr("mmap.MADV_HUGEPAGE", raising=False)
+    block = torch.empty(MAX_REUSED_BYTES, dtype=torch.uint8)
+    request_huge_pages(block.data_ptr(), block.nbytes)
+    Path("samples").write_text("ab")
+    with open("samples") as file:
+        assert isolation.call_isolated([file.read]) == ["ab"]
+        assert file.read() == "ab"
