@@ -62,7 +62,9 @@ def test_a_control_group_limits_the_memory(write, own, files):
     ("variables", "cores", "megabytes"),
     [
         ({"CPUS_ON_NODE": "8", "MEM_PER_NODE": "5"}, 8, 5),
-        ({"CPUS_ON_NODE": "4", "CPUS_PER_TASK": "2", "MEM_PER_CPU": "2", "MEM_PER_NODE": "0"}, 2, 8),
+        ({"CPUS_ON_NODE": "4", "CPUS_PER_TASK": "2", "MEM_PER_CPU": "2", "MEM_PER_NODE": "0"}, 4, 8),
+        ({"CPUS_ON_NODE": "4", "CPUS_PER_TASK": "2", "MEM_PER_CPU": "2", "STEP_ID": "0"}, 2, 8),
+        ({"CPUS_ON_NODE": "4", "CPUS_PER_TASK": "2", "MEM_PER_CPU": "2", "STEP_ID": "4294967290"}, 4, 8),
     ],
 )
 def test_an_allocation_of_slurm_limits_both(write, monkeypatch, variables, cores, megabytes):
