@@ -11,7 +11,7 @@ from typing import Any
 
 NO_PROMPT = (
     "breakpoint() does not work in a worker process; run on the CPU with --processes 1 "
-    "(in Python: processes=1), without jobs and torchrun"
+    "(in Python: processes=1) and without jobs, or start torchrun from a terminal"
 )
 
 _STOPS = [name for name in vars(bdb.Bdb) if name.startswith("dispatch_")]
@@ -29,7 +29,8 @@ def support_debugger() -> Iterator[None]:
     is_one_of_several = "TORCHELASTIC_RUN_ID" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1"
 
     def is_worker() -> bool:
-        return is_one_of_several or os.getpid() != process
+        """Whether this process cannot prompt. The ranks of torchrun inherit its terminal, if it has one."""
+        return os.getpid() != process or (is_one_of_several and not os.isatty(0))
 
     def wrap_constructor(construct: Callable[..., None]) -> Callable[..., None]:
         def construct_with_terminal(debugger: bdb.Bdb, *args: Any, **kwargs: Any) -> None:
