@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -218,9 +219,9 @@ def _encode(checkpoint: Checkpoint) -> Iterator[Bytes]:
         "shared": {"skeletons": checkpoint.shared.skeletons, "size": len(row)},
         "nodes": {"skeletons": nodes.skeletons, "which": nodes.which, "sizes": nodes.sizes},
     }
-    yield np.frombuffer(f"{json.dumps(header)}\n".encode(), np.uint8)
-    yield row.numpy()
-    yield from nodes.pieces
+    first_line = np.frombuffer(f"{json.dumps(header)}\n".encode(), np.uint8)
+    # A generator would close the pieces after a failed write, while other ranks are still sending them.
+    return chain([first_line, row.numpy()], nodes.pieces)
 
 
 def _decode(path: Path) -> tuple[PackedTrees, NodeStates]:

@@ -3,17 +3,20 @@
 import io
 import itertools
 import zipfile
+from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 import torch
 
-from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, gather_state, scatter_state
+from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, NodeStates, gather_state, scatter_state
 from gossipsim.trainers.node_arrays import StreamedArray, read_rows, stream_by_name, stream_rows, write_npz
 from gossipsim.utils.trees import PackedTrees
 from gossipsim.world import World, pieces
 from gossipsim.world.memory import _read_usage
+from gossipsim.world.pieces import exhausting
 from tests.world.test_world import on_ranks
 
 NODES = 3
@@ -106,3 +109,13 @@ def test_rank_0_needs_no_more_memory_than_the_others(tmp_path):
 
     first, *others = on_ranks(6, measure_peak)
     assert first < max(others) + row_bytes
+
+
+def test_failed_write_of_a_checkpoint_takes_all_pieces(tmp_path, monkeypatch):
+    unsent = [np.zeros(8, np.uint8)] * 5
+    states = NodeStates([], [], [], (unsent.pop() for _ in range(5)))
+    file = Mock(write=Mock(side_effect=[None, None, None, OSError("No space left")]))
+    monkeypatch.setattr("gossipsim.trainers.checkpoints.replace_atomically", lambda *_, **__: nullcontext(file))
+    with pytest.raises(OSError, match="No space"), exhausting(states.pieces):
+        CheckpointFolder(tmp_path, "key").write(Checkpoint(1, 1, PackedTrees.of([1]), states))
+    assert unsent == []
