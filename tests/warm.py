@@ -125,7 +125,7 @@ def _become(
         if namespace := os.environ.pop(NAMESPACE, None):
             _enter(namespace)
         os.chdir(folder or ".")
-        _run(words)
+        run_here(words)
         code = 0
     except SystemExit as end:
         if isinstance(end.code, str):
@@ -182,7 +182,8 @@ def fork_ranks() -> None:
     dynamic_rendezvous.get_method_name = lambda depth=2: "rendezvous"  # a label in logs, from seconds of inspect.stack
 
 
-def _run(words: list[str]) -> None:
+def run_here(words: list[str]) -> None:
+    """Does what Python does with these arguments."""
     words = words[words[0] == "-u" :]
     sys.path[:0] = [str(Path.cwd()), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
     fork_ranks()

@@ -187,6 +187,12 @@ class RunEntry:
         error = None
         if failure is not None:
             error = {name: getattr(failure, name) for name in ("message", "node", "rank", "traceback")}
+        if status in ("failed", "interrupted"):
+            # Any rank may record this, and only rank 0 knows the fingerprint on which the checkpoints depend.
+            record = self._read_record() | {"status": status, "error": error}
+            record.pop("launcher", None)
+            write_json(self.directory / "run.json", record, durable=durable)
+            return
         fingerprint = dict(self.fingerprint or {})
         fingerprint.pop("frames", None)  # results are shared, and these have the user's paths
         if self.changes is not None and self.changes.corrections:  # readers cannot detect what the earlier runs lack
@@ -197,7 +203,7 @@ class RunEntry:
             **({} if total_steps is None else {"total_steps": total_steps}),
             **({"launcher": Process.this().as_json()} if status == "running" else {}),
             **(date_result(self.directory) if status in RESULT_STATES else {}),
-            "error": error,
+            "error": None,
             **({"code": self.run.code} if self.run.code else {}),
             **({"fingerprint": fingerprint} if fingerprint else {}),
             **({"metrics": metrics} if (metrics := define_metrics(self.run)) else {}),

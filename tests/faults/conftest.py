@@ -51,6 +51,38 @@ def _gossipsim(mode: str) -> None:
     app(["run", "c.json", "--processes", "1" if mode == "one process" else str(RANKS)])
 
 
+SCRIPT = """
+import json
+import sys
+from pathlib import Path
+
+import gossipsim as gs
+
+
+class Gossip:
+    claims = gs.strategies.LocalThenGossip().claims
+
+    def init(self, nodes, mix):
+        pass
+
+    def round(self, nodes, mix):
+        nodes.descend()
+        nodes.X[:] = mix(nodes.X)
+
+
+experiment = json.loads(Path("c.json").read_text()) | {"strategy": Gossip}
+sys.exit(int(bool(gs.run(experiment, processes=int(sys.argv[1])).failed)))
+"""
+"""The same experiment with a Python object. Its checkpoints are used only if their fingerprint and record match."""
+
+
+def _script(mode: str) -> None:
+    if mode == "torchrun":
+        warm.run_here(["-m", "torch.distributed.run", f"--nproc_per_node={RANKS}", "train.py", "1"])
+    else:
+        warm.run_here(["train.py", "1" if mode == "one process" else str(RANKS)])
+
+
 def _torchrun(mode: str) -> None:
     from torch.distributed.run import main
 
@@ -83,6 +115,7 @@ class Scene:
         self._shared_before = set(os.listdir("/dev/shm"))
         self.job = 0
         self._torchrun = False
+        self._has_script = False
 
     def start(self, mode: str, content: dict[str, Any], **environment: str) -> None:
         """Starts `gossipsim run c.json`, or the same under torchrun, as a fork, which need not import torch again."""
@@ -93,7 +126,13 @@ class Scene:
         self._torchrun = mode == "torchrun"
         self.job = os.fork()
         if self.job == 0:
-            self._become(_torchrun if mode == "torchrun" else _gossipsim, mode, variables | environment)
+            main = _torchrun if mode == "torchrun" else _gossipsim
+            self._become(_script if self._has_script else main, mode, variables | environment)
+
+    def use_script(self) -> None:
+        """Starts :data:`SCRIPT` instead of the commands."""
+        (self.folder / "train.py").write_text(SCRIPT)
+        self._has_script = True
 
     def _become(self, main: Callable[[str], None], mode: str, environment: dict[str, str]) -> NoReturn:
         code = 1
@@ -177,6 +216,10 @@ class Scene:
         asked = json.loads((self.folder / "c.json").read_text())["faults"]
         assert met == [json.dumps(Fault.model_validate(fault).record()) for fault in asked]
         os.chdir(self.folder)
+        if self._has_script:
+            resumed = warm.run([sys.executable, "train.py", "1"], capture_output=True, text=True)
+            assert "resuming from step" in resumed.stdout, resumed.stdout + resumed.stderr
+            return self.result()
         (run,) = gossipsim.run("c.json").runs
         return run
 

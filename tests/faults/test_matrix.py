@@ -6,10 +6,15 @@ import os
 import signal
 import time
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from gossipsim.config import plan
+from gossipsim.execution.run_entry import RunEntry
+from gossipsim.results import read_json
+from gossipsim.world import Failure
 from tests.faults.conftest import MODES, Outcome, Scene, experiment, files
 
 DEATH, STALL = 2.0, 10.0
@@ -103,11 +108,19 @@ MATRIX = [
 
 @pytest.mark.sampled(0, slow=len(CASES) + 3)
 @pytest.mark.parametrize(("name", "mode"), MATRIX)
+@pytest.mark.parametrize("entrance", ["file", "script"])
 def test_each_fault_has_the_expected_outcome_in_each_mode(
-    name: str, mode: str, scene: Scene, untouched: dict[str, bytes], record_property: pytest.RecordProperty
+    entrance: str,
+    name: str,
+    mode: str,
+    scene: Scene,
+    untouched: dict[str, bytes],
+    record_property: pytest.RecordProperty,
 ) -> None:
     case = CASES[name]
     expected = case.expected[mode]
+    if entrance == "script":
+        scene.use_script()
     scene.start(mode, experiment(*case.faults), **case.environment)
     outcome = scene.wait()
     record_property("seconds", round(outcome.seconds, 2))
@@ -123,6 +136,16 @@ def test_each_fault_has_the_expected_outcome_in_each_mode(
     run = scene.go_on()
     assert run.status == "complete"
     assert files(run) == untouched
+
+
+def test_failure_changes_only_status_and_error(tmp_path: Path) -> None:
+    (run,) = plan(experiment()).runs
+    directory = tmp_path / "runs/task/model/optimizer/cell/seed_0"
+    RunEntry(run, directory, fingerprint={"digests": {"samples": "0"}}).begin()
+    before = read_json(directory / "run.json")
+    RunEntry(run, directory).mark("failed", Failure("out of memory", rank=1))  # as other ranks know the run
+    after = read_json(directory / "run.json")
+    assert {name for name in before if before[name] != after.get(name)} == {"status", "error", "launcher"}
 
 
 def _nothing_is_left(scene: Scene) -> None:
