@@ -115,6 +115,8 @@ def _describe_run(objects: RunObjects, facts: Facts) -> dict[str, Any]:
     description = describe_data(objects.data)
     if names := list_node_names(objects.run, objects.data.task, objects.data.partition):
         description["node_names"] = names
+    if objects.data.assumes_label_skew():
+        description["assumes_label_skew"] = True
     description |= objects.algorithm.describe_network()
     description |= describe_model(facts.model.traits, objects.data.task, facts.config.dtype)
     if personal := facts.optimizer.personal:

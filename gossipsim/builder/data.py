@@ -165,27 +165,45 @@ class RunData:
         problem = Problem(self.task)
         if len(self.shards) == 1:
             return None
-        if (self.partition is None or isinstance(self.task, DatasetTask)) and problem.test_shards is not None:
+        if self._has_test_set_per_node():
             return list(problem.test_shards)
-        if self.partition is None or "test" not in problem.splits or are_homogeneous(self.partition, self.task):
-            return None
-        return self._split_like_partition()
-
-    def _split_like_partition(self) -> list[torch.Tensor] | None:
-        """The test samples of each node, if the partition goes by groups or by labels alone."""
-        partition = self.partition
-        while isinstance(partition, FeatureShift):  # the test samples get the same shifts
-            partition = partition.base
-        params = inspect.signature(partition).parameters
-        if "inputs" in params or hasattr(partition, "transform"):
+        if "test" not in problem.splits or are_homogeneous(self.partition, self.task) or self._splits_by_inputs():
             return None
         stream = generator(self.seed, None, "test partition")
-        if needs_groups(partition):
+        if needs_groups(self._get_base_partition()):
             return self._split_test_groups(stream)
-        follows_labels = "groups" not in params and (self.reads_labels or are_homogeneous(partition, self.task))
-        if not follows_labels or (classes := self._read_classes()) is None:
+        classes = self._read_classes()
+        if classes is None:
             return None
         return split_like_train_set(classes["train"], self.shards, classes["test"], stream)
+
+    def assumes_label_skew(self) -> bool:
+        """Whether the test set is divided by class, although the nodes' data may differ in more than their classes."""
+        partition = self._get_base_partition()
+        if self.reads_labels or needs_groups(partition) or are_homogeneous(partition, self.task):
+            return False
+        return not self._has_test_set_per_node() and self.split_test_set() is not None
+
+    def _has_test_set_per_node(self) -> bool:
+        uses_own_shards = self.partition is None or isinstance(self.task, DatasetTask)
+        return uses_own_shards and Problem(self.task).test_shards is not None
+
+    def _get_base_partition(self) -> Any:
+        """The partition without feature shifts, which the test samples get too."""
+        partition = self.partition
+        while isinstance(partition, FeatureShift):
+            partition = partition.base
+        return partition
+
+    def _splits_by_inputs(self) -> bool:
+        """Whether the nodes' inputs are known to differ in a way that the test set cannot follow."""
+        partition = self._get_base_partition()
+        if partition is None:
+            return False
+        params = inspect.signature(partition).parameters
+        if "inputs" in params or hasattr(partition, "transform"):
+            return True
+        return "groups" in params and not needs_groups(partition)
 
     def _split_test_groups(self, stream: torch.Generator) -> list[torch.Tensor] | None:
         """The test samples of each node's groups. Those of other groups belong to no node."""

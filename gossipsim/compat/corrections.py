@@ -51,6 +51,7 @@ class Correction:
         text: What the corrected code does, for messages.
         condition: It may be coarse: a run that it includes needlessly is only trained again.
         detector: The name of a function in :mod:`gossipsim.compat.detectors`. It may build and try the run.
+        faulty_since: The first revision that has the fault.
     """
 
     name: str
@@ -58,6 +59,11 @@ class Correction:
     text: str
     condition: Callable[[Settings], object] = lambda run: True
     detector: str | None = None
+    faulty_since: int = 0
+
+    def is_missing_in(self, revision: int) -> bool:
+        """Whether the code of a revision has the fault."""
+        return self.faulty_since <= revision < self.revision
 
     def affects(self, run: RunSpec) -> bool:
         """Whether the run has another result without this correction."""
@@ -331,6 +337,14 @@ CORRECTIONS = (
         condition=lambda run: _is_foreign(run.spec.task) and "{node}" not in str(run.spec.task),
         detector="adds_categories",
     ),
+    Correction(
+        "test_classes",
+        revision=5,
+        faulty_since=4,
+        text="lists of indices and data per node have own_test_ metrics on a common test set",
+        condition=lambda run: run.spec.network["nodes"] != 1 and _may_differ_beyond_labels(run.spec),
+        detector="assumes_label_skew",
+    ),
 )
 
 
@@ -385,12 +399,13 @@ def may_lack_correction(run: Run, revision: int) -> bool:
     """Whether a correction up to `revision` may affect a stored run. Loading must not run code, so no detector does."""
     sections: dict[str, Any] = {name: run.spec[name] for name in SECTIONS}
     settings = Settings(RunSpec(**sections, cell=run.swept, labels=run.labels, origins=Origins({})))
-    return any(row.condition(settings) for row in CORRECTIONS if run.revision < row.revision <= revision)
+    missing = [row for row in CORRECTIONS if row.is_missing_in(run.revision) and row.revision <= revision]
+    return any(row.condition(settings) for row in missing)
 
 
 def list_missing(names: Collection[str], stored: StoredRun) -> tuple[str, ...]:
     """Those of these corrections that a stored run does not have."""
-    later = (correction.name for correction in CORRECTIONS if correction.revision > stored.revision)
+    later = (correction.name for correction in CORRECTIONS if correction.is_missing_in(stored.revision))
     return tuple(name for name in later if name in names and name not in stored.corrections)
 
 

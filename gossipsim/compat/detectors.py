@@ -172,6 +172,11 @@ def has_other_test_owners(run: RunSpec) -> bool:
     return has_other_groups or data.shift_test_inputs(shards) is not None
 
 
+def assumes_label_skew(run: RunSpec) -> bool:
+    """Whether the nodes are evaluated on shares of a common test set, although no partition has read the labels."""
+    return run.trainer["params"].get("local_eval") is not False and probe(run)[0].data.assumes_label_skew()
+
+
 def adds_categories(run: RunSpec) -> bool:
     """Whether the table of a node has a category that the table of node 0 lacks."""
     return probe(run)[0].data.hosting.has_added_categories

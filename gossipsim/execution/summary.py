@@ -16,6 +16,7 @@ from gossipsim.execution.terminal import print_plain, print_table
 from gossipsim.results import Cell, Results, list_recorded_metrics
 from gossipsim.results.cells import (
     explain_cut_rounds,
+    explain_test_division,
     format_tuned_values,
     format_verdicts,
     mark_cut_round,
@@ -42,6 +43,8 @@ def print_summary(console: Console, results: Results) -> None:
     if any(len(cell.complete) > 1 for cell in reported.cells):
         print_plain(console, "mean ± standard deviation of the last value over n complete seeds")
     if note := explain_cut_rounds(reported.cells):
+        print_plain(console, note)
+    if note := explain_test_division(reported.cells, metrics):
         print_plain(console, note)
     if results.failed:
         console.print(f"{len(results.failed)} run(s) failed; see the error in run.json of each", style="red")

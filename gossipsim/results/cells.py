@@ -337,6 +337,15 @@ def explain_cut_rounds(cells: Iterable[Cell]) -> str:
     return "†: ends within a round, before its exchange."
 
 
+def explain_test_division(cells: Iterable[Cell], metrics: Iterable[str]) -> str:
+    """The note for a table with `own_test_` metrics whose test data is an assumption; otherwise ""."""
+    if not any("own_test_" in metric for metric in metrics):
+        return ""
+    if not any(run.summary.get("assumes_label_skew") for cell in cells for run in cell.runs):
+        return ""
+    return "Own test data: the test set was divided by class, in each node's proportions."
+
+
 def format_verdicts(runs: Iterable[Run]) -> str:
     """The verdict that runs share, or their counts, such as "2 converged, 1 stalled"; "" if none has one."""
     counts = Counter(run.verdict or "unknown" for run in runs if run.status in RESULT_STATES)
@@ -384,7 +393,11 @@ def read_local_nodes(spec: Mapping[str, Any]) -> tuple[int, int]:
 
 def label_metric(metric: str, cells: Iterable[Cell] = ()) -> str:
     """The label of a metric of these cells, with the nodes that it covers if they are a sample."""
-    return format_label(metric, describe_node_sample(metric, (run for cell in cells for run in cell.complete)))
+    cells = list(cells)
+    label = format_label(metric, describe_node_sample(metric, (run for cell in cells for run in cell.complete)))
+    if explain_test_division(cells, [metric]):
+        return f"{label} (test set divided by class)"
+    return label
 
 
 def name_metric(metric: str, runs: Iterable[Run]) -> str:

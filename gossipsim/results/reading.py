@@ -27,6 +27,7 @@ from gossipsim.results.cells import (
     Cell,
     Run,
     explain_cut_rounds,
+    explain_test_division,
     format_seeds,
     format_tuned_values,
     format_verdicts,
@@ -439,14 +440,19 @@ class Results:
             for name, *texts in zip_longest(head, *rows, fillvalue="")
         ]
         table = fit_table(columns, width).plain
-        return "\n".join(filter(None, [f"{title}: {counts}", table, explain_cut_rounds(self._select_shown().cells)]))
+        return "\n".join(filter(None, [f"{title}: {counts}", table, *self._list_notes()]))
 
     def _repr_html_(self) -> str:
         head, *rows = self.overview()
         cells = "".join(f"<th>{escape(text)}</th>" for text in head)
         body = "".join(f"<tr>{''.join(f'<td>{escape(text)}</td>' for text in row)}</tr>" for row in rows)
-        note = explain_cut_rounds(self._select_shown().cells)
+        note = " ".join(self._list_notes())
         return f"<table><thead><tr>{cells}</tr></thead><tbody>{body}</tbody></table>{note}"
+
+    def _list_notes(self) -> list[str]:
+        cells = self._select_shown().cells
+        notes = explain_cut_rounds(cells), explain_test_division(cells, _select_overview_metrics(cells))
+        return [note for note in notes if note]
 
     def overview(self) -> list[list[str]]:
         """A table of the :attr:`winners`, with a header row: mean and standard deviation of the main metrics."""
@@ -455,7 +461,7 @@ class Results:
         heads = [name for name in LABELS if len({row[name] for row in labels}) > 1] or ["optimizer"]
         if self.selections:
             heads.append("tuned")
-        metrics = select_headline_metrics(list_recorded_metrics(cells), cells[0].modes if cells else None)[:4]
+        metrics = _select_overview_metrics(cells)
         has_verdicts = any(run.verdict for run in self.runs)
         rows = [[*heads, *(name_metric(metric, self.runs) for metric in metrics), "seeds", *["verdict"] * has_verdicts]]
         columns = [format_column([cell.statistics(metric) for cell in cells], metric) for metric in metrics]
@@ -677,3 +683,9 @@ class _RunFileReader:
         except ValueError:
             self.damaged.append(f"{name} is damaged")
             return []
+
+
+def _select_overview_metrics(cells: Sequence[Cell]) -> list[str]:
+    if not cells:
+        return []
+    return select_headline_metrics(list_recorded_metrics(cells), cells[0].modes)[:4]

@@ -20,6 +20,7 @@ from gossipsim.compat.corrections import list_corrections
 from gossipsim.config import plan
 from gossipsim.data import ByColumn, Dirichlet, FeatureShift
 from gossipsim.introspection.identity import identify_object
+from gossipsim.results import run_to_experiment
 from gossipsim.results.metrics import format_label, mode_of
 from gossipsim.tasks import DatasetTask, TableTask
 from tests import helpers
@@ -131,22 +132,32 @@ def split_by_site(labels, nodes, generator):
     [
         (split_by_label, True),
         (FeatureShift("noise", 0.1, Dirichlet(5.0)), True),
-        (split_by_site, False),
+        (split_by_site, True),
         (ByColumn(0), False),
         (FeatureShift("noise", 0.1, ByColumn(0)), False),
-        ([range(10), range(10, 36)], False),
+        ([range(10), range(10, 36)], True),
     ],
 )
-def test_only_a_partition_by_labels_divides_a_common_test_set(partition, is_known):
+def test_common_test_set_is_divided_unless_the_inputs_differ(partition, is_known):
     run, told = train((X, Y), test=(X, Y), nodes=2, partition=partition)
     assert ("own_test_loss_mean" in run.last) == is_known
     assert (UNKNOWN in told) != is_known
 
 
-def test_data_per_node_has_no_share_of_a_common_test_set():
-    run, told = train(gs.per_node(CLIENTS), test=(X, Y))
-    assert not any(name.startswith("own_test") for name in run.last)
-    assert UNKNOWN in told
+@pytest.mark.parametrize("form", ["per_node", "indices"])
+def test_division_by_class_is_named_where_it_is_shown(form):
+    classes = [(X[label::2], Y[label::2]) for label in range(2)]
+    options = {"test": (X, Y), "nodes": 2, "strategy": "LocalOnly"}
+    if form == "per_node":
+        run, told = train(gs.per_node(classes), **options)
+    else:
+        run, told = train((X, Y), partition=[range(0, 36, 2), range(1, 36, 2)], **options)
+    assert run.frames()[-1]["own_test_loss"] == pytest.approx([measure(run, k, *classes[k]) for k in (0, 1)], rel=1e-5)
+    assert "own_test" not in told
+    results = gs.load(run_to_experiment(run.directory))
+    assert "divided by class" in str(results)
+    assert "divided by class" in results.to_markdown("own_test_loss_mean")
+    assert "divided by class" not in results.to_markdown("test_loss")
 
 
 def test_test_samples_of_a_further_group_belong_to_no_node():

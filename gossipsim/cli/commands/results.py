@@ -275,7 +275,7 @@ def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
 def _print_comparison(compared: ExperimentComparison, title: str) -> None:
     from gossipsim.report.labels import join_labels, split_shared_labels
     from gossipsim.results import LABELS
-    from gossipsim.results.cells import explain_cut_rounds
+    from gossipsim.results.cells import explain_cut_rounds, explain_test_division
 
     console = make_console()
     shared, distinct = split_shared_labels([dict(zip(LABELS, pair.labels, strict=True)) for pair in compared.pairs])
@@ -287,7 +287,8 @@ def _print_comparison(compared: ExperimentComparison, title: str) -> None:
     print_table(console, [Column(head, column, head == "cell") for head, column in zip(titles, texts, strict=True)])
     if shared:
         print_plain(console, f"all rows: {shared}")
-    if note := explain_cut_rounds(cell for pair in compared.pairs for cell in pair.cells):
+    cells = [cell for pair in compared.pairs for cell in pair.cells]
+    for note in filter(None, [explain_cut_rounds(cells), explain_test_division(cells, [compared.metric])]):
         print_plain(console, note)
     for text, members in group_by(zip(names, compared.pairs, strict=True), lambda row: row[1].differs).items():
         if text:
