@@ -345,7 +345,7 @@ def _cell(text: str) -> str:
     return escape(text).replace("|", r"\|")
 
 
-def _type(schema: Schema) -> str:  # noqa: PLR0911
+def _type(schema: Schema) -> str:
     """A JSON Schema in a few words."""
     if "$ref" in schema:
         name = schema["$ref"].removeprefix("#/$defs/")

@@ -267,7 +267,7 @@ def read_json(path: str | PathLike[str], label: str) -> Source:
     return parse_json(text, label)
 
 
-def to_json(value: Any, path: Path, problems: list[tuple[Path, str]]) -> Any:  # noqa: PLR0911  a case for each kind
+def to_json(value: Any, path: Path, problems: list[tuple[Path, str]]) -> Any:
     """A copy of a Python value as JSON. Records values that a configuration cannot contain.
 
     Tuples, ranges and arrays become lists, numpy's numbers plain ones, and paths strings. Other objects become specs,

@@ -601,7 +601,7 @@ _EXPECTED_TYPES = {
 }
 
 
-def _reword_error(adapter: TypeAdapter[Any], path: Path, details: Any) -> tuple[Path, str]:  # noqa: PLR0911
+def _reword_error(adapter: TypeAdapter[Any], path: Path, details: Any) -> tuple[Path, str]:
     error_type, value, context = details["type"], details["input"], details.get("ctx", {})
     if error_type == "missing":
         return path, "missing"

@@ -104,7 +104,7 @@ def split_document_path(dotted: str) -> tuple[str, ...]:
     return tuple(dotted.split("."))
 
 
-def find_path_problem(dotted: str, other_keys: tuple[str, ...] = ()) -> str | None:  # noqa: PLR0911
+def find_path_problem(dotted: str, other_keys: tuple[str, ...] = ()) -> str | None:
     """Error message for an invalid path, with the allowed keys; `other_keys` are only for overrides."""
     parts = split_document_path(dotted)
     first, rest = parts[0], parts[1:]

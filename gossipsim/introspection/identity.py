@@ -129,7 +129,7 @@ class ObjectHasher:
                 del self._in_progress[id(value)]
         return self._finished[id(value)][1]
 
-    def _split_value(self, value: object, path: str) -> Iterable[bytes]:  # noqa: PLR0911  one case after the other
+    def _split_value(self, value: object, path: str) -> Iterable[bytes]:
         if isinstance(value, list | tuple):
             return [self.digest(item, f"{path}[{index}]") for index, item in enumerate(value)]
         if isinstance(value, set | frozenset):

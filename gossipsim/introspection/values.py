@@ -298,7 +298,7 @@ def _is_output(value: object) -> bool:
     return cls.__name__ in _STATELESS_TYPES or any(f"{cls.__module__}.".startswith(f"{m}.") for m in _OUTPUT_MODULES)
 
 
-def _list_parts(value: Any) -> list[Any] | None:  # noqa: PLR0911  one case after the other
+def _list_parts(value: Any) -> list[Any] | None:
     """What defines a value whose pickled state would not, such as a decorated function; None for other values."""
     if isinstance(value, _CACHED_FUNCTION):  # only the garbage collector has access to its results
         if not _is_setting(value.__wrapped__):

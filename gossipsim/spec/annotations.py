@@ -58,7 +58,7 @@ class _Fit(IntEnum):
     YES = 2
 
 
-def annotation_to_schema(annotation: Any) -> Schema:  # noqa: PLR0911  one case after the other
+def annotation_to_schema(annotation: Any) -> Schema:
     """The JSON Schema of an annotation; empty if anything fits.
 
     >>> annotation_to_schema(list[int])
@@ -318,7 +318,7 @@ def _format_mismatch(value: object, schema: Schema) -> str:
     return f"expected {_describe_schema(schema)}, got {describe_value(value)}{hint}"
 
 
-def _describe_schema(schema: Schema) -> str:  # noqa: PLR0911
+def _describe_schema(schema: Schema) -> str:
     if "anyOf" in schema:
         members = [member for member in schema["anyOf"] if not _is_tensor(member.get("instance"))]
         return " or ".join(dict.fromkeys(map(_describe_schema, members)))

@@ -99,7 +99,7 @@ _SCALAR_DTYPES = {"float": torch.float64, "int": torch.int64}
 _parse_skeleton = functools.lru_cache(maxsize=256)(json.loads)
 
 
-def _build_skeleton(tree: Tree, numbers: list[Numbers], path: tuple[int | str, ...]) -> list[Any]:  # noqa: PLR0911  one per kind
+def _build_skeleton(tree: Tree, numbers: list[Numbers], path: tuple[int | str, ...]) -> list[Any]:
     if isinstance(tree, np.generic):
         tree = tree.item()
     if tree is None or isinstance(tree, bool | str):

@@ -57,7 +57,7 @@ def network(draw: random.Random) -> dict[str, Any]:
     return made
 
 
-def _value(name: str, hint: Any, draw: random.Random, depth: int) -> Any:  # noqa: PLR0911
+def _value(name: str, hint: Any, draw: random.Random, depth: int) -> Any:
     """What an annotation admits, mostly."""
     if name in _INNER and depth < 3 and draw.random() < 0.9:
         return spec(_INNER[name], draw, depth=depth + 1)
