@@ -287,8 +287,8 @@ def _print_comparison(compared: ExperimentComparison, title: str) -> None:
     print_table(console, [Column(head, column, head == "cell") for head, column in zip(titles, texts, strict=True)])
     if shared:
         print_plain(console, f"all rows: {shared}")
-    cells = [cell for pair in compared.pairs for cell in pair.cells]
-    for note in filter(None, [explain_cut_rounds(cells), explain_test_division(cells, [compared.metric])]):
+    paired = [cell for pair in compared.pairs for cell in pair.cells]
+    for note in filter(None, [explain_cut_rounds(paired), explain_test_division(paired, [compared.metric])]):
         print_plain(console, note)
     for text, members in group_by(zip(names, compared.pairs, strict=True), lambda row: row[1].differs).items():
         if text:
