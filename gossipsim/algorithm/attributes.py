@@ -1,79 +1,66 @@
-"""The state that a user's strategy keeps in its own attributes, such as a penalty that decays.
+"""The state that a user's strategy or callback keeps in its own attributes, such as a penalty that decays.
 
-Checkpoints have its `state_dict()`. Without that method, they have the attributes that have changed since `init` and
-are numbers, texts, tensors or containers of these. An attribute that differs between processes belongs to the hosted
-nodes, and no other layout could continue from it. It is left out, and a resumed run warns.
+Checkpoints have its `state_dict()`. Without that method, they have the attributes that training has changed; see
+:mod:`gossipsim.objects.state`. Each process has its own copy of such an object.
 """
 
 from __future__ import annotations
 
-import hashlib
+from collections.abc import Mapping
 from typing import Any
 
 import torch
 
 from gossipsim.algorithm.global_draws import is_built_in
-from gossipsim.utils.trees import PackedTrees, Tree, is_tree
-from gossipsim.world import World
+from gossipsim.objects.state import ObjectState
+from gossipsim.utils.trees import Tree
 
 
-class StrategyState:
-    """Saves and restores the attributes of a strategy. Create it after the strategy's `init`.
+class PartState:
+    """Saves and restores a strategy or a callback of this process. Create it after a strategy's `init`.
 
     Attributes:
-        lost: The attributes that a checkpoint could not restore.
+        name: The name of the part's class.
+        follows_attributes: False if the part is built in, or has its own `state_dict`.
+        lost: The attributes that a loaded state did not restore.
     """
 
-    def __init__(self, strategy: Any) -> None:
-        self._strategy = strategy
-        self._has_own_methods = hasattr(strategy, "state_dict")
-        self._initial_digests = self._digest_attributes()
+    def __init__(self, part: Any) -> None:
+        self._part = part
+        self.name = type(part).__name__
+        self._has_own_methods = hasattr(part, "state_dict")
+        self.follows_attributes = not (self._has_own_methods or is_built_in(part))
+        self._attributes = ObjectState(part if self.follows_attributes else None)
         self.lost: list[str] = []
 
-    def _digest_attributes(self) -> dict[str, str]:
-        if self._has_own_methods or is_built_in(self._strategy):
-            return {}
-        digests = {}
-        for name, value in getattr(self._strategy, "__dict__", {}).items():
-            if is_tree(value):
-                packed = PackedTrees.of([value])
-                digests[name] = hashlib.sha256(packed.skeletons[0].encode() + packed.rows.numpy().tobytes()).hexdigest()
-        return digests
-
-    def state_dict(self, world: World | None = None) -> Tree:
-        """The state between two rounds.
-
-        Args:
-            world: The processes that must all be able to load it; the call is then collective. None: only this one.
-        """
+    def state_dict(self) -> Tree:
+        """The state between two rounds. For attributes, their "states" and the names of those that are "lost"."""
         if self._has_own_methods:
-            return self._strategy.state_dict()
-        if is_built_in(self._strategy):
+            return self._part.state_dict()
+        if not self.follows_attributes:
             return {}
-        digests = self._digest_attributes()
-        changed = {name: digest for name, digest in digests.items() if digest != self._initial_digests.get(name)}
-        by_rank = [changed] if world is None else world.all_gather_json(changed)
-        names = sorted({name for of_rank in by_rank for name in of_rank})
-        shared = [name for name in names if len({of_rank.get(name) for of_rank in by_rank}) == 1]
-        return {
-            "attributes": {name: getattr(self._strategy, name) for name in shared},
-            "lost": sorted({*self.lost, *names}.difference(shared)),
-        }
+        states, lost = self._attributes.read()
+        return {"states": states, "lost": sorted({*self.lost, *lost})}
 
     def load_state_dict(self, state: Tree) -> None:
         """Restores a state returned by :meth:`state_dict`."""
-        if hasattr(self._strategy, "load_state_dict"):
-            self._strategy.load_state_dict(state)
         if self._has_own_methods:
+            if hasattr(self._part, "load_state_dict"):
+                self._part.load_state_dict(state)
             return
         self.lost = list(state.get("lost", ()))
-        for name, value in state.get("attributes", {}).items():
-            current = getattr(self._strategy, name, None)
+        self._attributes.restore(state.get("states", {}))
+        self._restore_plain_values(state.get("attributes", {}))
+
+    def _restore_plain_values(self, values: Mapping[str, Tree]) -> None:
+        """Restores attributes in the format of earlier releases."""
+        for name, value in values.items():
+            current = getattr(self._part, name, None)
             if not (isinstance(current, torch.Tensor) and isinstance(value, torch.Tensor)):
-                setattr(self._strategy, name, value)
+                setattr(self._part, name, value)
             elif current.shape == value.shape:
                 current.detach().copy_(value)  # in place, since it may be a view of the rows
             elif current.ndim > 1 and current.shape[1:] == value.shape[1:]:  # rows of another number of hosted nodes
                 self.lost.append(name)
             else:
-                setattr(self._strategy, name, value.to(current.device))
+                setattr(self._part, name, value.to(current.device))

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 import torch
 
-from gossipsim.algorithm.attributes import StrategyState
+from gossipsim.algorithm.attributes import PartState
 from gossipsim.algorithm.global_draws import GlobalDraws, describe_global_draws
 from gossipsim.algorithm.optimizer_state import mix_optimizer_state
 from gossipsim.algorithm.personal import Personalized
@@ -71,7 +71,7 @@ class RoundRunner:
         self._seeds_draws = self.draws.is_enabled and nodes.engine.get_users_model() is None
         with self._seed_draws(-1):
             self._personalized.init(nodes, mix)
-        self.state = StrategyState(self.strategy)
+        self.state = PartState(self.strategy)
 
     def _seed_draws(self, round_: int) -> AbstractContextManager[None]:
         return self.draws.seed(self.nodes, round_) if self._seeds_draws else nullcontext()
@@ -145,8 +145,8 @@ class RoundRunner:
             warnings.append(nodes.step_clock.warning)
         if self.state.lost:
             warnings.append(
-                f"the run has resumed without the attributes {', '.join(self.state.lost)} of {self.name}, which belong "
-                "to the nodes of one process; keep them in nodes.rows(name), and train again"
+                f"the run has resumed without the attributes {', '.join(self.state.lost)} of {self.name}; keep them "
+                "in nodes.rows(name) or in a state_dict(), and train again"
             )
         if not self.draws.is_enabled:  # built-in strategies are tested for the following mistakes
             return warnings

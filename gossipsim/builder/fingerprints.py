@@ -69,8 +69,7 @@ from gossipsim.world.isolation import call_isolated
 Fingerprint = dict[str, Any]
 """The "digests", the "objects", "platform" and "witness", and the numbers "loss" and "outputs"; or an "error".
 
-Without code of the user it has only the digest of a chat template. In run.json it may also list "corrections",
-and the "deviations" of :mod:`gossipsim.execution.replay`."""
+Without code of the user it has only the digest of a chat template. In run.json it may also list "corrections"."""
 
 STRUCTURE, FROZEN = "module structure", "frozen weights"
 TEMPLATE = "chat template"

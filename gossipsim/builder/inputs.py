@@ -213,8 +213,12 @@ def record_inputs(
         content = {"ranks": [record._asdict() for record in records], "changed": changed}
         write_json(directory / INPUTS, content, durable=durable)
 
+    def save_with_checkpoint(durable: bool) -> None:
+        # Any other checkpoint is the state before the last round, and the end of the run follows.
+        save(durable, snapshot.list_changed_state() if durable else ())
+
     with call.watch.keep_journal():
-        yield save
+        yield save_with_checkpoint
         save(durable=False, changed=snapshot.list_changed_state())  # the manifest makes it durable
 
 
@@ -237,11 +241,11 @@ def read_records(directory: Path) -> list[Record]:
         return [Record({INPUTS: Value(UNKNOWN)}, {})]
 
 
-def has_changed_values(directory: Path) -> bool:
-    """Whether a stored run has changed a value that its code reads. Its checkpoints lack that state."""
+def list_changed_values(directory: Path) -> list[str]:
+    """The values that a stored run has changed, among those that its code reads. Its checkpoints lack that state."""
     with suppress(OSError, ValueError, AttributeError):
-        return bool(read_json(directory / INPUTS).get("changed"))
-    return False
+        return list(read_json(directory / INPUTS).get("changed", ()))
+    return []
 
 
 def _parse_record(values: Mapping[str, Sequence[str]], reads: Reads) -> Record:

@@ -100,8 +100,7 @@ class LoopEngine(Engine):
         self._rebind_to_row(node)  # the optimizer may have replaced the data of parameters
         node.frozen = [p for p in list_parameters(node.optimizer) if not p.requires_grad]
         if context.recipe.user_code:
-            # Checkpoints store the attributes that have changed since now, such as a dropout rate.
-            node.initial_attributes = read_attributes(node.model, of_layers=True)
+            node.follow_attributes()
         return node
 
     def __iter__(self) -> Iterator[Node]:

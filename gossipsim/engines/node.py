@@ -20,6 +20,7 @@ from gossipsim.data.sparse import deserialize_batch, serialize_batch
 from gossipsim.engines.layout import RowLayout, have_same_values, list_trainable_parameters, restore_buffers
 from gossipsim.engines.privacy import Privacy
 from gossipsim.objects.optimizers import list_parameters
+from gossipsim.objects.state import GENERATORS, ObjectState
 from gossipsim.utils.aliases import forward_members
 from gossipsim.utils.sharing import clone_on_write, copy_sharing, has_adapters
 from gossipsim.utils.stacked_state import stack_entries, unstack_entry
@@ -225,10 +226,22 @@ class Node:
         self.places: list[int]
         self.frozen: list[Tensor]
         self.initial_attributes: dict[str, float] = {}
+        self._objects: dict[str, ObjectState] = {}
         self.optimizer: torch.optim.Optimizer
         self.needs_closure: bool
         self.scheduler: Any
         self.batch: tuple[torch.Tensor, torch.Tensor] | None = None
+
+    def follow_attributes(self) -> None:
+        """Makes checkpoints store the attributes that change from now on, such as a dropout rate or a generator."""
+        self.initial_attributes = read_attributes(self.model, of_layers=True)
+        for part in (self.optimizer, self.scheduler):
+            if part is not None and _may_have_further_state(part):
+                self._objects[type(part).__name__] = ObjectState(part, _is_further_state)
+        # Other objects in a model are mostly results of its last forward pass.
+        for path, module in self.model.named_modules(prefix="model"):
+            if any(type(value) in GENERATORS for value in vars(module).values()):
+                self._objects[path] = ObjectState(module, lambda name, value: type(value) in GENERATORS)
 
     def copy_with_own_state(self, ident: int) -> Node:
         """Another new node, which shares the model, the scheduler and the parameter groups of this one."""
@@ -249,7 +262,18 @@ class Node:
             "loss": self.loss,
             "batch": serialize_batch(self.batch),
             **({"attributes": attributes} if (attributes := self._read_changed_attributes()) else {}),
+            **self._read_objects(),
         }
+
+    def _read_objects(self) -> dict[str, Tree]:
+        if not self._objects:
+            return {}
+        states = {}
+        lost = []
+        for owner, attributes in self._objects.items():
+            states[owner], names = attributes.read()
+            lost += [f"{owner}.{name}" for name in names]
+        return {"objects": states, "lost": lost}
 
     def _read_changed_attributes(self) -> dict[str, float]:
         current = read_attributes(self.model, of_layers=True) if self.initial_attributes else {}
@@ -261,6 +285,8 @@ class Node:
         restore_scheduler(self.scheduler, state["scheduler"])
         restore_buffers(self.model, state["buffers"])
         restore_attributes(self.model, state.get("attributes", {}))
+        for owner, attributes in self._objects.items():
+            attributes.restore(state.get("objects", {}).get(owner, {}))
         self.loss, self.batch, self.unused = state["loss"], deserialize_batch(state["batch"]), state.get("unused", [])
 
 
@@ -504,6 +530,20 @@ def _read_custom_attributes(optimizer: torch.optim.Optimizer) -> dict[str, Tree]
         return {}
     common = _list_common_attributes()
     return _filter_storable({name: value for name, value in vars(optimizer).items() if name not in common})
+
+
+def _may_have_further_state(part: object) -> bool:
+    """Whether an optimizer or a scheduler is not built in, and does not define its own state."""
+    if isinstance(part, torch.optim.Optimizer) and _has_own_state_dict(part):
+        return False
+    return type(part).__module__.partition(".")[0] not in BUILT_IN_PACKAGES
+
+
+def _is_further_state(name: str, value: object) -> bool:
+    """Whether :func:`optimizer_to_tree` or :func:`scheduler_to_tree` omits an attribute that may be state."""
+    if name in _list_common_attributes() or isinstance(value, torch.optim.Optimizer) or callable(value):
+        return False
+    return not is_tree(value)
 
 
 def _find_inner_optimizers(optimizer: torch.optim.Optimizer) -> dict[str, torch.optim.Optimizer]:

@@ -11,9 +11,17 @@ from gossipsim.builder.inputs import explain_changed_inputs, explain_changed_key
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.config import Plan, RunSpec
 from gossipsim.config.runs import to_canonical_json
-from gossipsim.execution.reuse import find_matches
+from gossipsim.execution.reuse import explain_refusal, find_matches
 from gossipsim.results import find_experiments
-from gossipsim.results.existing import StoredRun, find_changed_inputs, module_to_path, read_stored_runs
+from gossipsim.results.existing import (
+    StoredRun,
+    find_changed_inputs,
+    module_to_path,
+    read_run_directories,
+    read_stored_run,
+    read_stored_runs,
+)
+from gossipsim.trainers.checkpoints import CheckpointFolder
 
 MAX_SEARCHED_EXPERIMENTS = 5
 """Maximum number of earlier experiments that are searched for the same runs under other keys."""
@@ -30,8 +38,28 @@ def describe_changes(plan: Plan, runs: Sequence[RunSpec], experiment: Path) -> s
         if reason := next((match.mismatch for match in matches.values() if match.mismatch), None):
             return f"training again instead of using {source}: {reason}; its results are kept"
         unmatched = [run for run in unmatched if run not in matches]
+        if source < experiment and (reason := _explain_unused_checkpoints(plan, unmatched, source, experiment)):
+            return f"training again instead of using {source}: {reason}; its checkpoints are kept"
     earlier = [path for path in others if path < experiment]
     return _describe_other_keys(plan, unmatched, experiment, earlier[:MAX_SEARCHED_EXPERIMENTS])
+
+
+def _explain_unused_checkpoints(plan: Plan, runs: Sequence[RunSpec], source: Path, experiment: Path) -> str | None:
+    """Why runs start from step 0 although another experiment has checkpoints of them; None if it has none."""
+    directories = read_run_directories(source)
+    for run in runs:
+        if not _has_checkpoints(run, directories) or _has_checkpoints(run, read_run_directories(experiment)):
+            continue
+        stored = read_stored_run(directories[run.key])
+        if stored is None:
+            return "its run.json is damaged"
+        reason = explain_refusal(run, plan.fingerprints.get(run.key), plan.changes.get(run.key), stored)
+        return reason or "it resumes only if all its runs are requested again unchanged, and not as a new experiment"
+    return None
+
+
+def _has_checkpoints(run: RunSpec, directories: Mapping[str, Path]) -> bool:
+    return run.key in directories and bool(CheckpointFolder(directories[run.key], run.key).names())
 
 
 def _describe_other_keys(plan: Plan, runs: Sequence[RunSpec], experiment: Path, earlier: Sequence[Path]) -> str | None:

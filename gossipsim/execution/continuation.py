@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.builder.fingerprints import Fingerprint
-from gossipsim.builder.inputs import has_changed_values
 from gossipsim.builder.probe import depends_on_length, probe
 from gossipsim.compat.revisions import LENGTH_PARAMS, Changes, examine_stored_runs
 from gossipsim.config import Plan, RunSpec
 from gossipsim.config.runs import hash_json
+from gossipsim.execution.replay import omits_state
 from gossipsim.execution.reuse import define_metrics, explain_refusal
 from gossipsim.results import RESULT_STATES, read_json, replace_atomically, run_to_experiment
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
@@ -63,13 +63,16 @@ class ShorterRuns:
             self.refused[str(reasons[0])] += 1
             return ()
         candidates = [shorter for shorter, reason in zip(candidates, reasons, strict=True) if reason is None]
+        if any(map(omits_state, candidates)):
+            self.refused["training changes state that checkpoints omit"] += 1
+            return ()
         saved = {
             stored.directory: names[0]
             for stored in candidates
             if (names := CheckpointFolder.of_result(stored.directory, stored.key).names())
         }
         if candidates and not saved:
-            self.refused["the shorter runs have no checkpoint"] += 1
+            self.refused["the shorter runs have no checkpoint with their whole state"] += 1
         elif not candidates and self._find_shorter(key_fields, schedule=False):
             self.refused["the shorter runs have a different optimizer.schedule"] += 1
         return tuple(sorted(saved, key=lambda directory: saved[directory], reverse=True))
@@ -108,8 +111,10 @@ class ShorterRuns:
 
 def find_shorter_elsewhere(
     plan: Plan, runs: Sequence[RunSpec], experiments: Sequence[Path], fresh: Collection[Path] = ()
-) -> dict[RunSpec, tuple[Path, ...]]:
+) -> tuple[dict[RunSpec, tuple[Path, ...]], list[str]]:
     """For some runs of a plan, the directories of shorter runs with a checkpoint: longest first, then newest first.
+
+    Also returns a line for each reason why shorter runs are passed over.
 
     Args:
         experiments: The experiments to search, newest first.
@@ -122,13 +127,13 @@ def find_shorter_elsewhere(
     by_run = {}
     for run in runs:
         fingerprint = plan.fingerprints.get(run.key)
-        if fingerprint and (fingerprint.get("shared") or fingerprint.get("unsaved")):
-            continue  # training changes state that checkpoints omit
         directories = shorter_runs.of(run, fingerprint, plan.changes.get(run.key))
-        usable = [path for path in directories if _has_same_metrics(run, path) and not has_changed_values(path)]
+        usable = [path for path in directories if _has_same_metrics(run, path)]
         if usable:
             by_run[run] = tuple(usable)
-    return by_run
+        elif directories:
+            shorter_runs.refused["the shorter runs have other metrics"] += 1
+    return by_run, shorter_runs.warnings()
 
 
 def _read_other_lengths(
@@ -185,8 +190,8 @@ def _get_length(key_fields: Mapping[str, Any]) -> tuple[str, int | None]:
     return unit, params.get(unit)
 
 
-def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> None:
-    """Gives a run the newest usable checkpoint of shorter runs. Does nothing if there is none.
+def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> str | None:
+    """Gives a run the newest usable checkpoint of shorter runs. Returns the reason if none is usable.
 
     Args:
         shorter: Directories from :meth:`ShorterRuns.of` or :func:`find_shorter_elsewhere`.
@@ -198,11 +203,14 @@ def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> Non
     """
     objects, facts = probe(run)
     trainer = objects.trainer
-    if not isinstance(trainer, SupervisedTrainer) or depends_on_length(run, objects.algorithm):
-        return
+    if not isinstance(trainer, SupervisedTrainer):
+        return "its trainer cannot continue runs"
+    if depends_on_length(run, objects.algorithm):
+        return "a schedule or a formula depends on the length of the run"
     assert facts.epoch_length is not None
     total = trainer.total(facts.epoch_length)
     snapshots = trainer.snapshots(objects.algorithm.nodes, facts.epoch_length, parameters=facts.optimizer.parameters)
+    reason = "it has been deleted"
     for source in shorter:
         stored = read_stored_run(source)
         if stored is None:  # its experiment has been deleted since it was chosen
@@ -214,14 +222,17 @@ def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> Non
                 checkpoint = folder.read(name)
                 (shared,) = checkpoint.shared.trees()
                 if checkpoint.step >= total or not snapshots.is_subset_of(Snapshots(*shared["frames"])):
+                    reason = "it has other records than this run needs"
                     continue
-                if not _can_continue(shared, is_elsewhere=is_elsewhere):
+                if _has_read_total(shared, is_elsewhere=is_elsewhere):
+                    reason = "a callback has read run.total"
                     continue
                 records = _read_records(source, shared["recorder"], snapshots)
                 files = {f"{kind}.jsonl": content for kind, content in records.items()}
                 if (source / INPUTS).exists():
                     files[INPUTS] = (source / INPUTS).read_bytes()
-            except (DamagedCheckpoint, OSError, ValueError, KeyError):
+            except (DamagedCheckpoint, OSError, ValueError, KeyError) as error:
+                reason = f"its files are unusable ({error})"
                 continue
             for file, content in files.items():
                 with replace_atomically(directory / file) as out:
@@ -229,18 +240,16 @@ def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> Non
             shared |= {"frames": (snapshots.every, snapshots.evaluations), "recorder": _compute_seals(records)}
             state = Checkpoint(checkpoint.step, checkpoint.round, PackedTrees.of([shared]), checkpoint.nodes)
             CheckpointFolder(directory, run.key).write(state)
-            return
+            return None
+    return reason
 
 
-def _can_continue(shared: Tree, *, is_elsewhere: bool) -> bool:
-    """Whether a checkpoint has the whole state of its strategy, and no callback has asked for the length of its run."""
-    strategy = shared.get("strategy")
-    if isinstance(strategy, dict) and strategy.keys() == {"attributes", "lost"} and strategy["lost"]:
-        return False
+def _has_read_total(shared: Tree, *, is_elsewhere: bool) -> bool:
+    """Whether a callback has asked for the length of its run before a checkpoint."""
     if "callbacks" not in shared:
-        return True
+        return False
     # Checkpoints of earlier releases lack the entry. They count only in the experiment that the user has named.
-    return not shared["callbacks"].get("depends_on_total", is_elsewhere)
+    return bool(shared["callbacks"].get("depends_on_total", is_elsewhere))
 
 
 def _read_records(source: Path, seals: Mapping[str, Mapping[str, Any]], snapshots: Snapshots) -> dict[str, bytes]:

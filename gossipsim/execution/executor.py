@@ -89,7 +89,7 @@ def _fit(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str
         return cast(str, components.trainer.fit(components, transport, directory, emit))
 
 
-def begin_run(entry: RunEntry) -> None:
+def begin_run(entry: RunEntry, observer: Observer) -> None:
     """Marks a run as running. If it continues a shorter run, copies that run's last checkpoint.
 
     Raises:
@@ -97,7 +97,9 @@ def begin_run(entry: RunEntry) -> None:
     """
     entry.begin()
     if entry.shorter and not entry.checkpoints.names():
-        continue_from(entry.shorter, entry.run, entry.directory)
+        reason = continue_from(entry.shorter, entry.run, entry.directory)
+        if reason is not None:
+            observer.noted(entry, f"starts from step 0 instead of continuing a shorter run: {reason}")
 
 
 def end_run(entry: RunEntry, observer: Observer, status: str, failure: Failure | None = None) -> None:
@@ -174,15 +176,19 @@ class ObserverGroup:
             observer.ended(entry, status, failure)
 
 
-class FailureCollector(Observer):
-    """Collects failed runs, including those whose run.json could not be written."""
+class RunCollector(Observer):
+    """Collects the runs in the order of their start, and failures, even if run.json could not be written."""
 
     def __init__(self) -> None:
-        self.by_directory: dict[Path, Failure] = {}
+        self.directories: dict[RunSpec, Path] = {}
+        self.failures: dict[Path, Failure] = {}
+
+    def started(self, entry: RunEntry) -> None:
+        self.directories[entry.run] = entry.directory
 
     def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
         if failure is not None:
-            self.by_directory[entry.directory] = failure
+            self.failures[entry.directory] = failure
 
 
 class FailedTrialReporter(Observer):

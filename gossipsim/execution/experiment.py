@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.builder.fingerprints import Fingerprint, take_fingerprints, warn_about_failed_trials, warn_about_trials
-from gossipsim.builder.inputs import explain_changed_inputs
+from gossipsim.builder.inputs import explain_changed_inputs, list_changed_values
 from gossipsim.compat.keys import use_digest_forms, use_recorded_keys
 from gossipsim.compat.revisions import examine_stored_runs, warn_about_other_seeds
 from gossipsim.config import ConfigError, Plan
@@ -23,7 +23,7 @@ from gossipsim.execution.continuation import ShorterRuns, find_shorter_elsewhere
 from gossipsim.execution.copies import copy_result, read_origin
 from gossipsim.execution.environment import describe_commit, describe_environment, find_script
 from gossipsim.execution.newest import find_newest, find_replaced
-from gossipsim.execution.replay import OTHER_OUTCOME, explain_replay, trust_result
+from gossipsim.execution.replay import REFUTATIONS, explain_replay, trust_result
 from gossipsim.execution.reuse import find_matches
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.results import (
@@ -79,12 +79,14 @@ class Experiment:
 
     Attributes:
         taken: The number of results that :meth:`take_results` has copied, by their experiment.
+        not_continued: Why :meth:`add_shorter_runs` has passed over shorter runs.
     """
 
     def __init__(self, plan: Plan, directory: Path) -> None:
         self.plan = use_recorded_keys(plan, directory)
         self.directory = directory
         self.taken = Counter[Path]()
+        self.not_continued: list[str] = []
 
     @cached_property
     def entries(self) -> list[RunEntry]:
@@ -211,10 +213,11 @@ class Experiment:
         for stored in others:
             if (run := by_cell.get(stored.cell)) is None:
                 continue
-            fingerprint = self.plan.fingerprints.get(run.key)
-            if reason := explain_changed_inputs(run, stored.directory) or explain_replay(run, fingerprint, stored):
+            if reason := explain_changed_inputs(run, stored.directory) or explain_replay(run, stored):
                 stale[stored.directory] = reason
-        stale |= {entry.directory: OTHER_OUTCOME for entry in self.entries if entry.explain_mismatch() == OTHER_OUTCOME}
+        for entry in self.entries:
+            if (reason := entry.explain_mismatch()) and reason in REFUTATIONS:
+                stale[entry.directory] = reason
         with _as_config_error(), wrap_write_errors(self.directory):
             if stale:
                 remove_derived_files(self.directory)
@@ -227,7 +230,8 @@ class Experiment:
             return list(pending)
         others = self._list_other_experiments()
         fresh = [path for path in others if (path / FRESH).exists()]
-        shorter = find_shorter_elsewhere(self.plan, [entry.run for entry in pending], others, fresh)
+        unstarted = [entry.run for entry in pending if not entry.checkpoints.names()]
+        shorter, self.not_continued = find_shorter_elsewhere(self.plan, unstarted, others, fresh)
         updated = {entry: replace(entry, shorter=entry.shorter + shorter.get(entry.run, ())) for entry in pending}
         self.entries = [updated.get(entry, entry) for entry in self.entries]
         return list(updated.values())
@@ -334,6 +338,12 @@ class Experiment:
             entry.directory: entry.explain_mismatch() for entry in entries if entry.status() not in RESULT_STATES
         }
         lines = [f"{path}: {reason}; it starts from step 0" for path, reason in reasons.items() if reason][:MAX_LISTED]
+        resumed = [path for path, reason in reasons.items() if reason is None]
+        if changed := sorted({name for path in resumed for name in list_changed_values(path)}):
+            lines.append(
+                f"training has changed {', '.join(changed[:MAX_LISTED])}, which checkpoints omit; if the result "
+                "depends on it, keep it in an attribute, and train again"
+            )
         if unverified := sum(entry.is_unverified() for entry in entries):
             lines.append(
                 f"{unverified} stored runs with your own code come from an earlier version, and have no record of "

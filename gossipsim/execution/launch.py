@@ -354,6 +354,7 @@ def launch(
         warnings.add(messages)
         warnings.issue()
         from gossipsim.execution.newest import warn_about_conflicts
+        from gossipsim.execution.replay import warn_about_unchecked_runs
         from gossipsim.execution.reuse import check_in_one_fork, warn_about_stored_metrics
         from gossipsim.utils.torch_private import defer_compiler
 
@@ -375,6 +376,8 @@ def launch(
             warnings.add(warn_about_stored_metrics(plan, results))
             if is_main_process():
                 warnings.add(warn_about_conflicts(plan, results))
+                if options.reuse or options.exp_id is not None:
+                    warnings.add(warn_about_unchecked_runs(plan))
             warnings.add_from_results(results, plan)
         warnings.issue()
         return results
@@ -583,9 +586,10 @@ def _execute_pending(
     from gossipsim.builder.probe import list_jobs
     from gossipsim.execution.code_folder import store_code
     from gossipsim.execution.display import Display, print_warnings
-    from gossipsim.execution.executor import FailedTrialReporter, FailureCollector, ObserverGroup, TotalStepsWriter
+    from gossipsim.execution.executor import FailedTrialReporter, ObserverGroup, RunCollector, TotalStepsWriter
     from gossipsim.execution.experiment import Experiment
     from gossipsim.execution.header import print_header
+    from gossipsim.execution.replay import remove_incomplete_states
     from gossipsim.execution.trackers import Tracking
 
     warnings.add(experiment.warnings(failed_trials=False))
@@ -593,17 +597,19 @@ def _execute_pending(
         print_header(console, experiment, pending, executor.count, new=options.new or options.reuse)
     if console.quiet and options.reuse and (changes := experiment.describe_changes(pending)):
         print_plain(make_console(), changes)  # like the line about reuse
-    for line in filter(None, [*list_jobs(experiment.plan.runs), layout]):
+    for line in filter(None, [*experiment.not_continued, *list_jobs(experiment.plan.runs), layout]):
         print_plain(console, line)
-    failures, finished = FailureCollector(), False
+    executed = RunCollector()
+    finished = False
     try:
         with (
             Display(console, experiment.entries, pending) as display,
             Tracking(options.track, experiment, lambda text: print_warnings(console, [text])) as tracking,
         ):
             find_more = None if ahead is None else partial(ahead.find_runs, experiment, display)
-            observer = ObserverGroup(display, failures, FailedTrialReporter(warnings.add), TotalStepsWriter(), tracking)
+            observer = ObserverGroup(display, executed, FailedTrialReporter(warnings.add), TotalStepsWriter(), tracking)
             executor.execute(pending, observer, find_more)
+        remove_incomplete_states(executed.directories)
         if pending:
             store_code(experiment.plan, experiment.directory)  # with the modules that the runs have imported
         finished = True
@@ -615,7 +621,7 @@ def _execute_pending(
         restart = describe_restart(new=options.new, resumes=options.owns_process)
         raise KeyboardInterrupt(f"{progress}; {restart}") from None
     finally:
-        results = experiment.finish(failures.by_directory)
+        results = experiment.finish(executed.failures)
         page = _make_report(results, console, full=options.report and finished, plots=options.plots)
     return replace(results, report=page)
 

@@ -1,7 +1,13 @@
-"""Repeats the last round of a stored run from `last_states/`, and compares the parameters.
+"""Repeats a part of a stored run, and compares the outcome.
 
-Key, record and fingerprint miss a value that a library keeps, or an edit of gossipsim itself. The replay needs no
-knowledge of where a change comes from. It runs in a fork if possible, calls no callback, and writes no record.
+Key, record and fingerprint miss a value that a library keeps, or an edit of gossipsim itself. A replay needs no
+knowledge of where a change comes from. It runs in a fork if possible, calls no callback, and changes no stored file.
+
+    last round    from `last_states/`, for the user's code and after an edit of gossipsim
+    first steps   after an edit, for runs with only built-in parts; their records stand in for a fingerprint
+
+A deviation proves a change only if the last round could be repeated when the run was new. So that is tried right after
+training, and a last state that fails is removed. Its run is then neither replayed nor extended.
 
 One stored run is the witness for all runs of its method in its experiment. If it cannot be replayed, the other checks
 decide alone.
@@ -11,10 +17,14 @@ from __future__ import annotations
 
 import copy
 import hashlib
+import math
 import os
+from collections.abc import Callable, Collection, Mapping
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
@@ -23,26 +33,34 @@ from torch import Tensor
 
 from gossipsim.builder import build_components
 from gossipsim.builder.cache import cache_key, cached
-from gossipsim.builder.fingerprints import ROUNDING_TOLERANCE, Fingerprint, describe_user_parts, digest_platform
-from gossipsim.builder.inputs import has_changed_values
+from gossipsim.builder.fingerprints import ROUNDING_TOLERANCE, describe_user_parts, digest_platform
+from gossipsim.builder.inputs import list_changed_values
 from gossipsim.builder.inspection import has_user_code, link_run_objects
-from gossipsim.config import RunSpec
+from gossipsim.config import Plan, RunSpec
 from gossipsim.config.runs import get_class_attribute
 from gossipsim.execution.terminal import is_under_torchrun
+from gossipsim.given import find_object_paths
 from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.objects.groups import reset_objects
 from gossipsim.results import read_json, read_jsonl, run_to_experiment
-from gossipsim.results.existing import StoredRun
+from gossipsim.results.existing import StoredRun, read_stored_run
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.active_run import ActiveRun
-from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder
+from gossipsim.trainers.checkpoints import CheckpointFolder
+from gossipsim.trainers.part_states import explain_missing_state
 from gossipsim.trainers.recorder import Recorder
-from gossipsim.utils.trees import view_bytes
+from gossipsim.utils.containers import group_by
 from gossipsim.utils.user_code import PACKAGE_FOLDER
 from gossipsim.world import SingleProcessTransport, World, deterministic_mode, resolve_device, single_thread_mode
-from gossipsim.world.isolation import call_isolated
+from gossipsim.world.isolation import call_isolated, can_isolate
 
 OTHER_OUTCOME = "its last round now gives other parameters"
+OTHER_START = "gossipsim has changed, and the first steps now give other records"
+NO_OUTCOME = "its replay crashed or did not end"
+REFUTATIONS = (OTHER_OUTCOME, OTHER_START, NO_OUTCOME)
+
+MAX_START_SECONDS = 10.0
+"""Limit for the stored time of the first evaluation and steps. They are repeated only after an edit or an update."""
 
 MAX_SECONDS = 0.3
 MAX_NODES = 256
@@ -75,90 +93,236 @@ def trust_result(directory: Path) -> None:
     get_verdicts()[os.path.realpath(directory)] = None
 
 
-def explain_replay(run: RunSpec, fingerprint: Fingerprint | None, stored: StoredRun) -> str | None:
+def explain_replay(run: RunSpec, stored: StoredRun) -> str | None:
     """Why a stored run of any seed and length cannot stand for a current one; None if no replay speaks against it."""
     is_edited = stored.source != digest_source()
-    if stored.source is None or stored.status != "complete" or not (is_edited or has_user_code(run.deciding)):
+    is_built_in = not has_user_code(run.deciding)
+    if stored.source is None or (is_built_in and not is_edited):
         return None
-    verdicts = get_verdicts()
-    if os.path.realpath(stored.directory) in verdicts:
+    if os.path.realpath(stored.directory) in get_verdicts():
         return None
-    built_in_parts = sorted(iter_class_paths(run.deciding)) if is_edited else []
-    experiment = os.path.realpath(run_to_experiment(stored.directory))
-    method = cache_key([experiment, describe_user_parts(run), stored.source, built_in_parts])
-    if method not in verdicts:
-        if not _can_replay(run, stored):
-            return None
+    if is_built_in:
         try:
-            summary = read_json(stored.directory / "summary.json")
-            witness = cache_key([stored.key, summary["params_sha256"], stored.fingerprint])  # equal for copies
-            if witness not in verdicts:
-                verdicts[witness] = _judge_witness(run, fingerprint, stored, summary)
-        except (OSError, ValueError, LookupError):  # files are missing or damaged, so the next run is the witness
-            return None
-        verdicts[method] = verdicts[witness]
+            if reason := _ask_witness(_judge_start, run, stored):
+                return reason
+        except _NoWitness:
+            _get_unchecked().add(stored.key)
+    if stored.status == "complete":
+        with suppress(_NoWitness):
+            return _ask_witness(_judge_last_round, run, stored)
+    return None
+
+
+def warn_about_unchecked_runs(plan: Plan) -> list[str]:
+    """A warning if runs with only built-in parts were stored by other code, and their start could not be repeated."""
+    count = sum(run.key in _get_unchecked() for run in plan.runs)
+    if not count:
+        return []
+    return [
+        f"{count} of these runs were stored by another version of gossipsim, and cannot be replayed here; "
+        "if you have edited gossipsim, --new trains them again"
+    ]
+
+
+def _get_unchecked() -> set[str]:
+    return cached("unchecked runs", None, set)
+
+
+def remove_incomplete_states(trained: Mapping[RunSpec, Path]) -> None:
+    """Replays one new run of each method with the user's code. If that fails, removes the method's last states."""
+    of_user = [run for run in trained if has_user_code(run.deciding)]
+    for runs in group_by(of_user, describe_user_parts).values():
+        if _has_incomplete_state({run: trained[run] for run in runs}):
+            for run in runs:
+                CheckpointFolder.of_result(trained[run], run.key).clear()
+
+
+def _has_incomplete_state(trained: Mapping[RunSpec, Path]) -> bool:
+    for run, directory in trained.items():
+        stored = read_stored_run(directory)
+        if stored is None or stored.status != "complete":
+            continue
+        with suppress(_NoWitness, *_FILE_ERRORS):
+            _find_last_state(run, stored)
+            if get_verdicts().get(_name_witness(stored)):  # it has the same bits as a run that this call has refuted
+                return True
+            # Without a fork, the replay would reset the logs that the user is about to read.
+            return _may_hide_state(run) and can_isolate() and _judge_last_round(run, stored) is not None
+    return False
+
+
+def _may_hide_state(run: RunSpec) -> bool:
+    """False if the user has only passed data in tensors, and layers of PyTorch. That saves two forks per call."""
+    objects = find_object_paths(run.deciding)
+    classes = [{"class": path} for path in iter_class_paths(run.deciding) if path not in objects]
+    if has_user_code(classes) or "Plateau" in str(run.optimizer):  # its evaluations are not replayed
+        return True
+    return not all(_is_plain(path.value) for path in objects)
+
+
+def _is_plain(value: object) -> bool:
+    if isinstance(value, tuple):
+        return all(map(_is_plain, value))
+    if isinstance(value, torch.nn.Module):
+        return all(type(module).__module__.startswith("torch.nn.") for module in value.modules())
+    return isinstance(value, Tensor | np.ndarray)
+
+
+def omits_state(stored: StoredRun) -> bool:
+    """Whether a run is known to have changed state that no checkpoint has, such as a global variable."""
+    evidence = {"shared", "unsaved", "deviations"}  # the last one is of earlier releases
+    return not evidence.isdisjoint(stored.fingerprint or ()) or bool(list_changed_values(stored.directory))
+
+
+class _NoWitness(Exception):
+    """A stored run cannot be replayed. The next run of its method may be the witness."""
+
+
+_FILE_ERRORS = (OSError, ValueError, LookupError)
+"""Raised for files that are missing or damaged."""
+
+
+def _ask_witness(judge: Callable[[RunSpec, StoredRun], str | None], run: RunSpec, stored: StoredRun) -> str | None:
+    """The verdict on a method. The first of its runs that can be judged decides."""
+    built_in_parts = []
+    if stored.source != digest_source():
+        built_in_parts = sorted(iter_class_paths(run.deciding))
+    experiment = os.path.realpath(run_to_experiment(stored.directory))
+    method = cache_key([judge.__name__, experiment, describe_user_parts(run), stored.source, built_in_parts])
+    verdicts = get_verdicts()
+    if method not in verdicts:
+        try:
+            verdicts[method] = judge(run, stored)
+        except _FILE_ERRORS as error:
+            raise _NoWitness from error
     return verdicts[method]
 
 
-def _can_replay(run: RunSpec, stored: StoredRun) -> bool:
-    """Whether this process can compute a round alone on its CPU, and no state is known to be missing."""
+def _can_replay(run: RunSpec) -> bool:
+    """Whether this process can compute a round alone on its CPU, without the callbacks."""
     if is_under_torchrun() or resolve_device(run.trainer["params"].get("device", "cpu")) != "cpu":
         return False
-    if get_class_attribute(run.trainer, "fit") is not SupervisedTrainer.fit or link_run_objects(run).steers_training:
-        return False
-    return not ({"shared", "unsaved"} & {*(stored.fingerprint or ())} or has_changed_values(stored.directory))
+    has_known_loop = get_class_attribute(run.trainer, "fit") is SupervisedTrainer.fit
+    return has_known_loop and not link_run_objects(run).steers_training
 
 
-def _judge_witness(
-    run: RunSpec, fingerprint: Fingerprint | None, stored: StoredRun, summary: dict[str, Any]
-) -> str | None:
+def _expects_same_bits(run: RunSpec, stored: StoredRun) -> bool:
+    """The last bits depend on the machine, and with one engine on the number of processes."""
+    return stored.platform == digest_platform() and run.trainer["params"].get("engine") != "stacked"
+
+
+def _judge_start(run: RunSpec, stored: StoredRun) -> str | None:
+    if not _can_replay(run):
+        raise _NoWitness
+    first, *later = read_jsonl(stored.directory / "timing.jsonl")
+    if first["eval_seconds"] > MAX_START_SECONDS:
+        raise _NoWitness
+    expected = {name: read_jsonl(stored.directory / name)[:2] for name in ("history.jsonl", "steps.jsonl")}
+    is_exact = _expects_same_bits(run, stored)
+
+    steps = 0  # rounding errors can grow in a few steps, so other machines only repeat the evaluation
+    if is_exact and later:
+        recorded_step = expected["steps.jsonl"][-1]["step"]
+        if recorded_step * later[-1]["train_seconds"] <= MAX_START_SECONDS * later[-1]["step"]:
+            steps = recorded_step
+
+    def has_same_records(active: ActiveRun, folder: Path) -> bool:
+        active.replay_start(steps)
+        active.recorder.flush()
+        for name, records in expected.items():
+            for before, now in zip(records, read_jsonl(folder / name), strict=False):
+                if not _have_same_values(before, now, run.metrics, is_exact=is_exact):
+                    return False
+        return True
+
+    return _judge(run, stored, has_same_records, OTHER_START)
+
+
+def _have_same_values(
+    before: Mapping[str, Any], now: Mapping[str, Any], metrics: Collection[str], *, is_exact: bool
+) -> bool:
+    """Compares two records, apart from the experiment's `metrics`, which are not part of the key."""
+    for name in before.keys() & now.keys():
+        if before[name] == now[name] or any(metric in name for metric in metrics):
+            continue
+        if is_exact or None in (before[name], now[name]):
+            return False
+        # Only losses are continuous: rounding can flip a prediction.
+        if name.endswith("_loss") and not math.isclose(before[name], now[name], rel_tol=ROUNDING_TOLERANCE):
+            return False
+    return True
+
+
+def _name_witness(stored: StoredRun) -> str:
+    """A text that is equal for copies of a result."""
+    summary = read_json(stored.directory / "summary.json")
+    return cache_key([stored.key, summary["params_sha256"], stored.fingerprint])
+
+
+def _find_last_state(run: RunSpec, stored: StoredRun) -> CheckpointFolder:
+    folder = CheckpointFolder.of_result(stored.directory, stored.key)
+    if not folder.names() or not _can_replay(run) or omits_state(stored):
+        raise _NoWitness
+    return folder
+
+
+def _judge_last_round(run: RunSpec, stored: StoredRun) -> str | None:
+    folder = _find_last_state(run, stored)
+    verdicts = get_verdicts()
+    witness = _name_witness(stored)
+    if witness not in verdicts:
+        verdicts[witness] = _repeat_last_round(run, stored, folder)
+    return verdicts[witness]
+
+
+def _repeat_last_round(run: RunSpec, stored: StoredRun, folder: CheckpointFolder) -> str | None:
+    summary = read_json(stored.directory / "summary.json")
     if summary["nodes"] > MAX_NODES or summary["nodes"] * summary["parameters"] > MAX_ENTRIES:
         return None
-    folder = CheckpointFolder.of_result(stored.directory, stored.key)
     checkpoint = folder.read(folder.names()[0])
     (shared,) = checkpoint.shared.trees()
     seconds = read_jsonl(stored.directory / "timing.jsonl")[-1]["train_seconds"] - shared["train_seconds"]
-    if seconds > MAX_SECONDS or (isinstance(shared["strategy"], dict) and shared["strategy"].get("lost")):
+    if seconds > MAX_SECONDS or explain_missing_state(shared, processes=1):
         return None
+    with np.load(stored.directory / "parameters.npz", allow_pickle=False) as arrays:
+        expected = torch.from_numpy(arrays["params"])
 
+    def has_same_rows(active: ActiveRun, _: Path) -> bool:
+        before, after = active.replay(checkpoint, summary["steps"])
+        if _expects_same_bits(run, stored):
+            return torch.equal(after, expected)
+        tolerance = ROUNDING_TOLERANCE * (expected - before).norm()
+        tolerance += ROUNDING_UNITS * torch.finfo(expected.dtype).eps * expected.norm()
+        return bool((after - expected).norm() <= tolerance)
+
+    return _judge(run, stored, has_same_rows, OTHER_OUTCOME)
+
+
+def _judge(run: RunSpec, stored: StoredRun, agrees: Callable[[ActiveRun, Path], bool], refutation: str) -> str | None:
+    """Builds a stored run again, and passes it to `agrees` with the folder of its records."""
     if stored.key != run.key:
         length = {name: stored.deciding["trainer"]["params"].get(name) for name in ("steps", "epochs")}
         params = run.trainer["params"] | {name: number for name, number in length.items() if number is not None}
         run = replace(run, seed=stored.seed, trainer={**run.trainer, "params": params})
-    with np.load(stored.directory / "parameters.npz", allow_pickle=False) as arrays:
-        expected = torch.from_numpy(arrays["params"])
-    # The last bits depend on the machine, and with this engine on the number of processes.
-    is_exact = stored.platform == digest_platform() and run.trainer["params"].get("engine") != "stacked"
-    (deviation,) = call_isolated([partial(_find_deviation, run, checkpoint, summary["steps"], expected, is_exact)])
-    if deviation is None or deviation in (stored.fingerprint or {}).get("deviations", ()):
-        return None
 
-    # A replay also deviates if a callback changes the rows, or the checkpoint lacks some state. The run that replaces
-    # this one then has the same last state and the same deviation. It notes the deviation, so that it will be reused.
-    if fingerprint is not None:
-        fingerprint.setdefault("deviations", []).append(deviation)
-    return OTHER_OUTCOME
+    def try_run(folder: Path) -> bool:
+        try:
+            with single_thread_mode(), deterministic_mode(torch.device("cpu")), closing(Recorder(folder)) as recorder:
+                return agrees(_build_without_callbacks(run, recorder), folder)
+        except (Exception, SystemExit):  # user code can raise anything
+            return False
 
-
-def _find_deviation(run: RunSpec, checkpoint: Checkpoint, steps: int, expected: Tensor, is_exact: bool) -> str | None:
-    """None if the replay gives the expected rows. Otherwise the digest of its rows, or the name of its exception."""
-    try:
-        with single_thread_mode(), deterministic_mode(torch.device("cpu")):
-            before, after = _replay(run, checkpoint, steps)
-        tolerance = ROUNDING_TOLERANCE * (expected - before).norm()
-        tolerance += ROUNDING_UNITS * torch.finfo(expected.dtype).eps * expected.norm()
-        if torch.equal(after, expected) or (not is_exact and (after - expected).norm() <= tolerance):
-            return None
-    except (Exception, SystemExit) as error:  # user code can raise anything
-        return type(error).__name__
-    return hashlib.sha256(view_bytes(after).data).hexdigest()[:16]
+    with TemporaryDirectory(prefix="gossipsim-replay-") as folder:
+        (outcome,) = call_isolated([partial(try_run, Path(folder))])
+    if outcome is None:
+        return NO_OUTCOME
+    return None if outcome else refutation
 
 
-def _replay(run: RunSpec, checkpoint: Checkpoint, steps: int) -> tuple[Tensor, Tensor]:
-    """The rows at a checkpoint, and after training from there up to a step."""
+def _build_without_callbacks(run: RunSpec, recorder: Recorder) -> ActiveRun:
     reset_objects()
     components = build_components(run)
     trainer = copy.copy(components.trainer)
     trainer.callbacks = []
     world = World(components.algorithm.nodes, SingleProcessTransport("cpu"))
-    return ActiveRun(trainer, components, world, Recorder(None), lambda message: None).replay(checkpoint, steps)
+    return ActiveRun(trainer, components, world, recorder, lambda message: None)

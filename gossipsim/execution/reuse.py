@@ -42,7 +42,7 @@ def explain_refusal(
     run: RunSpec, fingerprint: Fingerprint | None, changes: Changes | None, stored: StoredRun
 ) -> str | None:
     """Why a stored run cannot stand for a current one; None if it can. The replay costs most, so it comes last."""
-    return explain_mismatch(run, fingerprint, changes, stored) or explain_replay(run, fingerprint, stored)
+    return explain_mismatch(run, fingerprint, changes, stored) or explain_replay(run, stored)
 
 
 def find_matches(plan: Plan, runs: Iterable[RunSpec], experiment: Path) -> dict[RunSpec, Match]:

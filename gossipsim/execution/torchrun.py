@@ -103,7 +103,7 @@ class TorchrunExecutor:
                 with self._stop_on_signal(entry) as request:
                     try:
                         if self.rank == 0:
-                            begin_run(entry)
+                            begin_run(entry, observer)
                         self.agree(None)  # from here on, the run's directory exists
                         emit = partial(self._forward, observer, entry, request)
                         status = simulate_run(entry.run, entry.directory, self.transport, emit)

@@ -35,14 +35,14 @@ from gossipsim.introspection.references import (
 )
 from gossipsim.objects.handles import is_handle, works_across_forks
 from gossipsim.objects.replicas import list_model_parts
+from gossipsim.objects.state import GENERATORS
 from gossipsim.utils.user_code import is_user_file, is_user_object
 
 _LINKS = (tuple, types.FunctionType, types.MethodType, partial)
 """Types that lead to state, but have none."""
 
 _ARRAYS = (Tensor, np.ndarray)
-_GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
-_STATE = (*CONTAINERS, *_ARRAYS, *_GENERATORS, nn.Module, torch.optim.Optimizer, types.SimpleNamespace)
+_STATE = (*CONTAINERS, *_ARRAYS, *GENERATORS, nn.Module, torch.optim.Optimizer, types.SimpleNamespace)
 """Types of libraries whose state can be put back. Others, such as loggers, may have files and threads."""
 
 

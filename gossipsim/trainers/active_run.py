@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from dataclasses import astuple
 from functools import partial
 
 from torch import Tensor
 
+from gossipsim.algorithm.attributes import PartState
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import select_personal
 from gossipsim.strategies.round_lengths import steps_per_round, takes_local_steps
@@ -20,6 +22,7 @@ from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.evaluation_plan import EvaluationPlan
 from gossipsim.trainers.loop import TrainingLoop
 from gossipsim.trainers.options import TrainerOptions
+from gossipsim.trainers.part_states import load_parts, save_parts
 from gossipsim.trainers.presence import Presence
 from gossipsim.trainers.real_traffic import RealTraffic
 from gossipsim.trainers.record_schedule import EmptySchedule, EvaluationCost, RecordSchedule, Snapshots
@@ -156,6 +159,14 @@ class ActiveRun:
         with nodes.at_averages():
             return before, nodes.X.clone()
 
+    def replay_start(self, steps: int) -> None:
+        """Records step 0, and trains with records until a round ends at `steps` or later."""
+        self._start_strategy(self._writer.schedule)
+        with suppress(Diverged):
+            self.loop.start()
+            if steps:
+                self.loop.train(after_round=lambda: self.nodes.step >= steps)
+
     def _start_strategy(self, schedule: RecordSchedule) -> None:
         with self.nodes.world.transport.meter.charge("algorithm"):
             runner = self.components.algorithm.start(
@@ -163,8 +174,19 @@ class ActiveRun:
             )
         self.loop = TrainingLoop(runner, self.callbacks, schedule, self._writer)
 
-    def state_dict(self) -> Tree:
-        """The state between two rounds that is identical on every process, and the recorder's files on rank 0."""
+    def read_state(self) -> tuple[Tree, list[Tree]]:
+        """The state between two rounds: what all processes share, and each hosted node."""
+        shared = self._read_shared()
+        nodes = self.nodes.node_states()
+        if self.callbacks.watcher is not None:
+            self.callbacks.watcher.add_node_models(nodes)
+        shared["parts"] = save_parts(self.nodes.world, self._list_parts(), nodes)
+        return shared, nodes
+
+    def _list_parts(self) -> list[PartState]:
+        return [self.loop.runner.state, *self.callbacks.user_states]
+
+    def _read_shared(self) -> Tree:
         self.mix.catch_up()
         runner = self.loop.runner
         clock = self.nodes.step_clock
@@ -174,7 +196,6 @@ class ActiveRun:
             "nodes": self.nodes.state_dict(),
             "mix": self.mix.state_dict(),
             "recorder": self.recorder.state_dict(),
-            "strategy": runner.state.state_dict(self.nodes.world),
             "used": None if used is None else sorted(used),
             "observer": clock.read_stepping(),
             "closing_steps": clock.closing_steps,
@@ -186,20 +207,13 @@ class ActiveRun:
             **self.timer.state_dict(),
         }
 
-    def node_states(self) -> list[Tree]:
-        """The state of each hosted node between two rounds."""
-        trees = self.nodes.node_states()
-        if self.callbacks.watcher is not None:
-            self.callbacks.watcher.add_node_models(trees)
-        return trees
-
     def load_state_dict(self, shared: Tree, nodes: list[Tree]) -> None:
-        """Restores :meth:`state_dict` and the hosted nodes. Checkpoints of earlier releases lack some entries."""
+        """Restores a result of :meth:`read_state`. Checkpoints of earlier releases lack some entries."""
         runner = self.loop.runner
         clock = self.nodes.step_clock
         self.nodes.load_state_dict(shared["nodes"], nodes)
         self.mix.load_state_dict(shared["mix"])
-        runner.state.load_state_dict(shared.get("strategy", {}))
+        load_parts(self.nodes.world, self._list_parts(), shared, nodes)
         runner.used_earlier = shared.get("used")
         clock.load_stepping(shared.get("observer", {}))
         clock.closing_steps = shared.get("closing_steps", clock.closing_steps)

@@ -17,7 +17,6 @@ from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.metrics import all_gather_json, flatten_metrics
 from gossipsim.utils.streams import seeded
-from gossipsim.utils.trees import Tree, is_tree
 
 HOOKS = ("on_start", "on_step", "metrics", "on_evaluation")
 
@@ -150,7 +149,7 @@ class UserCallback(Callback):
     """
 
     def __init__(self, callback: Any) -> None:
-        self._callback = callback = callback() if isinstance(callback, type) else callback
+        self.wrapped = callback = callback() if isinstance(callback, type) else callback
         methods = {name: method for name in HOOKS if callable(method := getattr(callback, name, None))}
         if not methods and not callable(callback):
             class_name = type(callback).__name__
@@ -186,16 +185,3 @@ class UserCallback(Callback):
 
     def on_evaluation(self, run: Training, record: Mapping[str, Any]) -> None:
         self._call("on_evaluation", run, dict(record))
-
-    def state_dict(self) -> Tree:
-        """The callback's own `state_dict()`, or its attributes that are numbers, tensors or containers of these."""
-        if hasattr(self._callback, "state_dict"):
-            return self._callback.state_dict()
-        return {name: value for name, value in getattr(self._callback, "__dict__", {}).items() if is_tree(value)}
-
-    def load_state_dict(self, state: Tree) -> None:
-        """Restores a state returned by :meth:`state_dict`."""
-        if hasattr(self._callback, "state_dict"):
-            self._callback.load_state_dict(state)
-        elif state:
-            vars(self._callback).update(state)

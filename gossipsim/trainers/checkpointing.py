@@ -25,6 +25,7 @@ from gossipsim.trainers.checkpoints import (
     gather_state,
     scatter_state,
 )
+from gossipsim.trainers.part_states import explain_missing_state
 from gossipsim.trainers.recorder import Recorder
 from gossipsim.trainers.timing import RunTimer
 from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable
@@ -56,14 +57,11 @@ class Resumable(Protocol):
     recorder: Recorder
     timer: RunTimer
 
-    def state_dict(self) -> Tree:
-        """The state that is identical on all processes, and the recorder's files on rank 0. Collective."""
-
-    def node_states(self) -> list[Tree]:
-        """The state of each hosted node."""
+    def read_state(self) -> tuple[Tree, list[Tree]]:
+        """The state that all processes share, with the recorder's files on rank 0, and each hosted node. Collective."""
 
     def load_state_dict(self, shared: Tree, nodes: list[Tree]) -> None:
-        """Restores the results of :meth:`state_dict` and :meth:`node_states`."""
+        """Restores a result of :meth:`read_state`."""
 
 
 class Checkpointing:
@@ -104,7 +102,7 @@ class Checkpointing:
     def resume(self, run: Resumable) -> bool:
         """Restores the newest checkpoint. Returns False if there is none."""
         world = run.nodes.world
-        checkpoint = self._load_newest(run.recorder) if world.rank == 0 else None
+        checkpoint = self._load_newest(run.recorder, world.size) if world.rank == 0 else None
         if not world.agree(checkpoint is not None)[0]:
             return False
         shared = broadcast_state(world, None if checkpoint is None else checkpoint.shared)
@@ -116,12 +114,14 @@ class Checkpointing:
         self._notify(run, note=f"resuming from step {run.nodes.step}")
         return True
 
-    def _load_newest(self, recorder: Recorder) -> Checkpoint | None:
+    def _load_newest(self, recorder: Recorder, processes: int) -> Checkpoint | None:
         """The newest usable checkpoint. Truncates the recorder's files to it."""
         for name in self._folder.names():
             try:
                 checkpoint = self._folder.read(name)
                 (shared,) = checkpoint.shared.trees()
+                if reason := explain_missing_state(shared, processes):
+                    raise DamagedCheckpoint(reason)
                 recorder.load_state_dict(shared["recorder"])
             except (DamagedCheckpoint, OSError, ValueError) as error:
                 self._folder.remove(name)
@@ -188,8 +188,9 @@ class Checkpointing:
         """
         started, nodes = time.monotonic(), run.nodes
         try:
-            shared = PackedTrees.of([run.state_dict()])
-            states = gather_state(nodes.world, run.node_states())
+            shared_tree, node_trees = run.read_state()
+            shared = PackedTrees.of([shared_tree])
+            states = gather_state(nodes.world, node_trees)
         except Unsaveable as error:
             if due:
                 self._frequency = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from gossipsim.algorithm.attributes import PartState
 from gossipsim.mixing import Mix
 from gossipsim.results.convergence import GRADIENT_MEASURES
 from gossipsim.results.metrics import RECORDED_COUNTERS
@@ -23,6 +24,7 @@ class RunCallbacks:
 
     Attributes:
         of_user: The trainer's `callbacks`.
+        user_states: Save and restore their attributes.
         targets: The callback of `until`.
         watcher: The callback of `patience`, `keep_best` and ReduceLROnPlateau; None without these.
     """
@@ -37,6 +39,7 @@ class RunCallbacks:
         self._training = Training(evaluator.nodes, evaluator, self._planned_steps, stop_delay, components.run.labels)
 
         self.of_user = trainer.callbacks
+        self.user_states = [PartState(callback.wrapped) for callback in self.of_user]
         self.targets = TargetStopper(trainer.until, evaluator.modes)
         self._tolerance = None if trainer.tol is None else ToleranceStopper(trainer.tol)
         self.watcher: MetricWatcher | None = None
@@ -118,7 +121,6 @@ class RunCallbacks:
         if self.of_user:
             total = self._training.total
             state["callbacks"] = {
-                "states": [callback.state_dict() for callback in self.of_user],
                 "stop": total if total < self._planned_steps else None,  # a callback has asked for it
                 "depends_on_total": self._training.depends_on_total,
             }
@@ -134,5 +136,3 @@ class RunCallbacks:
             saved = state["callbacks"]
             self._training.total = saved["stop"] or self._training.total
             self._training.depends_on_total = saved.get("depends_on_total", True)
-            for callback, own_state in zip(self.of_user, saved["states"], strict=True):
-                callback.load_state_dict(own_state)

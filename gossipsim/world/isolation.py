@@ -49,12 +49,17 @@ def call_isolated(functions: Sequence[Callable[[], T]]) -> list[T | None]:
     """
     if _shares_fork.get():
         return [_call_sharing(function, shares=False) for function in functions]
-    if functions and (fork_problems or not can_fork()):
+    if functions and not can_isolate():
         return [function() for function in functions]
     results: list[T | None] = []
     while len(results) < len(functions):
         results += _call_until_failure(functions[len(results) :])
     return results
+
+
+def can_isolate() -> bool:
+    """Whether :func:`call_isolated` would fork."""
+    return not fork_problems and can_fork()
 
 
 def call_in_one_fork(function: Callable[[], T]) -> T | None:

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from gossipsim.algorithm.attributes import StrategyState
+from gossipsim.algorithm.attributes import PartState
 from gossipsim.algorithm.global_draws import GlobalDraws
 from gossipsim.algorithm.optimizer_state import mix_optimizer_state
 from gossipsim.algorithm.unused import warn_unused_settings
@@ -18,6 +18,7 @@ from gossipsim.nodes.personal import select_personal
 from gossipsim.optim import FrankWolfe
 from gossipsim.optim.constraints import Linf
 from gossipsim.optim.regularizers import L1
+from gossipsim.trainers.part_states import explain_missing_state, save_parts
 from tests.nodes.small import CENTERS, MOMENTUM, NoisyPoint, assert_values, in_middle, make_algorithm, make_nodes, part
 
 
@@ -113,12 +114,18 @@ def test_draws_are_watched_in_the_first_rounds_and_then_periodically():
     assert start(descend, make_nodes(NoisyPoint))[1].gather_warnings() == []
 
 
-def test_changed_attributes_are_saved_if_all_processes_agree():
+def test_attributes_that_differ_between_processes_bind_the_layout():
     strategy = SimpleNamespace(fixed=1, shared=1, local=1, function=print)
-    state = StrategyState(strategy)
+    state = PartState(strategy)
     vars(strategy).update(shared=2, local=2)
-    world = SimpleNamespace(all_gather_json=lambda digests: [digests, digests | {"local": "other"}])
-    assert state.state_dict(world) == {"attributes": {"shared": 2}, "lost": ["local"]}
+    world = SimpleNamespace(
+        size=2, all_gather_json=lambda own: [[[], [own[1][0] | {"SimpleNamespace.local": ""}]], own]
+    )
+    nodes = [{}]
+    shared = {"parts": save_parts(world, [state], nodes)}
+    assert nodes[0]["parts"][0]["states"].keys() == {"shared", "local"}
+    assert explain_missing_state(shared, 2) is None
+    assert explain_missing_state(shared, 1).startswith("SimpleNamespace.local can only be restored with processes=2")
 
 
 def test_attributes_are_restored_in_place_unless_they_are_rows_of_other_nodes():
@@ -134,7 +141,7 @@ def test_attributes_are_restored_in_place_unless_they_are_rows_of_other_nodes():
 
 def test_own_state_dict_replaces_the_attributes():
     strategy = SimpleNamespace(state_dict=lambda: [7], load_state_dict=Mock())
-    state = StrategyState(strategy)
+    state = PartState(strategy)
     state.load_state_dict(state.state_dict())
     strategy.load_state_dict.assert_called_once_with([7])
 

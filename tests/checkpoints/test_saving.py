@@ -21,10 +21,10 @@ def play(every, error=None, **options):
     def read_state():
         if error is not None:
             raise error
-        return {}
+        return {}, run.nodes.node_states()
 
     run = build_run({"steps": 15})
-    run.state_dict = read_state
+    run.read_state = read_state
     checkpoints = Checkpointing(SimpleNamespace(write=write), every, messages.append, **options)
     for step in (3, 6, 9, 12):
         run.nodes.step_clock.step = step

@@ -241,9 +241,9 @@ def test_attributes_and_used_operations_survive_a_resume(keeps_rows, processes, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [(2, 2), (1, 2)])
-def test_attributes_of_the_hosted_nodes_get_a_warning_if_they_are_lost(processes, monkeypatch):
-    _, resumed = interrupt_and_resume(monkeypatch, True, processes)
-    assert "resumed without the attributes velocity of Fading" in resumed.messages
+def test_attributes_of_the_hosted_nodes_give_the_same_result_in_any_layout(processes, monkeypatch):
+    whole, resumed = interrupt_and_resume(monkeypatch, True, processes)
+    assert resumed.run.summary["params_sha256"] == whole.run.summary["params_sha256"]
 
 
 # Functions without a gradient

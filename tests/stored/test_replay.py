@@ -1,6 +1,7 @@
 """The last round of a stored run is repeated before it is reused."""
 
 import shutil
+from functools import wraps
 from pathlib import Path
 
 import pytest
@@ -117,12 +118,49 @@ class Shrinking:
         run.nodes.X.mul_(0.9)
 
 
-@pytest.mark.slow
-def test_run_that_no_replay_matches_is_trained_only_twice():
-    names = [train(callbacks=[Shrinking]).directory.name for _ in range(3)]
-    assert names == ["exp_0001", "exp_0002", "exp_0002"]
-    Path("much").touch()
-    assert train(callbacks=[Shrinking]).directory.name == "exp_0003"
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(("forks", "trainings"), [(True, 1), (False, 2)])
+def test_state_that_cannot_be_replayed_is_not_kept(forks, trainings, monkeypatch, capsys):
+    monkeypatch.setattr("gossipsim.world.isolation.can_fork", lambda: forks)
+    assert len({train(callbacks=[Shrinking]).directory for _ in range(trainings + 1)}) == trainings
+    longer = train(callbacks=[Shrinking], steps=6)
+    assert "from step 0 instead of continuing" in capsys.readouterr().out
+    assert longer.runs[0].last["step"] == 6
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("edit", ["initial weights", "strategy"])
+def test_start_of_a_built_in_run_is_repeated_after_an_edit(edit, monkeypatch, capsys):
+    document = config(trainer=FULL_BATCHES | {"engine": "loop", "keep_nodes": False}, strategy="LocalThenGossip")
+    first = gs.run(document)
+    edit_record(first, source="before the edit")
+    construct = gs.models.Vector.__init__
+
+    @wraps(construct)
+    def construct_elsewhere(self, *args, **kwargs):
+        construct(self, *args, **kwargs)
+        next(self.parameters()).data += 1
+
+    if edit == "strategy":
+        monkeypatch.setattr(gs.strategies.LocalThenGossip, "round", lambda self, nodes, mix: nodes.descend())
+    else:
+        monkeypatch.setattr(gs.models.Vector, "__init__", construct_elsewhere)
+    assert bits(gs.run(document)) != bits(first)
+    assert "first steps now give other records" in capsys.readouterr().out
+
+
+def test_run_that_cannot_be_checked_after_an_edit_gets_a_warning(monkeypatch):
+    edit_record(gs.run(config()), source="before the edit")
+    monkeypatch.setattr(replay, "MAX_START_SECONDS", -1)
+    with pytest.warns(gs.ExperimentWarning, match="another version of gossipsim"):
+        gs.run(config())
+
+
+def test_checkpoints_of_another_configuration_are_named(capsys):
+    trainer = FULL_BATCHES | {"checkpoint_every": 2}
+    gs.run(config(trainer=trainer, faults=[{"fault": "raise", "node": 0, "step": 3}]))
+    gs.run(config(trainer=trainer, seeds=[0, 1]))
+    assert "instead of using wf/exp_0001: it resumes only if" in capsys.readouterr().out
 
 
 def test_built_in_run_is_replayed_after_an_edit_of_the_package(monkeypatch):

@@ -1,0 +1,281 @@
+"""The state in the attributes of a user's object, as a tree for checkpoints.
+
+A resumed run creates the object again, and checkpoints have no pickles. So whatever the new object has from its start
+is restored in place, which keeps views and shared references. What training has created since is built again, if it
+is a number, a text, a tensor, a random generator or a container of these. Any other change is reported as lost.
+
+The state of a value is [kind, content, whether the value has been there from the start].
+"""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import logging
+import random
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, Dataset
+
+from gossipsim.introspection.identity import identify_object
+from gossipsim.objects.handles import is_handle
+from gossipsim.objects.optimizers import list_parameters
+from gossipsim.utils.trees import Tree, Unsaveable, flatten_tree, is_tree, view_bytes
+from gossipsim.utils.user_code import is_user_object
+
+GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+
+_SEQUENCES = {cls.__name__: cls for cls in (list, tuple, set, frozenset, deque)}
+_MAPPINGS = {cls.__name__: cls for cls in (dict, OrderedDict, Counter)}
+
+_UNCHANGED = ["unchanged", None, True]
+
+Place = tuple[object, ...]
+"""The way from the object to a value: names of attributes, and positions in containers."""
+
+
+class ObjectState:
+    """Follows the attributes of an object from now on.
+
+    Args:
+        selects: Whether to follow an attribute, by its name and its value.
+    """
+
+    def __init__(self, owner: object, selects: Callable[[str, object], bool] = lambda name, value: True) -> None:
+        self._owner = owner
+        self._selects = selects
+        self._originals: dict[Place, object] = {}
+        self._identities: dict[Place, str] = {}
+        self._enclosing = [id(owner)]
+        self._initial_digests: dict[str, str] = {}
+
+        self._is_start = True
+        states, _ = self.read()
+        self._is_start = False
+        self._initial_digests = {name: digest_tree(state) for name, state in states.items()}
+
+    def read(self) -> tuple[dict[str, Tree], list[str]]:
+        """The states of the attributes that have changed, and the names of changed attributes that cannot be saved."""
+        states = {}
+        lost = []
+        for name, value in getattr(self._owner, "__dict__", {}).items():
+            if not self._selects(name, value):
+                continue
+            try:
+                state = self._read_value(value, (name,))
+            except (Unsaveable, RecursionError):
+                lost.append(name)
+                continue
+            if name not in self._initial_digests or digest_tree(state) != self._initial_digests[name]:
+                states[name] = state
+        return states, lost
+
+    def restore(self, states: Mapping[str, Tree]) -> None:
+        """Restores states returned by :meth:`read`, also those of an equal object in another process."""
+        _restore_attributes(self._owner, states)
+
+    def _read_value(self, value: Any, place: Place) -> Tree:
+        if isinstance(value, bool | int | float | str | np.number | np.bool_ | None):
+            return ["value", value, False]
+        if id(value) in self._enclosing or _has_no_own_state(value):
+            return _UNCHANGED
+        if self._is_start:
+            self._originals[place] = value
+        is_original = self._originals.get(place) is value
+        self._enclosing.append(id(value))
+        try:
+            return [*self._read_content(value, place, is_original), is_original]
+        finally:
+            self._enclosing.pop()
+
+    def _read_content(self, value: Any, place: Place, is_original: bool) -> tuple[str, Tree]:
+        if is_original and isinstance(value, nn.Parameter):
+            value = value.detach()
+        if isinstance(value, Tensor | np.ndarray) and is_tree(value):
+            return "value", value
+        if type(value) in GENERATORS:
+            return "generator", _read_generator(value)
+
+        cls = type(value)
+        if cls in _SEQUENCES.values() or (is_original and isinstance(value, list | tuple)):
+            return "sequence", [cls.__name__, self._read_items(value, place), getattr(value, "maxlen", None)]
+        if cls in _MAPPINGS.values() or (is_original and isinstance(value, dict)):
+            keys = self._read_items(value, (*place, "keys"))
+            return "mapping", [cls.__name__, keys, self._read_items(value.values(), place)]
+
+        if is_original and _has_state_dict(value):
+            with suppress(Unsaveable):
+                # The tensors that an optimizer steps may be in no other attribute.
+                return "state_dict", [_to_tree(value.state_dict()), self._read_items(_list_stepped(value), place)]
+        if is_original and hasattr(value, "__dict__") and (cls is SimpleNamespace or is_user_object(cls)):
+            return "object", {name: self._read_value(part, (*place, name)) for name, part in vars(value).items()}
+        self._require_unchanged(value, place, is_original)
+        return "unchanged", None
+
+    def _read_items(self, items: Iterable[object], place: Place) -> list[Tree]:
+        return [self._read_value(item, (*place, index)) for index, item in enumerate(items)]
+
+    def _require_unchanged(self, value: object, place: Place, is_original: bool) -> None:
+        """Raises Unsaveable if a resumed run would lack something of a value that cannot be saved."""
+        if inspect.isroutine(value) or inspect.ismodule(value) or isinstance(value, type | partial):
+            if not is_original:
+                raise Unsaveable
+            return
+        if is_handle(value):  # a log file, a progress bar or a tracker
+            return
+        identity = identify_object(_without_caches(value))
+        if self._is_start:
+            self._identities[place] = identity.digest
+        hides_position = isinstance(value, Iterator) and bool(identity.unknown)
+        if hides_position or self._identities.get(place) != identity.digest:
+            raise Unsaveable
+
+
+def digest_tree(tree: Tree) -> str:
+    """The SHA-256 of a tree's structure and numbers."""
+    skeleton, numbers = flatten_tree(tree)
+    digest = hashlib.sha256(skeleton.encode())
+    for values in numbers:
+        digest.update(view_bytes(values).data)
+    return digest.hexdigest()
+
+
+def _has_no_own_state(value: object) -> bool:
+    """Whether a value is data, a logger, or a part of the run such as `nodes`, which the run saves itself."""
+    if isinstance(value, Dataset | DataLoader | logging.Logger | torch.device | torch.dtype):
+        return True
+    is_built_in = type(value).__module__.startswith("gossipsim.")
+    return is_built_in and not isinstance(value, nn.Module | torch.optim.Optimizer)
+
+
+def _without_caches(value: object) -> object:
+    """An object, or only its other attributes if it has cached properties, as a graph of networkx does."""
+    members = inspect.getmembers_static(type(value))
+    caches = {name for name, member in members if type(member).__name__ in ("cached_property", "lazy_property")}
+    if not caches:
+        return value
+    return {name: part for name, part in vars(value).items() if name not in caches}
+
+
+def _has_state_dict(value: object) -> bool:
+    return hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict")
+
+
+def _list_stepped(value: object) -> list[Tensor]:
+    if isinstance(value, torch.optim.Optimizer):
+        return list(list_parameters(value))
+    return []
+
+
+def _to_tree(state: object) -> Tree:
+    """A result of `state_dict()`. Raises Unsaveable if it is not a tree."""
+    if isinstance(state, OrderedDict):
+        state = dict(state)
+    flatten_tree(state)
+    return state
+
+
+def _read_generator(generator: Any) -> Tree:
+    if isinstance(generator, torch.Generator):
+        return ["torch", [generator.device.type, generator.get_state()]]
+    if isinstance(generator, np.random.Generator):
+        return ["numpy", _arrays_to_lists(generator.bit_generator.state)]
+    if isinstance(generator, np.random.RandomState):
+        return ["RandomState", _arrays_to_lists(generator.get_state(legacy=False))]
+    return ["random", generator.getstate()]
+
+
+def _arrays_to_lists(state: Any) -> Tree:
+    """`torch.load` refuses numpy's arrays, and reads the states of `Decentralized`."""
+    if isinstance(state, dict):
+        return {name: _arrays_to_lists(part) for name, part in state.items()}
+    if isinstance(state, np.ndarray):
+        return state.tolist()
+    return state
+
+
+def _restore_attributes(owner: object, states: Mapping[str, Tree]) -> None:
+    for name, state in states.items():
+        if state[0] != "unchanged":
+            vars(owner)[name] = _restore_value(vars(owner).get(name), state)
+
+
+def _restore_value(current: Any, state: Tree) -> Any:
+    """The value with a state: `current` itself if it was restored in place, otherwise a new one."""
+    kind, content, is_original = state
+    if kind == "unchanged":
+        return current
+    original = current if is_original else None
+    if kind == "generator":
+        return _restore_generator(original, *content)
+    if kind == "sequence":
+        return _restore_sequence(current, is_original, *content)
+    if kind == "mapping":
+        return _restore_mapping(current, is_original, *content)
+
+    if kind == "state_dict":
+        current.load_state_dict(content[0])
+        _restore_items(_list_stepped(current), content[1])
+    elif kind == "object":
+        _restore_attributes(current, content)
+    elif original is None or original.shape != content.shape:
+        return content
+    elif isinstance(current, Tensor):
+        current.detach().copy_(content)
+    else:
+        current[...] = content
+    return current
+
+
+def _restore_items(current: Iterable[object], states: list[Tree]) -> list[Any]:
+    items = iter(current)
+    return [_restore_value(next(items, None), state) for state in states]
+
+
+def _restore_sequence(current: Any, is_original: bool, name: str, states: list[Tree], maxlen: int | None) -> Any:
+    has_items = isinstance(current, tuple(_SEQUENCES.values()))
+    items = _restore_items(current if has_items else (), states)
+    if not is_original:
+        return deque(items, maxlen) if name == "deque" else _SEQUENCES[name](items)
+    if isinstance(current, list | deque):
+        current.clear()
+        current.extend(items)
+    elif isinstance(current, set):
+        current.clear()
+        current.update(items)
+    return current
+
+
+def _restore_mapping(current: Any, is_original: bool, name: str, keys: list[Tree], values: list[Tree]) -> Any:
+    entries = current if isinstance(current, dict) else {}
+    restored = dict(zip(_restore_items(entries, keys), _restore_items(entries.values(), values), strict=True))
+    if not is_original:
+        return _MAPPINGS[name](restored)
+    current.clear()
+    current.update(restored)
+    return current
+
+
+def _restore_generator(generator: Any, library: str, state: Tree) -> Any:
+    if library == "torch":
+        generator = generator or torch.Generator(state[0])
+        generator.set_state(state[1].cpu())
+    elif library == "numpy":
+        classes = {cls.__name__: cls for cls in np.random.BitGenerator.__subclasses__()}
+        generator = generator or np.random.Generator(classes[state["bit_generator"]]())
+        generator.bit_generator.state = state
+    elif library == "RandomState":
+        generator = generator or np.random.RandomState()
+        generator.set_state(state)
+    else:
+        generator = generator or random.Random()
+        generator.setstate(state)
+    return generator

@@ -1,0 +1,112 @@
+"""An object that gets the saved attributes of another one continues exactly like it."""
+
+import io
+import itertools
+import logging
+import random
+import threading
+from collections import defaultdict, deque
+from types import SimpleNamespace
+
+import networkx as nx
+import numpy as np
+import pytest
+import torch
+
+from gossipsim.objects.state import ObjectState
+from gossipsim.utils.trees import PackedTrees
+
+
+class Meter:
+    def __init__(self):
+        self.total = 0
+        self.itself = self
+
+    def add(self):
+        self.total += 2
+        return self.total
+
+
+def step(optimizer):
+    (x,) = optimizer.param_groups[0]["params"]
+    x.grad = x.detach() - 1
+    optimizer.step()
+    return x.tolist()
+
+
+def make_views():
+    whole = torch.zeros(2)
+    return [whole, whole[:1]]
+
+
+VALUES = {
+    "torch": (lambda: torch.Generator().manual_seed(1), lambda rng: torch.rand((), generator=rng).item()),
+    "numpy": (lambda: np.random.default_rng(1), lambda rng: rng.random()),
+    "Philox": (lambda: np.random.Generator(np.random.Philox(1)), lambda rng: rng.random()),
+    "RandomState": (lambda: np.random.RandomState(1), lambda rng: rng.randn()),
+    "random": (lambda: random.Random(1), lambda rng: rng.gauss()),
+    "deque": (lambda: deque([1], 3), lambda queue: queue.append(sum(queue)) or list(queue)),
+    "set": (set, lambda seen: seen.add(len(seen)) or sorted(seen)),
+    "pairs": (dict, lambda edges: edges.setdefault((0, len(edges)), len(edges))),
+}
+OBJECTS = {
+    "optimizer": (lambda: torch.optim.Adam([torch.zeros(2)], lr=0.3), step),
+    "module": (lambda: torch.nn.BatchNorm1d(2), lambda norm: (norm(torch.eye(2)), norm.running_mean.tolist())[1]),
+    "own class": (Meter, Meter.add),
+    "defaultdict": (lambda: defaultdict(list), lambda log: log[len(log)].append(1) or dict(log)),
+    "views": (make_views, lambda views: (views[1].add_(1), views[0].tolist())[1]),
+}
+
+
+def pass_checkpoint(states):
+    return PackedTrees.of([states]).trees()[0]
+
+
+def pass_torch_file(states):
+    file = io.BytesIO()
+    torch.save(states, file)
+    return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+
+
+@pytest.mark.parametrize("store", [pass_checkpoint, pass_torch_file])
+@pytest.mark.parametrize(
+    ("name", "is_late"), [*itertools.product(VALUES, [False, True]), *((n, False) for n in OBJECTS)]
+)
+def test_restored_object_continues(name, is_late, store):
+    make, advance = (VALUES | OBJECTS)[name]
+    first, second = (SimpleNamespace(value=None if is_late else make()) for _ in range(2))
+    state = ObjectState(first)
+    if is_late:
+        first.value = make()
+    for _ in range(3):
+        advance(first.value)
+    states, lost = state.read()
+    ObjectState(second).restore(store(states))
+    assert lost == []
+    assert [advance(second.value) for _ in range(3)] == [advance(first.value) for _ in range(3)]
+
+
+def test_replaced_tensor_is_not_written_into_the_one_that_it_replaced():
+    rows = torch.zeros(2)
+    first, second = SimpleNamespace(previous=rows), SimpleNamespace(previous=rows)
+    state = ObjectState(first)
+    first.previous = rows + 1
+    ObjectState(second).restore(state.read()[0])
+    assert (second.previous.tolist(), rows.tolist()) == ([1, 1], [0, 0])
+
+
+def test_other_changes_are_lost():
+    owner = SimpleNamespace(rates=(1 / k for k in range(1, 9)), items=iter([1, 2]), graph=nx.path_graph(3), phase=min)
+    state = ObjectState(owner)
+    next(owner.rates), next(owner.items), owner.graph.add_edge(0, 2)
+    vars(owner).update(phase=max, late=Meter())
+    assert state.read() == ({}, ["rates", "items", "graph", "phase", "late"])
+
+
+def test_outputs_and_caches_are_no_state(tmp_path):
+    with (tmp_path / "log").open("w") as file:
+        owner = SimpleNamespace(file=file, path=tmp_path, log=logging.getLogger("a"), lock=threading.Lock())
+        owner.graph = nx.path_graph(3)
+        state = ObjectState(owner)
+        print(owner.graph.degree[0], owner.graph.edges, owner.path, owner.log.isEnabledFor(1), file=file)
+        assert state.read() == ({}, [])
