@@ -117,7 +117,7 @@ def _become(
             if given != -1:
                 os.dup2(given, descriptor)
             setattr(sys, name, open(descriptor, mode, buffering=1, closefd=False))  # noqa: SIM115
-        os.closerange(3, 1024)
+        _release_descriptors()
         _forget_pytest()
         os.environ.clear()
         os.environ.update(environment)
@@ -146,6 +146,18 @@ def _become(
         os._exit(code)
 
 
+def _release_descriptors() -> None:
+    """Lets go of the parent's files and pipes, but keeps their numbers taken.
+
+    Inherited objects still own these numbers. When one is collected, it would close whatever has got its number since.
+    """
+    inherited = [int(name) for name in os.listdir("/dev/fd") if int(name) > 2]
+    null = os.open(os.devnull, os.O_RDWR)
+    for descriptor in inherited:
+        if descriptor != null:
+            os.dup2(null, descriptor, inheritable=False)
+
+
 def _enter(namespace: str) -> None:
     """As `ip netns exec` does."""
     with open(f"/run/netns/{namespace}") as file:
@@ -164,7 +176,7 @@ def _forget_pytest() -> None:
     logging.root.handlers.clear()
     for logger in logging.root.manager.loggerDict.values():
         for handler in getattr(logger, "handlers", []):
-            if type(handler) is logging.StreamHandler:  # it has the file of the capture, whose descriptor is reused
+            if type(handler) is logging.StreamHandler:  # it has the file of the capture, which now leads nowhere
                 handler.stream = sys.__stderr__
     importlib.reload(warnings)
     warnings.resetwarnings()
