@@ -10,6 +10,7 @@ import ast
 import inspect
 import io
 import pkgutil
+import re
 import subprocess
 import zipfile
 from collections.abc import Callable, Iterator
@@ -23,7 +24,7 @@ from griffe import ParameterKind
 from gossipsim.utils.aliases import ALIASES
 
 ROOT = Path(__file__).parents[2]
-RELEASE = "663b52b"
+RELEASE = "a8a3c3f"
 """The commit of the last release. Its aliases have the names of the earlier ones."""
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -103,7 +104,9 @@ def test_released_names_still_work(tmp_path: Path) -> None:
     assert "run" in release.exports
     breaks = list(find_breaks(release))
     assert not breaks, "\n".join(breaks)
-    released_aliases = ast.literal_eval(str(release["utils.aliases.ALIASES"].value))
+    merged = str(release["utils.aliases._MERGED"].value)
+    text = str(release["utils.aliases.ALIASES"].value)
+    released_aliases = ast.literal_eval(re.sub(r"(\*\*|None: )_MERGED", merged.strip("{}"), text))
     assert released_aliases.keys() - ALIASES.keys() == set()
 
 

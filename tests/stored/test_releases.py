@@ -1,0 +1,120 @@
+"""What each release has stored still opens, is skipped and resumes, and its program and commands still work.
+
+`releases/<commit>.tar.xz` was written by that commit. Never regenerate one. It has:
+
+    finished.json, unhappy.json   experiments with complete and with diverged runs
+    cut_off.json                  a run that was killed; `undisturbed/` has its records without the kill
+    workflow/                     their output, without figures and older checkpoints
+    program.py                    a script with assertions, beside the files that it has written
+    commands.json, imports.txt    the options, keys and import paths of the release
+"""
+
+import json
+import pkgutil
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+import typer.main
+from typer.testing import CliRunner
+
+import gossipsim as gs
+from gossipsim.cli import app
+from gossipsim.results import read_json, read_jsonl
+from tests import warm
+from tests.architecture.test_released_names import RELEASE
+from tests.stored.test_format_1 import read_files
+
+ARCHIVES = Path(__file__).with_name("releases")
+COMMITS = sorted(path.name.partition(".")[0] for path in ARCHIVES.iterdir())
+WITH_PROGRAM = sorted({*COMMITS} - {"1e5a321", "1359bf9"})
+
+
+@pytest.fixture
+def release(request, tmp_path, monkeypatch):
+    with tarfile.open(ARCHIVES / f"{request.param}.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    monkeypatch.chdir(tmp_path)
+
+
+def run_python(*arguments):
+    outcome = warm.run([sys.executable, *arguments], capture_output=True, text=True, timeout=600)
+    assert outcome.returncode == 0, outcome.stdout + outcome.stderr
+    return outcome.stdout
+
+
+def run_command(*arguments):
+    outcome = CliRunner().invoke(app, list(map(str, arguments)))
+    assert outcome.exit_code == 0, outcome.output
+    return outcome.output
+
+
+def test_last_release_has_an_archive():
+    assert RELEASE in COMMITS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", COMMITS, indirect=True)
+@pytest.mark.parametrize("name", ["finished", "unhappy"])
+def test_results_open_and_are_skipped(name, release, blank_plots):
+    folder = Path("workflow", name, "exp_0001")
+    stored = read_files(folder / "runs")
+    runs = gs.load(folder).runs
+    assert len(runs) == sum(path.name == "summary.json" for path in stored)
+    for run in runs:
+        assert (run.status, run.doubts) == (run.summary["status"], [])
+        for record, written in zip(run.history, read_jsonl(run.directory / "history.jsonl"), strict=True):
+            assert written.items() <= record.items()  # loading marks old evaluations within a round
+        assert run.parameters().shape[1] == run.summary["parameters"]
+    run_command("report", folder)
+    run_command("table", folder)
+    run_command("export", folder, "-o", "all.csv")
+    run_command("compare", folder, folder)
+    run_python("-m", "gossipsim", "run", f"{name}.json", "--exp-id", "1", "--processes", "1")
+    assert read_files(folder / "runs") == stored
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", COMMITS, indirect=True)
+def test_killed_run_resumes(release):
+    killed = gs.load("workflow/cut_off").runs[0]
+    assert "resuming from step" in run_python("-m", "gossipsim", "run", "cut_off.json", "--processes", "1")
+    run = gs.load("workflow/cut_off").runs[0]
+    assert (run.directory, run.status) == (killed.directory, "complete")
+    for name in ("history", "steps"):
+        pairs = list(zip(getattr(run, name), read_jsonl(Path("undisturbed", f"{name}.jsonl")), strict=True))
+        tolerance = 1e-7
+        if run.parameters().dtype == "float32":  # the rounding errors of another processor grow over many steps
+            pairs = pairs[: len(getattr(killed, name)) + 1]
+            tolerance = 1e-2
+        for record, expected in pairs:
+            assert {field: record[field] for field in expected} == pytest.approx(expected, rel=tolerance)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", WITH_PROGRAM, indirect=True)
+def test_program_runs_and_leaves_its_results_unchanged(release):
+    folder = Path("workflow/program/exp_0001/runs")
+    stored = read_files(folder)
+    run_python("program.py")
+    assert read_files(folder) == stored
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("release", COMMITS, indirect=True)
+def test_options_keys_and_import_paths_remain(release, monkeypatch):
+    released = read_json(Path("commands.json"))
+    commands = typer.main.get_command(app).commands
+    for name, options in released["commands"].items():
+        params = commands[name].params
+        assert options.keys() <= {option for param in params for option in (*param.opts, *param.secondary_opts)}
+        assert all(options.get(param.opts[0]) for param in params if param.required)
+    assert {*released["keys"]} <= json.loads(run_command("schema"))["properties"].keys()
+    monkeypatch.setenv("COLUMNS", "200")
+    legacy_help = run_python("-m", "gossipsim.legacy_runner", "--help")
+    assert [option for option in released["legacy"] if option not in legacy_help] == []
+    if Path("imports.txt").exists():
+        for path in Path("imports.txt").read_text().split():
+            pkgutil.resolve_name(path)
