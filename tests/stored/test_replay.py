@@ -170,3 +170,17 @@ def test_built_in_run_is_replayed_after_an_edit_of_the_package(monkeypatch):
     assert gs.run(document).directory == first.directory
     monkeypatch.setattr(gs.strategies.LocalThenGossip, "round", lambda self, nodes, mix: nodes.apply(nodes.grad()))
     assert bits(gs.run(document)) != bits(first)
+
+
+class Harmonic(Damped):
+    def init(self, nodes, mix):
+        self.rates = (1 / k for k in range(1, 100))
+
+    def round(self, nodes, mix):
+        nodes.X[:] = mix(nodes.X - next(self.rates) * nodes.grad())
+
+
+def test_state_that_cannot_be_saved_is_named(capsys):
+    results = train(strategy=Harmonic, overrides={"trainer.params.checkpoint_every": 2})
+    assert "cannot be resumed: training changes Harmonic.rates" in capsys.readouterr().out
+    assert list(results.directory.rglob("step_*")) == []

@@ -1,0 +1,98 @@
+"""The life of a user's script: run it, repeat it, add a seed, train longer, kill it and resume.
+
+Each step is a new interpreter with torch's default threads, and each result must equal a fresh one.
+"""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.api.test_examples import SCRIPTS, shorten_mnist
+from tests.docs.blocks import ROOT, blocks
+from tests.lifecycle import own_parts
+
+HERE = Path(__file__).parent
+
+FIRST = {"seeds": [0], "length": 1}
+MORE_SEEDS = {"seeds": [0, 1], "length": 1}
+LONGER = {"seeds": [0], "length": 2}
+KILLED = {"seeds": [2], "length": 2, "overrides": {"trainer.params.checkpoint_every": 3}}
+
+
+@pytest.fixture(autouse=True)
+def _work_in_temporary_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def start_script(*edits, exit_code=0, **variables):
+    environment = {name: value for name, value in os.environ.items() if "_THREAD" not in name}
+    command = [sys.executable, "edited.py", "script.py", json.dumps(edits)]
+    outcome = subprocess.run(
+        command, env=environment | variables, capture_output=True, text=True, timeout=600, check=False
+    )
+    assert outcome.returncode == exit_code, outcome.stdout + outcome.stderr
+    return " ".join(outcome.stdout.split()), json.loads(Path("digests.json").read_text())
+
+
+def follow_script(text):
+    Path("script.py").write_text(text)
+    shutil.copy(HERE / "edited.py", ".")
+    fresh_edits = [edit | {"name": "fresh", "new": True} for edit in (MORE_SEEDS, LONGER, KILLED)]
+    _, (two_seeds, longer, undisturbed) = start_script(*fresh_edits)
+    first = [run for run in two_seeds if run[0] == 0]
+
+    assert start_script(FIRST)[1] == [first]
+
+    output, results = start_script(FIRST)
+    assert f"reusing {len(first)} of {len(first)} runs" in output
+    assert results == [first]
+
+    output, results = start_script(MORE_SEEDS)
+    assert f"reusing {len(first)} of {len(two_seeds)} runs" in output
+    assert results == [two_seeds]
+
+    output, results = start_script(LONGER)
+    assert ("evaluates the shorter runs at other steps" if "gs.minimize" in text else "resuming from step") in output
+    assert results == [longer]
+
+    start_script(KILLED | {"jobs": 1}, exit_code=-signal.SIGKILL, GOSSIPSIM_FAULTS="kill:node=0,step=4")
+    output, results = start_script(KILLED)
+    assert "resuming from step 3" in output
+    assert results == [undisturbed]
+
+
+@pytest.mark.slow
+def test_script_with_own_parts():
+    follow_script((HERE / "own_parts.py").read_text())
+
+
+@pytest.mark.sampled(0, slow=1)
+@pytest.mark.parametrize("call", ["gs.train(", "gs.minimize("])
+def test_example_of_the_readme(call):
+    (text,) = [block.text for block in blocks(ROOT / "README.md") if call in block.text]
+    follow_script(f"import torch\nimport gossipsim as gs\n{text}")
+
+
+@pytest.mark.sampled(0, slow=1)
+@pytest.mark.parametrize("name", sorted(path.stem for path in SCRIPTS.glob("*.py")))
+def test_example_script(name, request, monkeypatch):
+    if name == "mnist":
+        shorten_mnist(request.getfixturevalue("data_root"), 1024, monkeypatch)
+    follow_script((SCRIPTS / f"{name}.py").read_text())
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("processes", [1, 2])
+def test_own_parts_continue_with_their_state(processes, capsys):
+    options = {"engine": "loop", "eval_every": 2, "processes": processes}
+    own_parts.train(steps=4, **options)
+    (longer,) = own_parts.train(steps=6, **options).runs
+    assert "resuming from step 3" in capsys.readouterr().out
+    (fresh,) = own_parts.train(steps=6, new=True, **options).runs
+    assert (longer.history, longer.summary["params_sha256"]) == (fresh.history, fresh.summary["params_sha256"])
