@@ -33,10 +33,10 @@ from torch.distributed.distributed_c10d import Store
 
 from gossipsim.utils.torch_private import get_group_store
 from gossipsim.world.group_transport import GroupTransport
+from gossipsim.world.job_store import choose_startup_timeout
 from gossipsim.world.team import (
     Group,
     Progress,
-    choose_startup_timeout,
     choose_timeout,
     connect_gloo,
     get_group,
@@ -49,6 +49,9 @@ HEARTBEAT_SECONDS = 0.2
 
 POLL_SECONDS = 0.005
 """Seconds between two looks at the store while a rank waits for others."""
+
+MIN_START_SECONDS = 60.0
+"""Minimum wait for all ranks at the start. It is short, because the others can begin without a late one."""
 
 MAX_SILENCE_SECONDS = 10.0
 """Seconds without a heartbeat after which a rank counts as dead; a quarter of the timeout if that is less."""
@@ -93,7 +96,7 @@ class ElasticTeam:
             PeerLost: At most half of the ranks have started.
         """
         keys = {rank: f"settings/{rank}" for rank in range(self.size)}
-        deadline = time.monotonic() + choose_startup_timeout(self.timeout).total_seconds()
+        deadline = time.monotonic() + max(self.timeout, MIN_START_SECONDS)
         with store_errors():
             if self._read_members(0) is None:
                 self._store.set(keys[self.rank], settings)
@@ -141,6 +144,7 @@ class ElasticTeam:
         transport = GroupTransport(gloo, members.index(self.rank), len(members), self._device, timeout, names=members)
         self.transport, self.control = transport, transport.open_control_channel()
         transport.before_messages = self._heartbeats.hurry
+        transport.start_receiving_ahead()
         self.generation, self.members, self.has_changed = generation, members, False
         self.post(Progress())
         self._heartbeats.watch(_Watch(generation, members, self._disconnect))
@@ -158,6 +162,8 @@ class ElasticTeam:
             with suppress(RuntimeError):
                 self._store.set("finished", "")
         with suppress(PeerLost):  # all members have finished
+            if self.transport.group is not None:
+                self.transport.group.stop_receiving_ahead()
             self.control.close()
 
     def leave(self) -> None:

@@ -8,17 +8,20 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import torch
 import torch.distributed as dist
 
+from gossipsim.world.receive_ahead import ReceivesAhead
 from gossipsim.world.transport import Begin, Messages, Meter, PeerLost, Transfer
 
 T = TypeVar("T")
 
 _MAIN_TAG, _SIDE_TAG, _CONTROL_TAG, _UNUSED_TAG, _MAIL_TAG = range(5)
 """gloo matches the messages of each tag in order, independently of other tags."""
+
+_CHANNEL_TAGS = {"records": 5, "polls": 6, "turns": 7}
 
 _NO_TIMEOUT = timedelta(days=3650)
 
@@ -52,20 +55,41 @@ class GroupTransport:
         self.rank, self.size, self.device, self.meter, self.uses_network = rank, size, device, Meter(), size > 1
         self._gloo, self._nccl, self._timeout, self._names = gloo, nccl, timeout, names or range(size)
         self._tag = _MAIN_TAG
+        self._ahead: ReceivesAhead | None = None
         self.before_messages: Callable[[], None] = lambda: None
         self.overlaps_on_gpu = True
         if nccl is not None:  # it needs a collective call first
             run_collective(lambda: dist.all_reduce(torch.zeros(1, device=device), group=nccl))
 
+    @property
+    def group(self) -> GroupTransport | None:
+        return self if self.uses_network else None
+
+    def start_receiving_ahead(self) -> None:
+        self._ahead = ReceivesAhead(self._gloo)
+
+    def stop_receiving_ahead(self) -> None:
+        if self._ahead is not None:
+            works = run_collective(self._ahead.close)
+            _PendingTransfer([(work, self._names[peer]) for work, peer in works], self._timeout).wait()
+            self._ahead = None
+
+    def open_channel(self, purpose: Literal["records", "polls", "turns"]) -> GroupTransport:
+        channel = copy.copy(self)
+        channel._tag = _CHANNEL_TAGS[purpose]
+        channel.device = torch.device("cpu")
+        return channel
+
     def open_control_channel(self) -> GroupTransport:
         """A transport over the same connections, whose messages on the CPU never mix with those of this one."""
         channel = copy.copy(self)
         channel._tag = _CONTROL_TAG
+        channel._ahead = None
         return channel
 
     def open_mail_channel(self) -> GroupTransport:
         """Like :meth:`open_control_channel`, but only :meth:`disconnect` or a lost peer ends its waits."""
-        channel = copy.copy(self)
+        channel = self.open_control_channel()
         channel._tag = _MAIL_TAG
         channel._timeout = _NO_TIMEOUT
         return channel
@@ -111,7 +135,8 @@ class GroupTransport:
 
     def _post_messages(self, sends: Messages, receives: Messages, tag: int) -> Transfer:
         works: list[tuple[dist.Work, int | None]] = []
-        for post, messages in ((self._gloo.recv, receives), (self._gloo.send, sends)):
+        gloo: Any = self._ahead or self._gloo
+        for post, messages in ((gloo.recv, receives), (gloo.send, sends)):
             for peer, tensor in messages:
                 try:
                     works.append((post([tensor], peer, tag), self._names[peer]))
@@ -205,4 +230,5 @@ def run_collective(communicate: Callable[[], T]) -> T:
 def _to_peer_lost(error: RuntimeError, peer: int | None = None) -> PeerLost:
     """Converts torch's RuntimeError, which means that a peer is gone or unreachable."""
     reason = re.sub(r"^\[\S+\] ", "", str(error).splitlines()[0])  # gloo prepends its source line
-    return PeerLost(reason.partition(". ")[0], peer, hopeless=bool(re.search("im(ed|ing) out", reason)))
+    has_timed_out = bool(re.search("im(ed|ing) out", reason))
+    return PeerLost(reason.partition(". ")[0], peer, has_timed_out=has_timed_out)

@@ -16,7 +16,8 @@ from contextvars import ContextVar
 from typing import Any
 
 from gossipsim.spec import get_import_path
-from gossipsim.world import World, blocks, join_torchrun
+from gossipsim.world import blocks
+from gossipsim.world.job_store import gather_from_job
 
 PLACEHOLDER = "{node}"
 """Stands for the number of a node in a path."""
@@ -87,13 +88,13 @@ class Hosting:
         """Answers the next exchange of the other ranks with an error."""
         if self.is_connected:
             self.is_connected = False
-            _gather_json({"error": message})
+            gather_from_job({"error": message})
 
     def _exchange(self, message: dict[str, Any]) -> list[Any]:
         if not self.is_connected:
             raise RankFailed("the data cannot be loaded without the other ranks")
         self.is_connected = False
-        messages = _gather_json(message)
+        messages = gather_from_job(message)
         for rank, other in enumerate(messages):
             if "error" in other:
                 raise RankFailed(f"on rank {rank}: {other['error']}")
@@ -116,8 +117,3 @@ def get_hosting(nodes: int | None) -> Hosting:
     """That of the task that is being built. A task that is created directly loads the data of all `nodes`."""
     hosting = _current.get()
     return hosting if hosting is not None and nodes in (None, hosting.nodes) else Hosting(nodes or 1)
-
-
-def _gather_json(value: Any) -> list[Any]:
-    with join_torchrun() as (transport, *_):
-        return World(transport.size, transport).all_gather_json(value)

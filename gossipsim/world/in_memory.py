@@ -221,6 +221,7 @@ class _Group(NamedTuple):
 class _Transport(GroupTransport):
     """It has no side channel, because a further thread would run out of turn."""
 
+    group = None
     side_channel = None
 
 

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
-import secrets
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
@@ -22,13 +19,8 @@ from torch.distributed.rendezvous import rendezvous
 from gossipsim.world.failure import FailureBoard
 from gossipsim.world.gpus import select_gpu
 from gossipsim.world.group_transport import GroupTransport, run_collective
-from gossipsim.world.transport import PeerLost, Transport, read_remote_timeout
-
-STARTUP_SECONDS = 60.0
-"""Minimum timeout for all ranks to start. They import torch, on few cores one after the other."""
-
-_groups_joined = itertools.count()
-"""Number of process groups that this process has joined: a script can train several times per attempt."""
+from gossipsim.world.job_store import choose_startup_timeout, open_job_store
+from gossipsim.world.transport import PeerLost, Transport, read_remote_timeout, read_timeout
 
 
 @contextmanager
@@ -69,12 +61,13 @@ class ProcessGroup(GroupTransport):
     def __init__(self, rank: int, size: int, init_method: str, *, device: str = "cpu", local_rank: int = 0) -> None:
         selected = select_gpu(device, local_rank)
         patience = timedelta(seconds=read_remote_timeout())
-        startup = max(patience, timedelta(seconds=STARTUP_SECONDS))
-        store, _, _ = next(rendezvous(init_method, rank, size, timeout=startup))
-        self.attempt = 1
         if init_method == "env://":
-            store, attempt = join_attempt(store, rank, size, startup)
-            self.attempt = attempt - next(_groups_joined)
+            job = open_job_store(rank, size)
+            store = job.meet()
+            self.attempt = job.attempt
+        else:
+            store, _, _ = next(rendezvous(init_method, rank, size, timeout=choose_startup_timeout(read_timeout())))
+            self.attempt = 1
         self.failures = FailureBoard(store, size)
         uses_nccl = selected.type == "cuda" and _has_gpu_per_rank(store, rank, size, selected)
         backend, gpu = ("cpu:gloo,cuda:nccl", selected) if uses_nccl else ("gloo", None)
@@ -122,46 +115,6 @@ def has_reported_to_torchrun(rank: int) -> bool:
     except (OSError, ValueError, LookupError, TypeError):
         return False
     return not str(message).startswith(PeerLost.__name__)
-
-
-POLL_SECONDS = 0.005
-"""Seconds between checks for new ranks."""
-
-
-def join_attempt(store: Store, rank: int, size: int, patience: timedelta) -> tuple[Store, int]:
-    """The part of the store for this attempt of a torchrun job, and the number of the attempt, from 1. Collective.
-
-    torchrun keeps its store when it restarts ranks, with the addresses of dead ones. The variable
-    TORCHELASTIC_RESTART_COUNT does not identify an attempt: it stays unchanged on a machine that restarts because of
-    another one. Therefore each rank announces itself with a random token, and rank 0 answers to that token. Answers to
-    dead ranks are never read.
-
-    Raises:
-        TimeoutError: On rank 0, if a rank has not started in time.
-    """
-    if rank == 0:
-        attempt = store.add("gossipsim/attempts", 1)
-        _admit_ranks(store, attempt, set(range(1, size)), patience)
-    else:
-        token = secrets.token_hex(16)
-        store.set(f"gossipsim/hello/{rank}", token)
-        attempt = int(store.get(f"gossipsim/welcome/{token}"))
-        store.set(f"gossipsim/{attempt}/there/{rank}", "")
-    return dist.PrefixStore(f"gossipsim/{attempt}", store), attempt  # type: ignore[attr-defined]
-
-
-def _admit_ranks(store: Store, attempt: int, missing: set[int], patience: timedelta) -> None:
-    """Sends the number of the attempt to all other ranks, until each has confirmed it."""
-    deadline = time.monotonic() + patience.total_seconds()
-    while missing:
-        for rank in sorted(missing):
-            if store.check([f"gossipsim/{attempt}/there/{rank}"]):
-                missing.remove(rank)
-            elif store.check([f"gossipsim/hello/{rank}"]):
-                store.set(f"gossipsim/welcome/{store.get(f'gossipsim/hello/{rank}').decode()}", str(attempt))
-        if missing and time.monotonic() > deadline:
-            raise TimeoutError(f"rank {min(missing)} did not start within {patience.total_seconds():g} s")
-        time.sleep(POLL_SECONDS)
 
 
 # Baseline of `gossipsim bench`: an exchange with torch.distributed's isend and irecv for every single parameter.

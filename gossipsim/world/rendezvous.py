@@ -20,8 +20,10 @@ import torch
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 
 from gossipsim.utils.processes import BOOT_ID_FILE
+from gossipsim.utils.trees import view_bytes
 from gossipsim.world.failure import FailureBoard
 from gossipsim.world.gpus import require_gpus, resolve_device, select_gpu, uses_cuda
+from gossipsim.world.job_store import gather_from_job
 from gossipsim.world.process_group import ProcessGroup
 from gossipsim.world.processes import supervised_by_parent
 from gossipsim.world.shared_memory import SharedMemory, SharedMemoryTransport
@@ -94,10 +96,15 @@ def copy_from_first_rank(tensors: Iterable[torch.Tensor]) -> None:
         return
     initialized = [tensor for tensor in tensors if not isinstance(tensor, UninitializedParameter | UninitializedBuffer)]
     dense = [tensor for tensor in initialized if tensor.numel() and tensor.layout == torch.strided]
-    layout = hashlib.sha256(repr([(tensor.shape, tensor.dtype) for tensor in dense]).encode()).digest()
+    layout = hashlib.sha256(repr([(tensor.shape, tensor.dtype) for tensor in dense]).encode())
+    content = hashlib.sha256()
+    for tensor in dense:
+        content.update(view_bytes(tensor).data)
+    layouts, contents = zip(*gather_from_job([layout.hexdigest(), content.hexdigest()]), strict=True)
+    if len(set(layouts)) > 1 or len(set(contents)) == 1:  # a seeded or pretrained model need not travel
+        return
     with join_torchrun() as job:
-        layouts = job.transport.gather(torch.tensor(list(layout), dtype=torch.uint8))
-        for tensor in dense if (layouts == layouts[0]).all() else ():
+        for tensor in dense:
             values = tensor.detach().cpu().contiguous()
             job.transport.broadcast(values.reshape(-1).view(torch.uint8), 0)
             tensor.detach().copy_(values)
@@ -172,6 +179,7 @@ class HybridTransport:
         self.meter = self._shared.meter = group.meter
         self.uses_network = len(local) < group.size
         self._collective: Transport = group if self.uses_network else self._shared
+        self.group = self._collective.group
         self.side_channel = self._collective.side_channel
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:

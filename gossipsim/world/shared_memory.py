@@ -246,6 +246,7 @@ class SharedMemoryTransport:
     """
 
     uses_network = False
+    group = None
     side_channel = None
 
     def __init__(self, memory: SharedMemory, index: int, names: Sequence[int] | None = None) -> None:
@@ -377,9 +378,10 @@ class SharedMemoryTransport:
             return
         self._memory.set_awaited_peer(self.rank, peer)
         if not self._semaphores.wait(semaphore, self._patience, lambda: self._explain_loss(peer) is not None):
-            reason = self._explain_loss(peer) or f"no answer for {self._patience:g} s"
+            loss = self._explain_loss(peer)
+            reason = loss or f"no answer for {self._patience:g} s"
             culprit = self._memory.find_culprit(peer)
-            raise PeerLost(reason, self._names[culprit], self._memory.get_pid(culprit))
+            raise PeerLost(reason, self._names[culprit], self._memory.get_pid(culprit), has_timed_out=loss is None)
         self._memory.set_awaited_peer(self.rank, None)
 
     def _explain_loss(self, peer: int) -> str | None:

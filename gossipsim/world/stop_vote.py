@@ -18,11 +18,10 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
 from gossipsim.utils.torch_private import get_group_store
-from gossipsim.world.process_group import join_attempt
+from gossipsim.world.job_store import choose_startup_timeout, join_attempt
 from gossipsim.world.team import (
     FixedTeam,
     Team,
-    choose_startup_timeout,
     choose_timeout,
     get_group,
     locate_rank,

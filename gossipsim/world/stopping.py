@@ -43,11 +43,12 @@ class StopRequest:
     """A request to stop, with a timeout.
 
     Args:
-        give_up: Called from a thread :data:`STOP_TIMEOUT` seconds after the request, unless it is granted.
+        give_up: Called from a thread some time after the request, unless it is granted.
+        seconds: That time. Default: :data:`STOP_TIMEOUT`.
     """
 
-    def __init__(self, give_up: Callable[[], None]) -> None:
-        self._timer = threading.Timer(STOP_TIMEOUT, give_up)
+    def __init__(self, give_up: Callable[[], None], seconds: float | None = None) -> None:
+        self._timer = threading.Timer(seconds or STOP_TIMEOUT, give_up)
         self._timer.daemon = True
         self._made = threading.Event()
 

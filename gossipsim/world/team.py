@@ -25,8 +25,9 @@ from torch.distributed.distributed_c10d import Store
 
 from gossipsim.utils.torch_private import get_group_store, read_group_timeout
 from gossipsim.world.group_transport import GroupTransport, run_collective
+from gossipsim.world.job_store import choose_startup_timeout, join_attempt
 from gossipsim.world.mailbox import Mailbox, ThreadedMailbox
-from gossipsim.world.process_group import STARTUP_SECONDS, ProcessGroup, join_attempt
+from gossipsim.world.process_group import ProcessGroup
 from gossipsim.world.transport import DEFAULT_TIMEOUT, PeerLost, SingleProcessTransport, Transport, read_timeout
 from gossipsim.world.world import World
 
@@ -143,8 +144,9 @@ class FixedTeam(AsynchronousTeam):
         self.rank, self.size = locate_rank(parent)
         self.members = list(range(self.size))
         patience = timedelta(seconds=self.timeout)
+        startup = choose_startup_timeout(self.timeout)
         with store_errors():
-            self.store, _ = join_attempt(get_group_store(parent), self.rank, self.size, patience)
+            self.store, _ = join_attempt(get_group_store(parent), self.rank, self.size, startup)
             self.store.set(f"progress/{self.rank}", json.dumps(Progress()))
         nccl = None
         self._own_nccl: Group | None = None
@@ -159,6 +161,7 @@ class FixedTeam(AsynchronousTeam):
         self.transport: Transport = self._transport
         self.control: Transport = self._transport.open_control_channel()
         self._transport.before_messages = self._publish
+        self._transport.start_receiving_ahead()
         self._progress = self._published = Progress()
         self._published_at = time.monotonic()
         self._publishing = threading.Lock()
@@ -184,6 +187,7 @@ class FixedTeam(AsynchronousTeam):
             return self.store.add(f"count/{name}", 1)
 
     def close(self) -> None:
+        self._transport.stop_receiving_ahead()
         self.control.close()
         if self._own_nccl is not None and dist.is_initialized():
             dist.destroy_process_group(self._own_nccl)
@@ -235,11 +239,6 @@ def list_job_ranks(group: Group | None) -> list[int]:
 def choose_timeout(group: Group | None) -> float:
     """The longest wait for another rank in seconds: GOSSIPSIM_TIMEOUT, or that of the script's process group."""
     return read_timeout(read_group_timeout(get_group(group)) or DEFAULT_TIMEOUT)
-
-
-def choose_startup_timeout(timeout: float) -> timedelta:
-    """The longest wait for ranks that are still starting."""
-    return timedelta(seconds=max(timeout, STARTUP_SECONDS))
 
 
 def connect_gloo(store: Store, rank: int, size: int, patience: timedelta) -> object:

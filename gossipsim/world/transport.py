@@ -46,6 +46,7 @@ class Transport(Protocol):
 
     Attributes:
         uses_network: Whether any two processes are connected by a process group. The same on all ranks.
+        group: The process group of all ranks if the transport uses the network, otherwise None.
         side_channel: Like :meth:`begin`, for one further thread whose messages do not mix with the others; or None.
     """
 
@@ -54,6 +55,9 @@ class Transport(Protocol):
     device: torch.device
     meter: Meter
     uses_network: bool
+
+    @property
+    def group(self) -> NetworkGroup | None: ...
 
     @property
     def side_channel(self) -> Begin | None: ...
@@ -82,6 +86,19 @@ class Transport(Protocol):
 
     def close(self) -> None:
         """Waits for all ranks, then disconnects."""
+
+
+class NetworkGroup(Protocol):
+    """What a process group offers to hide the latency of a network."""
+
+    def open_channel(self, purpose: Literal["records", "polls", "turns"]) -> Transport:
+        """A transport on the CPU over the same connections. Its messages never mix with those of another purpose."""
+
+    def start_receiving_ahead(self) -> None:
+        """From now on, a message on the CPU costs one latency. Collective, with no message in transit."""
+
+    def stop_receiving_ahead(self) -> None:
+        """Ends all open receives. Collective, with no message in transit."""
 
 
 class Transfer(Protocol):
@@ -122,12 +139,21 @@ class PeerLost(RuntimeError):
         hopeless: Whether that rank will not report its failure itself.
     """
 
-    def __init__(self, reason: str, peer: int | None = None, process: int = 0, *, hopeless: bool = False) -> None:
+    def __init__(
+        self,
+        reason: str,
+        peer: int | None = None,
+        process: int = 0,
+        *,
+        hopeless: bool = False,
+        has_timed_out: bool = False,
+    ) -> None:
         name = "a peer" if peer is None else f"rank {peer}"
-        super().__init__(f"{name} is gone or stuck ({reason})")
+        remedy = "; if it only needs more time, raise GOSSIPSIM_TIMEOUT" if has_timed_out else ""
+        super().__init__(f"{name} is gone or stuck ({reason}){remedy}")
         self.peer = peer
         self.process = process
-        self.hopeless = hopeless or process != 0
+        self.hopeless = hopeless or has_timed_out or process != 0
 
 
 class Meter:
@@ -177,6 +203,7 @@ class SingleProcessTransport:
     rank = 0
     size = 1
     uses_network = False
+    group = None
     side_channel = None
 
     def __init__(self, device: torch.device | str = "cpu") -> None:

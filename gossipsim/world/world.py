@@ -12,7 +12,9 @@ from __future__ import annotations
 import ctypes
 import json
 import math
-from collections.abc import Callable, Mapping, Sequence
+import struct
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
@@ -31,6 +33,10 @@ Addresses = NDArray[np.int64]
 
 RowSelection = torch.Tensor | slice
 """A selection of hosted rows: their indices, or a slice of one row."""
+
+SHORT_TEXT_BYTES = 28
+_TEXT_HEAD = struct.Struct(f"<I{SHORT_TEXT_BYTES}s")
+"""A text's length goes first, so that others can allocate for it. A short one fits in, which saves a round trip."""
 
 
 class World:
@@ -149,6 +155,18 @@ class World:
             self._unfinished[0].wait()  # which removes it; transports require the oldest first
         self._join_thread()
 
+    @contextmanager
+    def receive_ahead(self) -> Iterator[None]:
+        """A context in which a message over the network costs one latency. An error in it must end the job."""
+        group = self.transport.group
+        if group is None:
+            yield
+            return
+        group.start_receiving_ahead()
+        yield
+        self.finish_background()
+        group.stop_receiving_ahead()
+
     def _join_thread(self) -> None:
         background = self._background
         self._background = None
@@ -213,13 +231,13 @@ class World:
 
     def all_gather_text(self, text: str) -> list[str]:
         """Gathers a text from every rank, in rank order (without pickle)."""
-        data = torch.tensor(list(text.encode()), dtype=torch.uint8)
-        # The lengths go first, so that all ranks can pad their texts to the same shape.
-        lengths = self.transport.gather(torch.tensor([len(data)])).flatten().tolist()
-        padded = torch.zeros(max(1, *lengths), dtype=torch.uint8)
-        padded[: len(data)] = data
-        gathered = self.transport.gather(padded)
-        return [bytes(encoded[:length].numpy()).decode() for encoded, length in zip(gathered, lengths, strict=True)]
+        encoded = text.encode()
+        heads = [_TEXT_HEAD.unpack(head) for head in self.transport.gather(_pack_head(encoded)).numpy()]
+        longest = max(length for length, _ in heads)
+        if longest <= SHORT_TEXT_BYTES:
+            return [start[:length].decode() for length, start in heads]
+        rows = self.transport.gather(_to_tensor(encoded.ljust(longest))).numpy()
+        return [bytes(row[:length]).decode() for row, (length, _) in zip(rows, heads, strict=True)]
 
     def all_gather_json(self, value: object) -> list[Any]:
         """Gathers a JSON value from every rank, in rank order."""
@@ -228,15 +246,22 @@ class World:
     def broadcast_text(self, text: str) -> str:
         """Rank 0's text, on every process (without pickle)."""
         encoded = text.encode()
-        # The length goes first, so that the other ranks can allocate the buffer.
-        length = torch.tensor([len(encoded)])
-        self.transport.broadcast(length, 0)
-        if self.rank == 0 and encoded:  # `frombuffer` rejects an empty buffer
-            data = torch.frombuffer(bytearray(encoded), dtype=torch.uint8)
-        else:
-            data = torch.zeros(int(length), dtype=torch.uint8)
+        head = _pack_head(encoded)
+        self.transport.broadcast(head, 0)
+        length, start = _TEXT_HEAD.unpack(head.numpy().data)
+        if length <= SHORT_TEXT_BYTES:
+            return bytes(start[:length]).decode()
+        data = _to_tensor(encoded if self.rank == 0 else bytes(length))
         self.transport.broadcast(data, 0)
-        return bytes(data.tolist()).decode()
+        return data.numpy().tobytes().decode()
+
+
+def _pack_head(encoded: bytes) -> torch.Tensor:
+    return _to_tensor(_TEXT_HEAD.pack(len(encoded), encoded))
+
+
+def _to_tensor(content: bytes) -> torch.Tensor:
+    return torch.frombuffer(bytearray(content), dtype=torch.uint8)
 
 
 class IncomingRows:

@@ -10,7 +10,7 @@ import pytest
 import torch.distributed as dist
 
 from gossipsim.world import PeerLost, has_reported_to_torchrun, report_to_torchrun
-from gossipsim.world.process_group import join_attempt
+from gossipsim.world.job_store import join_attempt
 
 RANKS = 5
 

@@ -1,0 +1,117 @@
+"""Receives of gloo that are posted before their messages are known, so that a message costs one latency.
+
+gloo sends a message only after the receiver's notice has arrived, which costs a further latency, or two if the receiver
+is late. It accepts a buffer that is larger than the message. So a receiver keeps some buffers posted for each peer that
+has sent before, whatever the graph. The head of a message goes into the oldest one, and is copied from there. The rest
+of a long message is received in place: its notice travels while the head does.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections import deque
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+HEAD_BYTES = 1 << 18
+"""Size of a buffer. A link with 100 Mbit/s needs 21 ms for it, which is about the latency within a continent."""
+
+OPEN_RECEIVES = 4
+"""Buffers per peer. A notice then has two rounds to arrive, even if a round has two exchanges."""
+
+_TAG_OFFSET = 16
+"""Heads have tags of their own, above those of the channels."""
+
+_GUARD_BYTES = 64
+"""A buffer is zero behind its message. These bytes show whether the sender's message was longer than expected."""
+
+
+class _Buffer(NamedTuple):
+    tensor: Tensor
+    work: Any
+
+
+class ReceivesAhead:
+    """Has `send` and `recv` like the process group that it wraps. All ranks must use one for the same messages.
+
+    Each tag may be used by another thread.
+    """
+
+    def __init__(self, gloo: Any) -> None:
+        self._gloo = gloo
+        self._posted: dict[tuple[int, int], deque[_Buffer]] = {}  # by peer and tag
+        self._sent_to: set[tuple[int, int]] = set()
+        self._free: list[Tensor] = []
+
+    def send(self, tensors: list[Tensor], peer: int, tag: int) -> Any:
+        (tensor,) = tensors
+        self._sent_to.add((peer, tag))
+        if tensor.nbytes <= HEAD_BYTES:
+            return self._gloo.send(tensors, peer, tag + _TAG_OFFSET)
+        head, rest = _split_head(tensor)
+        return _Works([self._gloo.send([head], peer, tag + _TAG_OFFSET), self._gloo.send([rest], peer, tag)])
+
+    def recv(self, tensors: list[Tensor], peer: int, tag: int) -> _Arrival | _Works:
+        (tensor,) = tensors
+        assert tensor.is_contiguous()
+        posted = self._posted.setdefault((peer, tag), deque())
+        buffer = posted.popleft() if posted else self._post_buffer(peer, tag)
+        with suppress(RuntimeError):  # the peer may have ended after its last message, which is in the buffer
+            while len(posted) < OPEN_RECEIVES:
+                posted.append(self._post_buffer(peer, tag))
+        if tensor.nbytes <= HEAD_BYTES:
+            return _Arrival(buffer, tensor, self._free)
+        head, rest = _split_head(tensor)
+        return _Works([_Arrival(buffer, head, self._free), self._gloo.recv([rest], peer, tag)])
+
+    def _post_buffer(self, peer: int, tag: int) -> _Buffer:
+        try:
+            tensor = self._free.pop()
+        except IndexError:  # numpy's zeros take no memory until they are written
+            tensor = torch.from_numpy(np.zeros(HEAD_BYTES + _GUARD_BYTES, np.uint8))
+        return _Buffer(tensor, self._gloo.recv([tensor], peer, tag + _TAG_OFFSET))
+
+    def close(self) -> list[tuple[Any, int]]:
+        """Fills the peers' open buffers, since gloo cannot cancel a receive. Returns what to wait for, by peer."""
+        filler = torch.zeros(1, dtype=torch.uint8)
+        works = [(buffer.work, peer) for (peer, _), posted in self._posted.items() for buffer in posted]
+        for peer, tag in self._sent_to:
+            works += [(self._gloo.send([filler], peer, tag + _TAG_OFFSET), peer) for _ in range(OPEN_RECEIVES)]
+        return works
+
+
+def _split_head(tensor: Tensor) -> tuple[Tensor, Tensor]:
+    flat = tensor.view(-1)
+    count = HEAD_BYTES // tensor.element_size()
+    return flat[:count], flat[count:]
+
+
+class _Arrival(NamedTuple):
+    """A message on its way into a buffer."""
+
+    buffer: _Buffer
+    target: Tensor
+    free: list[Tensor]
+
+    def wait(self, timeout: timedelta) -> None:
+        self.buffer.work.wait(timeout)
+        address = self.buffer.tensor.data_ptr()
+        nbytes = self.target.nbytes
+        if ctypes.string_at(address + nbytes, _GUARD_BYTES) != bytes(_GUARD_BYTES):
+            raise ValueError(f"a message has more than the expected {nbytes} bytes; all ranks must make the same calls")
+        ctypes.memmove(self.target.data_ptr(), address, nbytes)
+        ctypes.memset(address, 0, nbytes)
+        self.free.append(self.buffer.tensor)
+
+
+class _Works(NamedTuple):
+    parts: list[Any]
+
+    def wait(self, timeout: timedelta) -> None:
+        for part in self.parts:
+            part.wait(timeout)
