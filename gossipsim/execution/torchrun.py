@@ -75,6 +75,7 @@ class TorchrunExecutor:
     SECONDS_FOR_FIRST_REPORT = 5.0
     SECONDS_FOR_OTHER_REPORTS = 1.0
     SECONDS_FOR_EQUAL_REPORTS = 0.3
+    SECONDS_TO_STOP_ON_NETWORK = 25.0  # rounds are long there; torchrun kills its ranks after 30 s
 
     def __init__(self, job: TorchrunJob) -> None:
         self.transport, self.rank, self._failures = job.transport, job.transport.rank, job.failures
@@ -144,7 +145,7 @@ class TorchrunExecutor:
                 mark_interrupted(entry)
             os._exit(128 + received[0])
 
-        request = StopRequest(give_up)
+        request = StopRequest(give_up, self.SECONDS_TO_STOP_ON_NETWORK if self.transport.uses_network else None)
         signals = {signal.SIGTERM, signal.SIGINT, *list_stop_signals()}
         with handle_signals(signals, handle_signal), listen_for_stop(lambda: request.made):
             try:

@@ -87,15 +87,27 @@ class Conservation:
         Raises:
             MeanMoved: The mean was not preserved.
         """
-        if self._sample is None:
-            return
-        table, self._sample = self._world.all_gather(self._sample.cpu(), self._world.nodes), None
-        moved, expected = np.add.reduce(table.numpy()).tolist()
-        if math.isfinite(moved) and abs(moved) > MAX_ERROR_MULTIPLE * expected:
-            raise MeanMoved(
-                f"round {self._round}: gossip did not preserve the mean (error {abs(moved) / expected:.2g} times "
-                "rounding error); messages were corrupted, or the strategy changed X during the exchange"
-            )
+        if self._sample is not None:
+            round_, sample = self.take_sample()
+            require_preserved_mean(round_, self._world.all_gather(sample, self._world.nodes))
+
+    def take_sample(self) -> tuple[int, torch.Tensor]:
+        """The round of the unchecked exchange, and each hosted node's error and expected error; zeros without one."""
+        sample = self._sample
+        self._sample = None
+        if sample is None:
+            sample = torch.zeros(len(self._world.hosted), 2, dtype=torch.float64)
+        return self._round, sample.cpu()
+
+
+def require_preserved_mean(round_: int, sample: torch.Tensor) -> None:
+    """Raises MeanMoved if the sample of all nodes, (N, 2), has more than rounding errors."""
+    moved, expected = np.add.reduce(sample.numpy()).tolist()
+    if math.isfinite(moved) and abs(moved) > MAX_ERROR_MULTIPLE * expected:
+        raise MeanMoved(
+            f"round {round_}: gossip did not preserve the mean (error {abs(moved) / expected:.2g} times "
+            "rounding error); messages were corrupted, or the strategy changed X during the exchange"
+        )
 
 
 def _project_on_signs(X: torch.Tensor) -> torch.Tensor:

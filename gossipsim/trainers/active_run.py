@@ -14,6 +14,7 @@ from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import select_personal
 from gossipsim.strategies.round_lengths import steps_per_round, takes_local_steps
 from gossipsim.tasks.functions import FunctionTask
+from gossipsim.trainers.background_records import BackgroundRecords
 from gossipsim.trainers.checkpointing import Checkpointing
 from gossipsim.trainers.checkpoints import Checkpoint, broadcast_state, scatter_state
 from gossipsim.trainers.components import Components
@@ -118,7 +119,19 @@ class ActiveRun:
             round_ends=self._build_round_ends(),
             emit=emit,
             epoch_length=epoch_length,
+            background=self._build_background_records(),
         )
+
+    def _build_background_records(self) -> BackgroundRecords | None:
+        """None unless a network connects the nodes. Through shared memory, copies would cost more than waiting."""
+        world = self.nodes.world
+        if world.transport.group is None or world.nodes == 1:
+            return None
+        return BackgroundRecords(self.evaluator.reported, self.mix, world.transport.group.open_channel("records"))
+
+    def flush_records(self) -> None:
+        """Writes the records that are still on their way."""
+        self._writer.flush()
 
     def _build_round_ends(self) -> RoundEnds:
         trainer = self.trainer
@@ -140,6 +153,7 @@ class ActiveRun:
             if world.size >= MANY_RANKS:
                 release_freed_memory()
             if not self.loop.train(partial(checkpoints.after_round, self)):
+                self.flush_records()
                 return "interrupted"
         except Diverged:
             return "diverged"

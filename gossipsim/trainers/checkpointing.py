@@ -1,8 +1,8 @@
 """Saves and resumes a run between two rounds, and stops it after the same round on all processes.
 
 The saved state is stored by node, not by process, so any number of processes can resume it. All processes know from the
-step whether a checkpoint is due by number of steps. Only rank 0 knows whether one is due by time or a stop was
-requested. The others poll it every few rounds: rarely enough to cost nothing, often enough not to be noticed.
+step whether a checkpoint is due by number of steps. Polls tell them whether one is due by time, or a stop was
+requested.
 
 The state before the last round is kept after the run has ended, so that a longer run can continue from it.
 """
@@ -26,21 +26,13 @@ from gossipsim.trainers.checkpoints import (
     scatter_state,
 )
 from gossipsim.trainers.part_states import explain_missing_state
+from gossipsim.trainers.polls import Polls
 from gossipsim.trainers.recorder import Recorder
 from gossipsim.trainers.timing import RunTimer
 from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable
-from gossipsim.world import PeerLost, is_stop_requested
+from gossipsim.world import PeerLost
 from gossipsim.world.launcher import Emit
 from gossipsim.world.pieces import exhausting
-
-POLL_SECONDS = 0.2
-"""Approximate time between two polls of rank 0."""
-
-MAX_POLL_ROUNDS = 200
-"""Maximum number of rounds between two polls of rank 0."""
-
-LIGHT_POLL_ROUNDS, LIGHT_POLL_SECONDS = 25, 4.0
-"""With light monitoring, polls are at least this many rounds apart, unless these take longer than this time."""
 
 SMALL_STATE_BYTES = 4 << 20
 """The state before the last round is always saved if it has at most this many bytes."""
@@ -56,6 +48,9 @@ class Resumable(Protocol):
     mix: Mix
     recorder: Recorder
     timer: RunTimer
+
+    def flush_records(self) -> None:
+        """Writes the records that are still on their way. Collective."""
 
     def read_state(self) -> tuple[Tree, list[Tree]]:
         """The state that all processes share, with the recorder's files on rank 0, and each hosted node. Collective."""
@@ -88,10 +83,7 @@ class Checkpointing:
         self._emit = emit
         self._light = light
         self._frequency = None if every is None else CheckpointFrequency.of(every)
-
-        self._polled_round = 0
-        self._polled_at = time.monotonic()
-        self._next_poll_round = 0
+        self._polls: Polls
 
         # For the state before the last round
         self._awaits_last_round = keeps_last and not light
@@ -100,14 +92,18 @@ class Checkpointing:
         self._longest_round = 0
 
     def resume(self, run: Resumable) -> bool:
-        """Restores the newest checkpoint. Returns False if there is none."""
+        """Restores the newest checkpoint. Returns False if there is none. Call it before the first round."""
+        is_restored = self._restore(run)
+        self._polls = Polls(run.nodes.world.transport, run.mix.round, light=self._light)
+        return is_restored
+
+    def _restore(self, run: Resumable) -> bool:
         world = run.nodes.world
         checkpoint = self._load_newest(run.recorder, world.size) if world.rank == 0 else None
         if not world.agree(checkpoint is not None)[0]:
             return False
         shared = broadcast_state(world, None if checkpoint is None else checkpoint.shared)
         run.load_state_dict(shared, scatter_state(world, None if checkpoint is None else checkpoint.nodes))
-        self._polled_round = self._next_poll_round = run.mix.round
         self._step = run.nodes.step
         if self._frequency is not None:
             self._frequency.record_save(run.nodes.step, 0.0)
@@ -135,9 +131,9 @@ class Checkpointing:
         """Saves the run if a checkpoint is due. Returns whether the run stops here, the same on every rank."""
         step = run.nodes.step_clock.step
         stops = due_by_clock = 0
-        if run.mix.round >= self._next_poll_round:
-            stops, due_by_clock, rounds = run.nodes.world.agree(*self._poll(run.mix.round))
-            self._next_poll_round = run.mix.round + rounds
+        if run.mix.round >= self._polls.next_round:
+            is_due = self._frequency is not None and self._frequency.is_due_by_clock()
+            stops, due_by_clock, *_ = self._polls.ask(run.mix.round, is_due=is_due)
         if stops:
             self._emit({"stopping": True})
         frequency = self._frequency
@@ -145,23 +141,14 @@ class Checkpointing:
             due = frequency.is_due_by_step(step) or bool(due_by_clock or stops)
             keeps_last = self._awaits_last_round and self._should_keep_last_state(run.nodes)
             if (due or keeps_last) and step > frequency.saved:
+                run.flush_records()
                 with run.timer.pause():
                     self._save(run, frequency, due=due)
         return bool(stops)
 
-    def _poll(self, round_: int) -> tuple[int, int, int]:
-        """Whether to stop, whether a checkpoint is due by time, and the rounds until the next poll.
-
-        Rank 0's answer counts.
-        """
-        polled_at = time.monotonic()
-        rounds_per_second = (round_ - self._polled_round) / max(polled_at - self._polled_at, 1e-9)
-        self._polled_round, self._polled_at = round_, polled_at
-        due = self._frequency is not None and self._frequency.is_due_by_clock()
-        rounds = min(MAX_POLL_ROUNDS, rounds_per_second * POLL_SECONDS)
-        if self._light:
-            rounds = max(rounds, min(LIGHT_POLL_ROUNDS, rounds_per_second * LIGHT_POLL_SECONDS))
-        return is_stop_requested(), due, max(1, int(rounds))
+    def finish(self) -> None:
+        """Ends the last poll."""
+        self._polls.finish()
 
     def _should_keep_last_state(self, nodes: Nodes) -> bool:
         """Whether to save this state for longer runs, because the next round is probably the last one.
@@ -174,6 +161,9 @@ class Checkpointing:
         if clock.step + self._longest_round < clock.total:
             return False
         self._awaits_last_round = False
+        if nodes.world.transport.uses_network and nodes.X.is_cpu:
+            # A longer run can continue from the last regular checkpoint instead, at no cost for this one.
+            return False
         size = 3 * nodes.world.nodes * nodes.layout.d * nodes.X.element_size()  # rows, momentum, a row of the strategy
         if size <= SMALL_STATE_BYTES:
             return True

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
 import torch
 
+from gossipsim.network import Mask
+from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import Personal
 from gossipsim.trainers.reported_model import ReportedModel, compute_mean
 from gossipsim.world.columns import allocate_like
@@ -45,14 +48,13 @@ class ConsensusState:
     @cached_property
     def consensus(self) -> float:
         """The mean of ||x_i - mean||^2 over the reported nodes."""
-        return self._average_squares(self.distances)
+        return average_squares(self.distances, self._reported.mask)
 
     def measure_spread(self, personal: Personal) -> float:
         """:attr:`consensus` in the personal parameters."""
-        return self._average_squares(self._measure_part(personal, shared=False))
-
-    def _average_squares(self, distances: torch.Tensor) -> float:
-        return compute_mean(np.square(self._reported.select_reported(distances).numpy()))
+        spans = personal.find_columns(self._nodes.layout, shared=False)
+        distances = self._reported.gather_per_node(measure_distances(self._nodes.X, self.mean, spans))
+        return average_squares(distances, self._reported.mask)
 
     @cached_property
     def distances(self) -> torch.Tensor:
@@ -60,23 +62,7 @@ class ConsensusState:
         mean = self.mean
         if self._nodes.world.nodes == 1:
             return torch.zeros(1, dtype=torch.float64)
-        if personal := self._reported.plan.personal:
-            return self._measure_part(personal, shared=True)
-        X = self._nodes.X
-        if X.numel() <= MAX_DIFFERENCES:
-            return self._reported.gather_per_node(torch.linalg.vector_norm(X - mean, dim=1))
-        max_rows = max(1, MAX_DIFFERENCES // len(mean))
-        scratch = allocate_like(mean, max_rows, len(mean))  # malloc would not reuse a new one for each part
-        differences = (torch.sub(rows, mean, out=scratch[: len(rows)]) for rows in torch.split(X, max_rows))
-        norms = torch.cat([torch.linalg.vector_norm(rows, dim=1) for rows in differences])
-        return self._reported.gather_per_node(norms)
-
-    def _measure_part(self, personal: Personal, *, shared: bool) -> torch.Tensor:
-        """:attr:`distances` in the shared or in the personal parameters."""
-        mean = self.mean
-        spans = personal.find_columns(self._nodes.layout, shared=shared)
-        norms = [math.hypot(*(float((row[span] - mean[span]).norm()) for span in spans)) for row in self._nodes.X]
-        return self._reported.gather_per_node(torch.tensor(norms, dtype=torch.float64))
+        return self._reported.gather_per_node(measure_distances(self._nodes.X, mean, self._reported.shared_columns))
 
     @cached_property
     def batch_loss(self) -> tuple[float, bool]:
@@ -85,13 +71,48 @@ class ConsensusState:
         world = self._nodes.world
         if world.size > 1:
             losses = world.all_gather(losses, world.nodes)
-        total, count, non_finite = np.add.reduce(self._reported.select_honest(losses).numpy()).tolist()
-        return total / count if count else 0.0, non_finite > 0
+        return average_losses(self._reported.select_honest(losses))
 
     def find_first_non_finite(self) -> NonFiniteNode | None:
         """The node whose loss or row was the first to become non-finite; None if all are finite."""
-        earlier = torch.from_numpy(self._nodes.finiteness.since)
-        now = torch.where(self._nodes.X.isfinite().all(1).cpu(), 0, self._nodes.step)
-        since = self._reported.gather_per_node(torch.where(earlier > 0, earlier, now)).numpy()
-        first = int(np.where(since > 0, since, np.inf).argmin())
-        return NonFiniteNode(first, int(since[first])) if since[first] > 0 else None
+        return select_first_non_finite(self._reported.gather_per_node(read_non_finite_steps(self._nodes)))
+
+
+def measure_distances(X: torch.Tensor, mean: torch.Tensor, spans: Sequence[slice] | None) -> torch.Tensor:
+    """||x_i - mean|| of rows (n, d), in some spans of columns or in all: (n,)."""
+    if spans is not None:
+        norms = [math.hypot(*(float((row[span] - mean[span]).norm()) for span in spans)) for row in X]
+        return torch.tensor(norms, dtype=torch.float64)
+    if X.numel() <= MAX_DIFFERENCES:
+        distances: torch.Tensor = torch.linalg.vector_norm(X - mean, dim=1)
+        return distances
+    max_rows = max(1, MAX_DIFFERENCES // len(mean))
+    scratch = allocate_like(mean, max_rows, len(mean))  # malloc would not reuse a new one for each part
+    differences = (torch.sub(rows, mean, out=scratch[: len(rows)]) for rows in torch.split(X, max_rows))
+    return torch.cat([torch.linalg.vector_norm(rows, dim=1) for rows in differences])
+
+
+def average_squares(distances: torch.Tensor, mask: Mask | None) -> float:
+    """The mean square of the distances (N,), over the nodes in a mask or over all."""
+    values = distances.numpy()
+    return compute_mean(np.square(values if mask is None else values[mask]))
+
+
+def average_losses(losses: torch.Tensor) -> tuple[float, bool]:
+    """:attr:`ConsensusState.batch_loss`, from the rows of `Nodes.losses`."""
+    total, count, non_finite = np.add.reduce(losses.numpy()).tolist()
+    return total / count if count else 0.0, non_finite > 0
+
+
+def read_non_finite_steps(nodes: Nodes) -> torch.Tensor:
+    """The step since which each hosted node is known not to be finite, or 0: (n,)."""
+    earlier = torch.from_numpy(nodes.finiteness.since)
+    now = torch.where(nodes.X.isfinite().all(1).cpu(), 0, nodes.step)
+    return torch.where(earlier > 0, earlier, now)
+
+
+def select_first_non_finite(steps: torch.Tensor) -> NonFiniteNode | None:
+    """The earliest of the :func:`read_non_finite_steps` of all nodes."""
+    since = steps.numpy()
+    first = int(np.where(since > 0, since, np.inf).argmin())
+    return NonFiniteNode(first, int(since[first])) if since[first] > 0 else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from gossipsim.nodes import Nodes
-from gossipsim.trainers.consensus import ConsensusState
+from gossipsim.trainers.consensus import ConsensusState, NonFiniteNode
 from gossipsim.world.launcher import Emit
 
 MAX_LOSS_RATIO = 1e6
@@ -47,7 +47,12 @@ class DivergenceCheck:
     def report(self, state: ConsensusState) -> None:
         """Reports the first sign of divergence, once."""
         if self.origin is None:
-            self.origin, message = find_divergence_origin(state, self._nodes.step)
+            self.report_origin(*find_divergence_origin(state, self._nodes.step))
+
+    def report_origin(self, origin: dict[str, int | None], message: str) -> None:
+        """Like :meth:`report`, for a result of :func:`describe_origin`."""
+        if self.origin is None:
+            self.origin = origin
             if self._nodes.world.rank == 0:
                 self._emit({"note": message})
 
@@ -71,9 +76,13 @@ def has_diverged(train_loss: float, state: ConsensusState, start_loss: float) ->
 
 def find_divergence_origin(state: ConsensusState, step: int) -> tuple[dict[str, int | None], str]:
     """The first non-finite "node" (None if it was no single node) and its "step", and a message. Collective."""
-    first = state.find_first_non_finite()
+    return describe_origin(state.find_first_non_finite(), step, state.consensus)
+
+
+def describe_origin(first: NonFiniteNode | None, step: int, consensus: float) -> tuple[dict[str, int | None], str]:
+    """:func:`find_divergence_origin` from values that have been measured."""
     if first is not None:
         return {"node": first.node, "step": first.step}, f"node {first.node} is not finite from step {first.step} on"
-    distance = math.sqrt(state.consensus)
+    distance = math.sqrt(consensus)
     distance_note = f"; nodes are {distance:.1g} from their mean" if distance > 1 else ""
     return {"node": None, "step": step}, f"losses have exploded by step {step}{distance_note}"

@@ -5,24 +5,26 @@
     nodes.jsonl     snapshots of all nodes
 
 A record can end the run, by divergence or early stopping. Its step then gets all records, like any last step.
+On a network, the records between evaluations arrive some steps later, and so does the end of a diverged run.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.results.metrics import WITHIN_ROUND
+from gossipsim.trainers.background_records import BackgroundRecords, Measured
 from gossipsim.trainers.consensus import ConsensusState
-from gossipsim.trainers.divergence import Diverged, DivergenceCheck
+from gossipsim.trainers.divergence import Diverged, DivergenceCheck, describe_origin
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.held_out import LocalMetrics
-from gossipsim.trainers.record_schedule import Due, RecordSchedule, make_snapshot
+from gossipsim.trainers.record_schedule import SCALAR_FIELDS, Due, RecordSchedule, make_snapshot
 from gossipsim.trainers.recorder import Recorder
 from gossipsim.trainers.round_ends import RoundEnds
 from gossipsim.trainers.run_callbacks import RunCallbacks
@@ -45,6 +47,8 @@ class RecordWriter:
     round_ends: RoundEnds
     emit: Emit
     epoch_length: int
+    background: BackgroundRecords | None = None
+    _last_loss: float | None = field(default=None, init=False)
     _scheduled_step: int = field(default=0, init=False)  # of the last evaluation that was not a repetition
     _kept_batch_loss: tuple[float, bool] | None = field(default=None, init=False)
 
@@ -57,6 +61,14 @@ class RecordWriter:
 
     def write(self, due: Due) -> None:
         """Writes the records of the current step."""
+        with self.timer.count_records(), self.timer.traffic.count_record_bytes():
+            if self.background is not None and self._can_postpone(due):
+                self._postpone(self.background, due)
+            else:
+                self._flush()
+                self._write_now(due)
+
+    def _write_now(self, due: Due) -> None:
         self.evaluator.use_subsets(not due.is_last)
         state = ConsensusState(self.evaluator.reported)
         if self._kept_batch_loss is not None:
@@ -65,10 +77,10 @@ class RecordWriter:
             self.mix.conservation.check()
 
         if due.needs_rows:
-            with self.timer.traffic.count_record_bytes(), self._read_rows():
+            with self._read_rows():
                 self._write_with_rows(due, state)
         elif not self._write_step(due.fields, state):
-            with self.timer.traffic.count_record_bytes(), self._read_rows():
+            with self._read_rows():
                 self._handle_non_finite(state)
 
     def _write_with_rows(self, due: Due, state: ConsensusState) -> None:
@@ -83,6 +95,7 @@ class RecordWriter:
         """Settles the records of a step that was written before its round ended; see :class:`RoundEnds`."""
         self.round_ends.end_round()
         if self.round_ends.owes_evaluation:
+            self.flush()
             self.evaluator.use_subsets(True)
             with self._read_rows():
                 self._write_evaluation(ConsensusState(self.evaluator.reported), is_last=False)
@@ -96,15 +109,65 @@ class RecordWriter:
         self.mix.catch_up()  # idle nodes may still hold an old model
         return self.nodes.at_averages()
 
+    # records that arrive later
+
+    def _can_postpone(self, due: Due) -> bool:
+        """False for records that run a model, and for rows on GPUs, since NCCL needs one order of calls."""
+        if due.evaluation or due.is_last or (due.needs_rows and not self.nodes.X.is_cpu):
+            return False
+        of_model = due.fields - SCALAR_FIELDS - {"consensus"}
+        if not self.evaluator.objective.knows_optimum:
+            of_model -= {"suboptimality", "distance"}
+        return not of_model
+
+    def _postpone(self, background: BackgroundRecords, due: Due) -> None:
+        known = self._measure_fields(due.fields & {"learning_rate"}, ConsensusState(self.evaluator.reported))
+        with self._read_rows() if due.needs_rows else nullcontext():
+            arrived = background.add(due, known)
+        self._write_arrived(background, arrived)
+        if due.fields:
+            self._show_progress()
+
+    def flush(self) -> None:
+        """Writes the records that are still on their way."""
+        with self.timer.count_records(), self.timer.traffic.count_record_bytes():
+            self._flush()
+
+    def _flush(self) -> None:
+        if self.background is not None:
+            self._write_arrived(self.background, self.background.flush())
+
+    def _write_arrived(self, background: BackgroundRecords, records: list[Measured]) -> None:
+        for record in records:
+            measured = {"batch_loss": record.batch_loss[0], "consensus": record.consensus, **record.known}
+            values = {name: value for name, value in measured.items() if name in record.due.fields}
+            if record.due.fields and not self._append_step(record.step, values, record.batch_loss):
+                self.divergence.report_origin(*describe_origin(record.first_non_finite, record.step, record.consensus))
+                if self.divergence.stops_run:
+                    background.flush()  # later records are dropped, as in a run that stops at once
+                    with self._read_rows():
+                        self._handle_non_finite(ConsensusState(self.evaluator.reported))
+            if record.due.snapshot and self.nodes.world.rank == 0:
+                self.recorder.write("nodes", make_snapshot(record.step, record.round, record.distances.tolist(), {}))
+
     # steps.jsonl
 
     def _write_step(self, fields: Collection[str], state: ConsensusState) -> bool:
         """Appends these fields to steps.jsonl. Returns False if a node or a value is not finite."""
+        batch_loss = state.batch_loss
+        is_finite = self._append_step(self.nodes.step, self._measure_fields(fields, state), batch_loss)
+        self._show_progress()
+        return is_finite
+
+    def _show_progress(self) -> None:
         clock = self.nodes.step_clock
-        loss, has_non_finite_node = state.batch_loss
-        values = self._measure_fields(fields, state)
-        self.recorder.write("steps", {"step": clock.step} | values)
-        self.emit({"step": clock.step, "total": clock.total, "loss": loss if clock.step else None})
+        self.emit({"step": clock.step, "total": clock.total, "loss": self._last_loss})
+
+    def _append_step(self, step: int, values: dict[str, float | None], batch_loss: tuple[float, bool]) -> bool:
+        loss, has_non_finite_node = batch_loss
+        self.recorder.write("steps", {"step": step} | values)
+        if step:
+            self._last_loss = loss
         numbers = [value for value in (loss, *values.values()) if value is not None]
         return not has_non_finite_node and all(map(math.isfinite, numbers))
 

@@ -109,6 +109,13 @@ class ReportedModel:
         """Whether the reported model is always the mean of all honest nodes, and so follows from their stored rows."""
         return self.plan.server_model is None and self.plan.presence is None
 
+    @property
+    def shared_columns(self) -> list[slice] | None:
+        """The columns that count in `consensus`; None without personal parameters."""
+        if not self.plan.personal:
+            return None
+        return list(self.plan.personal.find_columns(self.nodes.layout, shared=True))
+
     def mean(self, X: torch.Tensor) -> torch.Tensor:
         """The mean of the reported nodes' rows: (n, d) -> (d,)."""
         return average_masked(self.world, X, self.mask)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
@@ -235,18 +236,17 @@ class SupervisedTrainer:
         folder = CheckpointFolder(directory, components.run.key)
         light = self.is_light and world.size > 1
         checkpoints = Checkpointing(folder, self.checkpoint_every, emit, light=light, keeps_last=self.keep_nodes)
-        try:
+        with closing(recorder), world.receive_ahead():
             run = ActiveRun(self, components, world, recorder, emit)
             with run.nodes.reader.use_workers():
                 status = run.train(checkpoints)
+            checkpoints.finish()
             if status != "interrupted":
                 ResultWriter(run, status).write(directory)
             is_large = run.nodes.X.nbytes >= LARGE_ROWS_BYTES
             del run
             if is_large:
                 release_freed_memory()
-        finally:
-            recorder.close()
         return status
 
     def epoch_length(self, samples: int, nodes: int) -> int:

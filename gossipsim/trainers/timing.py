@@ -27,6 +27,8 @@ class RunTimer:
         self._recorded_engine = nodes.engine_choice
         self._train_seconds = 0.0
         self._eval_seconds = 0.0
+        self._record_seconds = 0.0  # the part of `_eval_seconds` between evaluations
+        self._is_in_record = False
         self._lap_start = 0.0
 
     def _take_lap(self) -> float:
@@ -42,7 +44,20 @@ class RunTimer:
         yield
         self._take_lap()
 
+    @contextmanager
+    def count_records(self) -> Iterator[None]:
+        """A context whose time counts as evaluation."""
+        self._train_seconds += self._take_lap()
+        self._is_in_record = True
+        yield
+        self._is_in_record = False
+        seconds = self._take_lap()
+        self._eval_seconds += seconds
+        self._record_seconds += seconds
+
     def begin_evaluation(self) -> None:
+        if self._is_in_record:
+            return
         seconds = self._take_lap()
         if self._nodes.step:  # the start-up is not training
             self._train_seconds += seconds
@@ -69,7 +84,8 @@ class RunTimer:
         is_representative = self._mix.round >= MIN_ROUNDS or clock.step >= clock.total
         if is_representative and (advice := self.traffic.advise(totals)):
             self._emit({"note": advice})
-        if advice := self._cost.advise(timing, int(clock.total)):
+        of_evaluations = timing | {"eval_seconds": self._eval_seconds - self._record_seconds}
+        if advice := self._cost.advise(of_evaluations, int(clock.total)):
             self._emit({"note": advice})
 
     def state_dict(self) -> dict[str, Tree]:

@@ -4,9 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from gossipsim.trainers import checkpointing
+from gossipsim.trainers import checkpointing, polls
 from gossipsim.trainers.checkpointing import Checkpointing
 from gossipsim.utils.trees import Unsaveable
+from gossipsim.world import SingleProcessTransport
 from tests.trainers.runs import build_run
 
 
@@ -25,7 +26,9 @@ def play(every, error=None, **options):
 
     run = build_run({"steps": 15})
     run.read_state = read_state
-    checkpoints = Checkpointing(SimpleNamespace(write=write), every, messages.append, **options)
+    checkpoints = Checkpointing(SimpleNamespace(write=write, names=list), every, messages.append, **options)
+    run.recorder.clear = lambda: None
+    checkpoints.resume(run)
     for step in (3, 6, 9, 12):
         run.nodes.step_clock.step = step
         run.mix.round += 1
@@ -65,12 +68,11 @@ def test_errors_matter_only_for_due_checkpoints():
 
 @pytest.mark.parametrize(
     ("per_second", "light", "rounds"),
-    [(1, False, 1), (50, False, 10), (5000, False, 200), (3, True, 12), (50, True, 25)],
+    [(1, False, 1), (50, False, 10), (5000, False, 200), (4, True, 8), (50, True, 25)],
 )
 def test_polls_follow_the_speed_of_the_rounds(monkeypatch, per_second, light, rounds):
-    monkeypatch.setattr(checkpointing, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(polls, "time", SimpleNamespace(monotonic=lambda: now))
     now = 10
-    checkpoints = Checkpointing(None, "1h", print, light=light)
-    checkpoints._poll(7)
+    of_run = polls.Polls(SingleProcessTransport(), 7, light=light)
     now = 12
-    assert checkpoints._poll(7 + 2 * per_second) == (False, False, rounds)
+    assert of_run.ask(7 + 2 * per_second, is_due=False) == polls.Answer(rounds=rounds)

@@ -1,0 +1,186 @@
+"""Over gloo, a rank waits only for the messages of its algorithm, and the records stay those of one process."""
+
+import json
+import os
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+
+import gossipsim as gs
+from gossipsim.trainers import polls
+from gossipsim.world import PeerLost, World, group_transport, pieces
+from gossipsim.world.collectives import BackgroundExchange
+from gossipsim.world.group_transport import GroupTransport
+from gossipsim.world.receive_ahead import HEAD_BYTES
+from gossipsim.world.team import connect_gloo
+from tests.helpers import DIGITS, config, spec
+
+
+@pytest.fixture(autouse=True)
+def _use_gloo(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+
+
+def on_gloo(size, function, seconds=20):
+    """The results of `function(transport)` on ranks that are threads."""
+    store = dist.HashStore()
+
+    def connect(rank):
+        gloo = connect_gloo(store, rank, size, timedelta(seconds=20))
+        return GroupTransport(gloo, rank, size, torch.device("cpu"), timedelta(seconds=seconds))
+
+    with ThreadPoolExecutor(size) as pool:
+        transports = list(pool.map(connect, range(size)))
+        return list(pool.map(function, transports))
+
+
+def train(processes, trainer=(), overrides=None, **sections):
+    params = {"steps": 96, "batch_size": 4, "eval_every": None, "engine": "loop"} | dict(trainer)
+    sections = {"nodes": 3, "strategy": spec("LocalThenGossip", local_steps=4)} | sections
+    document = config(DIGITS, "LogisticRegression", trainer=params, **sections)
+    (run,) = gs.run(document, processes=processes, overrides=overrides, new=True, on_error="raise").runs
+    return run
+
+
+def test_training_waits_for_its_exchanges_only(monkeypatch):
+    counts = Counter()
+
+    def count_calls(cls, name, label):
+        method = getattr(cls, name)
+
+        def counted(self, *args, **options):
+            if threading.current_thread() is threading.main_thread():
+                counts[label] += 1
+            return method(self, *args, **options)
+
+        monkeypatch.setattr(cls, name, counted)
+
+    def run_round(self, nodes, mix):
+        if mix.round == 2:
+            counts.clear()
+        Path(f"counts_{os.getpid()}").write_text(json.dumps(counts))
+        real_round(self, nodes, mix)
+
+    real_round = gs.strategies.LocalThenGossip.round
+    monkeypatch.setattr(gs.strategies.LocalThenGossip, "round", run_round)
+    count_calls(group_transport._PendingTransfer, "wait", "waits")
+    count_calls(polls.Polls, "ask", "earlier polls")
+    count_calls(BackgroundExchange, "wait", "earlier batches")
+    train(2)
+    first, second = (Counter(json.loads(path.read_text())) for path in Path().glob("counts_*"))
+    assert first == second
+    assert first["waits"] - first["earlier polls"] == 21  # the rounds 2 to 22
+    assert first["earlier batches"] == 1
+
+
+SETTINGS = {
+    "plain": {},
+    "light": {"trainer": {"monitor": "light", "log": {"learning_rate": 3}}},
+    "evaluations": {"trainer": {"eval_every": 18, "checkpoint_every": 28, "log": {"test_loss": 25}}},
+    "personal": {"trainer": {"personal": "*bias"}},
+    "churn": {"overrides": {"network.links": spec("Links", churn={"leave": 0.2, "back": 0.5})}},
+    "server": {"strategy": spec("FedAvg", local_steps=4, participation=0.7)},
+    "not finite": {"faults": [{"fault": "nan", "node": 1, "step": 13}], "trainer": {"on_divergence": "record"}},
+}
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("processes", [2, 3])
+@pytest.mark.parametrize("name", SETTINGS)
+def test_records_equal_those_of_one_process(name, processes):
+    alone, spread = (train(count, **SETTINGS[name]) for count in (1, processes))
+    for file in ("steps.jsonl", "nodes.jsonl", "history.jsonl"):
+        assert (spread.directory / file).read_text() == (alone.directory / file).read_text()
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("steps", [400, 24])
+def test_late_divergence_reports_the_same_step(steps):
+    fault = {"fault": "nan", "node": 1, "step": 13}
+    alone, spread = (train(count, {"steps": steps}, faults=[fault]) for count in (1, 2))
+    assert (spread.status, spread.summary["diverged"]) == ("diverged", alone.summary["diverged"])
+    assert spread.steps[: len(alone.steps)] == alone.steps
+    assert spread.summary["steps"] < 100
+
+
+def test_any_rank_can_stop_all_without_making_them_wait(monkeypatch):
+    own = threading.local()
+    monkeypatch.setattr(polls, "is_stop_requested", lambda: own.rank == 2)
+    has_asked = threading.Event()
+
+    def ask_twice(transport):
+        own.rank = transport.rank
+        of_run = polls.Polls(transport, 0, light=False)
+        assert transport.rank == 0 or has_asked.wait(10)
+        first = of_run.ask(1, is_due=transport.rank == 0)
+        has_asked.set()
+        second = of_run.ask(2, is_due=transport.rank == 0)
+        return first.stops, second.stops, second.is_due, of_run.finish().is_due
+
+    assert on_gloo(3, ask_twice) == [(False, True, True, False)] * 3
+
+
+def test_message_leaves_before_its_receiver_asks():
+    sizes = [3, 5, HEAD_BYTES // 4, HEAD_BYTES // 4 + 1, 0, 2]
+    has_left = threading.Event()
+
+    def exchange(transport):
+        with World(2, transport).receive_ahead():
+            for size in sizes:
+                expected = torch.arange(size, dtype=torch.float32) + 1
+                if transport.rank == 0:
+                    transport.begin([(1, expected)], []).wait()
+                    if size == 5:
+                        has_left.set()
+                    continue
+                assert size != 5 or has_left.wait(10)
+                received = torch.zeros(size)
+                transport.begin([], [(0, received)]).wait()
+                assert torch.equal(received, expected)
+        with World(2, transport).receive_ahead():  # an open receive of the last run would take this message
+            return transport.gather(torch.tensor(transport.rank + 7)).tolist()
+
+    assert on_gloo(2, exchange) == [[7, 8]] * 2
+
+
+@pytest.mark.slow
+def test_slow_collection_outlasts_the_timeout(monkeypatch):
+    monkeypatch.setenv("GOSSIPSIM_TIMEOUT", "4")
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 2)
+
+    def collect(transport):
+        received = []
+        for piece in pieces.collect_bytes(transport, [np.full(40, transport.rank, np.uint8)], [40] * 3):
+            time.sleep(0.15)
+            received += piece.tolist()
+        transport.close()
+        return received
+
+    assert on_gloo(3, collect, seconds=2)[0] == [0] * 40 + [1] * 40 + [2] * 40
+
+
+def test_pieces_return_to_their_ranks(monkeypatch):
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 2)
+    sizes = [3, 0, 15, 4]
+
+    def collect_and_distribute(transport):
+        own = np.arange(sizes[transport.rank], dtype=np.uint8) + transport.rank
+        collected = list(pieces.collect_bytes(transport, [own], sizes))
+        return pieces.distribute_bytes(transport, collected, sizes).tolist() == own.tolist()
+
+    assert on_gloo(4, collect_and_distribute) == [True] * 4
+
+
+def test_timeout_names_its_variable():
+    with pytest.raises(PeerLost, match="GOSSIPSIM_TIMEOUT"):
+        on_gloo(2, lambda transport: transport.rank or transport.gather(torch.zeros(1)), seconds=0.05)
