@@ -59,6 +59,7 @@ _NODES = Default(8)
 _TRAINER_ARGUMENTS = (
     *("epochs", "steps", "batch_size", "augment", "label_smoothing", "eval_samples", "ema", "initial", "merge"),
     *("privacy", "eval_every", "eval_batch_size", "patience", "keep_best", "watch", "keep_nodes", "personal"),
+    "monitor",
 )
 """The arguments that are params of the trainer, in the order in which their sweeps are crossed."""
 
@@ -105,6 +106,7 @@ def train(
     watch: Sweepable[str | None] = None,
     keep_best: Sweepable[bool | None] = None,
     keep_nodes: Sweepable[bool] | None = None,
+    monitor: Sweepable[Literal["full", "light"]] | None = None,
     **options: Unpack[SharedOptions],
 ) -> Results:
     """Trains a model on several nodes and returns the results.
@@ -172,6 +174,8 @@ def train(
             `personal`, or if nodes never communicate, "local_val_loss_mean" replaces "val_loss".
         keep_best: Whether to store the model of the best evaluation. None: only if `patience` is set.
         keep_nodes: Whether to store the model of every node. Default: True. False stores only their mean.
+        monitor: "full", the default, averages all models for every record. "light" does so only at evaluations,
+            which saves traffic between machines. Training is the same.
 
     Returns:
         All runs with their metrics and models, including failed and diverged ones; see their status.

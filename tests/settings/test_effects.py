@@ -145,6 +145,7 @@ CHANGES = {
         "patience": [{"patience": 1}],
         "watch": [{"watch": "val_accuracy"}],
         "keep_best": [{"keep_best": True}],
+        "monitor": [{"monitor": "light"}],
         "keep_nodes": [{"keep_nodes": False}],
     },
     gs.minimize: SHARED
