@@ -177,21 +177,18 @@ class Links:
                 yield "absences", f"all nodes are absent in round {start}; keep at least one"
 
     def cautions(self, certificate: dict[str, Any], needs: frozenset[str], over: str) -> Iterator[str]:
-        """Warnings about the effect of drops and absences on a strategy.
+        """Warnings about the effect of drops and absences on a strategy, and about a misleading clock.
 
         Args:
             certificate: Properties of the network.
             needs: Properties of W that the strategy needs.
             over: How the strategy communicates: "graph", "complete", ...
         """
+        if over != "none" and certificate.get("nodes") != 1:
+            yield from self._warn_about_clock(over, certificate.get("max_degree", 0))
         if over != "graph":
             if self.drops:
                 yield "drop has no effect: this strategy does not use the edges of the graph"
-            if self._bandwidth is not None and not self._shared and over != "none":
-                yield (
-                    "messages of a node do not slow each other down with `bandwidth`, so simulated time does not grow "
-                    "with the number of nodes; use `uplink` instead to compare strategies"
-                )
             if over == "complete" and self._has_absences:
                 yield (
                     "a node that rejoins keeps its old parameters; strategies that average only gradients never "
@@ -210,6 +207,17 @@ class Links:
                     "missing messages change the row sums of W, so parameters change even if all nodes agree; use a "
                     'push-sum method, or set renormalise to "receiver"'
                 )
+
+    def _warn_about_clock(self, over: str, max_degree: int) -> Iterator[str]:
+        if self._bandwidth is not None and not self._shared:
+            cause = "messages of a node do not slow each other down with `bandwidth`"
+            if over != "graph":
+                effect = "simulated time does not grow with the number of nodes"
+                yield f"{cause}, so {effect}; use `uplink` instead to compare strategies"
+            elif max_degree > 2:
+                yield f"{cause}, so even a complete graph is as fast as a ring; use `uplink` instead to compare graphs"
+        if self.times_messages and self._compute is None:
+            yield "local steps are free in simulated time; set `compute` to the seconds per gradient, or to 0"
 
     def clock(self, nodes: int, seed: int) -> Clock | None:
         """The clock of a run; None if time is not simulated."""

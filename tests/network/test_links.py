@@ -252,11 +252,19 @@ MEAN_MOVES = "missing messages change the column sums of W"
 ROWS_CHANGE = "missing messages change the row sums of W"
 
 
-def test_unshared_bandwidth_warns_off_the_graph():
-    (text,) = cautions(Links(bandwidth=1e6), over="server")
+def test_unshared_bandwidth_warns_unless_the_graph_is_as_sparse_as_a_ring():
+    links = Links(bandwidth=1e6, compute=0)
+    (text,) = cautions(links, over="server")
     assert text == "messages of a node do not slow each other down with `bandwidth`"
-    assert cautions(Links(bandwidth=1e6), over="complete") == [text]
-    assert cautions(Links(bandwidth=1e6)) == cautions(Links(bandwidth=1e6, uplink=1e6), over="server") == []
+    assert cautions(links, over="complete") == [text]
+    assert cautions(links) == cautions(Links(bandwidth=1e6, uplink=1e6, compute=0), over="server") == []
+    (text,) = links.cautions({"max_degree": 7}, frozenset(), "graph")
+    assert "complete graph is as fast as a ring" in text
+
+
+def test_free_steps_get_a_warning():
+    (text,) = cautions(Links(latency=0.1))
+    assert "steps are free" in text
 
 
 def test_cautions_name_the_sums_that_drops_change():
@@ -272,7 +280,7 @@ def test_cautions_name_the_sums_that_drops_change():
     assert cautions(Links(**one_sided), **push) == [MEAN_MOVES]
     assert cautions(Links(**one_sided, renormalise="sender"), **push) == []
     assert cautions(Links(**one_sided, renormalise="sender"), **(push | {"row": True})) == []
-    assert cautions(Links(latency=1.0), over="complete") == []
+    assert cautions(Links(latency=1.0, compute=0), over="complete") == []
     assert len(cautions(Links(drop=0.1, absences=[{"nodes": [0]}]), over="complete")) == 2
     assert len(cautions(Links(drop=0.1, absences=[{"nodes": [0]}]), over="server")) == 1
 
