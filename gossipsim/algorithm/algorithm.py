@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Literal
 
+import numpy as np
+
 from gossipsim.algorithm.optimizers import OptimizerFacts
 from gossipsim.algorithm.rounds import RoundRunner, connect
 from gossipsim.compression import Compressor
@@ -18,11 +20,15 @@ from gossipsim.nodes.personal import Personal
 from gossipsim.spec.build import Spec
 from gossipsim.spec.formulas import has_formulas
 from gossipsim.strategies import SCAFFOLD, Claims, DiLoCo, FedAvg, Scaffnew, Strategy, StreamingDiLoCo, rounds_within
+from gossipsim.strategies.round_lengths import predict_round_steps, steps_per_round
 
 MAX_DRAWN_EDGES = 5000
 """Graphs with more edges than this are not stored in a run's summary."""
 
 _SEND_BUFFERS = (FedAvg, SCAFFOLD, DiLoCo, StreamingDiLoCo, Scaffnew)
+
+SIMULATED_ROUNDS = 24
+"""Rounds whose mean time is predicted: a multiple of the usual periods of graphs and numbers of fragments."""
 
 
 @dataclass(frozen=True)
@@ -160,9 +166,38 @@ class Algorithm:
         cycles, rest = divmod(rounds, len(messages))
         both_ways = [sum(sizes) for sizes in messages]
         total: int = cycles * sum(both_ways) + sum(both_ways[:rest])
-        if begun and claims.over == "server" and claims.fragments is None:
+        if begun and claims.over == "server" and claims.fragments is None and claims.collective is None:
             total += messages[0][1]
         return round(total * claims.messages_per_exchange(self.nodes, edges) / 2)
+
+    def simulate_round(self, optimizer: OptimizerFacts) -> float | None:
+        """The mean simulated seconds of the first rounds, from the claims, without training.
+
+        Each step costs one batch, and no message overlaps with it or is lost. None without a clock, and if the
+        claims do not tell the steps or the messages of a round.
+        """
+        clock = None if self.links is None else self.links.clock(self.nodes, self.seed)
+        claims = self.find_traffic_claims(optimizer)
+        rounds = min(SIMULATED_ROUNDS, self.rounds or SIMULATED_ROUNDS)
+        steps = [predict_round_steps(self.strategy, t) or steps_per_round(self.strategy) for t in range(rounds)]
+        has_own_messages = claims.messages is not None and claims.over != "server"
+        if clock is None or None in steps or has_own_messages or not claims.full_participation:
+            return None
+        everyone = np.ones(self.nodes, dtype=bool)
+        sizes = self.count_message_bytes(optimizer, optimizer.shared_buffer_bytes)
+        for round_, local_steps in enumerate(filter(None, steps)):
+            message, answer = sizes[round_ % len(sizes)]
+            for _ in range(local_steps):
+                clock.work(everyone)
+            if claims.over == "graph":
+                for _ in range(claims.sends):
+                    clock.exchange(self.network.matrix(round_), message // claims.sends)
+            elif message != answer or (claims.over == "server" and claims.collective is None):
+                clock.to_server(everyone, message)
+                clock.from_server(everyone, answer)
+            elif claims.over != "none":
+                clock.meet(everyone, message, claims.collective)
+        return clock.now / rounds
 
     def describe_network(self) -> dict[str, Any]:
         """Properties of W, and the edges of the graph in the first round unless there are too many."""

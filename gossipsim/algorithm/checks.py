@@ -167,7 +167,8 @@ def _warn_ignored_settings(algorithm: Algorithm, *, has_given_weights: bool) -> 
     if not is_compressed and claims.compresses_uplink and getattr(algorithm.strategy, "error_feedback", False):
         yield Issue.at("strategy.params.error_feedback", "has no effect without network.compression")
     if is_compressed and claims.with_compression() is not claims:
-        reason = "compressed messages cannot be added, so each goes to all nodes"
+        receiver = "a server" if claims.over == "server" else "all nodes"
+        reason = f"compressed messages cannot be added, so each goes to {receiver}"
         yield Issue.at("strategy.params.collective", f"has no effect: {reason}")
     if algorithm.uses_graph and algorithm.is_isolated and algorithm.network.certificate()["connected"]:
         yield Issue.at("network.weights", "W connects no nodes, so they never communicate, as with LocalOnly")

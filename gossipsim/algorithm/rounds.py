@@ -21,7 +21,7 @@ from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import Personal
 from gossipsim.nodes.rows_mark import RowsMark
 from gossipsim.strategies.server_buffers import ServerBuffers
-from gossipsim.strategies.strategy import Strategy
+from gossipsim.strategies.strategy import Strategy, claims_of
 
 UNCOUNTED_MEAN = "uncounted mean"
 """Among the used operations: `nodes.mean` within a round, which averages without any traffic."""
@@ -67,6 +67,8 @@ class RoundRunner:
         nodes.step_clock.strategy_name = self.name
         self.used_earlier: list[str] | None = []  # the operations before the run was resumed; None if they are unknown
         mix.server_buffers = ServerBuffers(nodes)
+        if mix.compress is None:  # compressed messages cannot be added on their way
+            mix.server_collective = claims_of(self.strategy).server_collective
         # A user's own loop runs within the rounds, and the global generators stay its own.
         self._seeds_draws = self.draws.is_enabled and nodes.engine.get_users_model() is None
         with self._seed_draws(-1):

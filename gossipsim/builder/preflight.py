@@ -20,6 +20,7 @@ from gossipsim.builder.data import HOSTINGS, get_hosting, get_loader_order, load
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.fingerprints import digest_sets
 from gossipsim.builder.inspection import find_label_unit, has_user_code, link_run_objects
+from gossipsim.builder.link_notes import list_link_notes
 from gossipsim.builder.model_source import find_model_source
 from gossipsim.builder.probe import RunObjects, build_trainer, depends_on_length, probe, probe_seed
 from gossipsim.builder.trials import run_seed_trials, run_trials
@@ -124,6 +125,7 @@ class _RunChecker:
         self._probed = None  # it holds the data of the last cell
         objects, facts = probe(run)
         warnings = _check_run(self._plan, objects, facts)
+        self._plan.notes.update(list_link_notes(objects, facts))
         has_own_graph = uses_seed(run.network["topology"])
         if objects.algorithm.uses_graph:
             self._plan.graph_users.add(objects.run.communication)

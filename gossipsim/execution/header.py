@@ -37,6 +37,8 @@ def print_header(
     if (shared_graphs := describe_shared_graphs(experiment.plan)) is not None:
         print_plain(console, shared_graphs)
     print_shared_labels(console, experiment.entries)
+    for note in sorted(experiment.plan.notes):
+        print_plain(console, note)
     if pending and experiment.plan.study is not None:
         print_plain(console, f"stage: {_describe_stage(experiment.plan.study)}")
     if not (existing or new) and (suggestion := experiment.suggest_experiment()) is not None:

@@ -136,6 +136,7 @@ def _survey_cell(
         **({"phases": certificate["phases"]} if "phases" in certificate else {}),
         "parameters": costs["parameters"],
         "bytes_per_round": costs["bytes_per_round"],
+        "sim_seconds_per_round": algorithm.simulate_round(facts.optimizer),
         "claims": _describe_claims(algorithm, facts),
         "stability_limit": _describe_stability_limit(algorithm),
         "cost": vars(estimator.cost(objects, facts, processes)),
@@ -166,6 +167,8 @@ def print_cells(console: Console, experiment: Experiment, survey: dict[str, Any]
     labels = [name for name in LABELS if name == "optimizer" or len({row[name] for row in rows}) > 1]
     print_table(console, _list_cost_columns(rows))
     _print_claims(console, rows)
+    for note in sorted(experiment.plan.notes):
+        print_plain(console, note)
     _print_engines(console, rows, labels)
     _print_roles_and_phases(console, rows)
     if any(count > 1 for count in survey["candidates"].values()):
@@ -192,6 +195,8 @@ def _list_cost_columns(rows: list[dict[str, Any]]) -> list[Column]:
     columns.append(Column("done", [f"{done}/{done + more}" for done, more in zip(complete, missing, strict=True)]))
     for title, (name, to_text) in _COLUMNS.items():
         known = [[row[name] for row in members if row[name] is not None] for members in groups.values()]
+        if name == "sim_seconds_per_round" and not any(known):  # most experiments have no clock
+            continue
         columns.append(Column(title, [to_text(max(values)) if values else "-" for values in known]))
     return columns
 
@@ -236,6 +241,7 @@ _COLUMNS: dict[str, tuple[str, Callable[[Any], str]]] = {
     "SLEM": ("slem", _format_number),
     "parameters": ("parameters", "{:,}".format),
     "sent per round": ("bytes_per_round", decimal),
+    "simulated s per round": ("sim_seconds_per_round", _format_number),
     "rounds": ("rounds", "{:,}".format),
     "sent per run": ("bytes_sent", decimal),
     "memory per process": ("memory", decimal),

@@ -354,11 +354,15 @@ class Mix(MixState):
         self, X: torch.Tensor | Compressed, mask: Mask, weights: Weights | None, collective: Collective | None
     ) -> torch.Tensor:
         """The mean (d,) of the nodes in a mask (N,). `collective` changes only the simulated cost, never the bits."""
-        nbytes = _count_bytes(X)
+        self._charge_all_reduce(mask, _count_bytes(X), collective)
+        return self._prepare_average(X, mask, weights).among_all(self.world.collectives)
+
+    def _charge_all_reduce(
+        self, mask: Mask, nbytes: int, collective: Collective | None, departures: Seconds | None = None
+    ) -> None:
         self.traffic.count(rows_sent(collective, int(mask.sum())), nbytes)
         if self.clock is not None:
-            self.clock.meet(mask, nbytes, collective)
-        return self._prepare_average(X, mask, weights).among_all(self.world.collectives)
+            self.clock.meet(mask, nbytes, collective, departures)
 
     def _prepare_average(self, X: torch.Tensor | Compressed, mask: Mask, weights: Weights | None) -> Average:
         self.averaged = True
@@ -390,10 +394,13 @@ class Mix(MixState):
             extra_bytes += self.server_buffers.average(self, taking_part, weights)
         self.used.add("server with buffers" if extra_bytes else "server")
         self._working = None
-        nbytes = _count_bytes(X) + extra_bytes
-        self.traffic.count(int(taking_part.sum()), nbytes)
-        if self.clock is not None:
-            self.clock.to_server(taking_part, nbytes)
+        if self.server_collective is not None:
+            self._charge_all_reduce(self.present, row_bytes(_get_rows(X)) + extra_bytes, self.server_collective)
+        else:
+            nbytes = _count_bytes(X) + extra_bytes
+            self.traffic.count(int(taking_part.sum()), nbytes)
+            if self.clock is not None:
+                self.clock.to_server(taking_part, nbytes)
 
         if isinstance(combine, ServerCombiner):
             self.used.add("attack")
@@ -425,9 +432,10 @@ class Mix(MixState):
         nbytes = _count_bytes(x) + extra_bytes
         if isinstance(x, Compressed):
             x = x.rows[0]
-        self.traffic.count(int(taking_part.sum()), nbytes)
-        if self.clock is not None:
-            self.clock.from_server(taking_part, nbytes)
+        if self.server_collective is None:  # after an all-reduce, every node has the server's state
+            self.traffic.count(int(taking_part.sum()), nbytes)
+            if self.clock is not None:
+                self.clock.from_server(taking_part, nbytes)
 
         # Usually every process has the server's state, and nothing needs to move.
         if self._server_rank is not None:
@@ -474,6 +482,9 @@ class Mix(MixState):
 
         def finish() -> torch.Tensor:
             nbytes = _count_bytes(X) + extra_bytes
+            if self.server_collective is not None:
+                self._charge_all_reduce(taking_part, nbytes, self.server_collective, departures)
+                return wait()
             self.traffic.count(2 * int(taking_part.sum()), nbytes)  # there and back
             if self.clock is not None:
                 self.clock.through_server(taking_part, nbytes, departures)

@@ -21,7 +21,7 @@ from gossipsim.mixing.edges import Edges
 from gossipsim.mixing.messages import Compressed
 from gossipsim.mixing.neighborhoods import Neighborhoods
 from gossipsim.mixing.plan import MixingPlan, build_mixing_plan
-from gossipsim.network import Byzantine, Clock, Delivery, Links, Mask, Matrix, Network, messages
+from gossipsim.network import Byzantine, Clock, Collective, Delivery, Links, Mask, Matrix, Network, messages
 from gossipsim.network.clock import Ids, Seconds
 from gossipsim.utils.streams import draws
 from gossipsim.world import World
@@ -87,6 +87,7 @@ class MixState:
         used: Has "weights" once the strategy has used W, "edges" once it has sent along the graph in its own way, and
             "attack" once messages to a server could be forged.
         server_buffers: Moves the buffers of the model with the messages of a server. Its class is in the strategies.
+        server_collective: The all-reduce that is charged instead of the messages to a server and back.
     """
 
     world: World
@@ -104,6 +105,7 @@ class MixState:
     conservation: Conservation = field(init=False, repr=False)
     used: set[str] = field(default_factory=set, init=False)
     server_buffers: Any = field(default=None, init=False, repr=False)
+    server_collective: Collective | None = field(default=None, init=False)
     _rounds: dict[int, RoundState] = field(default_factory=dict, repr=False)  # by position in the period
 
     # Updates that can wait for `catch_up`; see `Mix.defer` and `Mix.serve_participants_only`.

@@ -203,10 +203,18 @@ class Clock:
         sent_at = (self.seconds if departures is None else departures)[senders]
         np.maximum.at(self.seconds, receivers, self._transfers.draw_arrivals(sent_at, senders, receivers, nbytes))
 
-    def meet(self, taking_part: Mask, nbytes: int, collective: Collective | None = None) -> None:
-        """All-reduce among the participants (N,); without a collective each sends its row to all others."""
+    def meet(
+        self, taking_part: Mask, nbytes: int, collective: Collective | None = None, departures: Seconds | None = None
+    ) -> None:
+        """All-reduce among the participants (N,); without a collective each sends its row to all others.
+
+        Args:
+            departures: The times (N,) at which it begins. None: now.
+        """
         members = np.flatnonzero(taking_part)
-        self.seconds[members] = time_all_reduce(collective, self.seconds[members], members, self._transfers, nbytes)
+        begin = self.seconds if departures is None else departures
+        end = time_all_reduce(collective, begin[members], members, self._transfers, nbytes)
+        self.seconds[members] = np.maximum(self.seconds[members], end)
 
     def from_server(self, taking_part: Mask, nbytes: int) -> None:
         """The participants (N,) receive the latest result of the server."""

@@ -41,6 +41,7 @@ from functools import partial
 from typing import Literal
 
 from gossipsim.mixing import Mix
+from gossipsim.network import Collective
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Fraction, Momentum, Positive, PositiveInt
@@ -102,8 +103,11 @@ class DiLoCo:
         local_epochs: Passes of each node over its own shard per round, instead of `local_steps`. A step of the run is
             then a whole round.
         reset_optimizer: Start every round with the state of a new optimizer. By default each node keeps its momentum.
+        collective: The all-reduce that replaces the server in traffic and simulated time, as in `AllReduce`. torchrun
+            has the cost of "ring".
     """
 
+    collective: Collective | None = None
     error_feedback = False
     local_epochs: int | None = None
     reset_optimizer = False
@@ -123,6 +127,7 @@ class DiLoCo:
         participation: Fraction = 1.0,
         local_epochs: PositiveInt | None = None,
         reset_optimizer: bool = False,
+        collective: Collective | None = None,
     ) -> None:
         check_over(over, client_weights)
         if error_feedback and over == "graph":
@@ -135,6 +140,8 @@ class DiLoCo:
             self.local_epochs = local_epochs
         if reset_optimizer:
             self.reset_optimizer = True
+        if collective is not None:
+            self.collective = collective
         if participation < 1:
             self.participation = participation
         local_steps = choose_local_steps(local_steps, 50, local_epochs)
@@ -147,6 +154,7 @@ class DiLoCo:
             self.claims = replace(self.claims, exact=False, characteristic=None, full_participation=False)
         if participation < 1:
             self.claims = replace(self.claims, messages=partial(_count_messages, participation=participation))
+        self.claims = self.claims.with_collective(collective)
 
     def _build_claims(self, polynomial: Callable[[float, float], Sequence[float]] | None) -> Claims:
         """Claims; `polynomial` is the characteristic polynomial of momentum SGD, (a, w) -> coefficients."""

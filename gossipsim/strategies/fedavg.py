@@ -37,7 +37,7 @@ import torch
 
 from gossipsim.mixing import Mix, Weights
 from gossipsim.mixing.robust import RobustRule, Statistic, Tolerance
-from gossipsim.network import Mask
+from gossipsim.network import Collective, Mask
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Fraction, NonNegativeInt, PositiveInt
@@ -128,8 +128,11 @@ class FedAvg:
         local_epochs: Passes of each node over its own shard per round, instead of `local_steps`. A step of the run is
             then a whole round.
         reset_optimizer: Start every round with the state of a new optimizer. By default each node keeps its momentum.
+        collective: The all-reduce that replaces the server in traffic and simulated time, as in `AllReduce`. torchrun
+            has the cost of "ring".
     """
 
+    collective: Collective | None = None
     error_feedback = False
     local_epochs: int | None = None
     reset_optimizer = False
@@ -149,6 +152,7 @@ class FedAvg:
         nnm: bool = False,
         local_epochs: PositiveInt | None = None,
         reset_optimizer: bool = False,
+        collective: Collective | None = None,
     ) -> None:
         if error_feedback:  # otherwise the attributes stay out of the keys of subclasses' runs
             self.error_feedback = True
@@ -156,11 +160,15 @@ class FedAvg:
             self.local_epochs = local_epochs
         if reset_optimizer:
             self.reset_optimizer = True
+        if collective is not None:
+            self.collective = collective
         local_steps = choose_local_steps(local_steps, 1, local_epochs)
         if is_robust := rule != "mean" or nnm:
             self.rule, self.tolerated, self.nnm = rule, tolerated, nnm
         if is_robust and client_weights != "equal":
             raise ValueError(f'client_weights must be "equal" with a robust rule or nnm, got "{client_weights}"')
+        if is_robust and collective is not None:
+            raise ValueError("collective must be null with a robust rule or nnm, which need all rows at a server")
         if not is_robust and tolerated != 1:
             raise ValueError('tolerated has no effect with the rule "mean"; choose a robust rule, or set nnm')
         self.local_steps, self.participation, self.client_weights = local_steps, participation, client_weights
@@ -182,7 +190,7 @@ class FedAvg:
             compresses_uplink=True,
             keeps_feasible=not is_robust,
             attackable_uplink=type(self).round is FedAvg.round,  # another round may bypass the attack
-        )
+        ).with_collective(collective)
 
     @property
     def attack_tolerance(self) -> Tolerance | None:

@@ -24,11 +24,13 @@ x_i, as in its earlier version, and take one step per round, so that one atom de
 """
 
 import math
+from dataclasses import replace
 
 import torch
 from torch import Tensor
 
 from gossipsim.mixing import Mix
+from gossipsim.network import Collective
 from gossipsim.nodes import Nodes
 from gossipsim.optim.step_sizes import Function, Rule
 from gossipsim.spec import checked
@@ -57,6 +59,8 @@ class FedFW:
         stochastic: Average the gradients over time, with the schedules for noisy gradients. Default: unless
             `batch_size` is None or covers all samples of each node. `Decentralized` does not know your batches, so
             its default is False.
+        collective: The all-reduce that replaces the server in traffic and simulated time, as in `AllReduce`. torchrun
+            has the cost of "ring" for dense atoms. An all-reduce adds the atoms as whole rows.
     """
 
     claims = Claims(
@@ -68,6 +72,8 @@ class FedFW:
         sends_atoms=True,
     )
 
+    collective: Collective | None = None
+
     def __init__(
         self,
         penalty: Positive | None = None,
@@ -75,7 +81,11 @@ class FedFW:
         *,
         augmented: bool = False,
         stochastic: bool | None = None,
+        collective: Collective | None = None,
     ) -> None:
+        if collective is not None:  # otherwise the attribute stays out of the keys of subclasses' runs
+            self.collective = collective
+            self.claims = replace(self.claims, sends_atoms=False).with_collective(collective)
         self.penalty, self.augmented, self.stochastic = penalty, augmented, stochastic
         self.step_size, self._rule = step_size, None if step_size is None else parse_open_loop(step_size)
 

@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import Literal
 
 from gossipsim.mixing.robust import Statistic
+from gossipsim.network import Collective
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Fraction, NonNegative, NonNegativeInt, PositiveInt
@@ -38,6 +39,8 @@ class FedProx(FedAvg):
         local_epochs: Passes of each node over its own shard per round, instead of `local_steps`. A step of the run is
             then a whole round.
         reset_optimizer: Start every round with the state of a new optimizer. By default each node keeps its momentum.
+        collective: The all-reduce that replaces the server in traffic and simulated time, as in `AllReduce`. torchrun
+            has the cost of "ring".
     """
 
     def __init__(
@@ -53,6 +56,7 @@ class FedProx(FedAvg):
         nnm: bool = False,
         local_epochs: PositiveInt | None = None,
         reset_optimizer: bool = False,
+        collective: Collective | None = None,
     ) -> None:
         super().__init__(
             local_steps,
@@ -64,6 +68,7 @@ class FedProx(FedAvg):
             nnm=nnm,
             local_epochs=local_epochs,
             reset_optimizer=reset_optimizer,
+            collective=collective,
         )
         self.mu = mu
         if self.has_proximal_term:  # a closure would give the gradient without it

@@ -4,6 +4,7 @@
 
 from gossipsim.compression import Compressor
 from gossipsim.given import label_objects
+from gossipsim.network import Collective
 from gossipsim.spec.ranges import Momentum, NonNegativeInt, Positive, PositiveInt
 from gossipsim.strategies.diloco import DiLoCo
 from gossipsim.strategies.error_feedback import Gamma
@@ -44,9 +45,9 @@ def DPSGD() -> LocalAndGossip:
 
 
 @label_objects
-def LocalSGD(local_steps: Steps = 10) -> FedAvg:
+def LocalSGD(local_steps: Steps = 10, *, collective: Collective | None = None) -> FedAvg:
     """Local steps, then the mean of all nodes. Over a graph, use `LocalThenGossip(local_steps)`."""
-    return FedAvg(local_steps)
+    return FedAvg(local_steps, collective=collective)
 
 
 @label_objects
@@ -62,9 +63,15 @@ def GTSARAH(sarah: PositiveInt = 10) -> GradientTracking:
 
 
 @label_objects
-def MuLoCo(local_steps: Steps = 50, outer_lr: Positive = LR, outer_momentum: Momentum = MOMENTUM) -> DiLoCo:
+def MuLoCo(
+    local_steps: Steps = 50,
+    outer_lr: Positive = LR,
+    outer_momentum: Momentum = MOMENTUM,
+    *,
+    collective: Collective | None = None,
+) -> DiLoCo:
     """DiLoCo, with the optimizer `Muon`."""
-    return DiLoCo(local_steps, outer_lr, outer_momentum)
+    return DiLoCo(local_steps, outer_lr, outer_momentum, collective=collective)
 
 
 @label_objects

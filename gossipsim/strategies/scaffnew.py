@@ -23,6 +23,7 @@ Acceleration! Finally!", ICML 2022: Scaffnew, and its decentralized form.
 from typing import Literal
 
 from gossipsim.mixing import Mix
+from gossipsim.network import Collective
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Fraction
@@ -43,18 +44,26 @@ class Scaffnew:
     Args:
         probability: Probability p of an exchange after each step.
         over: "graph" averages with the neighbors, "server" averages all nodes.
+        collective: The all-reduce that replaces the server in traffic and simulated time, as in `AllReduce`. torchrun
+            has the cost of "ring".
     """
 
-    def __init__(self, probability: Fraction = 0.1, over: Over = "graph") -> None:
+    collective: Collective | None = None
+
+    def __init__(
+        self, probability: Fraction = 0.1, over: Over = "graph", *, collective: Collective | None = None
+    ) -> None:
         self.probability, self.over = probability, over
         on_graph = frozenset({"connected", "doubly_stochastic", "symmetric"})
+        if collective is not None:  # otherwise the attribute stays out of the keys of subclasses' runs
+            self.collective = collective
         self.claims = Claims(
             exact=True,
             exact_lmo=None,
             needs=on_graph if over == "graph" else frozenset(),
             over=over,
             keeps_feasible=True,
-        )
+        ).with_collective(collective)
 
     def rounds_within(self, steps: int, seed: int) -> int:
         """Number of exchanges in a run of `steps` steps."""

@@ -30,6 +30,7 @@ from functools import partial
 import torch
 
 from gossipsim.mixing import Mix
+from gossipsim.network import Collective
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Fraction, Positive, PositiveInt
@@ -74,8 +75,11 @@ class SCAFFOLD:
         local_epochs: Passes of each node over its own shard per round, instead of `local_steps`. A step of the run is
             then a whole round.
         reset_optimizer: Start every round with the state of a new optimizer. By default each node keeps its momentum.
+        collective: The all-reduce that replaces the server in traffic and simulated time, as in `AllReduce`. torchrun
+            has the cost of "ring".
     """
 
+    collective: Collective | None = None
     error_feedback = False
     local_epochs: int | None = None
     reset_optimizer = False
@@ -90,6 +94,7 @@ class SCAFFOLD:
         error_feedback: bool = False,
         local_epochs: PositiveInt | None = None,
         reset_optimizer: bool = False,
+        collective: Collective | None = None,
     ) -> None:
         if error_feedback:  # otherwise the attributes stay out of the keys of subclasses' runs
             self.error_feedback = True
@@ -97,6 +102,8 @@ class SCAFFOLD:
             self.local_epochs = local_epochs
         if reset_optimizer:
             self.reset_optimizer = True
+        if collective is not None:
+            self.collective = collective
         local_steps = choose_local_steps(local_steps, 10, local_epochs)
         self.local_steps, self.participation, self.client_weights = local_steps, participation, client_weights
         by_samples = client_weights == "samples"
@@ -120,7 +127,7 @@ class SCAFFOLD:
             characteristic=characteristic if known else None,
             compresses_uplink=True,
             keeps_feasible=self._outer.interpolates,
-        )
+        ).with_collective(collective)
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
         init_server(nodes)

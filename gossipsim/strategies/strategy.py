@@ -76,7 +76,8 @@ class Claims:
         full_participation: Whether all nodes take every step. Mixing the states of their optimizers requires that.
         over: "graph"; "complete" for methods that ignore the topology and reach all nodes; "server" for methods in
             which nodes exchange rows with a server; "none" if nodes never communicate.
-        collective: All-reduce algorithm if `over` is "complete". None: every node sends its row to all others.
+        collective: All-reduce algorithm. If `over` is "complete", None sends every row to all other nodes. If it is
+            "server", an all-reduce among the online nodes replaces the server's messages in traffic and time.
         messages: Number of messages per exchange, (nodes, directed edges) -> number. None: follows from `over`. If
             rounds differ, the edges are their mean.
         random_traffic: Whether the number or the size of the messages varies; `messages` is then their expected number.
@@ -175,14 +176,31 @@ class Claims:
 
         return replace(self, sends=sends, compressor=AtomCompressor(sets))
 
+    def with_collective(self, collective: Collective | None) -> Claims:
+        """The claims of a method whose server is replaced by this all-reduce. Raises ValueError if it cannot be."""
+        if collective is None:
+            return self
+        if self.over != "server":
+            raise ValueError('collective needs over="server"; a graph has no mean of all nodes')
+        if self.compressor is not None:
+            raise ValueError("collective must be null with a compressor, since compressed messages cannot be added")
+        return replace(self, collective=collective)
+
+    @property
+    def server_collective(self) -> Collective | None:
+        """The all-reduce that replaces the method's server, if there is one."""
+        return self.collective if self.over == "server" else None
+
     def with_compression(self) -> Claims:
         """Returns the claims for compressed messages. A ring or tree all-reduce cannot sum those."""
-        if self.compresses_uplink and self.collective in ("ring", "tree"):
+        if self.compresses_uplink and (self.collective in ("ring", "tree") or self.server_collective is not None):
             return replace(self, collective=None)
         return self
 
     def messages_per_exchange(self, nodes: int, edges: float) -> float:
         """Number of messages per exchange on a graph with `edges` directed edges."""
+        if self.server_collective is not None:  # all nodes need the mean, even those that have not taken part
+            return rows_sent(self.collective, nodes)
         if self.messages is not None:
             return self.messages(nodes, edges)
         if self.over == "graph":

@@ -32,6 +32,7 @@ from annotated_types import Interval
 
 from gossipsim.compression import Compressor, Shapes
 from gossipsim.mixing import Mix
+from gossipsim.network import Collective
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Momentum, NonNegativeInt, Positive, PositiveInt
@@ -62,7 +63,11 @@ class StreamingDiLoCo:
         outer_optimizer: Replaces SGD as the outer optimizer, as for `DiLoCo`.
         compressor: Compressor for messages to the server and back, such as
             ``{"class": "gossipsim.compression.QSGD", "params": {"levels": 7, "block": 128}}``. Default: uncompressed.
+        collective: The all-reduce that replaces the server in traffic and simulated time, as in `AllReduce`. torchrun
+            has the cost of "ring".
     """
+
+    collective: Collective | None = None
 
     def __init__(
         self,
@@ -78,6 +83,7 @@ class StreamingDiLoCo:
         over: Over = "server",
         outer_optimizer: OptimizerLike | None = None,
         compressor: Compressor | None = None,
+        collective: Collective | None = None,
     ) -> None:
         check_over(over, client_weights)
         if delay >= (steps := steps_of(local_steps, 0)):
@@ -89,6 +95,8 @@ class StreamingDiLoCo:
         self.local_steps, self.client_weights, self.over = local_steps, client_weights, over
         self.fragments, self.compressor = Fragments(fragments, delay, alpha), compressor
         self._outer = build_outer_optimizer(local_steps, outer_lr, outer_momentum, nesterov, outer_optimizer)
+        if collective is not None:  # otherwise the attribute stays out of the keys of subclasses' runs
+            self.collective = collective
         self.claims = Claims(
             exact=None if local_steps == 1 else False,
             exact_lmo=False,
@@ -101,7 +109,7 @@ class StreamingDiLoCo:
             outer=self._outer,
             closure=True,
             keeps_feasible=self._outer.interpolates and compressor is None,
-        )
+        ).with_collective(collective)
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
         self._outer.begin(nodes, server=self.over == "server")

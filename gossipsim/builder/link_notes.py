@@ -1,0 +1,91 @@
+"""Lines for the start of an experiment: what its simulated links charge, and what its records send over real ones."""
+
+from __future__ import annotations
+
+import math
+import os
+
+import numpy as np
+from rich.filesize import decimal
+
+from gossipsim.algorithm import Algorithm
+from gossipsim.builder.facts import Facts
+from gossipsim.builder.probe import RunObjects
+from gossipsim.network.clock import list_endpoints
+from gossipsim.trainers import SupervisedTrainer
+from gossipsim.world import blocks
+
+
+def list_link_notes(objects: RunObjects, facts: Facts) -> list[str]:
+    """The lines about one run."""
+    notes = [_describe_charged_mean(objects.algorithm), _describe_monitoring(objects, facts)]
+    return [note for note in notes if note is not None]
+
+
+def _describe_charged_mean(algorithm: Algorithm) -> str | None:
+    """Says how the clock times a mean of all nodes, if the user has not chosen that."""
+    claims = algorithm.claims
+    if algorithm.nodes == 1 or not getattr(algorithm.links, "times_messages", False) or claims.collective is not None:
+        return None
+    is_robust = getattr(algorithm.strategy, "attack_tolerance", None) is not None
+    if algorithm.compressor is not None or claims.compressor is not None or is_robust:
+        return None  # such messages cannot be added on their way, under torchrun either
+    if claims.over == "server":
+        charged = "passes all models through the link of one server"
+    elif claims.over == "complete" and claims.messages is None:
+        charged = "sends each node's row to all other nodes"
+    else:
+        return None
+    name = type(algorithm.strategy).__name__
+    return f'in simulated time, {name} {charged}; collective="ring" gives the cost under torchrun'
+
+
+def _describe_monitoring(objects: RunObjects, facts: Facts) -> str | None:
+    """Says if the records of a job on several machines will send more than its algorithm."""
+    trainer = objects.trainer
+    algorithm = objects.algorithm
+    ranks = min(_count_networked_ranks(), algorithm.nodes)
+    if ranks == 1 or not isinstance(trainer, SupervisedTrainer) or trainer.is_light:
+        return None
+    assert facts.epoch_length is not None
+    row_bytes = facts.optimizer.parameters * facts.optimizer.itemsize
+    mean_bytes = 2 * (ranks - 1) * row_bytes
+
+    # The steps that have a record of the consensus or a snapshot; the last one has them in any case.
+    steps = trainer.total(facts.epoch_length) - 1
+    record = trainer.frequencies["consensus"]
+    means = steps // record
+    if snapshot := trainer.snapshots(algorithm.nodes, facts.epoch_length, parameters=facts.optimizer.parameters).every:
+        means += steps // snapshot - steps // math.lcm(record, snapshot)
+
+    message_bytes = algorithm.compute_costs(facts.optimizer)["message_bytes"]
+    algorithm_bytes = (algorithm.rounds or 0) * _count_remote_messages(algorithm, ranks) * message_bytes
+    if means * mean_bytes <= algorithm_bytes:
+        return None
+    return (
+        f"monitoring will send about {decimal(means * mean_bytes)} between ranks, and the algorithm "
+        f'{decimal(algorithm_bytes)}; monitor="light" sends only scalars between evaluations'
+    )
+
+
+def _count_networked_ranks() -> int:
+    """The ranks of a torchrun job, if a network connects some of them; otherwise 1."""
+    if "TORCHELASTIC_RUN_ID" not in os.environ:
+        return 1
+    ranks = int(os.environ["WORLD_SIZE"])
+    is_local = int(os.environ.get("LOCAL_WORLD_SIZE", "1")) == ranks
+    if is_local and os.environ.get("GOSSIPSIM_TRANSPORT") != "gloo":
+        return 1
+    return ranks
+
+
+def _count_remote_messages(algorithm: Algorithm, ranks: int) -> int:
+    """The messages between ranks in the first round. A row goes to a rank once, however many of its nodes need it."""
+    if algorithm.claims.over == "none":
+        return 0
+    if algorithm.claims.over != "graph":
+        return 2 * (ranks - 1)
+    rank_of = np.repeat(np.arange(ranks), [len(block) for block in blocks(algorithm.nodes, ranks)])
+    receivers, senders = list_endpoints(algorithm.network.matrix(0))
+    is_remote = rank_of[receivers] != rank_of[senders]
+    return len(set(zip(senders[is_remote], rank_of[receivers[is_remote]], strict=True)))
