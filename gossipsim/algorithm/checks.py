@@ -13,6 +13,7 @@ from torch import nn
 
 from gossipsim.algorithm.algorithm import Algorithm
 from gossipsim.algorithm.building import network_errors, to_network_issue
+from gossipsim.algorithm.feasibility import WRONG_ORACLE
 from gossipsim.algorithm.optimizers import OptimizerFacts
 from gossipsim.algorithm.requirements import Setting, find_unsupported_settings
 from gossipsim.config import ConfigError, Issue
@@ -211,6 +212,8 @@ def warn_constraints(algorithm: Algorithm, optimizer: OptimizerFacts) -> Iterato
     claims = algorithm.claims
     strategy = algorithm.name.removeprefix("gossipsim.strategies.")
     is_network = algorithm.nodes > 1
+    if optimizer.has_wrong_oracle:
+        yield Issue.at("task.params.constraint" if oracles.belong_to_task else "optimizer", WRONG_ORACLE)
     if oracles.is_constrained and (cause := find_infeasibility(algorithm)) is not None:
         metric = "see feasibility_worst" if oracles.has_violation else "give the set a projection to measure that"
         yield Issue.at("strategy", f"{cause}, so nodes can be infeasible, and their loss below the optimum; {metric}")

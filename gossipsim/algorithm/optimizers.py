@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import compress
@@ -9,6 +10,7 @@ from itertools import compress
 import torch
 from torch import nn
 
+from gossipsim.algorithm.feasibility import has_wrong_oracle
 from gossipsim.engines.node import BUILT_IN_PACKAGES, needs_closure
 from gossipsim.nodes import list_trainable_parameters
 from gossipsim.nodes.buffers import list_running_statistics
@@ -55,6 +57,15 @@ class OptimizerFacts:
     personal: Personal = field(default_factory=Personal)
     warnings: tuple[str, ...] = ()
     emulated_type: str | None = None
+    has_wrong_oracle: bool = False
+
+    @property
+    def normalizes_steps(self) -> bool:
+        """Whether its steps ignore the length of the gradient.
+
+        Other people's optimizers are known by their names. A trial with a scaled gradient would also catch Adam.
+        """
+        return self.lmo_based or bool(re.search(r"muon|scion|frank_?wolfe|sfw\b", self.name, re.IGNORECASE))
 
     @property
     def shared_shapes(self) -> tuple[torch.Size, ...]:
@@ -79,6 +90,7 @@ def inspect_optimizer(
     groups = optimizer.param_groups
     optimized = set(map(id, list_parameters(optimizer)))
     parameters = list_trainable_parameters(model)
+    oracles = Oracles(task, model, optimizer)
     return OptimizerFacts(
         name=type(optimizer).__name__,
         path=path or type(optimizer).__name__,
@@ -91,7 +103,8 @@ def inspect_optimizer(
         left_out=tuple(name for name, p in model.named_parameters() if p.requires_grad and id(p) not in optimized),
         shapes=tuple(p.shape for p in parameters),
         itemsize=parameters[0].itemsize,
-        oracles=Oracles(task, model, optimizer),
+        oracles=oracles,
+        has_wrong_oracle=has_wrong_oracle(oracles, model),
         statistics={name: model.get_buffer(name).nbytes for name in list_running_statistics(model)},
     )
 
@@ -102,3 +115,12 @@ def _find_active_set_option(optimizer: torch.optim.Optimizer) -> str | None:
     for group in filter(uses_active_set, optimizer.param_groups):
         return "lazy=True" if group["variant"] == "vanilla" else f'variant="{group["variant"]}"'
     return None
+
+
+def describe_communicating_optimizer(name: str, evidence: str) -> str:
+    """The refusal of an optimizer that shares its work among ranks, as the multi-GPU Muon does."""
+    return (
+        f"{name} exchanges parameters or updates between nodes ({evidence}). It assumes equal gradients on all ranks, "
+        "so a matrix would learn from one node's data. Use an optimizer that does not communicate, such as "
+        "gossipsim.optim.Muon or torch.optim.Muon"
+    )

@@ -13,21 +13,17 @@ from types import FunctionType, ModuleType
 from typing import Any, cast
 
 import torch
-from torch import Tensor
 
 from gossipsim.api.problems import Problem
 from gossipsim.introspection.references import list_defaults
-from gossipsim.optim.constraints import ConstraintSet, OracleSet
+from gossipsim.optim.constraints.trials import is_outside
 from gossipsim.utils.streams import seeded
 
 TOLERANCE = 0.02
-"""Relative error of a gradient or an oracle that counts as a mistake. Wrong signs and factors are far above it."""
+"""Relative error of a gradient that counts as a mistake. Wrong signs and factors are far above it."""
 
 PROBES = 3
-"""Random points at which a gradient must be wrong, since one can be near a kink. Also the directions for an oracle."""
-
-SEPARATION_STEPS = 100
-"""Calls of an oracle in the search for a hyperplane between x0 and its set."""
+"""Random points at which a gradient must be wrong, since one can be near a kink."""
 
 
 def find_mistakes(problem: Problem, first_steps: Collection[float]) -> list[str]:
@@ -41,8 +37,6 @@ def find_mistakes(problem: Problem, first_steps: Collection[float]) -> list[str]
     if "grad" in problem.params and problem.has_gradient:
         checks.append(_check_gradients)
     if feasible_set is not None and feasible_set.has_lmo:
-        if isinstance(feasible_set, OracleSet) or not type(feasible_set).__module__.startswith("gossipsim."):
-            checks.append(_check_oracle)
         if 1 in first_steps:
             checks.append(_check_domain)
         if min(first_steps, default=1) < 1 and not feasible_set.has_projection:
@@ -117,19 +111,6 @@ def _compare_slopes(problem: Problem, node: int) -> float | None:
     return None
 
 
-def _check_oracle(problem: Problem) -> Iterator[str]:
-    """No vertex may be better for g than the one that the oracle returns for g."""
-    G = problem.x0.new_empty(PROBES, *problem.x0.shape).normal_()
-    G = torch.cat([G, -G])
-    values = G.flatten(1) @ problem.params["constraint"].lmo_rows(G).flatten(1).T  # <g_i, lmo(g_j)>
-    least, most = values.aminmax(dim=1)
-    if (values.diagonal() - least > TOLERANCE * (most - least) + 1e-5 * most.abs()).any():
-        yield (
-            "constraint: the oracle does not return argmin <g, v>, since its result for another g is better; check its "
-            "sign, and pass a projection as the method `project` of an object. Until then fw_gap is not a bound"
-        )
-
-
 def _check_domain(problem: Problem) -> Iterator[str]:
     """A first Frank-Wolfe step of 1 lands on a vertex."""
     feasible_set = problem.params["constraint"]
@@ -151,31 +132,8 @@ def _check_domain(problem: Problem) -> Iterator[str]:
 
 
 def _check_start(problem: Problem) -> Iterator[str]:
-    if any(_is_outside(problem.params["constraint"], x0) for x0 in problem.starts):
+    if any(is_outside(problem.params["constraint"], x0) for x0 in problem.starts):
         yield (
             "x0 is outside the feasible set, which has no projection, and only a first step of 1 forgets the start; "
             "pass a feasible x0, such as a result of the oracle"
         )
-
-
-def _is_outside(feasible_set: ConstraintSet, x: Tensor) -> bool:
-    """Whether x violates the set, or Frank-Wolfe steps towards x find a hyperplane between them (Gilbert, 1966)."""
-    if feasible_set.has_violation:
-        return not feasible_set.contains(x, tol=1e-5 * max(1.0, float(x.abs().max())))
-    ones = torch.ones_like(x)  # the normal of a simplex, which the steps would only find after d of them
-    if any(_separates(normal, feasible_set.lmo(normal), x) for normal in (ones, -ones)):
-        return True
-    nearest = feasible_set.lmo(-x)
-    for _ in range(SEPARATION_STEPS):
-        normal = nearest - x
-        vertex = feasible_set.lmo(normal)
-        if _separates(normal, vertex, x):
-            return True
-        move = vertex - nearest
-        nearest = nearest + (-(normal * move).sum() / move.square().sum()).nan_to_num(0.0).clamp(0, 1) * move
-    return False
-
-
-def _separates(normal: Tensor, vertex: Tensor, x: Tensor) -> bool:
-    """Whether <normal, x> is below the minimum over the set, which `vertex` attains, by more than rounding."""
-    return bool((normal * (vertex - x)).sum() > 1e-4 * normal.norm() * (vertex.norm() + x.norm()))

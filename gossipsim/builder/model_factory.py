@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gossipsim.algorithm.feasibility import finish_optimizer
 from gossipsim.builder.cache import FACT_BYTES, cached, select_specs
 from gossipsim.builder.data import estimate_task_bytes
 from gossipsim.builder.devices import fit_on_device, move_loss
@@ -213,6 +214,8 @@ def build_node_optimizer(spec: Spec, model: nn.Module) -> tuple[torch.optim.Opti
     """The optimizer of one node's model, and its learning-rate scheduler or None."""
     with config_errors_at("optimizer"), collect_guesses():  # the checks report them once, for all nodes
         optimizer = build_model_optimizer(spec, model)
+        if has_user_code({"class": spec["class"]}):
+            finish_optimizer(optimizer, model)
     schedule = spec.get("schedule")
     if schedule is None:
         return optimizer, None

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from gossipsim.algorithm.optimizers import describe_communicating_optimizer
+from gossipsim.config import ConfigError
 from gossipsim.config.build_errors import config_error
 from gossipsim.engines.layout import have_same_values
 from gossipsim.engines.node import BUILT_IN_PACKAGES, needs_closure
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.utils.streams import has_drawn, seeded
+from gossipsim.world.communication_trial import Communicates, intercept_communication, shows_communication
 from gossipsim.world.isolation import call_isolated
 
 
@@ -41,37 +43,49 @@ def try_optimizer(build_model: Callable[[], nn.Module], build: Callable[[nn.Modu
     model = build_model()
     before = {name: p.requires_grad for name, p in model.named_parameters()}
     with seeded(0, None, "trial"):
-        optimizer = build(model)
+        optimizer = _build_alone(build, model)
         draws = has_drawn(0, None, "trial")
     after = {name: p.requires_grad for name, p in model.named_parameters()}
     if list(after) != list(before):
         raise config_error("optimizer", "it adds or replaces parameters of the model; do that in the model")
     changes = {name: trains for name, trains in after.items() if trains != before[name]}
     draws_weights = draws and not all(map(have_same_values, model.parameters(), build_model().parameters()))
-    return OptimizerTraits(changes, draws_weights, _hides_closure(optimizer))
+    need = None
+    package = type(optimizer).__module__
+    if package.partition(".")[0] not in BUILT_IN_PACKAGES or package.startswith("torch.distributed"):
+        (need,) = call_isolated([partial(_find_need, optimizer)])  # in a fork, since the step may log, count or compile
+    if need == "other ranks":
+        raise config_error("optimizer", describe_communicating_optimizer(type(optimizer).__name__, "in its step"))
+    takes_closure = "closure" in inspect.signature(optimizer.step).parameters
+    return OptimizerTraits(changes, draws_weights, need == "closure" and takes_closure and not needs_closure(optimizer))
 
 
-def _hides_closure(optimizer: Optimizer) -> bool:
-    if type(optimizer).__module__.partition(".")[0] in BUILT_IN_PACKAGES or needs_closure(optimizer):
-        return False
-    if "closure" not in inspect.signature(optimizer.step).parameters:
-        return False
-    # In a fork, since the step may log, count or compile.
-    return bool(call_isolated([partial(_steps_only_with_closure, optimizer)])[0])
+def _build_alone(build: Callable[[nn.Module], Optimizer], model: nn.Module) -> Optimizer:
+    try:
+        with intercept_communication():
+            return build(model)
+    except (Communicates, ConfigError) as error:
+        if shows_communication(error):
+            raise config_error("optimizer", describe_communicating_optimizer("it", "when it is created")) from None
+        raise
 
 
-def _steps_only_with_closure(optimizer: Optimizer) -> bool:
-    """Whether a step with made-up gradients fails without a closure, and succeeds with one."""
+def _find_need(optimizer: Optimizer) -> Literal["closure", "other ranks"] | None:
+    """What a step with made-up gradients cannot do without."""
 
     def closure() -> Any:
         for p in list_parameters(optimizer):
             p.grad = torch.ones_like(p) if p.requires_grad else None
         return torch.ones(())
 
-    with seeded(0, None, "trial"):
+    with seeded(0, None, "trial"), intercept_communication():
         for arguments in ([], [closure]):
             closure()
-            with suppress(Exception):  # the run reports an optimizer that fails either way
+            try:
                 optimizer.step(*arguments)
-                return bool(arguments)
-    return False
+            except (Communicates, Exception) as error:  # the run reports an optimizer that fails either way
+                if shows_communication(error):
+                    return "other ranks"
+            else:
+                return "closure" if arguments else None
+    return None

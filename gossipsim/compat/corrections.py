@@ -345,6 +345,13 @@ CORRECTIONS = (
         condition=lambda run: run.spec.network["nodes"] != 1 and _may_differ_beyond_labels(run.spec),
         detector="assumes_label_skew",
     ),
+    Correction(
+        "feasible_start",
+        revision=5,
+        text="every optimizer with feasible sets starts within them, and its rules see the parameters' names",
+        condition=lambda run: _is_foreign({"class": run.spec.optimizer["class"]}),
+        detector="needs_finishing",
+    ),
 )
 
 

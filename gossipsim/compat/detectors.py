@@ -17,12 +17,14 @@ import torch
 from torch import Tensor
 
 from gossipsim.algorithm.building import build_network
+from gossipsim.algorithm.feasibility import finish_optimizer
 from gossipsim.builder.data import needs_groups
 from gossipsim.builder.dry_run import build_nodes, build_trial_config, can_try_all_nodes, run_first_steps
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.fingerprints import Fingerprint, try_runs
 from gossipsim.builder.inspection import has_user_code, link_run_objects
 from gossipsim.builder.model_factory import build_node_optimizer
+from gossipsim.builder.models import build_model_optimizer
 from gossipsim.builder.probe import probe
 from gossipsim.compat.corrections import list_graph_files
 from gossipsim.config import ConfigError, RunSpec
@@ -30,6 +32,7 @@ from gossipsim.data.columns import Entries
 from gossipsim.data.problem import Problem
 from gossipsim.engines.layout import have_same_values
 from gossipsim.given import find_object_paths
+from gossipsim.introspection.identity import identify_object
 from gossipsim.mixing.messages import Compressed, Compression
 from gossipsim.models.lora import skips_tied_layers
 from gossipsim.network.graph_files.contents import is_edge
@@ -175,6 +178,18 @@ def has_other_test_owners(run: RunSpec) -> bool:
 def assumes_label_skew(run: RunSpec) -> bool:
     """Whether the nodes are evaluated on shares of a common test set, although no partition has read the labels."""
     return run.trainer["params"].get("local_eval") is not False and probe(run)[0].data.assumes_label_skew()
+
+
+def needs_finishing(run: RunSpec) -> bool:
+    """Whether the optimizer, as it is built, has other sets or an infeasible start."""
+    with seeded(run.seed, 0, "init"):
+        model = probe(run)[0].models.build_model()
+        optimizer: Any = build_model_optimizer(run.optimizer, model)
+    if not hasattr(optimizer, "constraints"):
+        return False
+    before = identify_object(list(optimizer.constraints()))
+    finish_optimizer(optimizer, model)
+    return identify_object(list(optimizer.constraints())) != before
 
 
 def adds_categories(run: RunSpec) -> bool:

@@ -6,7 +6,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, ClassVar, NamedTuple, Self
+from typing import Any, ClassVar, NamedTuple, Self, TypeGuard
 
 import torch
 from torch import Tensor, nn
@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from gossipsim.optim.constraints import ConstraintSet, Place, Unconstrained
 from gossipsim.optim.constraints.base import NO_LMO, as_vectors, broadcast_per_row, make_rows_contiguous
 from gossipsim.optim.constraints.custom import as_constraint_set
+from gossipsim.optim.constraints.rules import ByShape, report_unused_patterns
 from gossipsim.optim.step_sizes import Move, Objective, OpenLoop, Rule, StepSize, dot, step_size
 
 Params = Iterable[Tensor] | Iterable[dict[str, Any]] | Iterable[tuple[str, Tensor]]
@@ -154,6 +155,7 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
 
     lmo_based: ClassVar[bool]
     stacked: bool = False
+    _unnamed_rules: tuple[tuple[int, SetRule], ...] = ()  # by group; as a default, it stays out of the keys of runs
 
     def __init__(self, params: Params, constraint: Sets, defaults: dict[str, Any]) -> None:
         self._constraint = constraint
@@ -175,6 +177,7 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
         """
         named = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
         sets = choose_sets(constraint, [Place.of(name, model) for name, _ in named])
+        report_unused_patterns(constraint, [name for name, _ in named])
         optimizer = cls([p for _, p in named], sets, **params)
         optimizer.start_moved = optimizer.make_feasible()
         return optimizer
@@ -190,14 +193,28 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
         sets = choose_sets(constraint, places)
         for feasible_set, p in zip(sets, parameters, strict=True):
             feasible_set.diameter(p.shape)  # raises for unresolved radii and wrong shapes
+        if not any(names) and _is_rule(constraint) and not isinstance(constraint, ByShape):
+            self._unnamed_rules += ((len(self._sets), constraint),)
         self._sets.append(sets)
+
+    def name_parameters(self, model: nn.Module) -> None:
+        """Chooses the sets again for groups whose rule has not seen the names that the parameters have in a model."""
+        names = {p: name for name, p in model.named_parameters()}
+        rules = [self._constraint]
+        for index, rule in self._unnamed_rules:
+            parameters = self.param_groups[index]["params"]
+            if all(p in names for p in parameters):
+                self._sets[index] = choose_sets(rule, [Place.of(names[p], model) for p in parameters])
+            if rule is not self._constraint:
+                rules.append(rule)
+        for constraint in rules:
+            report_unused_patterns(constraint, list(names.values()))
 
     def constraints(self) -> list[tuple[Tensor, ConstraintSet]]:
         """The parameters with their feasible sets."""
         groups = zip(self.param_groups, self._sets, strict=True)
         return [pair for group, sets in groups for pair in zip(group["params"], sets, strict=True)]
 
-    @torch.no_grad()
     def make_feasible(self) -> float:
         """Projects every parameter onto its set, in place (Euclidean projection, not rescaling).
 
@@ -206,12 +223,7 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
         Returns:
             L2 distance by which all parameters moved, as one vector; 0 if they were feasible.
         """
-        squared_distance = 0.0
-        for p, feasible_set in (pair for pair in self.constraints() if pair[1].has_projection):
-            nearest = Member(p, p, feasible_set, {}, self.stacked).project()
-            squared_distance += float((nearest.double() - p.double()).square().sum())
-            p.copy_(nearest)
-        return float(squared_distance**0.5)
+        return project_parameters(self.constraints(), stacked=self.stacked)
 
     @property
     def feasibility(self) -> float:
@@ -258,14 +270,32 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
     def __getstate__(self) -> dict[str, Any]:
         names = ("_constraint", "_sets", "start_moved", "stacked")
         attributes = {name: getattr(self, name) for name in names}
+        if self._unnamed_rules:
+            attributes["_unnamed_rules"] = self._unnamed_rules
         return {**super().__getstate__(), **attributes}
+
+
+@torch.no_grad()
+def project_parameters(pairs: Iterable[tuple[Tensor, ConstraintSet]], *, stacked: bool = False) -> float:
+    """See :meth:`ConstrainedOptimizer.make_feasible`."""
+    squared_distance = 0.0
+    for p, feasible_set in pairs:
+        if feasible_set.has_projection:
+            nearest = Member(p, p, feasible_set, {}, stacked).project()
+            squared_distance += float((nearest.double() - p.double()).square().sum())
+            p.copy_(nearest)
+    return float(squared_distance**0.5)
+
+
+def _is_rule(constraint: Sets) -> TypeGuard[SetRule]:
+    return callable(constraint) and not isinstance(constraint, type) and as_constraint_set(constraint) is None
 
 
 def choose_sets(constraint: Sets, places: Sequence[Place]) -> list[ConstraintSet]:
     """The set of every parameter, with its radius resolved."""
     if (common := as_constraint_set(constraint)) is not None:
         sets: list[Any] = [common] * len(places)
-    elif callable(constraint) and not isinstance(constraint, type):
+    elif _is_rule(constraint):
         sets = [constraint(place.name, place.shape) for place in places]
     else:
         sets = list(constraint) if isinstance(constraint, Iterable) else [constraint] * len(places)

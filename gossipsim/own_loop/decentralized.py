@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from gossipsim.algorithm.feasibility import ENDS_OUTSIDE, has_infeasible_node
 from gossipsim.api.arguments import RING
 from gossipsim.api.types import CompressionLike, MixingLike, StrategyLike, TopologyLike
 from gossipsim.caller import warn_caller
@@ -368,6 +369,7 @@ class Decentralized:
         self._driver.require_training("close()")
         self._member.is_closing = True
         has_joined = False
+        is_infeasible = False
         try:
             if not self._member.rounds.has_failed:
                 mean_model = self._driver.join(Call.MEAN_MODEL) if mean else None
@@ -378,8 +380,11 @@ class Decentralized:
                     self._member.rounds.nodes.X[0] = mean_model.row
                     self._setup.parameters.copy_to_model()
                     self._member.untrained.restore(mean_model.buffers)
+                is_infeasible = has_infeasible_node(self._member.rounds.nodes)
         finally:
             self._finish(waits=has_joined)
+        if is_infeasible:
+            warn_caller([f"{ENDS_OUTSIDE}; for a feasible start, create the optimizer with for_model(model, ...)"])
 
     def __enter__(self) -> Self:
         return self

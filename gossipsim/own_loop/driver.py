@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from gossipsim.algorithm.optimizers import describe_communicating_optimizer
 from gossipsim.caller import warn_caller
 from gossipsim.config.build_errors import abbreviate_names
 from gossipsim.own_loop.engine import UserStep
@@ -375,11 +376,8 @@ class CollectiveWatch:
             return
         sizes = [leaf.numel() for leaf in pytree.tree_leaves(arguments) if isinstance(leaf, Tensor)]
         if self._hooks.stepping is not None and max(sizes, default=0) > self._max_statistics:
-            raise RuntimeError(
-                f"optimizer: {type(self._hooks.stepping).__name__} exchanges parameters or updates between nodes "
-                f"({name}). It assumes equal gradients on all ranks, so a matrix would learn from one node's data. "
-                "Use an optimizer that does not communicate, such as torch.optim.Muon, or the strategy AllReduce"
-            )
+            refusal = describe_communicating_optimizer(type(self._hooks.stepping).__name__, name)
+            raise RuntimeError(f"optimizer: {refusal}, or the strategy AllReduce")
         caller = next((frame for module, frame in stack if not module.startswith(_FORWARDING)), stack[-1][1])
         self._callers.add(f"{name} in {caller.f_code.co_qualname} ({caller.f_code.co_filename}:{caller.f_lineno})")
 

@@ -25,6 +25,7 @@ from gossipsim.algorithm.checks import (
     warn_network,
     warn_no_exchange,
 )
+from gossipsim.algorithm.feasibility import name_parameters
 from gossipsim.algorithm.optimizers import OptimizerFacts, inspect_optimizer
 from gossipsim.algorithm.requirements import (
     PERSONAL,
@@ -52,6 +53,7 @@ from gossipsim.nodes.buffers import list_caches
 from gossipsim.nodes.personal import Personal, read_patterns, select_personal
 from gossipsim.objects.aliasing import describe_aliasing
 from gossipsim.objects.optimizers import describe_optimizer, list_parameters
+from gossipsim.optim.constraints.stacks import collect_guesses
 from gossipsim.own_loop.engine import MISSING_ORACLES
 from gossipsim.own_loop.optimizers import join_optimizers, list_members
 from gossipsim.own_loop.parameters import UserParameters
@@ -149,7 +151,9 @@ def _check_setup(
 ) -> list[Issue]:
     """Raises a ConfigError with all errors, or returns the warnings."""
     model = parameters.model
-    with config_errors_at("optimizer"):
+    with config_errors_at("optimizer"), collect_guesses() as guesses:
+        for member in list_members(optimizer):
+            name_parameters(member, model)
         facts = inspect_optimizer(optimizer, model)
     left_out = facts.left_out  # the remedy differs from that of gs.train
     facts = replace(facts, left_out=(), itemsize=parameters.dtype.itemsize, personal=personal)
@@ -172,6 +176,7 @@ def _check_setup(
     return [
         *warn_network(algorithm),
         *_warn_left_out(left_out),
+        *(Issue.at("optimizer", guess) for guess in guesses),
         *warn_algorithm(algorithm, facts, used, has_given_weights=settings.mixing is not None),
         *warn_no_exchange(algorithm),
         *_warn_arguments(model, optimizer, algorithm, settings),

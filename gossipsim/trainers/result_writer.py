@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from gossipsim.algorithm.feasibility import ENDS_OUTSIDE, has_infeasible_node
 from gossipsim.algorithm.rounds import UNCOUNTED_MEAN
 from gossipsim.algorithm.unused import warn_unused_settings
 from gossipsim.results import replace_atomically, write_json
@@ -50,6 +51,8 @@ class ResultWriter:
         world.finish_background()  # a run can end in the middle of a round
         with run.nodes.at_averages():
             strategy_warnings = run.loop.runner.gather_warnings()
+            if self._ends_outside():
+                strategy_warnings.append(ENDS_OUTSIDE)
             end_norm = self._measure_end_norm()
             digest = hashlib.sha256()
             rows = stream_rows(world, run.nodes.X)
@@ -87,6 +90,14 @@ class ResultWriter:
             best_nodes = stream_by_name(world, watcher.node_models, BUFFER_PREFIX)
         arrays |= {name: StreamedArray.of(values) for name, values in single.items()}
         return arrays | {f"{BEST_NODES_PREFIX}{name}": array for name, array in best_nodes.items()}
+
+    def _ends_outside(self) -> bool:
+        """Whether a node of a complete run is not feasible. Collective."""
+        nodes = self._run.nodes
+        if self._status != "complete" or not nodes.oracles.is_constrained:
+            return False
+        (is_feasible,) = nodes.world.agree(int(self._run.recorder.last().get("feasibility_worst") == 0))
+        return not is_feasible and nodes.holds_anywhere(has_infeasible_node(nodes))
 
     def _measure_end_norm(self) -> float | None:
         """The norm of the mean model, if the run gets a verdict. Collective."""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 from gossipsim.optim.constraints.base import ConstraintSet
+from gossipsim.optim.constraints.stacks import report_guess
 
 
 def _check_set(field: str, value: object) -> None:
@@ -68,9 +69,20 @@ class ByName:
         for pattern, constraint in self.sets.items():
             if fnmatchcase(name, pattern):
                 return constraint
+        if self.default is None and not name:
+            raise ValueError("ByName needs the names of the parameters; pass model.named_parameters()")
         if self.default is None:
             raise ValueError(
                 f"no pattern of {', '.join(map(repr, self.sets)) or 'none'} matches the parameter {name!r}; add one, "
                 "or a default"
             )
         return self.default
+
+
+def report_unused_patterns(rule: object, names: Sequence[str]) -> None:
+    """Warns about each pattern of a :class:`ByName` that matches none of a model's parameters."""
+    if not isinstance(rule, ByName):
+        return
+    for pattern in rule.sets:
+        if not any(fnmatchcase(name, pattern) for name in names):
+            report_guess(f"the pattern {pattern!r} of ByName matches no parameter; they have names like {names[-1]!r}")

@@ -34,7 +34,7 @@ def is_stack(place: Place, stacks: bool | None = None) -> bool:
     guess = "expert" in place.name.lower()
     is_usual_convolution = place.module is None and len(place.shape) > 3  # as in `model.parameters()` of any CNN
     if guess or not is_usual_convolution:
-        _report_guess(place, guess)
+        _report_reading(place, guess)
     return guess
 
 
@@ -51,13 +51,18 @@ def collect_guesses() -> Iterator[list[str]]:
         _guesses.reset(token)
 
 
-def _report_guess(place: Place, guess: bool) -> None:
+def _report_reading(place: Place, guess: bool) -> None:
     name = re.sub(r"\.\d+\.", ".*.", place.name) or "a parameter"  # one message for all layers
     reading = "a stack of matrices" if guess else "a convolution, and flattened to one matrix"
     message = (
         f"{name} of shape {place.shape} is taken for {reading}; set stacks=True of Muon, Scion or the ball for "
         "a stack (..., outputs, inputs) such as experts, or stacks=False for a convolution"
     )
+    report_guess(message)
+
+
+def report_guess(message: str) -> None:
+    """Warns about a choice of an optimizer that may not be intended; see :func:`collect_guesses`."""
     if (guesses := _guesses.get()) is not None:
         guesses.append(message)
     else:

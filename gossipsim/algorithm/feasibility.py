@@ -1,0 +1,83 @@
+"""The safeguards of constrained runs: a feasible start, an oracle that minimizes, and an end within the set.
+
+They see only the optimizer as it was built, so a class, a function, an object and a file get the same ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+
+from gossipsim.engines.layout import list_trainable_parameters
+from gossipsim.nodes import Nodes
+from gossipsim.nodes.oracles import Oracles
+from gossipsim.optim.constrained import ConstrainedOptimizer, project_parameters
+from gossipsim.optim.constraints import ConstraintSet
+from gossipsim.optim.constraints.trials import has_user_oracle, is_outside, minimizes
+from gossipsim.utils.streams import seeded
+from gossipsim.world.isolation import call_isolated
+
+WRONG_ORACLE = (
+    "the oracle does not return argmin <g, v>, since its result for another g is better; check its sign, and pass a "
+    "projection as the method `project` of an object. Until then fw_gap is not a bound"
+)
+ENDS_OUTSIDE = "the run ends outside its feasible set, so its results are not those of the constrained problem"
+
+Pairs = list[tuple[Tensor, ConstraintSet]]
+
+
+def name_parameters(optimizer: torch.optim.Optimizer, model: nn.Module) -> None:
+    """Lets the rules of an optimizer see the names of its parameters."""
+    if isinstance(optimizer, ConstrainedOptimizer):
+        optimizer.name_parameters(model)
+
+
+def finish_optimizer(optimizer: torch.optim.Optimizer, model: nn.Module) -> None:
+    """Does what `for_model` of the built-in optimizers does: names the parameters, and projects the start."""
+    if not hasattr(optimizer, "constraints"):
+        return
+    name_parameters(optimizer, model)
+    pairs = _pair_with_sets(list_trainable_parameters(model), Oracles(None, model, optimizer))
+    pairs = [(p, feasible_set) for p, feasible_set in pairs if feasible_set.has_projection]
+    # A start on the boundary keeps its bits, such as one that has been projected already.
+    if _is_any_outside(pairs):
+        vars(optimizer)["start_moved"] = project_parameters(pairs)
+
+
+def has_wrong_oracle(oracles: Oracles, model: nn.Module) -> bool:
+    """Whether an oracle of the user fails to minimize. It is tried in a fork, since it may count or draw."""
+    pairs = _pair_with_sets(list_trainable_parameters(model), oracles)
+    pairs = [(p, feasible_set) for p, feasible_set in pairs if has_user_oracle(feasible_set)]
+
+    def try_oracles() -> bool:
+        with suppress(Exception), seeded(0, None, "trial"):  # the user's code may refuse a random direction
+            return not all(minimizes(feasible_set, p) for p, feasible_set in pairs)
+        return False
+
+    return bool(pairs and call_isolated([try_oracles])[0])
+
+
+def has_infeasible_node(nodes: Nodes) -> bool:
+    """Whether a node of this process is outside its set by more than rounding."""
+    if not nodes.oracles.is_constrained or not nodes.X.isfinite().all():
+        return False
+    if nodes.oracles.has_violation:
+        return any(_is_any_outside(_pair_with_sets(nodes.layout.views(row), nodes.oracles)) for row in nodes.X)
+    if 0 not in nodes.ids:
+        return False
+    # The search calls the user's oracle a hundred times, so it runs for one node, and in a fork.
+    pairs = _pair_with_sets(nodes.layout.views(nodes.X[0]), nodes.oracles)
+    return bool(call_isolated([partial(_is_any_outside, pairs)])[0])
+
+
+def _pair_with_sets(parameters: Sequence[Tensor], oracles: Oracles) -> Pairs:
+    pairs = zip(parameters, oracles.sets, strict=True)
+    return [(p.detach(), feasible_set) for p, feasible_set in pairs if feasible_set is not None]
+
+
+def _is_any_outside(pairs: Pairs) -> bool:
+    return any(is_outside(feasible_set, x) for x, feasible_set in pairs)

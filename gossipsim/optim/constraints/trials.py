@@ -1,0 +1,61 @@
+"""Trials of a feasible set: whether its oracle minimizes, and whether a point is outside by more than rounding."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from gossipsim.optim.constraints.base import ConstraintSet
+from gossipsim.optim.constraints.custom import OracleSet
+
+ORACLE_TOLERANCE = 0.02
+"""Relative error of an oracle that counts as a mistake. A wrong sign is far above it, an iterative solver below."""
+
+DIRECTIONS = 3
+
+OUTSIDE_TOLERANCE = 1e-4
+"""Relative distance from a set that the rounding errors of many steps in float32 do not reach."""
+
+SEPARATION_STEPS = 100
+"""Calls of an oracle in the search for a hyperplane between a point and its set."""
+
+
+def has_user_oracle(feasible_set: ConstraintSet) -> bool:
+    """Whether the set's linear minimization oracle is code of the user."""
+    is_own = isinstance(feasible_set, OracleSet) or not type(feasible_set).__module__.startswith("gossipsim.")
+    return is_own and feasible_set.has_lmo
+
+
+def minimizes(feasible_set: ConstraintSet, like: Tensor) -> bool:
+    """Whether no vertex for some random directions is better for g than the one that the oracle returns for g."""
+    G = like.new_empty(DIRECTIONS, *like.shape).normal_()
+    G = torch.cat([G, -G])
+    values = G.reshape(len(G), -1) @ feasible_set.lmo_rows(G.clone()).reshape(len(G), -1).T  # <g_i, lmo(g_j)>
+    least, most = values.aminmax(dim=1)
+    return not (values.diagonal() - least > ORACLE_TOLERANCE * (most - least) + 1e-5 * most.abs()).any()
+
+
+def is_outside(feasible_set: ConstraintSet, x: Tensor) -> bool:
+    """Whether x violates the set, or Frank-Wolfe steps towards x find a hyperplane between them (Gilbert, 1966)."""
+    tolerance = max(OUTSIDE_TOLERANCE, 4 * torch.finfo(x.dtype).eps)
+    if feasible_set.has_projection:
+        return bool(torch.dist(feasible_set.project(x.clone()), x) > tolerance * x.norm())
+    if feasible_set.has_violation:
+        return not feasible_set.contains(x, tol=tolerance * max(1.0, float(x.norm())))
+    ones = torch.ones_like(x)  # the normal of a simplex, which the steps would only find after d of them
+    if any(_separates(normal, feasible_set.lmo(normal), x) for normal in (ones, -ones)):
+        return True
+    nearest = feasible_set.lmo(-x)
+    for _ in range(SEPARATION_STEPS):
+        normal = nearest - x
+        vertex = feasible_set.lmo(normal)
+        if _separates(normal, vertex, x):
+            return True
+        move = vertex - nearest
+        nearest = nearest + (-(normal * move).sum() / move.square().sum()).nan_to_num(0.0).clamp(0, 1) * move
+    return False
+
+
+def _separates(normal: Tensor, vertex: Tensor, x: Tensor) -> bool:
+    """Whether <normal, x> is below the minimum over the set, which `vertex` attains, by more than rounding."""
+    return bool((normal * (vertex - x)).sum() > OUTSIDE_TOLERANCE * normal.norm() * (vertex.norm() + x.norm()))

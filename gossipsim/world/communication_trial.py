@@ -1,0 +1,45 @@
+"""Finds out whether other people's code communicates through torch.distributed, without letting it send anything."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import NoReturn
+from unittest import mock
+
+import torch.distributed as dist
+
+from gossipsim.world.team import add_observer, remove_observer
+
+
+class Communicates(BaseException):
+    """The code has begun an operation of a process group. Its own `except Exception` must not hide that."""
+
+
+class _Alarm:
+    def notice_operation(self, name: str, group: dist.ProcessGroup, arguments: object) -> NoReturn:
+        raise Communicates(name)
+
+
+@contextmanager
+def intercept_communication() -> Iterator[None]:
+    """A context in which any operation of a process group raises :class:`Communicates`.
+
+    Under torchrun, a run has a default group. Code that first asks for one therefore finds a stand-in here.
+    """
+    alarm = _Alarm()
+    size = int(os.environ.get("WORLD_SIZE", "1"))
+    with ExitStack() as stack:
+        if size > 1 and not dist.is_initialized():
+            stack.enter_context(mock.patch.object(dist, "is_initialized", lambda: True))
+            stack.enter_context(mock.patch.object(dist, "get_rank", lambda group=None: 0))
+            stack.enter_context(mock.patch.object(dist, "get_world_size", lambda group=None: size))
+        add_observer(alarm)
+        stack.callback(remove_observer, alarm)
+        yield
+
+
+def shows_communication(error: BaseException) -> bool:
+    """Whether an error comes from an intercepted operation, or from one without a process group."""
+    return isinstance(error, Communicates) or "init_process_group" in str(error)  # torch raises a plain ValueError
