@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Container
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeGuard
 
 import numpy as np
 
@@ -22,11 +22,11 @@ from gossipsim.utils.waiting import explain_wait
 
 
 def find_optimum(objects: RunObjects) -> Optimum | None:
-    """x* and f* of the honest nodes' mean objective; None if the task has none, or the partition changes the inputs."""
+    """x* and f* of the honest nodes' mean objective; None if the task has none, or it does not apply to the run."""
     run = objects.run
     data = objects.data
     optimum = Problem(data.task).optimum
-    if optimum is None or hasattr(data.partition, "transform"):
+    if optimum is None:
         return None
     shards_key = None if data.partition is None else [run.partition, run.seed]
     key = [select_specs(run, "model", "optimizer"), shards_key, run.network.get("byzantine")]
@@ -41,25 +41,39 @@ def _ask_task(objects: RunObjects, optimum: Callable[..., Any]) -> Optimum | Non
     with config_errors_at("task"), seeded(objects.run.seed, 0, "init"):
         model = objects.models.build_model().double()
         oracles = Oracles(task, model, build_node_optimizer(objects.run.optimizer, model)[0])
+        if explain_unused_optimum(objects, oracles):
+            return None
         arguments = {"model": model, "shards": shards, "project": None, "regularizer": oracles.regularizer}
         if oracles.has_sets:
             arguments["project"] = oracles.project
         if (byzantine := objects.algorithm.byzantine) is not None:
             honest = np.flatnonzero(byzantine.honest).tolist()
             arguments["shards"] = [shards[i] for i in honest]
-            if isinstance(task, LeastSquares) and type(task).optimum is LeastSquares.optimum:
+            if _is_least_squares(task):
                 optimum = LeastSquares(task.A[honest], task.b[honest]).optimum
-            elif "shards" not in inspect.signature(optimum).parameters:
-                return None
         accepted = inspect.signature(optimum).parameters
-        if not _can_solve(accepted, oracles):
-            return None
         return to_optimum(optimum(**{name: value for name, value in arguments.items() if name in accepted}))
 
 
-def _can_solve(accepted: Container[str], oracles: Oracles) -> bool:
-    """Whether the task's function can account for the optimizer's regularizer, and for a set without a projection."""
+def explain_unused_optimum(objects: RunObjects, oracles: Oracles) -> str | None:
+    """Why the task's function cannot give the optimum of a run; None if it can, or if there is no such function."""
+    task = objects.data.task
+    optimum = Problem(task).optimum
+    if optimum is None:
+        return None
+    accepted = inspect.signature(optimum).parameters
+    if hasattr(objects.data.partition, "transform"):
+        return "the partition changes the inputs"
+    if objects.algorithm.byzantine is not None and not ("shards" in accepted or _is_least_squares(task)):
+        return "it includes the data of the attackers"
     if oracles.belong_to_task and "project" not in accepted:
-        return True
-    regularizer = oracles.regularizer
-    return oracles.has_projection and (regularizer is None or ("regularizer" in accepted and regularizer.has_value))
+        return None
+    if not oracles.has_projection:
+        return "the feasible set has no projection"
+    if oracles.regularizer is not None and not ("regularizer" in accepted and oracles.regularizer.has_value):
+        return "it does not account for the regularizer"
+    return None
+
+
+def _is_least_squares(task: object) -> TypeGuard[LeastSquares]:
+    return isinstance(task, LeastSquares) and type(task).optimum is LeastSquares.optimum

@@ -22,6 +22,7 @@ from gossipsim.builder.fingerprints import digest_sets
 from gossipsim.builder.inspection import find_label_unit, has_user_code, link_run_objects
 from gossipsim.builder.link_notes import list_link_notes
 from gossipsim.builder.model_source import find_model_source
+from gossipsim.builder.optimum import explain_unused_optimum
 from gossipsim.builder.probe import RunObjects, build_trainer, depends_on_length, probe, probe_seed
 from gossipsim.builder.trials import run_seed_trials, run_trials
 from gossipsim.builder.warnings import warn_mean_metrics, warn_seed
@@ -126,6 +127,8 @@ class _RunChecker:
         objects, facts = probe(run)
         warnings = _check_run(self._plan, objects, facts)
         self._plan.notes.update(list_link_notes(objects, facts))
+        if reason := explain_unused_optimum(objects, facts.optimizer.oracles):
+            self._plan.notes.add(f"suboptimality is not recorded, since the task's optimum does not apply: {reason}")
         has_own_graph = uses_seed(run.network["topology"])
         if objects.algorithm.uses_graph:
             self._plan.graph_users.add(objects.run.communication)

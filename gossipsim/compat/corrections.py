@@ -352,6 +352,13 @@ CORRECTIONS = (
         condition=lambda run: _is_foreign({"class": run.spec.optimizer["class"]}),
         detector="needs_finishing",
     ),
+    Correction(
+        "boundary_optimum",
+        revision=5,
+        text="an optimum on the boundary of the feasible set gives suboptimality in float32, too",
+        condition=lambda run: _may_round_optimum(run),
+        detector="rounds_optimum_outside",
+    ),
 )
 
 
@@ -366,6 +373,15 @@ def _may_differ_beyond_labels(run: RunSpec) -> bool:
     """Whether the nodes may have data of their own, or a partition that does not only look at the labels."""
     is_by_more = run.partition["class"].endswith((".FeatureShift", ".ByGroup", ".ByColumn", ".FromFile"))
     return is_by_more or _is_foreign(run.partition) or _is_foreign(run.task) or "{node}" in str(run.task)
+
+
+def _may_round_optimum(run: Settings) -> bool:
+    """Whether a run in float32 may have both an optimum and an optimizer with a feasible set."""
+    if run.trainer_params.get("dtype") == "float64" or run.spec.optimizer["class"].startswith("torch."):
+        return False
+    task = run.spec.task["class"]
+    has_only_samples = task.endswith(("SupervisedTask", ".DatasetTask", ".TextTask", ".ShakespeareTask"))
+    return not (has_only_samples and task.startswith("gossipsim.tasks."))
 
 
 def _has_own_graph(run: Settings) -> bool:

@@ -25,6 +25,7 @@ from gossipsim.builder.fingerprints import Fingerprint, try_runs
 from gossipsim.builder.inspection import has_user_code, link_run_objects
 from gossipsim.builder.model_factory import build_node_optimizer
 from gossipsim.builder.models import build_model_optimizer
+from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.probe import probe
 from gossipsim.compat.corrections import list_graph_files
 from gossipsim.config import ConfigError, RunSpec
@@ -190,6 +191,19 @@ def needs_finishing(run: RunSpec) -> bool:
     before = identify_object(list(optimizer.constraints()))
     finish_optimizer(optimizer, model)
     return identify_object(list(optimizer.constraints())) != before
+
+
+def rounds_optimum_outside(run: RunSpec) -> bool:
+    """Whether rounding to the type of the rows moves the optimum out of the optimizer's set."""
+    objects, facts = probe(run)
+    oracles = facts.optimizer.oracles
+    if not oracles.is_constrained or oracles.belong_to_task:
+        return False
+    optimum = find_optimum(objects)
+    if optimum is None or optimum.x is None:
+        return False
+    rounded = optimum.x.to(facts.config.dtype)
+    return oracles.contains_optimum(rounded) and not oracles.contains(rounded, 1e-9)
 
 
 def adds_categories(run: RunSpec) -> bool:

@@ -151,6 +151,11 @@ class Oracles:
         """Whether a row is feasible up to a tolerance."""
         return all(feasible_set.contains(x, tol=tolerance) for feasible_set, x in self._iter_sets(row))
 
+    def contains_optimum(self, row: Tensor) -> bool:
+        """Whether a row is feasible, up to the rounding of a point on the boundary to the row's type."""
+        rounding = 4 * torch.finfo(row.dtype).eps * float(row.abs().sum())  # the L1 norm is the most sensitive one
+        return self.contains(row, max(1e-9, rounding))
+
     def compute_penalty(self, row: Tensor) -> float:
         """r(x); 0 without a regularizer, or if its value is unknown."""
         if self.regularizer is None or not self.regularizer.has_value:

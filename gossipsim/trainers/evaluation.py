@@ -247,6 +247,8 @@ class Evaluator:
                 "the projection removed most of the initial model, so the feasible set may be too small to learn in; "
                 'raise its radius, or use "auto*20", which follows the initial norm of each parameter'
             )
+        if self.plan.optimum is not None and not self.objective.knows_optimum:
+            warnings.append("suboptimality is not recorded: the task's optimum is not in the optimizer's feasible set")
         derives_all = getattr(type(self.task), "metrics_fn", None) is LanguageModeling.metrics_fn
         reduces_all = isinstance(self.task, DatasetTask) and self.task.has_only_reduced_metrics
         if self._metrics.measured_in_parts and not (derives_all or reduces_all):

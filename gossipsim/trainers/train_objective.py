@@ -145,7 +145,7 @@ class TrainObjective:
         """Whether the task's optimum is also that over the optimizer's set."""
         if optimum.x is None or self._oracles.belong_to_task:
             return True
-        return self._oracles.contains(optimum.x.to(self._nodes.X), tolerance=1e-9)
+        return self._oracles.contains_optimum(optimum.x.to(self._nodes.X))
 
     def optimality(self, mean: torch.Tensor, loss: float | None = None) -> dict[str, float]:
         """`suboptimality` f(mean) - f* and `distance` ||mean - x*||, if the optimum is known."""
