@@ -5,6 +5,8 @@ from __future__ import annotations
 import inspect
 import warnings
 from collections.abc import Iterator
+from contextlib import suppress
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from torch.optim import Optimizer
@@ -31,6 +33,17 @@ MAX_SIMULATED_STEPS = 200_000
 
 MAX_COSINE_OVERSHOOT = 0.05
 """Allowed steps beyond the minimum of a cosine, relative to its length: it rises by less than 1 % of its height."""
+
+NEGLIGIBLE_RATE = 1e-9
+"""A rate below this share of the highest one is zero, up to rounding."""
+
+MAX_ZERO_SHARE = 0.25
+MAX_WARM_UP_SHARE = 0.6
+"""Shares of a run. A warm-up may begin with one rate of zero, and a triangular schedule rises for half of the run."""
+
+MAX_LENGTH_RATIO = 64
+MAX_FURTHER_STEPS = 20_000
+"""Limits of the search for the end of a schedule. One that was sized for a single node is N times too long."""
 
 
 class CountingScheduler:
@@ -90,6 +103,7 @@ class ScheduleTrace(NamedTuple):
             "LinearLR(total_iters=20)".
         rising_cosines: (length, length of its phase) for cosines that reach their minimum early and rise again.
         rates: The sum of the groups' learning rates after each step.
+        misfit: What the rates show if the schedule does not fit the run, such as "is negative after 30 of 60 steps".
         mode: "min" or "max" for a scheduler that follows a metric.
     """
 
@@ -98,6 +112,7 @@ class ScheduleTrace(NamedTuple):
     rising_cosines: tuple[tuple[float, int], ...]
     rates: list[float]
     mode: str | None
+    misfit: str | None = None
 
 
 def simulate_schedule(optimizer: Optimizer, scheduler: Any, steps: int) -> ScheduleTrace:
@@ -110,6 +125,7 @@ def simulate_schedule(optimizer: Optimizer, scheduler: Any, steps: int) -> Sched
     trace = ScheduleTrace(
         steps, tuple(_find_unreached_phases(scheduler, steps)), tuple(_find_rising_cosines(scheduler, steps)), [], mode
     )
+    first_rate = _sum_rates(optimizer)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # torch warns of steps of the scheduler before those of the optimizer
         for step in range(min(steps, MAX_SIMULATED_STEPS)):
@@ -119,8 +135,51 @@ def simulate_schedule(optimizer: Optimizer, scheduler: Any, steps: int) -> Sched
                 reason = f"the run steps the schedule {steps} times, and it fails after {step}"
                 remedy = 'make it as long as the run; in its params, "=steps" and "=epochs" are that length'
                 raise ValueError(f"{reason}: {format_error_line(error).rstrip('.')}; {remedy}") from error
-            trace.rates.append(sum(float(group.get("lr") or 0) for group in optimizer.param_groups))
-    return trace
+            trace.rates.append(_sum_rates(optimizer))
+        has_rates = any(group.get("initial_lr") or group.get("lr") for group in optimizer.param_groups)
+        if mode is not None or not has_rates or steps > MAX_SIMULATED_STEPS:
+            return trace
+        rates = [first_rate, *trace.rates]
+        return trace._replace(misfit=_judge_rates(rates) or _find_later_end(optimizer, scheduler, rates))
+
+
+def _sum_rates(optimizer: Optimizer) -> float:
+    return sum(float(group.get("lr") or 0) for group in optimizer.param_groups)
+
+
+def _judge_rates(rates: list[float]) -> str | None:
+    """The misfit that the rates before and after each step of a schedule show, whatever its class."""
+    used = rates[:-1] or rates  # training ends before the last one
+    steps = len(used)
+    peak = max(rates)
+    negligible = NEGLIGIBLE_RATE * peak
+    for step, rate in enumerate(used):
+        if rate < -negligible:
+            return f"is negative after {step} of {steps} steps of the schedule"
+    if (zeros := used.count(0)) > MAX_ZERO_SHARE * steps:
+        return f"is zero for {zeros} of {steps} steps of the schedule"
+    warm_up = rates.index(peak)
+    if sum(before < after for before, after in pairwise(rates[: warm_up + 1])) > MAX_WARM_UP_SHARE * steps:
+        return f"is still in its warm-up for {warm_up} of {steps} steps of the schedule"
+    return None
+
+
+def _find_later_end(optimizer: Optimizer, scheduler: Any, rates: list[float]) -> str | None:
+    """Steps beyond the run, to find a decay to zero of which the run takes less than half."""
+    steps = len(rates) - 1
+    peak = max(rates)
+    if rates[-1] <= peak / 2:
+        return None
+    with suppress(Exception):  # a schedule need not be defined there
+        for step in range(steps + 1, min(MAX_LENGTH_RATIO * steps, steps + MAX_FURTHER_STEPS) + 1):
+            scheduler.step()
+            rates.append(_sum_rates(optimizer))
+            if rates[-1] <= NEGLIGIBLE_RATE * peak:
+                has_end = rates[step // 2] > peak / 10  # an exponential decay has none, and is far lower by then
+                if has_end and step > 2 * steps:
+                    return f"decays over {step} steps of the schedule, but the run takes only {steps}"
+                break
+    return None
 
 
 def _find_unreached_phases(scheduler: object, steps: int) -> Iterator[str]:

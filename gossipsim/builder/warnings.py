@@ -290,12 +290,17 @@ def warn_schedule_length(trace: ScheduleTrace, steps: int, *, is_explicit: bool)
     """
     per_epoch = trace.steps < steps and trace.mode is None
     frequency = f"once an epoch, {trace.steps} times in all" if per_epoch else f"{trace.steps} times"
-    if trace.unreached_phases:
-        remedy = f'if it counts steps, of which the run has {steps}, set "every": "step"'
+    remedy = f'if it counts steps, of which the run has {steps}, set "every": "step"'
+    if trace.unreached_phases:  # the attributes of a known class name the argument to change
         yield (
             f"the schedule is stepped {frequency}, which is too few for {', '.join(trace.unreached_phases)}; "
             f"{remedy if per_epoch else 'make it as long as the run'}"
         )
+    elif trace.misfit is not None:
+        if per_epoch:
+            yield f"the learning rate {trace.misfit}, which is stepped once an epoch; {remedy}"
+        else:
+            yield f"the learning rate {trace.misfit}; make it as long as the run, {steps} steps per node"
     elif per_epoch and not is_explicit:
         yield (
             f'the schedule is stepped {frequency}, but the run is {steps} steps long; set "every": "step" if it counts '
