@@ -32,9 +32,9 @@ def intercept_communication() -> Iterator[None]:
     size = int(os.environ.get("WORLD_SIZE", "1"))
     with ExitStack() as stack:
         if size > 1 and not dist.is_initialized():
-            stack.enter_context(mock.patch.object(dist, "is_initialized", lambda: True))
-            stack.enter_context(mock.patch.object(dist, "get_rank", lambda group=None: 0))
-            stack.enter_context(mock.patch.object(dist, "get_world_size", lambda group=None: size))
+            stack.enter_context(mock.patch.object(dist, "is_initialized", return_value=True))
+            stack.enter_context(mock.patch.object(dist, "get_rank", return_value=0))
+            stack.enter_context(mock.patch.object(dist, "get_world_size", return_value=size))
         add_observer(alarm)
         stack.callback(remove_observer, alarm)
         yield
