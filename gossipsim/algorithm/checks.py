@@ -187,7 +187,7 @@ def _warn_optimizer(algorithm: Algorithm, optimizer: OptimizerFacts, *, is_homog
             f"it does not train {abbreviate_names(optimizer.left_out)}, which are still exchanged; "
             "freeze them with requires_grad_(False)",
         )
-    uses_lmo = algorithm.nodes > 1 and claims.oracle is None and optimizer.lmo_based
+    uses_lmo = algorithm.nodes > 1 and claims.oracle is None and optimizer.normalizes_steps
     if claims.exact_lmo is False and uses_lmo and not is_homogeneous:
         yield Issue.at(
             "strategy",
