@@ -16,6 +16,7 @@ from gossipsim.builder.clients import explain_renumbering, list_node_names
 from gossipsim.builder.devices import choose_probe_device, move_loss
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.models import CPU
+from gossipsim.builder.named_graphs import explain_unmatched_graph
 from gossipsim.builder.node_config import (
     build_node_config,
 )
@@ -103,6 +104,8 @@ def _warn_clients(objects: RunObjects) -> Iterator[Issue]:
     """Warnings about samples whose node is unknown or in doubt."""
     if renumbering := explain_renumbering(objects.run, objects.data.partition):
         yield Issue.at("partition", renumbering)
+    if unmatched := explain_unmatched_graph(objects.run, objects.data, objects.algorithm):
+        yield Issue.at("network.topology", unmatched)
     if getattr(objects.trainer, "local_eval", False) and objects.data.lacks_test_owners():
         yield Issue.at(
             "task.params.test",

@@ -50,6 +50,7 @@ from gossipsim.builder.facts import Facts, LoaderFacts, ModelFacts, ShardFacts, 
 from gossipsim.builder.inspection import check_loss, has_user_code
 from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer, follow_optimizer
 from gossipsim.builder.models import CPU, find_loss_path, pick_trial_samples, try_model
+from gossipsim.builder.named_graphs import match_graph_to_clients
 from gossipsim.builder.schedules import ScheduleTrace, simulate_schedule, warn_replaced_rate
 from gossipsim.builder.warnings import MAX_SPECTRUM_NODES
 from gossipsim.config import ConfigError, Issue, RunSpec
@@ -145,6 +146,8 @@ def _probe(run: RunSpec, device: torch.device) -> tuple[RunObjects, Facts]:
         run = resolved
     build_for_length = partial(build_algorithm, shortens_last_round=shortens)
     algorithm = errors.attempt(build_for_length, run.strategy, run.network, run.seed, steps, load_network)
+    if algorithm and data:
+        algorithm = match_graph_to_clients(run, data, algorithm)
 
     task = errors.attempt(_probe_task, run, models) if models else None
     shards = _probe_shards(data) if data else None

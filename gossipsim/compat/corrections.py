@@ -356,8 +356,15 @@ CORRECTIONS = (
         "boundary_optimum",
         revision=5,
         text="an optimum on the boundary of the feasible set gives suboptimality in float32, too",
-        condition=lambda run: _may_round_optimum(run),
+        condition=lambda run: _may_round_optimum(run.spec),
         detector="rounds_optimum_outside",
+    ),
+    Correction(
+        "named_graph",
+        revision=5,
+        text="a graph whose nodes have the clients' names is matched by name",
+        condition=lambda run: list_graph_files(run.spec) or _is_foreign(run.spec.network),
+        detector="renumbers_graph",
     ),
 )
 
@@ -375,11 +382,11 @@ def _may_differ_beyond_labels(run: RunSpec) -> bool:
     return is_by_more or _is_foreign(run.partition) or _is_foreign(run.task) or "{node}" in str(run.task)
 
 
-def _may_round_optimum(run: Settings) -> bool:
+def _may_round_optimum(run: RunSpec) -> bool:
     """Whether a run in float32 may have both an optimum and an optimizer with a feasible set."""
-    if run.trainer_params.get("dtype") == "float64" or run.spec.optimizer["class"].startswith("torch."):
+    if run.trainer["params"].get("dtype") == "float64" or run.optimizer["class"].startswith("torch."):
         return False
-    task = run.spec.task["class"]
+    task = run.task["class"]
     has_only_samples = task.endswith(("SupervisedTask", ".DatasetTask", ".TextTask", ".ShakespeareTask"))
     return not (has_only_samples and task.startswith("gossipsim.tasks."))
 

@@ -33,11 +33,11 @@ from gossipsim.data.columns import Entries
 from gossipsim.data.problem import Problem
 from gossipsim.engines.layout import have_same_values
 from gossipsim.given import find_object_paths
-from gossipsim.introspection.identity import identify_object
 from gossipsim.mixing.messages import Compressed, Compression
 from gossipsim.models.lora import skips_tied_layers
 from gossipsim.network.graph_files.contents import is_edge
 from gossipsim.network.graph_files.reading import read_edges
+from gossipsim.network.renumbered import RenumberedNetwork
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.buffers import read_persistent_buffers
 from gossipsim.nodes.personal import Personal
@@ -188,9 +188,10 @@ def needs_finishing(run: RunSpec) -> bool:
         optimizer: Any = build_model_optimizer(run.optimizer, model)
     if not hasattr(optimizer, "constraints"):
         return False
-    before = identify_object(list(optimizer.constraints()))
+    sets = repr(list(optimizer.constraints()))
+    start = [parameter.detach().clone() for parameter in model.parameters()]
     finish_optimizer(optimizer, model)
-    return identify_object(list(optimizer.constraints())) != before
+    return repr(list(optimizer.constraints())) != sets or not all(map(torch.equal, start, model.parameters()))
 
 
 def rounds_optimum_outside(run: RunSpec) -> bool:
@@ -204,6 +205,11 @@ def rounds_optimum_outside(run: RunSpec) -> bool:
         return False
     rounded = optimum.x.to(facts.config.dtype)
     return oracles.contains_optimum(rounded) and not oracles.contains(rounded, 1e-9)
+
+
+def renumbers_graph(run: RunSpec) -> bool:
+    """Whether the graph has the clients' names in another order."""
+    return isinstance(probe(run)[0].algorithm.network, RenumberedNetwork)
 
 
 def adds_categories(run: RunSpec) -> bool:
