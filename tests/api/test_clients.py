@@ -44,7 +44,6 @@ def assert_one_step(results, seeds=(0, 0, 0)):
     assert np.allclose(results.runs[0].parameters(), W @ stepped.numpy(), atol=1e-6)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", [(10, 2, 0), ("10", "2", "0")])
 def test_partition_may_be_a_dict_of_clients(keys):
@@ -76,7 +75,6 @@ def test_damaged_leaf_file_is_named(tmp_path):
         gs.train(build(), tmp_path / "train.json")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_each_node_may_have_its_own_initial_weights(processes, tmp_path):

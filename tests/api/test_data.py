@@ -46,7 +46,6 @@ def training_inputs(dataset, **arguments):
     return train(Recording(5, 3), dataset, overrides={"trainer.params.engine": "loop"}, **arguments), seen
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("source", [*NOISE, "own"])
 def test_random_transforms_are_drawn_on_every_access(source):
@@ -88,7 +87,6 @@ class TwoInputs(nn.Linear):
         return super().forward(x * scale)
 
 
-@pytest.mark.sampled(0, slow=3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("samples", "arguments"),
@@ -134,7 +132,6 @@ def test_partitions_use_the_labels_of_collated_samples():
     assert runs[0].summary["class_histogram"] == runs[1].summary["class_histogram"]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["frames", "files"])
 def test_classes_have_the_same_numbers_on_all_nodes(form):

@@ -106,7 +106,6 @@ FORMS = {
 }
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_default_with_a_set_is_defw(form: str) -> None:

@@ -113,7 +113,7 @@ def test_one_trial_stands_for_all_stored_seeds(monkeypatch):
     assert all(new.last != old.last for new, old in zip(call().runs, first.runs, strict=True))
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["1", "2"])
 def test_checkpoint_is_resumed_only_if_nothing_has_changed(value, capsys):
     arguments = {"strategy": Damped, "nodes": 2, "epochs": 6, "overrides": {"trainer.params.checkpoint_every": 1}}

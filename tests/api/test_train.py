@@ -96,7 +96,7 @@ FORMS: dict[str, list[Any]] = {
 }
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("form", range(6))
 @pytest.mark.parametrize("arguments", ["model optimizer mixing schedule", "train topology strategy partition loss"])
 def test_every_argument_takes_all_its_forms(arguments: str, form: int) -> None:
@@ -236,7 +236,6 @@ def test_results_convert_to_table_frame_and_figure() -> None:
     assert "without a class path" in str(told[0].message)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "expected"),

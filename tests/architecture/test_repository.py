@@ -31,7 +31,7 @@ def schema_keys() -> set[str]:
     return set(experiment_schema()["properties"])
 
 
-@pytest.mark.sampled(0, slow=30)
+@pytest.mark.slow
 @pytest.mark.parametrize("file", CONFIGS, ids=lambda file: str(file.relative_to(ROOT)))
 def test_builtin_experiment_can_be_planned_and_has_keys_of_the_schema(file: Path, schema_keys: set[str]) -> None:
     """Read and checked without building anything, so that the data need not be there."""

@@ -120,7 +120,6 @@ def test_whole_jobs_report_cpu_seconds_and_the_loss_of_each_seed():
     assert 0 < whole_jobs.measure_whole_jobs(1, {"tiny": job})["tiny"].value < 30
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["torch_tracking", "numpy_defw"])
 def test_the_plain_loops_take_the_steps_of_minimize(name, tmp_path, monkeypatch):

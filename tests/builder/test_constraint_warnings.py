@@ -80,7 +80,7 @@ def test_exact_method_solves_the_constrained_problem_or_warns(name):
     assert bool(list_warnings(document, "stalls at a wrong point")) == (distance > 1e-4), distance
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"variant": "pairwise"}, {"variant": "away"}, {"lazy": True}])
 def test_active_sets_work_only_with_all_reduce(options):
     optimizers = [

@@ -60,7 +60,7 @@ def _planned(config: dict[str, Any]) -> Any:
     return estimator.cost(*probe(run), processes=1)
 
 
-@pytest.mark.sampled(1, slow=4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("config", "rounds"),
     [

@@ -78,7 +78,6 @@ def small() -> dict[str, Any]:
     return spoiling("nothing")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_full_disk_fails_runs_and_keeps_results(processes: int, place: Workplace) -> None:

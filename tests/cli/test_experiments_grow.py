@@ -95,7 +95,6 @@ TWO = (
 ADAM = {"class": "torch.optim.Adam", "name": "mine"}
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("part", "first", "second"),

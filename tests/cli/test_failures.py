@@ -151,7 +151,6 @@ def test_report_failure_keeps_the_results(place: Workplace, monkeypatch: pytest.
     assert (place.folder / "wf/exp_0001/results.csv").is_file()
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.parametrize("processes", [1, 4])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.slow

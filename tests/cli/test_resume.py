@@ -123,7 +123,6 @@ def finish(processes: int, expected: dict[str, bytes]) -> None:
     assert len(list(Path("wf").iterdir())) == 1
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [(1, 2, 1), (2, 1, 4)])
 def test_run_resumes_after_repeated_kills(

@@ -118,7 +118,7 @@ def _fixed_point(graph: str, gamma: float) -> Array:
     return np.linalg.solve(np.eye(N * D) - W @ (np.eye(N * D) - ETA * H), ETA * W @ Hb).reshape(N, D)
 
 
-@pytest.mark.sampled(1, slow=4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("name", "graph"), [*((name, "ring") for name in COMPRESSORS), ("top 4", "star"), ("QSGD, blocks", "star")]
 )

@@ -110,7 +110,7 @@ def test_payload_sizes_match_known_values() -> None:
     assert TopK(k=3).nbytes(2**31, 4, []) == 3 * (4 + 8)  # the indices no longer fit into int32
 
 
-@pytest.mark.sampled(2, slow=29)
+@pytest.mark.sampled(2)
 @compressors
 @pytest.mark.parametrize(
     ("kind", "scale"), [("Gaussian", 1.0), ("Gaussian", 1e30), ("one entry", 1e-30), ("equal", 1e30), ("graded", 1e-30)]

@@ -124,7 +124,6 @@ def test_results_do_not_depend_on_the_number_of_processes_or_on_interruptions(mo
     testing.resume(config, hosted=((1, "fast"), (2, "fast"), (1, "fast")))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("model", [DROPOUT, RESNET])
 def test_fast_equals_the_loop_with_label_smoothing_and_mixup(model, tmp_path):
@@ -137,7 +136,7 @@ def test_fast_equals_the_loop_with_label_smoothing_and_mixup(model, tmp_path):
     testing.degenerate(_config(model, **recipe))
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "loss"), [(layers, None), (LeNet(), nn.CrossEntropyLoss())])
 def test_the_models_of_scripts_are_compiled(model, loss, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -182,7 +181,7 @@ def _mlp(outputs=3):
     return nn.Sequential(nn.Linear(5, 21), nn.ReLU(), nn.Linear(21, outputs))
 
 
-@pytest.mark.sampled(1, slow=5)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("name", LAYERS)
 def test_compiled_layer_gradients_equal_autograd(name, dtype):
@@ -306,7 +305,6 @@ def test_a_forward_pass_that_does_more_than_its_layers_keeps_running(layer):
     assert build_nodes(lambda: _mlp().append(layer()), "auto").engine.name == "loop"
 
 
-@pytest.mark.sampled(0, slow=4)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("layer", "shape"),
@@ -334,7 +332,7 @@ def test_faster_kernels_agree_with_pytorch(layer, shape, dtype, rounding):
         assert (a - b).norm() <= rounding * b.norm()
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(19, 16, 7, 8), (2, 48, 30, 41), (17, 128, 8, 7)])
 @pytest.mark.parametrize(
     ("dtype", "rounding"), [(torch.float32, 5e-6), pytest.param(torch.float64, 1e-14, marks=pytest.mark.slow)]

@@ -53,7 +53,6 @@ def compare_with_loop(engine="auto", spread=0.3, **options):
     return nodes
 
 
-@pytest.mark.sampled(0, slow=10)
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("name", SPELLINGS)
@@ -122,7 +121,7 @@ def mlp(*end, outputs=3):
 LOG_SOFTMAX, SIGMOID, WEIGHTS = partial(mlp, nn.LogSoftmax(1)), partial(mlp, nn.Sigmoid()), torch.arange(3.0).double()
 
 
-@pytest.mark.sampled(1, slow=10)
+@pytest.mark.sampled(1)
 @pytest.mark.filterwarnings("ignore:Using a target size")
 @pytest.mark.parametrize(
     ("model", "loss", "targets", "is_compiled"),
@@ -177,7 +176,6 @@ def plain_convolution():
     return nn.Sequential(nn.Conv2d(1, 4, 9, 9), nn.Flatten(), nn.Linear(36, 3))
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["auto", "fast"])
 @pytest.mark.parametrize(("model", "kind"), [(branches, "faster kernels"), (plain_convolution, "compiled layers")])

@@ -230,7 +230,6 @@ EXCEPTIONS = {
 """Laws, and the methods to which they do not apply."""
 
 
-@pytest.mark.sampled(0, slow=3)
 @pytest.mark.slow
 @each_method
 def test_check_skips_the_laws_that_do_not_apply(method: Method) -> None:

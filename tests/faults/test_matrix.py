@@ -209,7 +209,6 @@ def test_single_process_continues_after_being_stopped(scene: Scene, untouched: d
     assert files(scene.result()) == untouched
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["one process", "forked"])
 @pytest.mark.parametrize("times", [1, 2])

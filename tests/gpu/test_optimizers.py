@@ -54,7 +54,7 @@ def test_an_oracle_has_the_values_of_the_cpu_and_the_same_kernels_for_any_number
     assert count(partial(one.lmo, rows[0]), gpu)[1] == waits
 
 
-@pytest.mark.sampled(2, slow=20)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", MATRICES)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_matrix_oracles_are_feasible_and_optimal_for_difficult_spectra(name, dtype, gpu):

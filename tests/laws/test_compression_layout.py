@@ -107,7 +107,6 @@ def test_compressed_exchange_keeps_the_mean_and_has_the_predicted_traffic(name: 
     assert mix.traffic.bytes_sent == 12 * each == parts.costs()["bytes_per_round"]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["low rank", "sign"])
 def test_push_sum_weight_is_not_compressed(name: str) -> None:

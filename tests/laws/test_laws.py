@@ -84,7 +84,7 @@ def test_layout_of_every_optimizer(tmp_path: Path) -> None:
     assert len(check_layout(config, 3, tmp_path)) == len(OPTIMIZERS)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", CLOSURES)
 def test_layout_of_optimizers_with_a_closure(optimizer: str) -> None:
     testing.layout(experiment(optimizer, nodes=4, steps=5), processes=(1, 3))
@@ -125,7 +125,7 @@ def test_layout_of_every_learner(learner: str) -> None:
     testing.layout(experiment(learner, "GT-atc", "star", nodes=7), processes=(1, 4))
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("topology", ["exponential", "one-peer exponential", "hyper-hypercube"])
 def test_layout_of_directed_and_changing_graphs(topology: str) -> None:
     testing.layout(experiment(QUADRATIC, "GT-diging", topology), processes=(1, 3))

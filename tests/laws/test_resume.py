@@ -37,7 +37,7 @@ def test_every_strategy_resumes(strategy: str) -> None:
     assert testing.resume(experiment(QUADRATIC, strategy, _on_its_graph(strategy), nodes=5, engine="loop")) in (2, 3)
 
 
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", SOME)
 def test_strategies_resume_with_dropout(strategy: str) -> None:
     assert testing.resume(experiment(CNN, strategy, _on_its_graph(strategy), nodes=5)) in (2, 3)
@@ -114,7 +114,7 @@ _MADE_OF_OTHERS = [
 ]
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "schedule",
     [

@@ -235,7 +235,7 @@ def test_branches_with_optimizers_that_evaluate_again() -> None:
         testing.degenerate(config)
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("subject", SUBJECTS)
 def test_user_models_resume(subject: str) -> None:
     assert testing.resume(_config(subject, init="independent"), hosted=((1, "auto"), (1, "loop"), (1, "auto"))) == 3

@@ -52,7 +52,7 @@ def printed(*arguments: str) -> Any:
     return json.loads(out)
 
 
-@pytest.mark.sampled(1, slow=8)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("heterogeneity", get_args(Heterogeneity))
 @pytest.mark.parametrize("strategy", get_args(Strategy))
 @pytest.mark.parametrize("task", get_args(Task))

@@ -97,7 +97,7 @@ def test_probabilities_maximize_lambda_2(name, budget):
     assert bound * (1 - 2e-4) <= reached <= bound * (1 + 2e-6)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", ["ring", "torus", "path", "small_world", "random_regular"])
 def test_large_graphs_are_solved_on_subspaces(graph, monkeypatch):
     dense = Matcha(100, graph, budget=0.5)
@@ -131,7 +131,7 @@ def second_moment(matcha, alpha):
     return mean
 
 
-@pytest.mark.sampled(1, slow=8)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("budget", BUDGETS)
 @pytest.mark.parametrize("name", ["path", "even ring", "odd ring", "star", "torus", "complete", "barbell"])
 def test_alpha_minimizes_the_expected_contraction(name, budget):

@@ -65,7 +65,7 @@ def line(xs, ys):
     return slope.item(), (1 - (y - slope * x).square().sum() / y.square().sum()).item()
 
 
-@pytest.mark.sampled(3, slow=3)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize(("kind", "where"), CASES)
 def test_variants_converge_linearly(variant, kind, where):
@@ -89,7 +89,7 @@ def test_plain_steps_zigzag_towards_a_face(kind):
     assert errors[-1] > 1e-3
 
 
-@pytest.mark.sampled(0, slow=5)
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize("rule", [Backtracking(), LineSearch()], ids=repr)
 @pytest.mark.parametrize(("kind", "where"), [("simplex", "face"), ("l1", "face"), ("box", "inside")])

@@ -127,7 +127,7 @@ PAIRS = [(_NAMES[(k + more) % len(_NAMES)], one) for k, one in enumerate(SETS) f
 """Each set with three methods, and each method with several sets."""
 
 
-@pytest.mark.sampled(20, slow=12)
+@pytest.mark.sampled(20)
 @pytest.mark.filterwarnings("ignore:lr=")
 @pytest.mark.parametrize(("method", "one"), PAIRS)
 def test_stacked_constrained_optimizers_match_separate_ones(method, one):
@@ -137,7 +137,7 @@ def test_stacked_constrained_optimizers_match_separate_ones(method, one):
     check(lambda params: make(params, SETS[one]), shapes, 3, torch.float64, columns_first)
 
 
-@pytest.mark.sampled(1, slow=8)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("one", SETS.values(), ids=SETS)
 def test_stacking_matches_for_other_parameter_shapes(one):
     for shapes in (((5,),), ((3, 259),)):
@@ -145,7 +145,7 @@ def test_stacking_matches_for_other_parameter_shapes(one):
         check(lambda params: ProjectedSGD(params, one, lr=0.3), shapes, 3, torch.float32)
 
 
-@pytest.mark.sampled(1, slow=19)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("one", SQUARES.values(), ids=SQUARES)
 @pytest.mark.parametrize("method", METHODS.values(), ids=METHODS)
 def test_stacking_matches_for_sets_with_a_fixed_shape(method, one):

@@ -136,7 +136,6 @@ def test_late_rows_are_sent_once(parts: Parts) -> None:
     assert mix.traffic.bytes_sent == mix.traffic.messages * D * 8
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @on_every_graph
 def test_delays_do_not_move_the_fixed_point(parts: Parts) -> None:
@@ -233,7 +232,6 @@ class _PerNode:
         return self.seconds
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @on_every_graph
 def test_events_that_do_not_wait_for_each_other_commute(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -255,7 +253,7 @@ def test_an_event_is_two_messages(parts: Parts) -> None:
     assert mix.traffic.bytes_sent == mix.traffic.messages * D * 8
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @on_every_graph
 def test_averaging_in_pairs_keeps_the_mean(parts: Parts) -> None:
     nodes, _ = _rounds(parts, ADPSGD(), 50, lr=0.0)

@@ -67,7 +67,6 @@ def test_demuon_follows_the_authors_recursion() -> None:
     np.testing.assert_allclose(solve(DeMuon(0.8), MUON, "ring"), iterate(step_orthogonally, 0.8), rtol=0, atol=1e-12)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "optimizer"), [(DeFW(), FRANK_WOLFE), (DeMuon(), MUON)])
 def test_complete_graph_gives_the_centralized_method(strategy: Any, optimizer: Any) -> None:

@@ -56,7 +56,6 @@ def test_trajectories_with_absent_nodes_match_their_recursions(method: str, step
     assert np.abs(X - recursion(steps, absences, "ring")).max() <= 1e-10
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "links"),
@@ -98,7 +97,6 @@ def test_fixed_point_of_local_steps(strategy: dict[str, Any], tmp_path: Path) ->
     assert np.abs(expected - optimum(N)).max() > 1e-2
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "other", "graph", "tolerance"),
@@ -139,7 +137,7 @@ ROUNDS = -(-STEPS // 4) - 1  # of four steps: the last is not finished
 COINS = sum(coin(step, 0.3) for step in range(1, STEPS + 1))
 
 
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "messages", "rows"),
     [
@@ -224,7 +222,6 @@ def test_random_participation_waits_only_for_awake_neighbors(tmp_path: Path) -> 
     assert last["sim_time"] == pytest.approx(time.max(), abs=1e-12)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["FedAvg, 4 steps of a half", "SCAFFOLD of a half", "DiLoCo"])
 def test_the_server_is_the_same_on_every_process(method: str) -> None:

@@ -130,7 +130,6 @@ class Anchored(torch.optim.SGD):
         super().step()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [partial(torch.optim.Adagrad, lr=LR, initial_accumulator_value=0.1), Anchored])
 def test_reset_restores_the_state_that_a_constructor_creates(optimizer):
@@ -139,7 +138,7 @@ def test_reset_restores_the_state_that_a_constructor_creates(optimizer):
     torch.testing.assert_close(results.model().state_dict(), run_plain_loop(model, data, optimizer))
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["loop", "stacked", "fast"])
 def test_momentum_has_no_effect_if_it_is_reset_after_every_step(engine):
     model, data = make_problem(nn.Identity)

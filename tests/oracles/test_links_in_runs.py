@@ -161,7 +161,6 @@ VARIANTS = [{"class": "GradientTracking", "params": {"variant": v}} for v in ("d
 TRACKED = [*VARIANTS, {"class": "GradientTracking", "params": {"momentum": 0.5}}]
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", TRACKED, ids=str)
 def test_the_mean_of_y_is_that_of_the_gradients(problem: str, strategy: dict[str, Any]) -> None:
@@ -213,7 +212,7 @@ def test_exact_methods_find_the_optimum_once_all_are_back(
     np.testing.assert_allclose(nodes.X.numpy(), np.tile(OPTIMUM, (N, 1)), rtol=0, atol=1e-9)
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
     ["LocalAndGossip", "GossipThenLocal", "DmSGD", "DecentLaM", "QGDSGDm", "PushSum", "MultiGossip", "Chebyshev"],

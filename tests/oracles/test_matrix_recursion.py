@@ -228,7 +228,7 @@ def _hessian_and_target() -> tuple[Array, Array]:
     return H, np.einsum("nmd,nm->nd", A, b).reshape(-1)
 
 
-@pytest.mark.sampled(0, slow=5)
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", ["ring", "star"])
 @pytest.mark.parametrize("method", ["ATC", "DGD", "CTA", "DmSGD", "DecentLaM", "QG-DSGDm"])
 def test_d_sgd_stops_at_its_biased_fixed_point(method: str, graph: str, tmp_path: Path) -> None:

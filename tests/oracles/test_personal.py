@@ -83,7 +83,6 @@ def test_fedavg_equals_a_loop_over_state_dicts(tmp_path, module):
     assert run.last["consensus"] < 1e-28
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GossipThenLocal"])
 def test_gossip_equals_a_recursion(tmp_path, strategy):

@@ -72,7 +72,7 @@ def _run(config: dict[str, Any]) -> Any:
     return run
 
 
-@pytest.mark.sampled(2, slow=1)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("divide_by", ["nodes", "received"])
 @pytest.mark.parametrize("tree", TREES)
 def test_relay_sgd_matches_its_recursion(tree: str, divide_by: str, tmp_path: Path) -> None:
@@ -90,7 +90,6 @@ def test_unknown_divide_by_is_rejected() -> None:
         gossipsim.strategies.RelaySGD(divide_by="count")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "lr", "published"), [(6, 1.5625, 23), (24, 1.796875, 69), (48, 1.6796875, 127)])
 def test_relay_matches_the_authors_rounds_on_chains(nodes: int, lr: float, published: int, tmp_path: Path) -> None:
@@ -133,7 +132,7 @@ def test_relay_averages_half_steps_delayed_by_distance(tree: str) -> None:
         assert np.abs(_relay_sum(TREES[tree], halves[: t + 1]) - expected).max() <= 1e-12
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("tree", TREES)
 def test_relay_reaches_the_optimum_of_heterogeneous_functions(tree: str, tmp_path: Path) -> None:
     run = _run(_config(tmp_path, tree, lr=0.3, steps=180))

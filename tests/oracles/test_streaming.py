@@ -79,7 +79,7 @@ def play(folder: Path, steps: int, links: dict[str, Any] | None = None, **params
     return run
 
 
-@pytest.mark.sampled(5, slow=1)
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("steps", [9, 62])
 @pytest.mark.parametrize(
     ("params", "expected"),
@@ -146,7 +146,7 @@ def test_messages_travel_during_the_delay(over: str, latency: float, delay: int,
         assert last["sim_time"] == pytest.approx(5 * (4 + waits))
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [4, 5, 6, 7])
 def test_a_run_that_is_cut_off_within_a_delay_resumes_to_the_same_bytes(after: int) -> None:
     """Steps 4 to 6 are a round, whose fragment is on its way from step 4 on."""
@@ -175,7 +175,7 @@ def test_streaming_diloco_rejects_invalid_parameters(params: dict[str, Any], mes
         StreamingDiLoCo(**params)
 
 
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["StreamingDiLoCo", "DiLoCo", "FedAvg", "LocalThenGossip", "CHOCO", "ClippedGossip", "RobustGossip"]
 )

@@ -21,7 +21,7 @@ def _wrap(**arguments):
     return model, optimizer, gs.Decentralized(model, optimizer, **arguments)
 
 
-@pytest.mark.sampled(10, slow=9)
+@pytest.mark.sampled(10)
 @pytest.mark.parametrize("strategy", [gs.strategies.LocalThenGossip(), gs.strategies.DPSGD()], ids=["descend", "apply"])
 @pytest.mark.parametrize("loop", LOOPS)
 def test_loop_equals_plain_pytorch(loop, strategy) -> None:

@@ -109,7 +109,7 @@ def test_overflow_and_short_loader_only_miss_their_own_steps() -> None:
     assert (steps, sent) == ((6,) * 3, (6 * 4 * 43 * 4,) * 3)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
     [
@@ -252,7 +252,6 @@ def test_checks_and_warnings_are_those_of_a_run() -> None:
     ]
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("waits_in", ["step", "close"])
 @pytest.mark.parametrize("fault", ["hangs", "raises"])

@@ -99,7 +99,6 @@ def train(rank, strategy, *, state=None, signal_step=None, **settings):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.parametrize(
     "strategy",
     [gs.strategies.DiLoCo(6), gs.strategies.FedAvg(3, participation=0.4), gs.strategies.GradientTracking()],

@@ -53,7 +53,7 @@ def mean_loss(task, model, shards):
     return torch.stack(losses).mean() + (task.regularizer(model) if task.regularizer else 0)
 
 
-@pytest.mark.sampled(2, slow=12)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("intercept", [False, True])
 @pytest.mark.parametrize("l2", [0.0, 1e-3])
 @pytest.mark.parametrize("objective", ["logistic", "softmax", "least_squares", "huber"])
@@ -113,7 +113,7 @@ def test_table_optimum_agrees_with_the_logistic_task(tmp_path):
         assert ours.value == pytest.approx(theirs.value, abs=1e-14)
 
 
-@pytest.mark.sampled(1, slow=3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("objective", ["logistic", "least_squares", "huber"])
 @pytest.mark.parametrize("ball", [L1(0.1), L2(0.1), L2(1e6)], ids=str)
 def test_constrained_optimum_is_a_projected_gradient_fixed_point(ball, objective, paths):

@@ -50,7 +50,6 @@ PROBLEMS = {
 }
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("problem", PROBLEMS)
 def test_models_measured_together_have_the_bits_of_single_ones(problem, monkeypatch):

@@ -66,7 +66,7 @@ def run_of(
     return run
 
 
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["loop", "stacked", "closed"])
 @pytest.mark.parametrize("processes", [1, 2])
 def test_divergence_names_the_first_non_finite_node(tmp_path: Path, processes: int, engine: str) -> None:
@@ -104,7 +104,7 @@ FACTORISING = [
 ]
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", FACTORISING, ids=["FrankWolfe", "ProjectedSGD"])
 @pytest.mark.parametrize(("engine", "processes"), [("loop", 1), ("stacked", 1), ("loop", 2)])
 def test_oracle_failure_on_nan_counts_as_divergence(
@@ -139,7 +139,6 @@ def test_damaged_message_is_detected(tmp_path: Path, processes: int, monkeypatch
     assert "did not preserve the mean" in str(run.error)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_conservation_check_tolerates_rounding(tmp_path: Path, dtype: torch.dtype) -> None:

@@ -213,7 +213,7 @@ def test_gradients_in_bf16(tmp_path: Path) -> None:
         gossipsim.run(config)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GradientTracking"])
 def test_accumulated_gradient_equals_that_of_the_batch(strategy: str, tmp_path: Path) -> None:
     """One node is the loop that people write; more are the same as without, but for rounding."""

@@ -258,7 +258,6 @@ class TwoGradients:
 BUDGET = {"steps": 50, "batch_size": 2, "until": {"epsilon": 4.7}}
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "steps", "gradients"),

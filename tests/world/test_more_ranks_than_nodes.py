@@ -36,7 +36,6 @@ def test_surplus_ranks_do_not_change_results_of_any_strategy(learner: str, tmp_p
     assert fingerprints(config, 3, tmp_path / "3") == fingerprints(config, 1, tmp_path / "1")
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_run_resumes_with_surplus_ranks(nodes: int) -> None:

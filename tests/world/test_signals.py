@@ -20,7 +20,7 @@ from gossipsim.world.stopping import STOP_SIGNALS, note_signals
 from tests import warm
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_loader_workers_survive_signals_to_their_group_but_not_terminate(method: str) -> None:
     def check() -> None:

@@ -114,7 +114,6 @@ def test_scatter_and_gather_are_inverse() -> None:
     assert on_ranks(2, work) == [[True, _digest(X)], [True, None]]
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("processes", [2, 3, 8])

@@ -138,7 +138,7 @@ def tensor(values: np.ndarray, shape: tuple[int, ...]) -> torch.Tensor:
     return torch.from_numpy(values[: math.prod(shape)].copy()).view(shape)
 
 
-@pytest.mark.sampled(0, slow=5)
+@pytest.mark.slow
 @pytest.mark.parametrize("case", POLYTOPES.values(), ids=POLYTOPES)
 def test_polytopes_match_independent_solvers(case):
     assert case.constraint.polytope

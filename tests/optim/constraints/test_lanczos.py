@@ -52,7 +52,7 @@ MATRICES = {
 }
 
 
-@pytest.mark.sampled(20, slow=10)
+@pytest.mark.sampled(20)
 @pytest.mark.parametrize("name", MATRICES)
 @pytest.mark.parametrize("scale", [1.0, 1e30, 1e-30])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
