@@ -10,7 +10,7 @@ from gossipsim.builder.data import RunData
 from gossipsim.builder.summary import describe_data
 from gossipsim.config import RunSpec
 from gossipsim.config.build_errors import abbreviate_names
-from gossipsim.network.renumbered import RenumberedNetwork, list_graph_names
+from gossipsim.network.renumbered import RenumberedNetwork
 from gossipsim.network.schedule import ScheduledNetwork
 
 
@@ -18,7 +18,7 @@ def match_graph_to_clients(run: RunSpec, data: RunData, algorithm: Algorithm) ->
     """The algorithm with its graph numbered like the clients, if both have the same names."""
     of_graph, of_clients = _list_both_names(run, data, algorithm)
     is_permutation = of_graph != of_clients and sorted(of_graph) == sorted(set(of_clients))
-    if not is_permutation or isinstance(algorithm.network, ScheduledNetwork):  # each phase numbers its own graph
+    if not is_permutation:
         return algorithm
     numbers = {name: node for node, name in enumerate(of_graph)}
     return replace(algorithm, network=RenumberedNetwork(algorithm.network, [numbers[name] for name in of_clients]))
@@ -37,6 +37,8 @@ def explain_unmatched_graph(run: RunSpec, data: RunData, algorithm: Algorithm) -
 
 def _list_both_names(run: RunSpec, data: RunData, algorithm: Algorithm) -> tuple[list[str], list[str]]:
     """The names of the nodes in the graph and in the data."""
-    if not algorithm.uses_graph or not (of_graph := list_graph_names(algorithm.network)):
+    if isinstance(algorithm.network, ScheduledNetwork):  # each phase numbers its own graph
+        return [], []
+    if not algorithm.uses_graph or not (of_graph := algorithm.network.node_names):
         return [], []
     return of_graph, list_node_names(run, data.task, data.partition) or describe_data(data).get("node_names", [])

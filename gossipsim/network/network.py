@@ -127,6 +127,7 @@ class Network:
         self._graphs: OrderedDict[int, Graph] = OrderedDict()
         self._matrices: OrderedDict[int, Matrix] = OrderedDict()
         self._numbers: dict[Hashable, int] = {}  # by the names of nodes in round 0
+        self.node_names: list[str] = []
         self.graph(0)
 
     def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name
@@ -483,7 +484,9 @@ class Network:
             raise ValueError(FieldMessage("topology", problem))
         if graph.number_of_nodes() != self.nodes:
             raise ValueError(self._describe_wrong_size(graph))
-        self._numbers = self._numbers or number_nodes(graph)
+        if not self._numbers:
+            self._numbers = number_nodes(graph)
+            self.node_names = _list_node_names(graph, self._numbers)
         return _normalize_graph(graph, self._get_node_numbers(graph))
 
     def _read_raw_graph(self, round: int) -> Any:  # noqa: A002
@@ -628,6 +631,12 @@ def _read_notes(part: object) -> list[str]:
 def _format_near_one(total: float) -> str:
     """A sum with four digits, or as many as it takes to differ from 1."""
     return next((text for digits in range(4, 11) if float(text := f"{total:.{digits}g}") != 1), "1")
+
+
+def _list_node_names(graph: Graph, numbers: dict[Hashable, int]) -> list[str]:
+    """The name of each node, by its number. Empty if the numbers are the names."""
+    names = [str(graph.nodes[node].get("name", node)) for node in sorted(numbers, key=numbers.__getitem__)]
+    return [] if names == list(map(str, range(len(names)))) else names
 
 
 def _normalize_graph(graph: Graph, numbers: dict[Hashable, int]) -> Graph:

@@ -9,14 +9,6 @@ from gossipsim.network.spectrum import Matrix, as_matrix
 from gossipsim.network.topologies import Graph
 
 
-def list_graph_names(network: Network) -> list[str]:
-    """The name of each node. Empty if they only have their numbers."""
-    names = dict(network.first_graph.nodes(data="name"))
-    if all(name is None for name in names.values()):
-        return []
-    return [str(node if name is None else name) for node, name in names.items()]
-
-
 class RenumberedNetwork(Network):
     """Its node i is the node `order[i]` of another network, with the same edges and weights in every round."""
 
@@ -25,14 +17,14 @@ class RenumberedNetwork(Network):
         self._order = list(order)
         super().__init__(original.nodes, original.topology, original.weights, original.name, original.seed)
         self.draw = original.draw
+        self.node_names = [original.node_names[old] for old in order]
 
     def _build_graph(self, round: int) -> Graph:  # noqa: A002
         original = self._original.graph(round)
         numbers = {old: new for new, old in enumerate(self._order)}
         graph = type(original)()
-        graph.graph.update(original.graph)
-        graph.add_nodes_from((numbers[old], original.nodes[old]) for old in self._order)
-        graph.add_edges_from((numbers[u], numbers[v], data) for u, v, data in original.edges(data=True))
+        graph.add_nodes_from(range(self.nodes))
+        graph.add_edges_from((numbers[u], numbers[v]) for u, v in original.edges)
         return graph
 
     def _build_matrix(self, round: int) -> Matrix:  # noqa: A002
