@@ -1,0 +1,121 @@
+"""An optimizer, a schedule and a graph get the same safeguards in every form in which they can be passed."""
+
+import warnings
+from functools import partial
+
+import networkx as nx
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import gossipsim as gs
+from gossipsim.optim import StochasticFrankWolfe
+from gossipsim.optim.constraints import L1
+
+INPUTS = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
+LABELS = (INPUTS[:, 0] > 0).long()
+RADIUS = 0.5
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def build_model():
+    model = nn.Linear(4, 2, bias=False)
+    nn.init.eye_(model.weight)  # outside the ball
+    return model
+
+
+def train(model, data=(INPUTS, LABELS), **options):
+    """The run, and the text of its warnings."""
+    settings = {"nodes": 4, "steps": 2, "batch_size": None, "engine": "loop", "eval_every": None, "processes": 1}
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        (run,) = gs.train(model, data, **settings | options).runs
+    return run, " ".join(str(warning.message) for warning in caught)
+
+
+def build_frank_wolfe(parameters):
+    return StochasticFrankWolfe(parameters, L1(RADIUS))
+
+
+@pytest.mark.parametrize("form", ["object", "function"])
+def test_frank_wolfe_starts_in_its_set_in_every_form(form):
+    expected, _ = train(build_model(), optimizer=partial(StochasticFrankWolfe, constraint=L1(RADIUS)))
+    model = build_model()
+    optimizer = build_frank_wolfe(model.parameters()) if form == "object" else build_frank_wolfe
+    run, _ = train(model, optimizer=optimizer, name=form)
+    assert np.abs(run.parameters()).sum(1).max() <= RADIUS + 1e-6
+    np.testing.assert_array_equal(run.parameters(), expected.parameters())
+
+
+class Ball:
+    def __init__(self, factor):
+        self.factor = factor
+
+    def lmo(self, g):
+        return self.factor * g / g.norm().clamp_min(1e-12)
+
+
+@pytest.mark.parametrize(
+    ("factor", "is_wrong", "is_outside"), [(-9, False, False), (9, True, None), (-0.1, False, True)]
+)
+def test_own_oracle_is_tried(factor, is_wrong, is_outside):
+    _, told = train(
+        build_model(), optimizer=partial(StochasticFrankWolfe, constraint=Ball(factor), lr=0.001, rescale=None)
+    )
+    assert ("check its sign" in told) == is_wrong
+    if not is_wrong:
+        assert ("ends outside" in told) == is_outside
+
+
+class AveragingSGD(torch.optim.SGD):
+    def step(self):
+        dist.all_reduce(self.param_groups[0]["params"][0].grad)
+        super().step()
+
+
+def test_optimizer_that_communicates_is_refused():
+    with pytest.raises(gs.ConfigError, match="communicat"):
+        train(build_model(), optimizer=AveragingSGD, lr=0.1)
+
+
+def test_muon_of_torch_gets_the_warning_about_skewed_data():
+    _, told = train(build_model(), optimizer=torch.optim.Muon, lr=0.02, partition=gs.data.Shards(1))
+    assert "converges to the wrong point" in told
+
+
+@pytest.mark.parametrize(("length", "fits"), [(20, True), (2000, False), (10, False)])
+def test_schedule_is_judged_by_its_rates(length, fits):
+    model = build_model()
+    schedule = torch.optim.lr_scheduler.LambdaLR(
+        torch.optim.SGD(model.parameters(), lr=0.1), lambda t: min(t / (0.1 * length), (length - t) / (0.9 * length))
+    )
+    _, told = train(model, schedule=schedule, schedule_every="step", steps=20)
+    assert ("schedule" not in told) == fits
+
+
+def build_sites():
+    return gs.per_node({name: (INPUTS[i::4], LABELS[i::4]) for i, name in enumerate(["east", "north", "hub", "west"])})
+
+
+def test_graph_is_matched_with_the_clients_by_name():
+    named, _ = train(build_model(), build_sites(), topology=nx.star_graph(["hub", "west", "east", "north"]))
+    numbered, _ = train(build_model(), build_sites(), topology=nx.star_graph([2, 3, 0, 1]), name="numbered")
+    np.testing.assert_array_equal(named.parameters(), numbered.parameters())
+
+
+def test_same_graph_with_other_names_is_another_run():
+    first, _ = train(build_model(), build_sites(), topology=nx.star_graph(["hub", "west", "east", "north"]))
+    second, _ = train(build_model(), build_sites(), topology=nx.star_graph(["west", "hub", "east", "north"]))
+    assert not np.array_equal(first.parameters(), second.parameters())
+
+
+def test_graph_with_a_misspelled_client_warns():
+    _, told = train(build_model(), build_sites(), topology=nx.star_graph(["hub", "wset", "east", "north"]))
+    assert "paired by position" in told
+    assert "wset" in told
