@@ -2,7 +2,7 @@
 
 The fast cases are always the same. The slow suite runs one part of the others, which the commit chooses, so all cases
 get their turn over time. A long test that cannot be divided runs for one commit in three.
-`--all-cases` runs everything.
+`--all-cases` runs everything, and `--part` divides that among machines.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ Case = pytest.Function
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all-cases", action="store_true", help="run all slow cases, not only those of this commit")
+    parser.addoption("--part", default="1/1", metavar="K/N", help="run only the K-th of N parts of the cases")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -60,9 +61,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[Case]) -> N
             tests[item.nodeid.partition("[")[0]].append(item)
     omitted = {case for name, cases in tests.items() for case in _divide_cases(name, cases)}
     omitted |= {item for item in items if _waits_for_its_turn(item)}
-    if not config.getoption("all_cases"):
-        config.hook.pytest_deselected(items=list(omitted))
-        items[:] = [item for item in items if item not in omitted]
+    if config.getoption("all_cases"):
+        omitted.clear()
+    part, parts = map(int, config.getoption("part").split("/"))
+    omitted |= {item for index, item in enumerate(items) if index % parts != part - 1}
+    config.hook.pytest_deselected(items=list(omitted))
+    items[:] = [item for item in items if item not in omitted]
 
 
 def _waits_for_its_turn(case: Case) -> bool:

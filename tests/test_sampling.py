@@ -50,6 +50,12 @@ def test_a_test_that_takes_turns_runs_whole_for_some_commits(tmp_path: Path) -> 
     assert collect(tmp_path, "--all-cases") == ALL_CASES
 
 
+def test_parts_have_each_case_once(tmp_path: Path) -> None:
+    (tmp_path / "test_sweep.py").write_text(SWEEP)
+    parts = [collect(tmp_path, "--all-cases", f"--part={part}/3") for part in (1, 2, 3)]
+    assert sorted(case for part in parts for case in part) == sorted(ALL_CASES)
+
+
 def test_run_without_git_prints_how_to_repeat_its_choice(tmp_path: Path) -> None:
     (tmp_path / "test_sweep.py").write_text(SWEEP)
     assert "set TEST_ROTATION=0\n" in run_pytest(tmp_path, "-m", "slow", PATH=str(tmp_path)).stdout

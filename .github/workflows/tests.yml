@@ -52,18 +52,45 @@ jobs:
       - name: Run the fast tests
         timeout-minutes: 40
         run: pytest -n auto --dist worksteal
-      - name: Check the released names
-        run: pytest -m slow tests/architecture/test_released_names.py
+      - name: Check the released names and results
+        run: pytest -m slow tests/architecture/test_released_names.py tests/stored/test_releases.py
         env:
           TEST_FORBID_SKIPS: "1"
+
+  slow:
+    name: All slow cases, part ${{ matrix.part }}
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 150
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [1, 2, 3, 4]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # the check of released names reads the commit of the release
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - name: Install the locked packages
+        run: |
+          python -m venv .venv
+          . .venv/bin/activate
+          pip install uv
+          uv pip install --require-hashes -r requirements/lock.txt
+          echo "$PWD/.venv/bin" >> "$GITHUB_PATH"
+      - name: Install LaTeX
+        run: sudo apt-get update -qq && sudo apt-get install -y -qq --no-install-recommends texlive-latex-recommended
+      - name: Install gossipsim
+        run: uv pip install --no-deps -e .
       - name: Run the slow tests
-        if: matrix.python == '3.11' && (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch')
         run: |
           python -c 'import gossipsim; gossipsim.tasks.MNISTSupervisedTask()' # downloads it
-          pytest -m slow -n 3 --dist worksteal
+          pytest -m slow --all-cases --part=${{ matrix.part }}/4 -n 3 --dist worksteal
         env:
           GOSSIPSIM_DATA: ${{ github.workspace }}/data
-          TEST_ROTATION: ${{ github.run_id }} # other cases in each run, even without a new commit
 
   macos:
     name: The README on macOS
