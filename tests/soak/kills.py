@@ -100,7 +100,9 @@ class Soak:
             lives = 0
             while (code := self._disturbed(place, LONGER**lives)) != 0:
                 lives += 1
-                assert code in (1, -signal.SIGKILL), f"exit code {code}"
+                # The killed child can be the trial fork. The launcher then refuses to start workers.
+                is_refused = code == 2 and "a trial fork has failed" in (place / "said.txt").read_text()
+                assert is_refused or code in (1, -signal.SIGKILL), f"exit code {code}"
                 assert lives < MANY, "it does not come to its end"
             self.experiments += 1
             compare(reference, place)
