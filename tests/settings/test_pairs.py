@@ -202,7 +202,7 @@ def call(api, options, name, **further):
 def check_metrics(api, options, run):
     """The last record equals what the returned models give."""
     if api == "minimize":
-        x = torch.as_tensor(run.parameters()).mean(0)
+        (x,) = (p.detach() for p in run.model().parameters())  # the mean without absent nodes
         penalty = 0.1 * x.abs().sum() * (options.get("problem") == "regularizer")
         assert run.last["train_loss"] == pytest.approx(float(sum(squares(x, *rows) for rows in ROWS) / NODES + penalty))
         return
