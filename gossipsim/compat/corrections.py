@@ -52,6 +52,7 @@ class Correction:
         condition: It may be coarse: a run that it includes needlessly is only trained again.
         detector: The name of a function in :mod:`gossipsim.compat.detectors`. It may build and try the run.
         faulty_since: The first revision that has the fault.
+        changes_values: False if it only adds missing metrics. Runs with and without it may then be averaged.
     """
 
     name: str
@@ -60,6 +61,7 @@ class Correction:
     condition: Callable[[Settings], object] = lambda run: True
     detector: str | None = None
     faulty_since: int = 0
+    changes_values: bool = True
 
     def is_missing_in(self, revision: int) -> bool:
         """Whether the code of a revision has the fault."""
@@ -358,12 +360,13 @@ CORRECTIONS = (
         text="an optimum on the boundary of the feasible set gives suboptimality in float32, too",
         condition=lambda run: _may_round_optimum(run.spec),
         detector="rounds_optimum_outside",
+        changes_values=False,
     ),
     Correction(
         "named_graph",
         revision=5,
         text="a graph whose nodes have the clients' names is matched by name",
-        condition=lambda run: list_graph_files(run.spec) or _is_foreign(run.spec.network),
+        condition=lambda run: _may_name_nodes(run.spec) and _may_differ_beyond_labels(run.spec),
         detector="renumbers_graph",
     ),
 )
@@ -380,6 +383,11 @@ def _may_differ_beyond_labels(run: RunSpec) -> bool:
     """Whether the nodes may have data of their own, or a partition that does not only look at the labels."""
     is_by_more = run.partition["class"].endswith((".FeatureShift", ".ByGroup", ".ByColumn", ".FromFile"))
     return is_by_more or _is_foreign(run.partition) or _is_foreign(run.task) or "{node}" in str(run.task)
+
+
+def _may_name_nodes(run: RunSpec) -> bool:
+    """Whether the graph comes from the user's code or file."""
+    return bool(list_graph_files(run)) or _is_foreign({"topology": run.network.get("topology")})
 
 
 def _may_round_optimum(run: RunSpec) -> bool:
@@ -430,7 +438,7 @@ def may_lack_correction(run: Run, revision: int) -> bool:
     sections: dict[str, Any] = {name: run.spec[name] for name in SECTIONS}
     settings = Settings(RunSpec(**sections, cell=run.swept, labels=run.labels, origins=Origins({})))
     missing = [row for row in CORRECTIONS if row.is_missing_in(run.revision) and row.revision <= revision]
-    return any(row.condition(settings) for row in missing)
+    return any(row.changes_values and row.condition(settings) for row in missing)
 
 
 def list_missing(names: Collection[str], stored: StoredRun) -> tuple[str, ...]:
