@@ -117,8 +117,6 @@ def ball(g):
         ({"grad": lambda x, A, b: -gradient(x, A, b), "x0": ZEROS.astype(np.float32)}, 1, "is -1 times"),
         ({"grad": lambda x, A, b: gradient(x, A, b) + x}, 1, "differs from"),
         ({"constraint": simplex}, 1, None),
-        ({"constraint": lambda g: g.sign()}, 1, "does not return argmin"),
-        ({"constraint": lambda x: x.clamp(-1, 1)}, 1, "does not return argmin"),
         ({"constraint": simplex}, 0.2, "x0 is outside"),
         ({"constraint": simplex, "x0": np.full(6, 1 / 6)}, 0.2, None),
         ({"constraint": simplex, "x0": np.eye(6)[0]}, 0.2, None),
@@ -131,6 +129,13 @@ def test_likely_mistakes_are_named(given, first_step, expected):
     messages = find_mistakes(make_problem(**given), [first_step])
     assert len(messages) == (expected is not None)
     assert all(expected in message for message in messages)
+
+
+@pytest.mark.parametrize("oracle", [lambda g: g.sign(), lambda x: x.clamp(-1, 1)], ids=["maximum", "projection"])
+def test_oracle_that_does_not_minimize_is_named(oracle, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.warns(UserWarning, match="does not return argmin"):
+        gs.minimize(squares, ZEROS, data=DATA, constraint=oracle, steps=2)
 
 
 def test_functions_of_a_loop_are_named_only_if_they_are_the_same():
