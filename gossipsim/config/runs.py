@@ -123,9 +123,9 @@ class Plan:
     changes: dict[str, Any] = field(default_factory=dict)  # by key; see gossipsim.compat.revisions
     graph_users: set[str] = field(default_factory=set)  # the `communication` of checked runs that use their graph
     shared_draws: set[str] = field(default_factory=set)  # those of them whose random graph is the same for all seeds
-    notes: set[str] = field(default_factory=set, compare=False, repr=False)
     expected_warnings: set[str] = field(default_factory=set)  # those of its runs that the whole plan makes needless
     study: Study | None = None  # if `selection` has "seeds" or "widen", and something is tuned
+    notes: set[str] = field(default_factory=set, compare=False, repr=False)
 
     @property
     def first_stage(self) -> Plan:
