@@ -239,7 +239,13 @@ class SetMetrics:
         return PartMetrics(samples, nan_to_none(values, lambda: is_finite(output)), counts)
 
     def _compute_values(self, output: Any, targets: torch.Tensor) -> dict[str, Any]:
-        return {"loss": self._task.loss_fn(output, targets)} | dict(self._task.metrics_fn(output, targets) or {})
+        loss = self._task.loss_fn(output, targets)
+        metrics = self._task.metrics_fn(output, targets)
+        try:
+            return {"loss": loss} | dict(metrics or {})
+        except TypeError:
+            kind = type(metrics).__name__
+            raise TypeError(f'metrics_fn must return a dict such as {{"accuracy": 0.9}}, got {kind}') from None
 
     def _count_samples(self, targets: Any) -> int:
         """The weight of a part in the mean over a set, for metrics without a count of their own."""
