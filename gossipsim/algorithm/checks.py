@@ -11,6 +11,7 @@ from typing import NamedTuple
 import numpy as np
 from torch import nn
 
+from gossipsim.algorithm.advice import recommend_for_lmo
 from gossipsim.algorithm.algorithm import Algorithm
 from gossipsim.algorithm.building import network_errors, to_network_issue
 from gossipsim.algorithm.feasibility import WRONG_ORACLE
@@ -33,6 +34,7 @@ from gossipsim.strategies import (
     steps_after_rounds,
     steps_per_round,
 )
+from gossipsim.strategies.error_feedback import default_gamma
 from gossipsim.strategies.fedavg import count_clients
 from gossipsim.strategies.named import COMPANIONS
 
@@ -155,9 +157,10 @@ def warn_algorithm(
             *(Issue.at("network.links", text) for text in cautions),
             *_warn_ignored_settings(algorithm, has_given_weights=has_given_weights),
             *find_unsupported_settings(algorithm, optimizer, settings, fatal=False),
-            *_warn_optimizer(algorithm, optimizer, is_homogeneous=is_homogeneous),
+            *_warn_optimizer(algorithm, optimizer, settings, is_homogeneous=is_homogeneous),
             *warn_constraints(algorithm, optimizer),
             *_warn_unstable_weights(algorithm),
+            *_warn_small_gamma(algorithm, optimizer),
             *warn_attacks_and_defenses(algorithm),
         ]
 
@@ -179,7 +182,9 @@ def _warn_ignored_settings(algorithm: Algorithm, *, has_given_weights: bool) -> 
         yield Issue.at("network.weights", f"has no effect, except for its zeros: {algorithm.name} uses only the edges")
 
 
-def _warn_optimizer(algorithm: Algorithm, optimizer: OptimizerFacts, *, is_homogeneous: bool) -> Iterator[Issue]:
+def _warn_optimizer(
+    algorithm: Algorithm, optimizer: OptimizerFacts, settings: Set[Setting], *, is_homogeneous: bool
+) -> Iterator[Issue]:
     claims = algorithm.claims
     if optimizer.left_out:
         yield Issue.at(
@@ -189,11 +194,12 @@ def _warn_optimizer(algorithm: Algorithm, optimizer: OptimizerFacts, *, is_homog
         )
     uses_lmo = algorithm.nodes > 1 and claims.oracle is None and optimizer.normalizes_steps
     if claims.exact_lmo is False and uses_lmo and not is_homogeneous:
+        better = recommend_for_lmo(algorithm, optimizer, settings)
+        remedy = f"use {better}" if better else "gradient tracking avoids that, but does not support these settings"
         yield Issue.at(
             "strategy",
             f"{optimizer.path} with {algorithm.name} converges to the wrong point if the nodes' data differ, even on "
-            "a complete graph; use gossipsim.strategies.GradientTracking, or better DeFW with Frank-Wolfe and DeMuon "
-            "with Muon",
+            f"a complete graph; {remedy}",
         )
     may_be_published = optimizer.lmo_based and not optimizer.is_built_in  # the user's own form of the same oracle
     if algorithm.name in COMPANIONS and not may_be_published:
@@ -280,6 +286,22 @@ def _warn_unstable_weights(algorithm: Algorithm) -> Iterator[Issue]:
             "network.weights",
             f"lambda_min of W is {lambda_min:.4g}, and {algorithm.name} diverges with small steps below {bound:.4g}; "
             "gossipsim.network.Lazy lifts it",
+        )
+
+
+def _warn_small_gamma(algorithm: Algorithm, optimizer: OptimizerFacts) -> Iterator[Issue]:
+    """A default consensus step size with which all rounds together mix less than one round of plain gossip."""
+    strategy, compressor = algorithm.strategy, algorithm.claims.compressor
+    has_default = isinstance(strategy, CHOCO | MoTEF) and strategy.gamma is None
+    if not has_default or compressor is None or algorithm.nodes == 1 or not algorithm.rounds:
+        return
+    shapes = optimizer.shared_shapes
+    gamma = default_gamma(compressor.contraction(sum(shape.numel() for shape in shapes), shapes))
+    if 0 < gamma * algorithm.rounds < 1:
+        yield Issue.at(
+            "strategy",
+            f"the default gamma of {gamma:.2g} is safe for the compressor's worst case, but hardly mixes the nodes in "
+            f"{algorithm.rounds} rounds; tune gamma",
         )
 
 

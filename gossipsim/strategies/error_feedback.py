@@ -13,6 +13,11 @@ Gamma = Fraction | Formula | ByRound | None
 NEEDS = frozenset({"connected", "doubly_stochastic", "symmetric", "static", "reliable"})
 
 
+def default_gamma(delta: float) -> float:
+    """The consensus step size for a compressor with the contraction delta."""
+    return delta / (2 - delta)
+
+
 class ErrorFeedback:
     """Keeps Xhat in the rows "known" and W Xhat in the rows "around", with a prefix for each matrix that is mixed."""
 
@@ -32,7 +37,7 @@ class ErrorFeedback:
                 f"compressor: {type(self.compressor).__name__} is not a contraction for d={nodes.X.shape[1]}, so "
                 f"{method} would diverge; set unbiased to false, or send more entries"
             )
-        self._default = delta / (2 - delta)
+        self._default = default_gamma(delta)
 
     def send(self, nodes: Nodes, mix: Mix, X: torch.Tensor, prefix: str = "") -> None:
         """Xhat += Q(X - Xhat), at the nodes and their neighbors."""

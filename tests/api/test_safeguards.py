@@ -1,5 +1,6 @@
 """An optimizer, a schedule and a graph get the same safeguards in every form in which they can be passed."""
 
+import re
 import warnings
 from functools import partial
 
@@ -87,6 +88,40 @@ def test_optimizer_that_communicates_is_refused():
 def test_muon_of_torch_gets_the_warning_about_skewed_data():
     _, told = train(build_model(), optimizer=torch.optim.Muon, lr=0.02, partition=gs.data.Shards(1))
     assert "converges to the wrong point" in told
+
+
+@pytest.mark.parametrize(
+    ("strategy", "params", "expected"),
+    [
+        ("LocalAndGossip", {}, "DeFW"),
+        ("LocalThenGossip", {"local_steps": 2}, "KGT"),
+        ("FedAvg", {"local_steps": 2}, "SCAFFOLD"),
+    ],
+)
+def test_recommended_strategy_runs_with_the_same_settings(strategy, params, expected):
+    options = {"optimizer": partial(StochasticFrankWolfe, constraint=L1(9.0)), "partition": gs.data.Shards(1)}
+    _, told = train(build_model(), strategy={"class": strategy, "params": params}, **options)
+    assert re.findall(r"use gossipsim\.strategies\.(\w+)", told) == [expected]
+    run, told = train(build_model(), strategy={"class": expected, "params": params}, **options)
+    assert run.last["step"] == 2
+    assert "wrong point" not in told
+
+
+@pytest.mark.parametrize(("gamma", "steps", "warns"), [(None, 14, True), (None, 16, False), (0.01, 14, False)])
+def test_default_gamma_that_cannot_mix_is_named(gamma, steps, warns):
+    strategy = partial(gs.strategies.CHOCO, compressor=gs.compression.Sign(), gamma=gamma)  # by default, 1/15 for d = 8
+    _, told = train(build_model(), strategy=strategy, steps=steps)
+    assert ("tune gamma" in told) == warns
+
+
+class TaskWithUnnamedMetric(gs.tasks.DigitsSupervisedTask):
+    def metrics_fn(self, logits, labels):
+        return 0.5
+
+
+def test_metrics_fn_that_returns_a_number_is_named():
+    run, _ = train(gs.models.LogisticRegression, TaskWithUnnamedMetric)
+    assert "metrics_fn must return a dict" in run.error["message"]
 
 
 @pytest.mark.parametrize(("length", "fits"), [(20, True), (2000, False), (10, False)])
