@@ -130,6 +130,8 @@ def make_config(case: Case, steps: int) -> dict[str, Any]:
     name = case.strategy["class"].rpartition(".")[2]
     constraint = spec(f"gossipsim.optim.constraints.{'L1' if name == 'FedFW' else 'L2'}", radius=50.0)
     optimizer = spec("torch.optim.SGD", lr=0.01)
+    if name == "LocalOnly":  # both runs then pay for the first record in the background, which would hide a message
+        steps += 10
     content = config(
         spec("gossipsim.tasks.DigitsSupervisedTask", train_size=32, val_size=0, test_size=8),
         spec("gossipsim.models.MLP", hidden=[512]),
