@@ -27,7 +27,9 @@ from tests.hosts.hosts import Hosts, obstacle, read_sent_bytes
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(obstacle() is not None, reason=str(obstacle()))]
 
-HOSTS, LENGTHS = 4, (4, 12)
+HOSTS = 4
+LENGTHS = (14, 22)
+"""Both runs have a record in the background, so the cost of the first one is not part of their difference."""
 
 MESSAGE_OVERHEAD = 600
 """Bytes per reported message: gloo's header and its two notifications, each in a TCP packet with an acknowledgment."""
@@ -130,8 +132,6 @@ def make_config(case: Case, steps: int) -> dict[str, Any]:
     name = case.strategy["class"].rpartition(".")[2]
     constraint = spec(f"gossipsim.optim.constraints.{'L1' if name == 'FedFW' else 'L2'}", radius=50.0)
     optimizer = spec("torch.optim.SGD", lr=0.01)
-    if name == "LocalOnly":  # both runs then pay for the first record in the background, which would hide a message
-        steps += 10
     content = config(
         spec("gossipsim.tasks.DigitsSupervisedTask", train_size=32, val_size=0, test_size=8),
         spec("gossipsim.models.MLP", hidden=[512]),
