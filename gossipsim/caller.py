@@ -50,13 +50,17 @@ def undo_import_effects() -> Iterator[None]:
 
 @contextmanager
 def recommend_wsl() -> Iterator[None]:
-    """A context in which the error about a module that Windows lacks says what to do."""
+    """A context in which the error about a module or a function that Windows lacks says what to do."""
     try:
         yield
     except ModuleNotFoundError as error:
         if error.name not in UNIX_MODULES:
             raise
         raise ModuleNotFoundError(NEEDS_UNIX, name=error.name) from None
+    except AttributeError as error:
+        if error.obj is not os or hasattr(os, "fork"):
+            raise
+        raise ModuleNotFoundError(NEEDS_UNIX) from None
 
 
 @contextmanager
