@@ -20,6 +20,12 @@ from gossipsim.world.stopping import STOP_SIGNALS, note_signals
 from tests import warm
 
 
+@pytest.fixture(autouse=True)
+def without_fork_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The checks run in forks, which cannot use a server that an earlier test has started."""
+    monkeypatch.setattr("multiprocessing.forkserver._forkserver._forkserver_pid", None)
+
+
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_loader_workers_survive_signals_to_their_group_but_not_terminate(method: str) -> None:
