@@ -193,6 +193,8 @@ def describe(run, argument):
     parameters = run.parameters().tobytes()
     if argument in MUST_TRAIN:
         return parameters
+    if argument == "monitor":  # it changes only the records between evaluations
+        return run.steps
     history = [{name: value for name, value in record.items() if name != "sim_time" or value} for record in run.history]
     return parameters, history, run.summary.get("watch")
 
