@@ -141,7 +141,7 @@ class BackgroundRecords:
     def _measure(self, batch: list[_Copy]) -> list[Measured]:
         """Runs in the thread, so it reads nothing that training changes."""
         with_rows = [copy for copy in batch if copy.rows is not None]
-        for _, copies in groupby(with_rows, lambda copy: None if copy.mask is None else copy.mask.tobytes()):
+        for _, copies in groupby(with_rows, _encode_mask):
             self._add_distances(list(copies))
         table = self._world.all_gather(torch.cat([copy.numbers for copy in batch], dim=1), self._world.nodes)
         return list(map(self._summarize, batch, table.chunk(len(batch), dim=1)))
@@ -166,3 +166,9 @@ class BackgroundRecords:
             consensus=consensus.average_squares(numbers[:, _DISTANCE], copy.mask),
             first_non_finite=consensus.select_first_non_finite(numbers[:, _NON_FINITE_STEP]),
         )
+
+
+def _encode_mask(copy: _Copy) -> bytes | None:
+    if copy.mask is None:
+        return None
+    return copy.mask.tobytes()
