@@ -56,7 +56,7 @@ def _ask_task(objects: RunObjects, optimum: Callable[..., Any]) -> Optimum | Non
 
 
 def explain_unused_optimum(objects: RunObjects, oracles: Oracles) -> str | None:
-    """Why the task's function cannot give the optimum of a run; None if it can, or if there is no such function."""
+    """The reason why the task's `optimum` does not apply to a run; None if it does, or if the task has none."""
     task = objects.data.task
     optimum = Problem(task).optimum
     if optimum is None:
