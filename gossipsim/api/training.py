@@ -47,6 +47,7 @@ from gossipsim.execution.launch import share_weights
 from gossipsim.given import constant_to_spec, is_instance
 from gossipsim.results import Results
 from gossipsim.spec import is_spec
+from gossipsim.spec.kinds import is_loader_task
 from gossipsim.spec.short_names import expand_short_name
 from gossipsim.spec.signature import Default
 
@@ -326,13 +327,18 @@ def _collect_trainer_params(arguments: Mapping[str, Any], grid: Grid) -> dict[st
     values = {name: arguments[name] for name in _TRAINER_ARGUMENTS}
     if values["epochs"] is None and values["steps"] is None:
         values["epochs"] = 10
-    has_loaders = _is_per_node(arguments["train"]) or is_instance(arguments["train"], "torch.utils.data", "DataLoader")
-    if values["batch_size"] is _BATCH_SIZE and not has_loaders:
+    if values["batch_size"] is _BATCH_SIZE and not _may_have_loaders(arguments["train"]):
         values["batch_size"] = int(_BATCH_SIZE)
     params = {key: grid.register(f"trainer.params.{key}", value) for key, value in values.items()}
     params["device"] = "cpu"  # unless the option replaces it
     passed = {key: value for key, value in params.items() if not isinstance(value, Default)}
     return {key: value for key, value in passed.items() if value is not None or key in ("batch_size", "eval_every")}
+
+
+def _may_have_loaders(train: Any) -> bool:
+    if _is_task(train):
+        return is_loader_task(getattr(train, "func", train))
+    return _is_per_node(train) or is_instance(train, "torch.utils.data", "DataLoader")
 
 
 def _convert_partition(value: Any) -> Any:

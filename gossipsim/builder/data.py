@@ -26,6 +26,7 @@ from gossipsim.data.untouched import forget_unopened_datasets
 from gossipsim.network import Byzantine
 from gossipsim.spec import build, build_callable
 from gossipsim.tasks.dataset import DatasetTask
+from gossipsim.tasks.loaders import adapt_loader_task
 from gossipsim.tasks.task import Optimum, Task
 from gossipsim.trainers.components import Samples
 from gossipsim.utils.streams import generator
@@ -62,6 +63,8 @@ def load_task(run: RunSpec) -> Task:
         forget_unopened_datasets()  # those of tasks that have left the cache
         with seeded_build("task"), get_hosting(run).activate():
             task: Task = build(run.task, nodes=run.network["nodes"])
+            if Problem(task).loaders:
+                task = adapt_loader_task(task, run.network["nodes"])
             check_task(task)
             return task
 

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from gossipsim.data.columns import Pair
 from gossipsim.data.in_memory import Held, Randomness
 from gossipsim.data.splits import IndexedSplit, RandomSplit, Split
-from gossipsim.spec.kinds import TASK_ATTRIBUTES
+from gossipsim.spec.kinds import TASK_ATTRIBUTES, is_loader_task
 
 T = TypeVar("T")
 
@@ -79,6 +79,7 @@ class Problem:
     class_dim = _Member[int | None](None)
 
     # Evaluations
+    metrics_fn = _Member[Callable[..., Any] | None](None)
     metrics = _Member[Any](None)
     metric_modes = _Member[Mapping[str, Any]]({})
     reductions = _Member[object](None)
@@ -120,6 +121,26 @@ class Problem:
     def datasets(self) -> dict[str, Any]:
         """The data sets that the task has, by role."""
         return {role: data for role in ROLES if (data := getattr(self.task, role, None)) is not None}
+
+    @property
+    def loaders(self) -> dict[str, Any]:
+        """Its DataLoaders by role, if they define the task."""
+        if not is_loader_task(self.task):
+            return {}
+        return {role: loader for role in ROLES if (loader := getattr(self.task, f"{role}_loader", None)) is not None}
+
+    def compute_metrics(self, output: Any, targets: Tensor) -> dict[str, Any]:
+        """The results of `metrics_fn`, if the task has one. Raises TypeError unless they have names."""
+        if self.metrics_fn is None:
+            return {}
+        metrics = self.metrics_fn(output, targets)
+        if metrics is None:
+            return {}
+        try:
+            return dict(metrics)
+        except TypeError:
+            kind = type(metrics).__name__
+            raise TypeError(f'metrics_fn must return a dict such as {{"accuracy": 0.9}}, got {kind}') from None
 
     @property
     def splits(self) -> dict[str, Split]:

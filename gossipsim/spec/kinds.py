@@ -6,11 +6,12 @@ import inspect
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
 NODE_COUNT_PARAMS = ("n", "nodes", "num_nodes", "n_nodes")
 """Names under which a topology takes the number of nodes."""
 
-TASK_ATTRIBUTES = ("input_shape", "num_classes", "train", "loss_fn", "metrics_fn")
+TASK_ATTRIBUTES = ("input_shape", "num_classes", "train", "loss_fn")
 """The required attributes of a task."""
 
 Check = Callable[[type], str | None]
@@ -40,11 +41,24 @@ def has_method(target: type, name: str) -> bool:
     return any(name in base.__dict__ for base in target.__mro__)
 
 
-def _check_task(target: type) -> str | None:
-    """A class is a task if it has, or its methods mention, any of the parts of a task."""
+def _may_have(target: type, name: str) -> bool:
+    """Whether a class has an attribute, or its methods mention it."""
+    if hasattr(target, name) or hasattr(target, "__getattr__"):
+        return True
     methods = [inspect.unwrap(method) for base in target.__mro__ for method in vars(base).values() if callable(method)]
-    mentioned = {name for method in methods for name in getattr(getattr(method, "__code__", None), "co_names", ())}
-    if hasattr(target, "__getattr__") or any(hasattr(target, part) or part in mentioned for part in TASK_ATTRIBUTES):
+    return any(name in getattr(getattr(method, "__code__", None), "co_names", ()) for method in methods)
+
+
+def is_loader_task(task: object) -> bool:
+    """Whether DataLoaders define the data of a task, or of its class. With all required members, it needs none."""
+    has: Callable[[Any, str], bool] = _may_have if isinstance(task, type) else hasattr
+    if all(has(task, name) for name in TASK_ATTRIBUTES):
+        return False
+    return has(task, "loss_fn") and has(task, "train_loader")
+
+
+def _check_task(target: type) -> str | None:
+    if any(_may_have(target, name) for name in TASK_ATTRIBUTES):
         return None
     return f"has no {', '.join(TASK_ATTRIBUTES[:-1])} and {TASK_ATTRIBUTES[-1]}"
 

@@ -449,9 +449,10 @@ def _collect_data(train: Any, val: Any, test: Any) -> tuple[Problem, dict[str, A
         base = Problem(train)
         warn_about_dropped_parts(train, ())
         train = None
+    inherited = base.loaders or base.datasets
     data = {}
     for role, given in {"train": train, "val": val, "test": test}.items():
-        dataset = base.datasets.get(role) if given is None else given
+        dataset = inherited.get(role) if given is None else given
         if dataset is not None:
             data[role] = dataset
     return base, data

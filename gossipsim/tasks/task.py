@@ -77,7 +77,7 @@ class Task(Protocol):
         """The loss of a batch, or of a whole set in evaluations: a scalar, averaged over the samples."""
 
     def metrics_fn(self, output: Tensor, target: Tensor) -> dict[str, float]:
-        """Further metrics of a whole set: numbers, or a number per class."""
+        """Further metrics of a whole set: numbers, or a number per class. A run does not require it."""
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from gossipsim.data.columns import Values
+from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.outputs import get_logits
@@ -215,7 +216,7 @@ class BatchMetrics(SetMetrics):
         return metrics, (output.detach() if isinstance(output, Tensor) else output, target)
 
     def _compute_values(self, output: Any, targets: Tensor) -> dict[str, Any]:
-        return self._task.metrics_fn(output, targets)
+        return Problem(self._task).compute_metrics(output, targets)
 
     def _count_samples(self, targets: object) -> int:
         """The number of labels without padding, as the user's metrics are likely means over them; else of samples."""

@@ -240,12 +240,7 @@ class SetMetrics:
 
     def _compute_values(self, output: Any, targets: torch.Tensor) -> dict[str, Any]:
         loss = self._task.loss_fn(output, targets)
-        metrics = self._task.metrics_fn(output, targets)
-        try:
-            return {"loss": loss} | dict(metrics or {})
-        except TypeError:
-            kind = type(metrics).__name__
-            raise TypeError(f'metrics_fn must return a dict such as {{"accuracy": 0.9}}, got {kind}') from None
+        return {"loss": loss} | Problem(self._task).compute_metrics(output, targets)
 
     def _count_samples(self, targets: Any) -> int:
         """The weight of a part in the mean over a set, for metrics without a count of their own."""
