@@ -1,6 +1,7 @@
 """Short names of built-in parts: "GradientTracking" stands for "gossipsim.strategies.GradientTracking".
 
-They are expanded before anything is checked or hashed, so both spellings give the same run.
+They are expanded before anything is checked or hashed, so both spellings give the same run. So are the class paths of
+gossip-fw-bench, such as "optim.muon.Muon".
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import pkgutil
 import re
 from collections.abc import Iterable, Mapping
 from importlib import import_module
+from importlib.machinery import PathFinder
 from typing import TYPE_CHECKING, Any
 
 from gossipsim.spec.kinds import KINDS
@@ -21,6 +23,8 @@ if TYPE_CHECKING:
 
 _FURTHER_MODULES = {"optimizer": ("torch.optim",), "schedule": ("gossipsim.optim", "torch.optim.lr_scheduler")}
 """Modules that are searched besides the package of a kind, whose names come first."""
+
+_PREDECESSOR_PATH = re.compile(r"(?P<package>tasks|models|optim|trainers|distributed)\.(?P<module>\w+)\.(?P<name>\w+)")
 
 _MIN_SIMILARITY = 0.75
 """Misspelled names are above it. Different methods, such as FedAdam and FedAvg with 0.62, are below."""
@@ -47,8 +51,26 @@ def expand_short_name(kind: str, spec: Any) -> Any:
 
 def find_builtin_paths(name: str, kinds: Iterable[str] = KINDS) -> list[str]:
     """The class paths of the built-in parts with a name. There is at most one of each kind."""
+    name = _shorten_predecessor_path(name)
     paths = (_list_paths(kind).get(name) for kind in kinds if name.isidentifier())
     return list(dict.fromkeys(filter(None, paths)))
+
+
+def _shorten_predecessor_path(path: str) -> str:
+    """The class's name for a path of gossip-fw-bench, unless the user has such a module. Other paths are unchanged."""
+    from gossipsim.spec.locate import locate_or_none  # it imports this module
+
+    match = _PREDECESSOR_PATH.fullmatch(path)
+    if match is None or locate_or_none(path) is not None:
+        return path
+    # A module that fails to import, or lacks the class, is still the user's. A folder of task directories is not.
+    package = PathFinder.find_spec(match["package"])
+    if package is None:
+        return match["name"]
+    folders = package.submodule_search_locations
+    if folders is None or match["module"] in {module.name for module in pkgutil.iter_modules(list(folders))}:
+        return path
+    return match["name"]
 
 
 def expand_param_name(name: str, expected: Schema) -> str:

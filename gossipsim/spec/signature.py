@@ -159,13 +159,13 @@ def expand_class_paths(value: Any, expected: Schema | None = None) -> Any:
     if isinstance(value, str):
         if not expects_object(expected):
             return value
-        path = expand_param_name(value, expected) if value[:1].isupper() else value
+        path = expand_param_name(value, expected) if value.rpartition(".")[2][:1].isupper() else value
         return {"class": path} if _CLASS_PATH.fullmatch(path) and _is_factory_path(path) else value
     if isinstance(value, list | tuple):
         return [expand_class_paths(item, get_item_schema(expected)) for item in value]
     if not isinstance(value, Mapping):
         return value
-    if isinstance(value.get("class"), str) and value["class"].isidentifier():
+    if isinstance(value.get("class"), str):
         value = {**value, "class": expand_param_name(value["class"], expected)}
     if isinstance(value.get("class"), str) and isinstance(value.get("params"), Mapping):
         needs_hints = any(map(_has_class_path, value["params"].values()))
@@ -183,7 +183,7 @@ def _has_class_path(value: object) -> bool:
     if isinstance(value, str):
         return _CLASS_PATH.fullmatch(value) is not None or value[:1].isupper()
     if isinstance(value, Mapping):
-        return str(value.get("class", "")).isidentifier()
+        return "class" in value and not str(value["class"]).startswith(("gossipsim.", "torch."))
     return isinstance(value, list | tuple) and any(map(_has_class_path, value))
 
 
