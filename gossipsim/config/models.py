@@ -642,10 +642,12 @@ def find_full_path(name: str) -> str | None:
     return None
 
 
-def suggest_full_path(name: str) -> str:
-    """The hint with the result of :func:`find_full_path`; empty without one."""
+def suggest_full_path(name: str, besides: str = "") -> str:
+    """The hint with the result of :func:`find_full_path`; empty without one, or if it is in the section `besides`."""
     path = find_full_path(name)
-    return "" if path is None else f" (did you mean '{path}'?)"
+    if path is None or path.partition(".")[0] == besides:
+        return ""
+    return f" (did you mean '{path}'?)"
 
 
 def _list_allowed_keys(adapter: TypeAdapter[Any], path: Path) -> list[str]:

@@ -8,7 +8,7 @@ import math
 import os
 from collections.abc import Mapping, Sequence, Sized
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path as FilePath
 from typing import Any, cast
 
@@ -39,6 +39,7 @@ from gossipsim.config.models import (
     Experiment,
     find_shape_errors,
     list_swept_values,
+    suggest_full_path,
 )
 from gossipsim.config.names import (
     canonicalize_spec,
@@ -662,7 +663,10 @@ def find_spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
         return [(("class",), f"'{spec['class']}' cannot be {kind.noun}: it {problem}")]
     leading = kind.count_leading_args(target)
     inside = kind.offered if forwards_arguments(target) else kind.inside
-    problems = find_signature_problems(spec, offered=kind.offered, leading=leading, inside=inside)
+    elsewhere = partial(suggest_full_path, besides=kind_name)
+    problems = find_signature_problems(
+        spec, offered=kind.offered, leading=leading, inside=inside, suggest_elsewhere=elsewhere
+    )
     if spec.get("schedule") is not None:
         inner = find_spec_problems("schedule", spec["schedule"])
         problems += [(("schedule", *path), message) for path, message in inner]

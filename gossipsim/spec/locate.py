@@ -25,6 +25,11 @@ NEEDS_UNIX = (
 
 _MAX_LISTED_NAMES = 12
 
+_USUAL_LIBRARIES = ("gossipsim", "torch", "torchvision", "torchmetrics", "networkx", "transformers", "timm", "numpy")
+
+_MIN_SIMILARITY = 0.75
+"""Two swapped letters in a name of four are just within it."""
+
 
 class LocateError(LookupError):
     """An invalid or rejected class path. The message has the wrong part and close names."""
@@ -70,8 +75,7 @@ def _resolve_path(path: str) -> Any:
         raise LocateError(refusal)
     target: Any = _import_module(parts[0])
     if target is None:
-        modules = {module.name for module in pkgutil.iter_modules()} | set(sys.stdlib_module_names)
-        raise LocateError(f"no module '{parts[0]}'{did_you_mean(parts[0], modules)}")
+        raise LocateError(_describe_missing_module(path))
     for position, part in enumerate(parts[1:], start=1):
         parent, owner = target, ".".join(parts[:position])
         target = _get_member(parent, owner, part)
@@ -80,6 +84,18 @@ def _resolve_path(path: str) -> Any:
     if refusal := find_object_refusal(path, target):
         raise LocateError(refusal)
     return target
+
+
+def _describe_missing_module(path: str) -> str:
+    """Suggests a module of the user or a usual library. Among all installed modules, some name is always similar."""
+    module, *_, name = path.split(".")
+    own = [found.name for found in pkgutil.iter_modules(get_import_path())]
+    if hint := did_you_mean(module, [*own, *_USUAL_LIBRARIES], similarity=_MIN_SIMILARITY):
+        return f"no module '{module}'{hint}"
+    problem = f"no module '{module}' beside the experiment's file, in the working directory, or installed"
+    if builtin_paths := find_builtin_paths(name):
+        return f"{problem} (did you mean '{builtin_paths[0]}'?)"
+    return problem
 
 
 def _get_member(parent: object, owner: str, name: str) -> Any:

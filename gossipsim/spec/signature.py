@@ -52,19 +52,24 @@ class AcceptedParams:
 
 
 def find_signature_problems(
-    spec: Mapping[str, Any], *, offered: Collection[str] = (), leading: int = 0, inside: Collection[str] = ()
+    spec: Mapping[str, Any],
+    *,
+    offered: Collection[str] = (),
+    leading: int = 0,
+    inside: Collection[str] = (),
+    suggest_elsewhere: Callable[[str], str] = lambda name: "",
 ) -> list[Problem]:
     """The errors in a spec and its nested specs, as (path inside the spec, message).
 
     `offered` are the arguments that the caller of :func:`gossipsim.spec.build` offers, and `leading` is the number of
     positional arguments that it fills in. Neither are reported as missing, and a leading one cannot be given. `inside`
-    are offered to nested specs.
+    are offered to nested specs. `suggest_elsewhere` gives the hint for a parameter that belongs to another part.
 
     >>> find_signature_problems({"class": "fractions.Fraction", "params": {"numerater": 1}})
     [(('params', 'numerater'), "fractions.Fraction takes no 'numerater' (did you mean 'numerator'?)")]
     """
     params = spec.get("params", {})
-    problems = _find_target_problems(spec["class"], params, offered, leading)
+    problems = _find_target_problems(spec["class"], params, offered, leading, suggest_elsewhere)
     for name, value in params.items():
         unknown = _find_unknown_name(spec["class"], name, value, leading)
         problems += unknown or _find_nested_problems(value, ("params", name), inside)
@@ -85,7 +90,11 @@ def _find_unknown_name(path: str, param: str, value: object, leading: int) -> li
 
 
 def _find_target_problems(
-    path: str, params: Mapping[str, Any], offered: Collection[str], leading: int
+    path: str,
+    params: Mapping[str, Any],
+    offered: Collection[str],
+    leading: int,
+    suggest_elsewhere: Callable[[str], str],
 ) -> list[Problem]:
     try:
         target = locate(path)
@@ -99,7 +108,7 @@ def _find_target_problems(
         problems.append((("class",), f"'{path}' is abstract (it lacks {missing}); name one that is complete"))
     accepted = read_accepted_params(target, leading)
     if accepted is not None:
-        problems += _find_call_problems(path, params, accepted, offered)
+        problems += _find_call_problems(path, params, accepted, offered, suggest_elsewhere)
     if params.get("allow_pickle") and any(has_prefix(home, ["numpy"]) for home in iter_defining_paths(target)):
         problems.append((("params", "allow_pickle"), "a pickle can run anything; save the array without objects"))
     return problems
@@ -257,7 +266,11 @@ def _resolve_annotation(annotation: Any, scope: dict[str, Any]) -> Any:
 
 
 def _find_call_problems(
-    path: str, params: Mapping[str, Any], accepted: AcceptedParams, offered: Collection[str]
+    path: str,
+    params: Mapping[str, Any],
+    accepted: AcceptedParams,
+    offered: Collection[str],
+    suggest_elsewhere: Callable[[str], str],
 ) -> list[Problem]:
     problems: list[Problem] = []
     for name, value in params.items():
@@ -270,7 +283,7 @@ def _find_call_problems(
                 problems.append((param_path, problem))
         elif not accepted.anything:
             names = [param for param in accepted.hints if not param.startswith("_")]
-            hint = did_you_mean(name, names)
+            hint = suggest_elsewhere(name) or did_you_mean(name, names)
             allowed = f"; it takes {', '.join(names)}" if names else "; it takes no params"
             problems.append((param_path, f"{path} takes no '{name}'{hint or allowed}"))
     for name in accepted.required:
