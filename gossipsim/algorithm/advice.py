@@ -6,7 +6,7 @@ from collections.abc import Set
 
 from gossipsim.algorithm.algorithm import Algorithm
 from gossipsim.algorithm.optimizers import OptimizerFacts
-from gossipsim.algorithm.requirements import REQUIREMENTS, Setting
+from gossipsim.algorithm.requirements import REQUIREMENTS, Setting, list_network_settings
 from gossipsim.strategies import (
     KGT,
     SCAFFOLD,
@@ -15,6 +15,8 @@ from gossipsim.strategies import (
     DeFW,
     DeMuon,
     GradientTracking,
+    PushDIGing,
+    PushSum,
     claims_of,
 )
 from gossipsim.strategies.named import COMPANIONS
@@ -33,10 +35,22 @@ def recommend_for_lmo(algorithm: Algorithm, optimizer: OptimizerFacts, settings:
     return None
 
 
+def recommend_for_directed_graph(algorithm: Algorithm) -> str | None:
+    """The path of a push-sum strategy that supports the run's links. It is exact if the run's strategy is."""
+    candidate = PushDIGing if algorithm.claims.exact else PushSum
+    if not _supports_settings(claims_of(candidate()), list_network_settings(algorithm)):
+        return None
+    return f"gossipsim.strategies.{candidate.__name__}"
+
+
 def _can_replace(claims: Claims, algorithm: Algorithm, settings: Set[Setting]) -> bool:
     """Whether a strategy with these claims runs on the same network with the same settings."""
     if (claims.over == "graph") != algorithm.uses_graph:
         return False
     if algorithm.uses_graph and algorithm.network.problems(claims.needs - {"reliable"})[0]:
         return False
+    return _supports_settings(claims, settings)
+
+
+def _supports_settings(claims: Claims, settings: Set[Setting]) -> bool:
     return all(row.is_met(claims) for row in REQUIREMENTS if row.is_fatal and row.setting in settings)

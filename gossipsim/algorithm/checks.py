@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 from torch import nn
 
-from gossipsim.algorithm.advice import recommend_for_lmo
+from gossipsim.algorithm.advice import recommend_for_directed_graph, recommend_for_lmo
 from gossipsim.algorithm.algorithm import Algorithm
 from gossipsim.algorithm.building import network_errors, to_network_issue
 from gossipsim.algorithm.feasibility import WRONG_ORACLE
@@ -73,14 +73,22 @@ def _find_network_problems(algorithm: Algorithm) -> tuple[list[Issue], list[Issu
     with network_errors():
         errors, warnings = algorithm.network.problems(algorithm.claims.needs - {"reliable"})
     issues = list(map(to_network_issue, errors))
-    remedy = 'a strategy of your own accepts it with claims = {"needs": "row_stochastic"}'
     for k, issue in enumerate(issues):
-        if "is not doubly stochastic" in issue.message and algorithm.network.certificate()["row_stochastic"]:
-            issues[k] = replace(issue, message=f"{issue.message}; {remedy}")
+        if "is not doubly stochastic" in issue.message:
+            issues[k] = replace(issue, message="; ".join([issue.message, *_list_other_strategies(algorithm)]))
     remedy = "for nodes that train alone, use the strategy LocalOnly"
     if issues and algorithm.network.certificate()["edges"] == 0:
         issues[0] = replace(issues[0], message=f"{issues[0].message}; {remedy}")
     return issues, list(map(to_network_issue, warnings))
+
+
+def _list_other_strategies(algorithm: Algorithm) -> Iterator[str]:
+    """The remedies for weights that are not doubly stochastic, if the graph is to stay."""
+    properties = algorithm.network.certificate()
+    if properties["directed"] and (path := recommend_for_directed_graph(algorithm)):
+        yield f"to keep this graph, use {path} with the weights gossipsim.network.Push (one step per round)"
+    if properties["row_stochastic"]:
+        yield 'a strategy of your own accepts it with claims = {"needs": "row_stochastic"}'
 
 
 def _check_links(algorithm: Algorithm) -> None:

@@ -107,6 +107,17 @@ def test_recommended_strategy_runs_with_the_same_settings(strategy, params, expe
     assert "wrong point" not in told
 
 
+@pytest.mark.parametrize(("strategy", "expected"), [("LocalThenGossip", "PushSum"), ("GradientTracking", "PushDIGing")])
+def test_directed_graph_leads_to_push_sum(strategy, expected):
+    graph = nx.DiGraph([(0, 1), (1, 2), (2, 3), (3, 0), (0, 2)])
+    with pytest.raises(gs.ConfigError) as refusal:
+        train(build_model(), topology=graph, strategy=strategy)
+    path, weights = re.search(r"use (\S+) with the weights ([\w.]+)", str(refusal.value)).groups()
+    assert path.endswith(expected)
+    run, _ = train(build_model(), topology=graph, strategy=path, mixing=weights)
+    assert run.last["step"] == 2
+
+
 @pytest.mark.parametrize(("gamma", "steps", "warns"), [(None, 14, True), (None, 16, False), (0.01, 14, False)])
 def test_default_gamma_that_cannot_mix_is_named(gamma, steps, warns):
     strategy = partial(gs.strategies.CHOCO, compressor=gs.compression.Sign(), gamma=gamma)  # by default, 1/15 for d = 8
