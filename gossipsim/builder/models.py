@@ -147,6 +147,13 @@ def pick_trial_samples(task: Any, dtype: torch.dtype, batch_size: int | None, de
     return cast_samples((inputs[index], targets[index]), device, dtype)
 
 
+def _check_loss_value(loss: object) -> None:
+    if not isinstance(loss, Tensor):
+        raise TypeError(f"loss_fn must return a tensor, which has a gradient, got {type(loss).__name__}")
+    if loss.numel() != 1:
+        raise TypeError(f"loss_fn must return one number, the mean over the batch, got the shape {tuple(loss.shape)}")
+
+
 def try_model(
     model: nn.Module, task: Any, sets: Mapping[str, tuple[Any, Any]], train_indices: Tensor
 ) -> tuple[int | None, int | None, bool]:
@@ -170,6 +177,8 @@ def try_model(
             with torch.no_grad():
                 output = (model if name == "train" else model.eval())(inputs[samples])
                 loss = task.loss_fn(output, targets[samples])
+                if name == "train" and Problem(task).has_gradient:
+                    _check_loss_value(loss)
                 if name == "train":
                     is_normalized = _is_normalized(task, output, targets[samples], loss)
                     class_dim = _guess_class_dim(model, task, inputs[samples], output, targets[samples])
