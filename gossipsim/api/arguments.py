@@ -63,11 +63,19 @@ def tune(*values: Any) -> Tune[Any]:
     return Tune(to_plain(values))
 
 
+_LIST_REMEDIES = {
+    "optimizer": "; gs.optim.Muon includes AdamW for its other parameters, and gs.Decentralized takes a list",
+    "mixing": "; for a matrix per round, pass a topology with the methods graph(round) and matrix(round)",
+}
+"""A list of these may mean that one run uses all of them."""
+
+
 def refuse_misplaced_choices(arguments: Mapping[str, object]) -> None:
     """Refuses lists of parts, candidates of a whole argument, and choices that an object has received as values."""
     for argument, passed in arguments.items():
         if isinstance(passed, list) and _is_list_of_parts(argument, passed):
-            raise ConfigError([Issue((argument,), f"expected one {argument}, got a list{GRID_REMEDY}")])
+            remedies = _LIST_REMEDIES.get(argument, "") + GRID_REMEDY
+            raise ConfigError([Issue((argument,), f"expected one {argument}, got a list{remedies}")])
         for value, _ in map(split_name, expand_sweep(passed)):
             if isinstance(value, Tune) and argument not in ("lr", "step_size"):
                 raise ConfigError([f"{argument}: {ONLY_METHODS_ARE_TUNED}"])
@@ -83,6 +91,8 @@ def _is_list_of_parts(argument: str, values: list[Any]) -> bool:
     """Whether a list would be mistaken for one part. A partition can be a list, but only of indices."""
     if argument == "partition":
         return any(callable(value) or isinstance(value, str) for value in values)
+    if argument == "mixing":
+        return any(getattr(value, "ndim", None) == 2 for value in values)
     return argument in ("model", "optimizer")
 
 
