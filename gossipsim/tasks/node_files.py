@@ -32,6 +32,8 @@ def list_node_paths(pattern: str, hosting: Hosting, digest: Callable[[str], str 
     if hosting.size > hosting.nodes:
         raise ValueError(f"{pattern} needs a node on every rank, but {hosting.size} ranks have {hosting.nodes} nodes")
     numbers = hosting.find_file_numbers(pattern)
+    if numbers and 0 not in numbers:
+        raise ValueError(f"{pattern.replace(PLACEHOLDER, '0')} is missing: the nodes and their files count from 0")
     count = hosting.nodes if hosting.nodes > 1 else max(1, count_consecutive(numbers))
     if unused := [pattern.replace(PLACEHOLDER, str(number)) for number in sorted(numbers) if number >= count]:
         warn_about_data(f"only the files of the nodes 0 to {count - 1} are used, and not {abbreviate_names(unused)}")
