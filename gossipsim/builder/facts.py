@@ -99,6 +99,7 @@ class ModelFacts:
         binds_loss: Whether the loss refers to the model itself, as a penalty does.
         loss_warnings: Warnings about the user's loss.
         emulated_type: A type in which the model or its loss multiplies, and which this processor emulates; or None.
+        ignores_init: Whether the nodes are to start independently, but all their models have the same weights.
     """
 
     traits: ModelTraits
@@ -114,6 +115,7 @@ class ModelFacts:
     binds_loss: bool
     loss_warnings: tuple[Issue, ...]
     emulated_type: str | None = None
+    ignores_init: bool = False
 
 
 @dataclass(frozen=True)

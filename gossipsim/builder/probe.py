@@ -421,7 +421,11 @@ def _inspect_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, da
     _check_model_size(run, task, model)
     has_batch_norm = any(map(is_batch_norm, model.modules()))
     tracks_statistics = any(getattr(module, "track_running_stats", False) for module in model.modules())
-    is_independent = len(data.shards) > 1 and config.init == "independent"
+    differing_tensor = None
+    ignores_init = False
+    if len(data.shards) > 1 and config.init == "independent":
+        differing_tensor, have_equal_weights = _compare_two_models(models, run.seed)
+        ignores_init = have_equal_weights and run.trainer["params"].get("initial") is None
     return ModelFacts(
         traits=models.source.traits,
         num_outputs=num_outputs,
@@ -430,7 +434,8 @@ def _inspect_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, da
         has_batch_norm=has_batch_norm,
         has_batch_statistics=has_batch_norm or tracks_statistics,
         updates_batch_norm=updates_batch_norm,
-        differing_tensor=_find_differing_tensor(models, run.seed) if is_independent else None,
+        differing_tensor=differing_tensor,
+        ignores_init=ignores_init,
         uses_non_torch_rng=uses_non_torch_rng,
         unused_weights=tuple(unused_weights),
         binds_loss=bound_task is not task,
@@ -454,15 +459,15 @@ def _check_model_size(run: RunSpec, task: object, model: nn.Module) -> None:
         )
 
 
-def _find_differing_tensor(models: ModelFactory, seed: int) -> str | None:
-    """Name of a buffer or frozen parameter that differs between the models of two nodes; None without any."""
+def _compare_two_models(models: ModelFactory, seed: int) -> tuple[str | None, bool]:
+    """A buffer or frozen parameter that differs between two nodes, or None; and whether their weights are equal."""
     with seeded(seed, 1, "init"):
         second = models.build_model()
     first = models.build_first_model(seed)
     layout = RowLayout(first)
     others = layout.buffers_of(second)
     differing = (name for name, value in layout.buffers_of(first).items() if not torch.equal(value, others[name]))
-    return next(differing, None)
+    return next(differing, None), all(map(torch.equal, first.parameters(), second.parameters()))
 
 
 def _try_own_loss(

@@ -175,6 +175,9 @@ def _warn_model(run: RunSpec, facts: Facts) -> Iterator[Issue]:
     if unused := ", ".join(facts.task.unused_entries):
         reason = "its forward has no parameter of that name"
         yield Issue.at("model", f"the samples also have {unused}, which {run.model['class']} does not use: {reason}")
+    if model.ignores_init:
+        remedy = "pass a class or a function that draws them, instead of a finished model"
+        yield Issue.at("trainer.params.init", f"has no effect: all nodes get the same weights; {remedy}")
     if model.differing_tensor is not None:
         yield Issue.at(
             "trainer.params.init",
