@@ -21,7 +21,10 @@ from gossipsim.config.runs import finalize_spec, to_canonical_json
 from gossipsim.config.sweep import TUNED_STRATEGY, set_at_path, split_document_path
 from gossipsim.spec import Path, is_spec
 from gossipsim.spec.build import Spec
+from gossipsim.spec.kinds import KINDS
+from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import expand_short_name
+from gossipsim.spec.signature import read_accepted_params
 
 MAX_CANDIDATES = 10_000
 """Maximum number of candidates per optimizer or strategy."""
@@ -106,9 +109,33 @@ def apply_assignments(
                 if assignment.parts == (kind,) and count > 1:
                     message = f"a whole {kind} replaces the only one, but {count} are listed"
                     errors.add(assignment.anchor, f"{message}; list them all there, or sweep {kind}.params")
+            relevant = [assignment for assignment in relevant if _fits_all(assignment, components, errors)]
             parts[kind] = [_build_component(part, relevant, errors) for part in components]
         groups.append(TaskGroup(parts["task"], parts["model"], parts["optimizer"]))
     return groups
+
+
+def _fits_all(assignment: Assignment, parts: Sequence[Component], errors: ErrorCollector) -> bool:
+    """Reports a swept parameter that only some of the listed parts have, such as a radius beside SGD."""
+    if not assignment.swept or len(parts) < 2 or len(assignment.parts) < 3 or assignment.parts[1] != "params":
+        return True
+    kind, _, name, *_ = assignment.parts
+    refusing = [part for part in parts if _refuses_param(part, name)]
+    if len(refusing) in (0, len(parts)):  # a name that none has is reported as misspelled
+        return True
+    problem = f"{format_spec(refusing[0].spec)} takes no '{name}', but a sweep applies to every {kind}"
+    errors.add(assignment.anchor, f"{problem}; list one {kind} per value instead")
+    return False
+
+
+def _refuses_param(part: Component, name: str) -> bool:
+    spec = expand_short_name(part.kind, part.spec)
+    path = spec.get("class") if isinstance(spec, Mapping) else spec
+    target = locate_or_none(str(path))
+    if not callable(target):
+        return False
+    accepted = read_accepted_params(target, KINDS[part.kind].count_leading_args(target))
+    return accepted is not None and not accepted.anything and name not in accepted.hints
 
 
 def _build_component(part: Component, assignments: Sequence[Assignment], errors: ErrorCollector) -> Component:
