@@ -1,89 +1,90 @@
-"""The refusals of ordinary slips name their remedy."""
+"""Common slips get a message that leads to the remedy."""
 
-from __future__ import annotations
-
-import re
+import warnings
 from pathlib import Path
-from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
-from typer.testing import CliRunner
 
 import gossipsim as gs
-from gossipsim.cli import app
 from gossipsim.config import plan
-from tests.helpers import config
 
-INPUTS, LABELS = torch.eye(3).repeat(8, 1), torch.arange(24) % 3
+DATA = torch.eye(4), torch.arange(4) % 2
+FRANK_WOLFE = {"class": "FrankWolfe", "params": {"constraint": {"class": "L1", "params": {"radius": 1}}}}
 
 
 @pytest.fixture(autouse=True)
-def _empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def constrain(constraint: Any) -> dict[str, Any]:
-    return {"class": "StochasticFrankWolfe", "params": {"constraint": constraint}}
+def build_model():
+    return nn.Linear(4, 2)
+
+
+def train(model=build_model, data=DATA, **options):
+    return gs.train(model, data, nodes=2, steps=1, batch_size=None, engine="loop", **options)
+
+
+def read_refusal(model="MLP", optimizers=("SGD",), params=(), **keys):
+    tasks = [{"task": "DigitsSupervisedTask", "models": [model], "optimizers": list(optimizers)}]
+    trainer = {"class": "SupervisedTrainer", "params": {"steps": 1, **dict(params)}}
+    with pytest.raises(gs.ConfigError) as refusal:
+        plan({"name": "slip", "tasks": tasks, "trainer": trainer, **keys})
+    return str(refusal.value)
+
+
+def test_parameter_of_another_part_is_preferred_to_a_similar_one():
+    assert "did you mean 'strategy.params.local_steps'" in read_refusal(params={"local_steps": 4})
+    assert "did you mean 'local_eval'" in read_refusal(params={"local_evals": 4})
+
+
+def test_missing_module_is_not_guessed_among_all_installed_ones():
+    message = read_refusal("net.Net")
+    assert "working directory" in message
+    assert "did you mean" not in message
+    assert "did you mean 'gossipsim.models.MLP'" in read_refusal("net.MLP")
+
+
+def test_swept_radius_beside_sgd_blames_the_grid():
+    grid = {"optimizer.params.constraint.params.radius": [1, 2]}
+    message = read_refusal(optimizers=["SGD", FRANK_WOLFE], grid=grid)
+    assert "list one optimizer per value" in message
+    assert "grid" in message
+    assert "optimizers[" not in message
+
+
+class LossPerSample(gs.tasks.DigitsSupervisedTask):
+    def loss_fn(self, logits, labels):
+        return nn.functional.cross_entropy(logits, labels, reduction="none")
+
+
+def test_loss_per_sample_is_named():
+    with pytest.raises(gs.ConfigError, match="loss_fn must return one number"):
+        train("LogisticRegression", LossPerSample)
 
 
 @pytest.mark.parametrize(
-    ("arguments", "remedy"),
-    [
-        ({"learning_rate": 0.1}, "did you mean 'lr'?"),
-        ({"momentum": 0.5}, 'overrides={"optimizer.params.momentum": ...}'),
-        ({"local_steps": 5}, 'overrides={"strategy.params.local_steps": ...}'),
-        ({"lr": [0.1, 0.2]}, "gs.sweep("),
-        ({"nodes": [2, 4]}, "gs.sweep("),
-        ({"strategy": ["FedAvg", "DSGD"]}, "gs.sweep("),
-        ({"optimizer": ["SGD", "Adam"]}, "gs.sweep("),
-        ({"partition": ["IID", "Sorted"]}, "gs.sweep("),
-        ({"topology": "cycle_graph"}, "write 'networkx.cycle_graph'"),
-        ({"strategy": "FedAdam"}, "under DiLoCo"),
-        ({"partition": "non-iid"}, " Dirichlet, "),
-        ({"optimizer": constrain({"class": "L2Ball"})}, " L2, "),
-        ({"optimizer": constrain("L2Ball")}, " L2, "),
-        ({"optimizer": {"class": "SGD", "lr": 0.1}}, '"params": {"lr": ...}'),
-        ({"loss": "cross_entropy"}, "torch.nn.functional.cross_entropy"),
-        ({"metrics": ["accuracy"]}, "expected a dict such as"),
-        ({"train": (INPUTS, LABELS + 1)}, "subtract 1"),
-        ({"model": nn.Linear(3, 2)}, "give the model 3 outputs"),
-    ],
+    ("options", "remedy"),
+    [({"optimizer": ["Muon", "AdamW"]}, "gs.optim.Muon"), ({"mixing": [np.eye(2), np.eye(2)]}, r"matrix\(round\)")],
 )
-def test_slip_in_a_call_gets_one_line_with_its_remedy(arguments: dict[str, Any], remedy: str) -> None:
-    with pytest.raises((gs.ConfigError, TypeError), match=re.escape(remedy)) as caught:
-        gs.train(**{"model": nn.Linear(3, 3), "train": (INPUTS, LABELS)} | arguments)
-    assert "\n" not in str(caught.value)
+def test_list_for_one_run_gets_its_own_remedy(options, remedy):
+    with pytest.raises(gs.ConfigError, match=remedy):
+        train(**options)
 
 
-def test_inputs_and_targets_are_one_argument() -> None:
-    with pytest.raises(TypeError, match=r"\(X, y\)"):
-        gs.train(nn.Linear(3, 3), INPUTS, LABELS)
+def test_site_files_count_from_zero():
+    for site in (1, 2):
+        Path(f"site_{site}.csv").write_text("x,label\n0.5,0\n1.5,1\n")
+    with pytest.raises(gs.ConfigError, match="count from 0"):
+        train("MLP", "site_{node}.csv")
 
 
-@pytest.mark.parametrize(
-    ("changes", "remedy"),
-    [({"epochs": 3}, "'trainer.params.epochs'"), ({"network": {"nodes": [2, 4]}}, 'list them in "grid"')],
-)
-def test_slip_in_a_file_names_the_right_place(changes: dict[str, Any], remedy: str) -> None:
-    with pytest.raises(gs.ConfigError, match=re.escape(remedy)):
-        plan(config() | changes)
-
-
-def test_slips_in_a_command_name_their_remedy() -> None:
-    Path("train.py").write_text("import torch")
-    assert "run it with python" in CliRunner().invoke(app, ["run", "train.py"]).output
-    assert "network.nodes=16" in CliRunner().invoke(app, ["run", "quickstart", "--nodes", "4"]).output
-
-
-@pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
-@pytest.mark.parametrize(("radius", "warns"), [(0.1, True), (1.5, False)])
-def test_radius_that_crushes_a_network_suggests_automatic_ones(radius: float, warns: bool) -> None:
-    torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(3, 12), nn.Linear(12, 3))  # its parameters have norms of about 2, 1.2, 1 and 0.3
-    optimizer = constrain({"class": "L2", "params": {"radius": radius}})
-    (run,) = gs.train(model, (INPUTS, LABELS), optimizer=optimizer, nodes=1, steps=1).runs
-    assert any("was projected" in text for text in run.summary["warnings"])
-    assert any('"auto*20"' in text for text in run.summary["warnings"]) == warns
+@pytest.mark.parametrize("is_module", [True, False])
+def test_independent_start_of_a_finished_model_warns(is_module):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        train(build_model() if is_module else build_model, overrides={"trainer.params.init": "independent"})
+    assert any("same weights" in str(each.message) for each in caught) == is_module

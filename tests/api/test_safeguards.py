@@ -14,6 +14,7 @@ from torch import nn
 import gossipsim as gs
 from gossipsim.optim import StochasticFrankWolfe
 from gossipsim.optim.constraints import L1
+from tests.revisions import meet_oldest_runs
 
 INPUTS = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 LABELS = (INPUTS[:, 0] > 0).long()
@@ -165,3 +166,39 @@ def test_graph_with_a_misspelled_client_warns():
     _, told = train(build_model(), build_sites(), topology=nx.star_graph(["hub", "wset", "east", "north"]))
     assert "paired by position" in told
     assert "wset" in told
+
+
+def test_patterns_see_the_names_of_an_optimizer_object():
+    model = build_model()
+    rule = gs.optim.constraints.ByName({"weight": L1(RADIUS), "bais": L1(1.0)}, default=L1(9.0))
+    run, told = train(model, optimizer=StochasticFrankWolfe(model.parameters(), rule))
+    assert np.abs(run.parameters()).sum(1).max() <= RADIUS + 1e-6
+    assert "'bais' of ByName matches no parameter" in told
+
+
+def train_infeasible_start():
+    return train(build_model(), optimizer=build_frank_wolfe)[0]
+
+
+def train_named_graph():
+    return train(build_model(), build_sites(), topology=nx.star_graph(["hub", "west", "east", "north"]))[0]
+
+
+@pytest.mark.parametrize(
+    ("name", "call"), [("feasible_start", train_infeasible_start), ("named_graph", train_named_graph)]
+)
+def test_correction_affects_only_the_runs_that_it_has_changed(name, call, monkeypatch):
+    meet_oldest_runs(monkeypatch)
+    assert name in (call().directory / "run.json").read_text()
+    unaffected, _ = train(build_model(), build_sites(), topology=nx.star_graph(3), name="other")
+    assert name not in (unaffected.directory / "run.json").read_text()
+
+
+class BoundaryTask(gs.tasks.QuadraticTask):
+    def optimum(self):
+        return torch.tensor([0.3, 0.0], dtype=torch.float64)  # float32 rounds it up
+
+
+def test_optimum_on_the_boundary_survives_rounding():
+    run, _ = train("Vector", partial(BoundaryTask, dim=2), optimizer=partial(gs.optim.FrankWolfe, constraint=L1(0.3)))
+    assert run.last["distance"] == pytest.approx(np.linalg.norm(run.parameters().mean(0) - [0.3, 0.0]), abs=1e-6)
