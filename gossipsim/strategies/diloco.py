@@ -26,6 +26,8 @@ its state. With Muon as the optimizer of the nodes, DiLoCo is MuLoCo. With Adam 
 (Reddi et al., "Adaptive Federated Optimization", ICLR 2021), with the bias correction of torch's Adam. Buffers are
 averaged as in FedAvg.
 
+SlowMo and BMUF are `DiLoCo(outer_lr=1, nesterov=False)` at a constant learning rate.
+
 One node: the plain optimizer with the outer step after every `local_steps`-th of its own, a Lookahead with momentum.
 
 Source: Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language Models", arXiv 2311.08105,
