@@ -17,12 +17,13 @@ from gossipsim.results import Cell, Results, list_recorded_metrics
 from gossipsim.results.cells import (
     explain_cut_rounds,
     explain_test_division,
+    format_metric_column,
     format_tuned_values,
     format_verdicts,
+    get_ranking_mode,
     mark_cut_round,
     name_metric,
 )
-from gossipsim.results.columns import format_column
 from gossipsim.results.methods import group_rivals
 from gossipsim.results.metrics import select_headline_metrics
 from gossipsim.utils.text_table import Column
@@ -76,7 +77,7 @@ def _list_numbers(results: Results, metrics: Sequence[str]) -> list[Column]:
         best = [_find_best_cell(rivals, metric) for rivals in group_rivals(cells).values()]
         styles = ["bold green" if any(cell is winner for winner in best) else "" for cell in cells]
         title = name_metric(metric, results.runs).replace("_", " ")
-        texts = format_column([cell.statistics(metric) for cell in cells], metric)
+        texts = format_metric_column(cells, metric)
         columns.append(Column(title, texts, is_optional=metric != metrics[0], styles=styles))
     counts = [f"{len(cell.complete)}{f' (+{cell.diverged} diverged)' if cell.diverged else ''}" for cell in cells]
     columns.append(Column("n", list(map(mark_cut_round, counts, cells))))
@@ -86,9 +87,9 @@ def _list_numbers(results: Results, metrics: Sequence[str]) -> list[Column]:
 
 
 def _find_best_cell(cells: Sequence[Cell], metric: str) -> Cell | None:
-    """The cell with the best unbiased mean. None if all are equal, or it is unknown whether higher is better."""
+    """The cell with the best unbiased mean. None if all are equal, or the metric does not rank them."""
     cells = [cell for cell in cells if not cell.is_biased(metric)]
     means = {index: mean for index, cell in enumerate(cells) if (mean := cell.statistics(metric)[0]) is not None}
-    if len(set(means.values())) < 2 or (mode := cells[0].mode(metric)) is None:
+    if len(set(means.values())) < 2 or (mode := get_ranking_mode(cells, metric)) is None:
         return None
     return cells[(max if mode == "max" else min)(means, key=means.__getitem__)]

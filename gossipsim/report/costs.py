@@ -3,15 +3,18 @@
 from collections.abc import Mapping, Sequence
 
 from gossipsim.report.tables import TRAIN_SECONDS, Entry, Row, Table
-from gossipsim.results import Cell, get_target_costs, summarize, target_columns
+from gossipsim.results import Cell, summarize, target_columns
 from gossipsim.results.cells import label_metric
+from gossipsim.results.run_metrics import resolve_metric
 
 
 def build_cost_table(cells: Sequence[Cell], targets: Mapping[str, Sequence[float]]) -> Table | None:
     """The cost of each target, with a row per cell in the order given; None if no target is set or reached."""
-    costs = [(cell, [get_target_costs(run, targets) for run in cell.complete]) for cell in cells]
+    costs = [(cell, [run.with_targets(targets).target_costs for run in cell.complete]) for cell in cells]
     names = [name for name in target_columns(targets) if not name.startswith("bits_")]  # bytes say it, with a unit
-    return _tabulate_costs(costs, {name: "bytes_sent" if name.startswith("bytes_") else "" for name in names})
+    return _tabulate_costs(
+        costs, {name: "bytes_sent" if resolve_metric(name).unit == "bytes" else "" for name in names}
+    )
 
 
 def _tabulate_costs(costs: Sequence[tuple[Cell, list[dict[str, float]]]], units: Mapping[str, str]) -> Table | None:

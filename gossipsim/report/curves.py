@@ -14,8 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossipsim.results import Cell, Run, is_finite
-from gossipsim.results.metrics import COST_AXES, DERIVED_COUNTERS, LATE_COUNTERS, RELATIVE, Mode, format_label
-from gossipsim.results.selection import read_metric
+from gossipsim.results.metrics import COST_AXES, DERIVED_COUNTERS, LATE_COUNTERS, Mode, format_label
+from gossipsim.results.targets import read_metric
 from gossipsim.results.within_round import select_for_axis
 
 MAX_POINTS = 1000  # more than a column-width figure can show
@@ -104,7 +104,7 @@ def build_curve(cell: Cell, x: str, y: str, *, records: str = "history", best_so
     selected = [select_for_axis(getattr(run, source), x) for run in cell.plotted]
     seeds = [_index_by_step(seed_records, x, y) for seed_records in selected]
     if best_so_far:
-        mode = cell.mode(y.removeprefix(RELATIVE))
+        mode = cell.mode(y)
         seeds = [] if mode is None else [_keep_best(seed, mode) for seed in seeds]
     steps = sorted(set.intersection(*map(set, seeds))) if seeds else []
     if not steps:

@@ -15,8 +15,9 @@ from gossipsim.config.names import shorten_paths
 from gossipsim.report.facets import Setting, add_dependent
 from gossipsim.report.metrics import clamp_rounding_error, rank_cells
 from gossipsim.report.provenance import format_count
-from gossipsim.report.tables import get_ranking_mean, get_ranking_mode, has_clear_winner
+from gossipsim.report.tables import get_ranking_mean, has_clear_winner
 from gossipsim.results import Cell, compare
+from gossipsim.results.cells import get_ranking_mode
 from gossipsim.results.methods import METHODS, TOPOLOGY, compares_topologies
 from gossipsim.results.statistics import LEVEL, ROUNDING, Comparison, compute_anova_p
 from gossipsim.utils.containers import group_by

@@ -5,6 +5,7 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 
 from gossipsim.results import COUNTERS, Cell, is_number, list_recorded_metrics
+from gossipsim.results.cells import get_metric
 from gossipsim.results.columns import format_bytes
 from gossipsim.results.metrics import (
     COLUMN_METRICS,
@@ -19,6 +20,7 @@ from gossipsim.results.metrics import (
     select_personal_metrics,
     select_primary_metric,
 )
+from gossipsim.results.run_metrics import resolve_metric
 
 __all__ = [
     "MAX_MAIN_METRICS",
@@ -112,7 +114,7 @@ def format_number(value: float | None, metric: str = "") -> str:
         return ""
     if not math.isfinite(value):
         return str(value)
-    if metric == "bytes_sent":
+    if resolve_metric(metric).unit == "bytes":
         return format_bytes(value)
     if value == int(value) and abs(value) < 1e7:
         return f"{int(value)}"
@@ -125,7 +127,7 @@ def format_with_spread(mean: float | None, std: float | None, metric: str = "") 
     >>> format_with_spread(0.91234, 0.00456), format_with_spread(0.5, None), format_with_spread(3e-8, 1.23e-9)
     ('0.9123 ± 0.0046', '0.5000', '3.000e-08 ± 1.2e-09')
     """
-    if std is None or mean is None or metric == "bytes_sent":
+    if std is None or mean is None or resolve_metric(metric).unit == "bytes":
         return format_number(mean, metric)
     std_text = f"{std:.4f}" if 1e-3 <= std < 10 else f"{std:.2g}"
     return f"{format_number(mean, metric)} ± {std_text}"
@@ -143,9 +145,12 @@ def clamp_rounding_error(value: float, metric: str) -> float:
 def rank_cells(cells: Sequence[Cell], metric: str) -> list[Cell]:
     """Best mean first, then cells with a biased mean, then those without a value.
 
-    Keeps the order if the direction of the metric is unknown.
+    Keeps the order if the direction of the metric is unknown, or its values cannot be compared.
     """
-    mode = cells[0].mode(metric) if cells else None
+    resolved = get_metric(cells, metric)
+    mode = None
+    if cells and resolved.is_comparable(run for cell in cells for run in cell.runs):
+        mode = resolved.mode(cells[0].modes)
 
     def sort_key(cell: Cell) -> tuple[bool, bool, float]:
         mean, _ = cell.statistics(metric)

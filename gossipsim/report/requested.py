@@ -3,6 +3,7 @@
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Literal
 
 from gossipsim.caller import ExperimentWarning
@@ -11,12 +12,9 @@ from gossipsim.report.tables import (
     Axes,
     Row,
     Table,
-    add_columns,
     build_cell_table,
     build_entries,
     build_pivot_table,
-    get_ranking_mode,
-    is_summary,
 )
 from gossipsim.report.typesetting import (
     SPREADS,
@@ -26,7 +24,7 @@ from gossipsim.report.typesetting import (
     format_text,
     table_to_csv,
 )
-from gossipsim.results import Results, target_columns
+from gossipsim.results import Results
 from gossipsim.results.baselines import (
     FRONTIER,
     Baseline,
@@ -35,7 +33,8 @@ from gossipsim.results.baselines import (
     compare_with_frontier,
     format_setting,
 )
-from gossipsim.results.metrics import AT_BEST_VAL
+from gossipsim.results.cells import get_ranking_mode
+from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.tables import format_csv
 from gossipsim.utils.containers import group_by
 
@@ -80,9 +79,9 @@ def format_table(
 
 def list_differences(results: Results, metric: str, baseline: Baseline) -> list[dict[str, Any]]:
     """The rows of :meth:`Results.compare`."""
-    table = _build_table(results, [metric], [], [], ())
-    if metric in results.columns and not (metric.startswith("last_") or is_summary(metric) or metric in table.metrics):
+    if _is_text_column(results, metric):
         raise ValueError(f"{metric!r} is not a metric; there are {', '.join(results.metrics)}")
+    table = _build_table(results, [metric], [], [], ())
     differences = _compare_cells(results, table, table.metrics[0], baseline)
     if unmatched := [each.labels for each in differences if each.baseline is None]:
         more = f", and of {len(unmatched) - 1} more" if len(unmatched) > 1 else ""
@@ -115,13 +114,9 @@ def _build_table(
     results = results.winners
     if not results.runs:
         raise ValueError(f"{results.directory}: no winner of the tuning has a result yet")
-    csv_columns = [name for name in names if name in results.columns and name not in results.metrics]
-    texts = [name for name in csv_columns if not name.startswith("last_") and not is_summary(name)]
-    metrics = [name.removeprefix("last_") if name in csv_columns else name for name in names if name not in texts]
-    known = {*results.columns, *target_columns(results.targets)}
-    known |= {f"{name}{AT_BEST_VAL}" for name in results.metrics if "test" in name.split("_")}
-    extended = add_columns(results, [name for name in names if name in known and is_summary(name)])
-    cells = Axes(results.swept).where(extended.cells, where)
+    texts = [name for name in names if _is_text_column(results, name)]
+    metrics = [name for name in names if name not in texts]
+    cells = Axes(results.swept).where(results.cells, where)
     if columns:
         if texts or len(metrics) > 1:
             raise ValueError(f"--metrics {','.join(names)}: with --columns, give a single metric")
@@ -132,9 +127,20 @@ def _build_table(
     table = build_cell_table(cells, metrics or None)
     for name in texts:
         if name not in table.heads:
-            values = zip(results.runs, results.table(), strict=True)
-            table = table.add_labels(name, {run.directory: row.get(name, "") for run, row in values})
+            table = table.add_labels(name, _read_column(results, name))
     return table
+
+
+def _is_text_column(results: Results, name: str) -> bool:
+    """Whether a name is a column of results.csv that is no metric, such as `status`."""
+    if name in results.metrics or name not in results.columns:
+        return False
+    return name in results.paths or resolve_metric(name).field == name
+
+
+def _read_column(results: Results, name: str) -> dict[Path, object]:
+    """A column of results.csv, by the directory of each run."""
+    return {run.directory: row.get(name, "") for run, row in zip(results.runs, results.table(), strict=True)}
 
 
 def _differences_to_csv(differences: Sequence[Difference], scale: float) -> str:
@@ -157,7 +163,7 @@ def _tabulate_differences(differences: Sequence[Difference], table: Table, metri
         assert members[0].baseline is not None
         rivals = [members[0].baseline, *(each.cell for each in members)]
         labels = [members[0].baseline_labels, *(each.labels for each in members)]
-        texts = [["baseline", "", "", "", str(len(rivals[0].complete))]]
+        texts = [["baseline", "", "", "", str(len(rivals[0].values(metric)))]]
         for each in members:
             size, *test = _format_test(each, scale)
             texts.append([f"{size} ({remarks.index(each.differs) + 1})" if each.differs else size, *test])

@@ -8,39 +8,37 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace
 from pathlib import Path
 
-from gossipsim.config.models import AXIS_ALIASES
 from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.facets import Setting, add_dependent, count_values, is_crossed
 from gossipsim.report.labels import format_range, join_labels, split_shared_labels
 from gossipsim.report.remarks import explain_disparities
 from gossipsim.results import (
-    COUNTERS,
     LABELS,
     Cell,
-    Mode,
     Results,
     Summary,
     compare,
-    get_target_costs,
     list_recorded_metrics,
-    summarize,
 )
-from gossipsim.results.cells import explain_cut_rounds, format_seeds, format_tuned_values, label_metric
+from gossipsim.results.cells import (
+    explain_cut_rounds,
+    format_seeds,
+    format_tuned_values,
+    get_metric,
+    get_ranking_mode,
+    label_metric,
+)
 from gossipsim.results.methods import METHODS, group_rivals
-from gossipsim.results.metrics import AT_BEST_VAL, DERIVED_COUNTERS, GRAPH_PROPERTIES, is_cost
-from gossipsim.results.selection import read_at_best_validation
+from gossipsim.results.metrics import GRAPH_PROPERTIES
+from gossipsim.results.run_metrics import Metric, find_metric
 from gossipsim.utils.containers import group_by
 
 TRAIN_SECONDS = "train_seconds"
-"""A column that is read from timing.jsonl, not from the history."""
-
-_NOT_RANKED = (*COUNTERS, "consensus", "feasibility", "feasibility_worst")
-"""No measure of success: nodes may agree, and points may be feasible, far from the optimum."""
 
 
 @dataclass(frozen=True)
@@ -186,27 +184,39 @@ class Table:
             best, star: the table's marks for the best value, and for one that is significantly better than the others.
             spread: the statistic after ±.
         """
-        counts = {len(cell.complete) for cell in self.cells if cell.complete}
-        entries = [entry for row in self.rows for entry in row.numbers]
-        marked = any(entry and entry.mark for entry in entries)
-        has_groups = marked and (len({row.block for row in self.rows}) > 1)
-        groups_note = "Best values are marked per column and row group." if has_groups else ""
-        moment = " over complete seeds"
-        if not any(map(is_summary, self.metrics)):
-            moment += ", at the last evaluation"
-        parts = (
-            f"All rows: {self.shared}." if self.shared else "",
-            f"Columns: {', '.join(self.column_axes)}." if len(self.column_axes) > 1 else "",
-            explain_marks(
-                self.cells, best=best if marked else "", star="" if self.text_columns else star, spread=spread + moment
-            ),
-            groups_note,
-            explain_cut_rounds(self.cells) if any(entry and entry.within_round for entry in entries) else "",
-            "Costs cover the seeds that reached the target." if any(map(is_cost, self.metrics)) else "",
-            f"n = {format_range(counts)} seed{'s' * (counts != {1})}." if counts else "",
-            self.explanation,
-        )
-        return " ".join(filter(None, parts))
+        metrics = [get_metric(self.cells, name) for name in self.metrics]
+        entries = [entry for row in self.rows for entry in row.numbers if entry is not None]
+        if not any(entry.mark for entry in entries):
+            best = ""
+        if self.text_columns:
+            star = ""
+        spread += " over complete seeds"
+        if not any(metric.is_summary for metric in metrics):
+            spread += ", at the last evaluation"
+
+        parts = [*self._describe_layout(), explain_marks(self.cells, best=best, star=star, spread=spread)]
+        if best and len({row.block for row in self.rows}) > 1:
+            parts.append("Best values are marked per column and row group.")
+        if any(entry.within_round for entry in entries):
+            parts.append(explain_cut_rounds(self.cells))
+        parts += _describe_seeds(entries, metrics)
+        return " ".join(filter(None, [*parts, self.explanation]))
+
+    def _describe_layout(self) -> Iterator[str]:
+        if self.shared:
+            yield f"All rows: {self.shared}."
+        if len(self.column_axes) > 1:
+            yield f"Columns: {', '.join(self.column_axes)}."
+
+
+def _describe_seeds(entries: Sequence[Entry], metrics: Sequence[Metric]) -> Iterator[str]:
+    if any(metric.source == "target" for metric in metrics):
+        yield "Costs cover the seeds that reached the target."
+    counts = {entry.summary.n for entry in entries}
+    if counts == {1}:
+        yield "n = 1 seed."
+    elif counts:
+        yield f"n = {format_range(counts)} seeds."
 
 
 def build_cell_table(
@@ -414,37 +424,10 @@ class Axes:
         return selected
 
 
-def add_columns(results: Results, names: Sequence[str]) -> Results:
-    """The results with these best values and costs of targets as final values, so that tables rank and test them."""
-    runs = []
-    for run in results.runs:
-        values: dict[str, float | None] = {f"best_{name}": value for name, value in run.best.items()}
-        values |= get_target_costs(run, results.targets)
-        modes = {f"best_{name}": mode for name in run.best if (mode := run.mode(name))}
-        for name in names:
-            if name.endswith(AT_BEST_VAL):
-                metric = name.removesuffix(AT_BEST_VAL)
-                values[name] = read_at_best_validation(run, metric)
-                modes |= {name: mode} if (mode := run.mode(metric)) else {}
-        record = {name: values.get(name) for name in names}
-        runs.append(replace(run, history=[*run.history, record], modes={**run.modes, **modes}))
-    return replace(results, runs=runs)
-
-
-def is_summary(name: str) -> bool:
-    """Whether a column is about the whole run: a best value, one at the best validation, or the cost of a target."""
-    return name.startswith("best_") or name.endswith(AT_BEST_VAL) or is_cost(name)
-
-
-def _resolve_metrics(metrics: Sequence[str], cells: Sequence[Cell]) -> list[str]:
-    """The metrics with short names replaced. Raises ValueError for one that is neither recorded nor derived."""
-    added = [name for cell in cells for record in cell.runs[0].history[-1:] for name in record if is_summary(name)]
-    known = list(dict.fromkeys([*list_recorded_metrics(cells), *added, *DERIVED_COUNTERS, *GRAPH_PROPERTIES]))
-    resolved = [name if name in known else AXIS_ALIASES.get(name, name.removeprefix("network.")) for name in metrics]
-    for metric in resolved:
-        if metric not in known:
-            raise ValueError(f"no complete run has recorded {metric!r}; there are {', '.join(known)}")
-    return resolved
+def _resolve_metrics(names: Sequence[str], cells: Sequence[Cell]) -> list[str]:
+    """The standard spellings. Raises ValueError for an unknown name."""
+    runs = [run for cell in cells for run in cell.runs]
+    return [find_metric(name, runs).name for name in names]
 
 
 def group_by_folder(results: Results, kind: str) -> dict[Path, list[Cell]]:
@@ -466,26 +449,18 @@ def build_entries(cells: Sequence[Cell], metric: str, *, count: bool = False) ->
 
 
 def _build_entry(cell: Cell, metric: str, mark: str, *, count: bool) -> Entry | None:
-    if metric == TRAIN_SECONDS and not cell.values(metric):
-        summary = summarize(run.timing[-1]["train_seconds"] for run in cell.complete if run.timing)
-    elif metric == "bits_sent" and not cell.values(metric):
-        summary = summarize(8 * sent for sent in cell.values("bytes_sent").values())
-    else:
-        summary = cell.summary(metric)
+    summary = cell.summary(metric)
     if summary is None:
         return None
-    if is_cost(metric) and summary.n < len(cell.complete):
-        return Entry(summary, mark, f"{summary.n} of {len(cell.runs)}", cell=cell)
-    if metric in GRAPH_PROPERTIES:  # it has a spread only if each seed has its own graph
-        is_shared = len(set(cell.values(metric).values())) == 1
-        return Entry(replace(summary, std=None, ci95=None) if is_shared else summary, cell=cell)
-    seeds = format_seeds(cell) if count and len(cell.complete) < len(cell.runs) else ""
-    return Entry(summary, mark, seeds, within_round=cell.ends_within_round and not is_summary(metric), cell=cell)
-
-
-def get_ranking_mode(cells: Sequence[Cell], metric: str) -> Mode | None:
-    """Direction of a metric that measures success; None for others."""
-    return None if metric.removeprefix("best_") in _NOT_RANKED or not cells else cells[0].mode(metric)
+    resolved = get_metric([cell], metric)
+    if resolved.source == "network":
+        if len(set(cell.values(metric).values())) == 1:  # it has a spread only if each seed has its own graph
+            summary = replace(summary, std=None, ci95=None)
+        return Entry(summary, cell=cell)
+    seeds = ""
+    if summary.n < len(cell.runs if count else cell.complete):
+        seeds = f"{summary.n} of {len(cell.runs)}"
+    return Entry(summary, mark, seeds, within_round=cell.ends_within_round and not resolved.is_summary, cell=cell)
 
 
 def mark_cells(cells: Sequence[Cell], metric: str) -> list[str]:

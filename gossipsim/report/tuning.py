@@ -9,9 +9,8 @@ from typing import Any, TypeVar
 from gossipsim.config.sweep import get_tuned_path
 from gossipsim.report.labels import join_words, name_lines
 from gossipsim.report.provenance import format_count
-from gossipsim.report.tables import add_columns, is_summary
 from gossipsim.results import Cell, Results, Run, Selection
-from gossipsim.results.cells import format_tuned_value, format_tuned_values, label_metric
+from gossipsim.results.cells import format_tuned_value, format_tuned_values, get_metric, label_metric
 from gossipsim.results.methods import METHODS
 from gossipsim.results.selection import read_tuned_number
 from gossipsim.utils.containers import group_by
@@ -133,7 +132,7 @@ def _describe_rule(cell: Cell, metric: str) -> str:
     """A phrase such as "the lowest final validation loss"."""
     extreme = "highest" if cell.mode(metric) == "max" else "lowest"
     label = label_metric(metric, [cell]).replace("val ", "validation ")
-    if not is_summary(metric):
+    if not get_metric([cell], metric).is_summary:
         label = f"final {label}"
     return f"the {extreme} {label}"
 
@@ -271,4 +270,4 @@ def sweep_candidates(results: Results, name: str, metric: str) -> Results:
                 if name in run.tuned_values and run.stage != "final":
                     labels = run.method_labels | {"cell": f"{selection.cell}, {format_tuned_values(candidate.cell)}"}
                     runs.append(replace(run, labels=labels, swept=run.swept | run.tuned_values, tuned=None))
-    return add_columns(replace(results, runs=runs, sources=[]), [metric] if is_summary(metric) else [])
+    return replace(results, runs=runs, sources=[])

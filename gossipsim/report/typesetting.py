@@ -28,12 +28,13 @@ from gossipsim.report.tables import (
     build_cell_table,
     build_comparison_table,
     build_report_table,
-    get_ranking_mode,
     group_by_folder,
 )
 from gossipsim.report.tuning import tabulate_winners
 from gossipsim.results import Results, Summary, safe_name, write_text
-from gossipsim.results.columns import format_bytes, is_bytes
+from gossipsim.results.cells import get_ranking_mode
+from gossipsim.results.columns import format_bytes
+from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.tables import format_csv
 from gossipsim.spec import escape_markdown
 from gossipsim.utils.text_table import Column, fit_table
@@ -363,7 +364,9 @@ def _format_entries(table: Table, spread: Spread) -> list[list[_NumberText | Non
         numbers = [n for line in table.rows for n, m in zip(line.numbers, table.metrics, strict=True) if m == metric]
         summaries = [entry.summary for entry in numbers if entry is not None]
         formatters[metric] = (
-            partial(_format_bytes, spread=spread) if is_bytes(metric) else _choose_formatter(summaries, spread)
+            partial(_format_bytes, spread=spread)
+            if resolve_metric(metric).unit == "bytes"
+            else _choose_formatter(summaries, spread)
         )
     texts = [
         [

@@ -5,7 +5,7 @@ A workflow contains experiments ``exp_0001, exp_0002, ...``. An experiment conta
 it does not import torch, and trains nothing.
 """
 
-from gossipsim.results.cells import Cell, Run, is_finite, is_number, list_recorded_metrics
+from gossipsim.results.cells import Cell, Run, list_recorded_metrics
 from gossipsim.results.files import (
     LABELS,
     MANIFEST,
@@ -32,12 +32,14 @@ from gossipsim.results.files import (
 )
 from gossipsim.results.lock import ExperimentLocked, LockHolder, lock_experiment, read_lock_holders
 from gossipsim.results.matching import run_matches
-from gossipsim.results.metrics import COUNTERS, Mode, Modes, higher_is_better, mode_of
+from gossipsim.results.metrics import COUNTERS, Mode, Modes, higher_is_better, is_finite, is_number, mode_of
 from gossipsim.results.reading import ChangedResult, Results, load, resolve_experiment
-from gossipsim.results.selection import Candidate, Selection, get_metric_value, get_target_costs, target_columns
+from gossipsim.results.run_metrics import get_metric_value
+from gossipsim.results.selection import Candidate, Selection
 from gossipsim.results.states import FINAL_STATES, NEXT_STATES, RESULT_STATES, get_run_state
 from gossipsim.results.statistics import Comparison, Summary, compare, summarize
 from gossipsim.results.tables import export, mean_table, write_tables
+from gossipsim.results.targets import get_target_costs, target_columns
 from gossipsim.utils.aliases import forward_names
 from gossipsim.utils.processes import Process
 from gossipsim.utils.write_errors import CannotWrite, Changed, Vanished, wrap_write_errors

@@ -3,14 +3,13 @@
 Statistics are taken over the *complete* seeds of a cell. The others are left out and counted; see :meth:`Run.is_lost`.
 """
 
-import math
 from collections import Counter
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from os import PathLike
 from pathlib import Path
-from typing import Any, TypeGuard
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,11 +17,11 @@ from numpy.typing import NDArray
 from gossipsim.config.names import format_swept_value, shorten_paths
 from gossipsim.config.runs import Stage
 from gossipsim.given import find_object_paths
+from gossipsim.results.columns import format_column
 from gossipsim.results.convergence import Verdict
 from gossipsim.results.files import read_jsonl
 from gossipsim.results.labels import Label
 from gossipsim.results.metrics import (
-    GRAPH_PROPERTIES,
     LATE_COUNTERS,
     RECORDED_COUNTERS,
     WITHIN_ROUND,
@@ -31,24 +30,18 @@ from gossipsim.results.metrics import (
     count_local_nodes,
     format_label,
     get_node_prefix,
-    mode_of,
+    is_finite,
+    is_number,
 )
+from gossipsim.results.run_metrics import Metric, resolve_metric
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.statistics import Summary, summarize
+from gossipsim.results.targets import Targets, get_target_costs
 from gossipsim.utils.containers import get_nested
 from gossipsim.utils.hooks import get_hook
 
 OWN_LOOP_TRAINER = "gossipsim.own_loop.OwnLoop"
 """The "class" of the trainer in the runs that `gs.Decentralized` has recorded. No such class builds them."""
-
-
-def is_number(value: object) -> TypeGuard[int | float]:
-    """True for int and float, including NaN; False for bool."""
-    return isinstance(value, int | float) and not isinstance(value, bool)
-
-
-def is_finite(value: object) -> TypeGuard[int | float]:
-    return is_number(value) and math.isfinite(value)
 
 
 @dataclass(frozen=True)
@@ -77,6 +70,7 @@ class Run:
         swept_labels: The labels of swept values that are not specs, such as None, by swept path.
         candidates: For a run in `winners`, the number of candidates of its method.
         tuning_seeds: For a run in `winners`, the seeds on which it was selected.
+        targets: The target values of its experiment, by metric.
     """
 
     directory: Path
@@ -100,6 +94,7 @@ class Run:
     swept_labels: dict[str, str] = field(default_factory=dict)
     candidates: int = 1
     tuning_seeds: tuple[int, ...] = ()
+    targets: Targets = field(default_factory=dict, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         vars(self)["_objects"] = find_object_paths(self.spec)  # keeps them alive for `model()` and `Results.config()`
@@ -134,9 +129,36 @@ class Run:
         verdict: Verdict | None = self.summary.get("verdict")
         return verdict
 
+    def metric(self, name: str) -> Metric:
+        """What a name means for this run."""
+        return resolve_metric(name, is_recorded=name in self.recorded)
+
+    def value(self, metric: str) -> float | None:
+        """Its value of any metric that a table accepts, such as "best_val_loss"; None if it has none."""
+        return self.metric(metric).read(self)
+
     def mode(self, metric: str) -> Mode | None:
         """ "max" if higher is better, "min" if lower is; None if unknown."""
-        return mode_of(metric, self.modes)
+        return self.metric(metric).mode(self.modes)
+
+    def with_targets(self, targets: Targets) -> Self:
+        """The same run in an experiment with these targets."""
+        return self if targets == self.targets else replace(self, targets=targets)
+
+    @cached_property
+    def target_costs(self) -> dict[str, float]:
+        """The costs of the targets that it has reached, by their names in tables."""
+        return get_target_costs(self, self.targets)
+
+    @cached_property
+    def recorded(self) -> Collection[str]:
+        """Names of the numbers in its history, in the order in which they first appear."""
+        return dict.fromkeys(name for record in self.history for name, value in record.items() if is_number(value))
+
+    @property
+    def graph_properties(self) -> dict[str, Any]:
+        """The properties of its graph and its weights."""
+        return self.summary.get("network") or {}
 
     def is_lost(self, metric: str | None = None) -> bool:
         """Whether it has diverged, raised an error, or ended without the metric, as when it misses a target.
@@ -145,7 +167,7 @@ class Run:
         unfinished, was killed, or failed on a full disk.
         """
         if self.status == "complete":
-            return metric not in (None, *self.last, *GRAPH_PROPERTIES)
+            return metric is not None and self.metric(metric).source != "network" and self.value(metric) is None
         if self.status == "failed":  # a library can raise on a NaN, too, so the user's frames are not required
             return self.error is None or bool(self.error.get("traceback"))
         return self.status == "diverged"
@@ -287,12 +309,9 @@ class Cell:
         return any(run.is_lost(metric) for run in self.runs)
 
     def values(self, metric: str) -> dict[int, float]:
-        """The last value of each complete seed that recorded the metric, or its `spectral_gap` or `max_degree`."""
-        values = {run.seed: run.last[metric] for run in self.complete if metric in run.last}
-        if values or metric not in GRAPH_PROPERTIES:
-            return values
-        networks = {run.seed: run.summary.get("network") or {} for run in self.complete}
-        return {seed: network[metric] for seed, network in networks.items() if is_number(network.get(metric))}
+        """The value of each complete seed that has one; see :meth:`Run.value`."""
+        values = {run.seed: run.value(metric) for run in self.complete}
+        return {seed: value for seed, value in values.items() if value is not None}
 
     def summary(self, metric: str) -> Summary | None:
         """Mean, standard deviation and 95% confidence interval of the last values; None without values."""
@@ -302,6 +321,34 @@ class Cell:
         """Mean and standard deviation of the last values over complete seeds; None if undefined."""
         summary = self.summary(metric)
         return (None, None) if summary is None else (summary.mean, summary.std)
+
+
+def get_metric(cells: Iterable[Cell], name: str) -> Metric:
+    """What a name means for these cells."""
+    return resolve_metric(name, is_recorded=any(name in run.recorded for cell in cells for run in cell.runs))
+
+
+def get_ranking_mode(cells: Sequence[Cell], metric: str) -> Mode | None:
+    """Direction of a metric that measures the success of these cells; None for others."""
+    resolved = get_metric(cells, metric)
+    if not cells or not resolved.is_ranked(run for cell in cells for run in cell.runs):
+        return None
+    return resolved.mode(cells[0].modes)
+
+
+def count_seeds(cells: Iterable[Cell], metric: str) -> set[int]:
+    """The different numbers of seeds behind the means of these cells."""
+    return {len(cell.values(metric)) for cell in cells} - {0}
+
+
+def format_metric_column(cells: Sequence[Cell], metric: str) -> list[str]:
+    """Means and standard deviations for the terminal, with the number of seeds if a complete run has no value."""
+    texts = format_column([cell.statistics(metric) for cell in cells], metric)
+    for index, cell in enumerate(cells):
+        count = len(cell.values(metric))
+        if 0 < count < len(cell.complete):
+            texts[index] += f" ({count} of {len(cell.runs)})"
+    return texts
 
 
 def format_tuned_value(value: Any) -> str:

@@ -3,6 +3,8 @@
 import math
 from collections.abc import Sequence
 
+from gossipsim.results.run_metrics import resolve_metric
+
 MAX_FIXED_RATIO = 1e3
 """A column whose largest and smallest means differ by more than this factor uses scientific notation."""
 
@@ -21,11 +23,6 @@ def format_bytes(value: float, spread: float | None = None) -> str:
     return f"{value / 1000**power:.4g}{deviation} {units[power]}"
 
 
-def is_bytes(metric: str) -> bool:
-    """Whether a column counts bytes: those sent in all, or until a target."""
-    return metric == "bytes_sent" or metric.startswith("bytes_to_")
-
-
 def format_column(statistics: Sequence[tuple[float | None, float | None]], metric: str = "") -> list[str]:
     """Formats pairs of mean and standard deviation as texts of equal length, with aligned decimal points and ± signs.
 
@@ -34,7 +31,7 @@ def format_column(statistics: Sequence[tuple[float | None, float | None]], metri
     >>> format_column([(0.09478, 0.021), (2.817e-13, 8e-15)])
     ['9.478e-02 ± 2.1e-02', '2.817e-13 ± 8.0e-15']
     """
-    if is_bytes(metric):
+    if resolve_metric(metric).unit == "bytes":
         return ["-" if mean is None else format_bytes(mean, std) for mean, std in statistics]
     means, deviations = [mean for mean, _ in statistics], [std for _, std in statistics]
     mean_format, std_format = _choose_formats(means, deviations)

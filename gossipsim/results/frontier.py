@@ -6,8 +6,9 @@ In joined results, the first experiment has the baselines. The cells of the othe
 from collections.abc import Sequence
 from pathlib import Path
 
-from gossipsim.results.cells import Cell, is_finite
+from gossipsim.results.cells import Cell
 from gossipsim.results.differences import COST_TOLERANCE
+from gossipsim.results.metrics import is_finite
 
 
 def is_entry(cell: Cell, first_experiment: Path) -> bool:
@@ -17,9 +18,7 @@ def is_entry(cell: Cell, first_experiment: Path) -> bool:
 
 def read_cost(cell: Cell, cost: str) -> float | None:
     """The mean final value of a counter over the complete seeds; None if they have not recorded it."""
-    counts = [[record[cost] for record in run.history_with_costs if cost in record] for run in cell.complete]
-    totals = [values[-1] for values in counts if values]
-    return sum(totals) / len(totals) if totals else None
+    return cell.statistics(cost)[0]
 
 
 def list_frontier(cells: Sequence[Cell], metric: str, cost: str) -> list[tuple[float, Cell]]:
@@ -29,7 +28,9 @@ def list_frontier(cells: Sequence[Cell], metric: str, cost: str) -> list[tuple[f
     """
     points = []
     for cell in cells:
-        price, (mean, _), mode = read_cost(cell, cost), cell.statistics(metric), cell.mode(metric)
+        price = read_cost(cell, cost)
+        mean, _ = cell.statistics(metric)
+        mode = cell.mode(metric)
         if price is not None and is_finite(mean) and mode is not None and not cell.is_biased(metric):
             points.append((price, -mean if mode == "max" else mean, cell))
     frontier = []

@@ -9,10 +9,10 @@ an evaluation within a round also have the Boolean column within_round, as the l
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Literal, get_args
 
-from gossipsim.results.cells import Run, has_records_within_rounds, is_number
+from gossipsim.results.cells import Run, has_records_within_rounds
 from gossipsim.results.files import LABELS
 from gossipsim.results.labels import Label
-from gossipsim.results.metrics import WITHIN_ROUND
+from gossipsim.results.metrics import WITHIN_ROUND, is_number
 from gossipsim.spec import is_spec
 
 Records = Literal["history", "steps", "runs"]

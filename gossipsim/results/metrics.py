@@ -7,11 +7,12 @@ inferred from the words of its name in any spelling: ``F1``, ``top-1``, ``RocAuc
 unknown.
 """
 
+import math
 import re
 import unicodedata
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypeGuard
 
 from gossipsim.results.convergence import GRADIENT_MEASURES, MEASURES
 
@@ -24,11 +25,18 @@ Kind = Literal["score", "loss", "error", "counter", "setting"]
 
 
 class MetricInfo(NamedTuple):
-    """Label, direction and kind of a metric."""
+    """Label, direction and kind of a recorded metric.
+
+    Attributes:
+        is_ranked: Whether it measures success. Nodes may agree, and points may be feasible, far from the optimum.
+        depends_on_set: Whether its values can be compared only for the same feasible set.
+    """
 
     label: str
     mode: Mode | None
     kind: Kind
+    is_ranked: bool = True
+    depends_on_set: bool = False
 
 
 KNOWN_METRICS: dict[str, MetricInfo] = {
@@ -40,10 +48,10 @@ KNOWN_METRICS: dict[str, MetricInfo] = {
     "batch_loss": MetricInfo("batch loss", "min", "loss"),
     "grad_norm": MetricInfo("gradient norm", "min", "error"),
     "grad_mapping": MetricInfo("norm of the gradient mapping", "min", "error"),
-    "fw_gap": MetricInfo("Frank-Wolfe gap", "min", "error"),
-    "feasibility": MetricInfo("infeasibility", "min", "error"),
-    "feasibility_worst": MetricInfo("infeasibility of the worst node", "min", "error"),
-    "consensus": MetricInfo("consensus error", "min", "error"),
+    "fw_gap": MetricInfo("Frank-Wolfe gap", "min", "error", depends_on_set=True),
+    "feasibility": MetricInfo("infeasibility", "min", "error", is_ranked=False),
+    "feasibility_worst": MetricInfo("infeasibility of the worst node", "min", "error", is_ranked=False),
+    "consensus": MetricInfo("consensus error", "min", "error", is_ranked=False),
     "personal_spread": MetricInfo("spread of the personal parameters", None, "score"),
     "lora_error": MetricInfo("error of averaging the LoRA factors", "min", "error"),
     "drift_cosine": MetricInfo("cosine of local steps with their mean", None, "score"),
@@ -173,6 +181,20 @@ COST_COUNTERS = {
 """First part of a target column's name -> the counter in it."""
 
 _COST_NAME = re.compile(rf"(?:{'|'.join(COST_COUNTERS)})_to_.+")
+
+
+def is_number(value: object) -> TypeGuard[int | float]:
+    """True for int and float, including NaN; False for bool."""
+    return isinstance(value, int | float) and not isinstance(value, bool)
+
+
+def is_finite(value: object) -> TypeGuard[int | float]:
+    return is_number(value) and math.isfinite(value)
+
+
+def select_round_ends(records: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+    """The records of the start and of the ends of rounds."""
+    return [record for record in records if not record.get(WITHIN_ROUND)]
 
 
 def _split_words(text: str) -> frozenset[str]:

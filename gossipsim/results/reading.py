@@ -28,21 +28,21 @@ from gossipsim.results.cells import (
     Run,
     explain_cut_rounds,
     explain_test_division,
+    format_metric_column,
     format_seeds,
     format_tuned_values,
     format_verdicts,
     has_records_within_rounds,
-    is_number,
     list_recorded_metrics,
     mark_cut_round,
     name_metric,
 )
-from gossipsim.results.columns import format_column
 from gossipsim.results.existing import join_cells
 from gossipsim.results.files import LABELS, LAST_USED, find_changed_files, find_experiments, read_json, read_jsonl
 from gossipsim.results.labels import Label
 from gossipsim.results.long_format import Records, iter_long_rows
 from gossipsim.results.metrics import (
+    COUNTERS,
     PERSONAL_SPREAD,
     RECORDED_COUNTERS,
     WITHIN_ROUND,
@@ -52,8 +52,10 @@ from gossipsim.results.metrics import (
     select_headline_metrics,
     select_primary_metric,
 )
-from gossipsim.results.selection import Selection, get_target_costs, select_candidates, select_cells, target_columns
+from gossipsim.results.run_metrics import Metric, find_metric
+from gossipsim.results.selection import Selection, select_candidates, select_cells
 from gossipsim.results.states import RESULT_STATES, get_revision, get_run_state
+from gossipsim.results.targets import target_columns
 from gossipsim.results.versions import describe_version_differences
 from gossipsim.results.within_round import infer_marks
 from gossipsim.spec import did_you_mean
@@ -92,6 +94,9 @@ class Results:
     figures: list[Figure] = field(default_factory=list)
     sources: list[Results] = field(default_factory=list)
 
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "runs", [run.with_targets(self.targets) for run in self.runs])
+
     @property
     def failed(self) -> list[Run]:
         """The runs that have ended with an error."""
@@ -100,8 +105,7 @@ class Results:
     @cached_property
     def metrics(self) -> list[str]:
         """Names of the recorded numbers, in the order in which they first appear."""
-        records = (record for run in self.runs for record in run.history)
-        return list(dict.fromkeys(name for record in records for name in record if is_number(record[name])))
+        return list(dict.fromkeys(name for run in self.runs for name in run.recorded))
 
     @cached_property
     def cells(self) -> list[Cell]:
@@ -236,8 +240,7 @@ class Results:
             row: dict[str, Any] = {**run.labels, "seed": run.seed, "status": run.status, "key": run.key}
             row |= {path: run.labeled_values[path] for path in self.paths if path in run.swept}
             row |= {} if run.tuned is None else {"selected": int(run.directory in self._final_runs)}
-            costs = get_target_costs(run, self.targets)
-            row |= {name: costs.get(name) for name in cost_columns}
+            row |= {name: run.value(name) for name in cost_columns}
             row |= {f"last_{name}": value for name, value in run.last.items()}
             row |= {f"best_{name}": value for name, value in run.best.items()}
             row |= {} if run.verdict is None else {"verdict": run.verdict}
@@ -266,7 +269,8 @@ class Results:
         its 95% confidence interval. Seeds without a value, or far beyond the axis, are stated at their cell.
 
         Args:
-            metric: a recorded metric, such as "test_accuracy".
+            metric: any metric of a table, such as "test_accuracy". One with a single value per run, such as
+                "best_val_loss", implies `final`.
             x: a counter, such as "step", "sample_gradients", "lmo_calls", "projections", "bits" or "seconds";
                 or a swept setting as in :meth:`where`, such as "strategy" or "optimizer"; or a property of the graph,
                 "spectral_gap" or "max_degree".
@@ -295,7 +299,7 @@ class Results:
         """Compares each of the :attr:`winners` with the baseline that has the same swept settings, paired by seed.
 
         Args:
-            metric: A recorded metric, whose final values are compared, a best value, or the cost of a target.
+            metric: Any metric of a table: a final value, a best value, or the cost of a target.
             baseline: Its labels, as in :meth:`where`, such as ``{"strategy": "gossip"}``. In joined results,
                 "frontier" compares each cell of the later experiments with the best cell of the first that sends no
                 more bytes. The validation set chooses that cell, and the column `baseline` has its labels.
@@ -388,27 +392,25 @@ class Results:
         Warns:
             ExperimentWarning: if the default metric uses test data to choose among several runs.
         """
-        names = [name for name in self.metrics if any(name in run.last for run in self.runs)]
-        is_default = metric is None
-        if metric is None:
-            held_out = ["val_accuracy", "test_accuracy", "val_loss", "test_loss"]
-            of_nodes = [f"local_{name}_mean" for name in held_out] if PERSONAL_SPREAD in names else []
-            metric = next(
-                (name for name in (*of_nodes, *held_out) if name in names),
-                "train_loss" if "train_loss" in names else select_primary_metric(names) or "train_loss",
-            )
-        runs = [run for run in self._select_shown().runs if run.status == "complete" and metric in run.last]
-        if is_default and len(runs) > 1 and "test" in metric.split("_"):
+        name = metric or self._choose_default_metric()
+        runs = [run for run in self._select_shown().runs if run.status == "complete"]
+        values = [(value, run) for run in runs if (value := run.value(name)) is not None]
+        if not values:
+            raise ValueError(f"no complete run has {name!r}; there are {', '.join(self.metrics)}")
+        if metric is None and len(values) > 1 and "test" in name.split("_"):
             remedy = "add a validation set, or take each run's own model, as in results.runs[0].model()"
-            warn_caller([f"the best of {len(runs)} runs is chosen by {metric}, which biases all later tests; {remedy}"])
-        if not runs:
-            raise ValueError(f"no complete run has {metric!r}; there are {', '.join(names)}")
-        mode = runs[0].mode(metric)
-        if mode is None:
-            raise ValueError(
-                f"it is unknown whether higher or lower {metric} is better; set `metrics` in the configuration"
-            )
-        return (max if mode == "max" else min)(runs, key=lambda run: run.last[metric])
+            warn_caller([f"the best of {len(values)} runs is chosen by {name}, which biases all later tests; {remedy}"])
+        return _select_best(find_metric(name, runs), values)
+
+    def _choose_default_metric(self) -> str:
+        names = [name for name in self.metrics if any(name in run.last for run in self.runs)]
+        preferred = ["val_accuracy", "test_accuracy", "val_loss", "test_loss"]
+        if PERSONAL_SPREAD in names:
+            preferred = [*(f"local_{name}_mean" for name in preferred), *preferred]
+        for name in (*preferred, "train_loss"):
+            if name in names:
+                return name
+        return select_primary_metric(names) or "train_loss"
 
     def model(self, metric: str | None = None, *, best: bool = False) -> Any:
         """The trained model of the :meth:`best` run, the mean over its nodes; see :meth:`Run.model`."""
@@ -464,7 +466,7 @@ class Results:
         metrics = _select_overview_metrics(cells)
         has_verdicts = any(run.verdict for run in self.runs)
         rows = [[*heads, *(name_metric(metric, self.runs) for metric in metrics), "seeds", *["verdict"] * has_verdicts]]
-        columns = [format_column([cell.statistics(metric) for cell in cells], metric) for metric in metrics]
+        columns = [format_metric_column(cells, metric) for metric in metrics]
         for cell, names, *values in zip(cells, labels, *columns, strict=True):
             failed = [run.error["message"] for run in cell.runs if run.error]
             notes = [format_verdicts(cell.runs)] * has_verdicts + failed[:1]
@@ -520,6 +522,19 @@ def load(directory: Path | str, *others: Path | str, assume_equal: bool = False)
         return _read_experiment(path)
     except (LookupError, TypeError, AttributeError, RecursionError) as error:
         raise ValueError(f"{directory}: the records are damaged ({type(error).__name__}: {error})") from error
+
+
+def _select_best(metric: Metric, values: Sequence[tuple[float, Run]]) -> Run:
+    runs = [run for _, run in values]
+    mode = metric.mode(runs[0].modes)
+    if mode is None and metric.field not in COUNTERS:  # of a cost, the least is best
+        raise ValueError(
+            f"it is unknown whether higher or lower {metric.name} is better; set `metrics` in the configuration"
+        )
+    if not metric.is_comparable(runs):
+        warn_caller([f"the runs have different feasible sets, so the lowest {metric.label} need not be the best"])
+    choose = max if mode == "max" else min
+    return choose(values, key=lambda pair: pair[0])[1]
 
 
 def _read_experiment(path: Path) -> Results:

@@ -11,29 +11,22 @@ If `selection` has seeds, only the runs on those select, and only the winner's r
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any, Literal
+from typing import Any
 
-from gossipsim.config import NETWORK
-from gossipsim.results.cells import Cell, Run, is_finite, is_number, list_recorded_metrics
+from gossipsim.results.cells import Cell, Run, list_recorded_metrics
 from gossipsim.results.metrics import (
-    AT_BEST_VAL,
-    COST_COUNTERS,
-    LATE_COUNTERS,
-    MEAN_SQUARE_DISTANCE,
     PERSONAL_SPREAD,
-    RELATIVE,
     SELECTION_METRICS,
-    Mode,
-    get_base_metric,
-    get_node_prefix,
-    is_cost,
+    is_finite,
+    is_number,
 )
+from gossipsim.results.run_metrics import get_metric_value
 from gossipsim.results.statistics import Summary, summarize
-from gossipsim.results.within_round import select_round_ends
+from gossipsim.results.targets import Targets
 
 MAX_LISTED_CELLS = 3
 """Cells listed in a warning."""
@@ -267,128 +260,3 @@ def _rank(candidate: Candidate, tuning: Cell, metric: str | None) -> tuple[int, 
     if not is_finite(loss):
         loss = math.inf
     return candidate.lost, -mean if mode == "max" else mean, loss
-
-
-# The cost of reaching a target: epochs, rounds, bytes and the other COST_COUNTERS.
-#
-# A run reaches a target at the first evaluation where the metric is at least the target (at most, if lower is better).
-# Metrics of unknown direction reach none. The cost is read from the counters of that evaluation, without interpolation,
-# so ``eval_every`` sets the resolution. A target stays reached if the metric gets worse later.
-# Evaluations within a round do not count, whatever the cost: no node has their model.
-#
-# A target of ``relative_distance`` refers to the distance divided by its initial value; likewise for every metric.
-
-Targets = Mapping[str, Sequence[float]]
-
-
-def target_columns(targets: Targets, *, timed: bool = True, recorded: Collection[str] = LATE_COUNTERS) -> list[str]:
-    """The names of the costs of all targets.
-
-    Args:
-        timed: whether to include real seconds. Files that are identical for every launch leave them out.
-        recorded: the experiment's metrics. Counters that few strategies have get a column only if they are among them.
-
-    >>> target_columns({"test_accuracy": [0.9]})[:2]
-    ['epochs_to_test_accuracy_0.9', 'rounds_to_test_accuracy_0.9']
-    """
-    omitted = {*LATE_COUNTERS}.difference(recorded) | (set() if timed else {"seconds"})
-    return [
-        _name_cost_column(cost, metric, value)
-        for metric, values in targets.items()
-        for value in values
-        for cost in COST_COUNTERS
-        if cost not in omitted
-    ]
-
-
-def get_target_costs(run: Run, targets: Targets) -> dict[str, float]:
-    """The cost of each target that a run has reached, by column.
-
-    Targets not reached and counters not recorded are absent.
-    """
-    costs: dict[str, float] = {}
-    for metric, values in targets.items():
-        history = select_round_ends(run.history_with_costs)
-        mode = run.mode(metric.removeprefix(RELATIVE))
-        for value in values:
-            hits = (entry for entry in history if is_reached(metric, value, entry, history[0], mode))
-            record = next(hits, {})
-            for cost, counter in COST_COUNTERS.items():
-                if counter in record:
-                    costs[_name_cost_column(cost, metric, value)] = record[counter]
-    return costs
-
-
-def is_reached(
-    metric: str, target: float, record: Mapping[str, Any], start: Mapping[str, Any], mode: Mode | None
-) -> bool:
-    """Whether a record has reached a target.
-
-    Args:
-        start: the first record of the run, by which a relative metric is divided.
-        mode: direction of the metric; None if unknown, and then nothing is reached.
-    """
-    value = read_metric(metric, record, start)
-    if mode is None or not is_number(value):
-        return False
-    return value >= target if mode == "max" else value <= target
-
-
-def read_metric(metric: str, record: Mapping[str, Any], start: Mapping[str, Any]) -> Any:
-    """The value of a metric in a record, divided by its initial value for a relative one; None if there is none."""
-    base = metric.removeprefix(RELATIVE)
-    if metric == MEAN_SQUARE_DISTANCE and metric not in record and {"consensus", "distance"} <= record.keys():
-        return record["consensus"] + record["distance"] ** 2
-    if base == metric or metric in record:
-        return record.get(metric)
-    value, first = (read_metric(base, source, start) for source in (record, start))
-    return value / first if is_number(value) and is_number(first) and first else None
-
-
-def _name_cost_column(cost: str, metric: str, value: float) -> str:
-    return f"{cost}_to_{metric}_{value:g}"
-
-
-def read_at_best_validation(run: Run, metric: str) -> float | None:
-    """A test metric at the first evaluation that is best by the same metric of the validation set.
-
-    Only trained models at the ends of rounds count. The nodes have no validation data of their own, so a metric of
-    their own models follows their mean on the common set.
-
-    Raises:
-        ValueError: if a complete run has the test metric, but not that of the validation set.
-    """
-    prefix = "ema_" * metric.startswith("ema_")
-    base = get_base_metric(metric)
-    candidates = [f"local_val_{base}_mean"] * (get_node_prefix(metric) is not None) + [f"{prefix}val_{base}"]
-    watched = next((name for name in candidates if name in run.last and run.mode(name)), None)
-    if watched is None:
-        if run.status == "complete" and metric in run.last:
-            raise ValueError(
-                f"{metric}{AT_BEST_VAL} needs val_{base} and its direction; give the task a validation set"
-            )
-        return None
-    records = [each for each in select_round_ends(run.history) if each["step"] > 0 and is_finite(each.get(watched))]
-    choose = max if run.mode(watched) == "max" else min
-    value = choose(records, key=lambda record: record[watched], default={}).get(metric)
-    return value if is_number(value) else None
-
-
-def get_metric_value(run: Run, metric: str, targets: Targets, which: Literal["last", "best"] = "last") -> float | None:
-    """The value of a metric for gates, claims and figures.
-
-    A metric is a recorded one; the cost of a target, such as ``rounds_to_test_accuracy_0.9``, None if never reached; or
-    a property of the network, such as ``network.slem``.
-    """
-    if metric.startswith(NETWORK) and metric not in run.last:
-        network_value = (run.summary.get("network") or {}).get(metric.removeprefix(NETWORK))
-        return network_value if is_number(network_value) else None
-    if is_cost(metric):
-        return get_target_costs(run, targets).get(metric)
-    start = run.history[0] if run.history else {}
-    if which == "last":
-        value = read_metric(metric, run.last, start)
-        return value if is_number(value) else None
-    values = [value for record in run.history if is_finite(value := read_metric(metric, record, start))]
-    mode = run.mode(metric.removeprefix(RELATIVE))
-    return None if mode is None or not values else max(values) if mode == "max" else min(values)

@@ -9,14 +9,13 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from gossipsim.results.cells import Run, is_number
+from gossipsim.results.cells import Run
 from gossipsim.results.files import LABELS, write_bytes, write_json, write_text
 from gossipsim.results.labels import Label
 from gossipsim.results.long_format import Records, Row, list_long_columns
-from gossipsim.results.metrics import WITHIN_ROUND
+from gossipsim.results.metrics import WITHIN_ROUND, is_number
 from gossipsim.results.reading import Results, load_whole
-from gossipsim.results.selection import get_target_costs
-from gossipsim.results.statistics import Summary, summarize
+from gossipsim.results.statistics import Summary
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.installing import format_install_hint
 
@@ -59,10 +58,8 @@ def mean_table(results: Results) -> list[dict[str, Any]]:
         row |= {} if cell.tuned is None else {"selected": int(id(whole) in winners)}
         for metric in results.metrics:
             row |= _summary_to_columns(metric, cell.summary(metric))
-        run_costs = [get_target_costs(run, results.targets) for run in cell.complete]
         for column in cost_columns:
-            values = [costs[column] for costs in run_costs if column in costs]
-            row |= _summary_to_columns(column, summarize(values)) | {f"{column}_n": len(values)}
+            row |= _summary_to_columns(column, cell.summary(column)) | {f"{column}_n": len(cell.values(column))}
         row |= {WITHIN_ROUND: True} if cell.ends_within_round else {}
         rows.append({**row, "n": len(cell.complete), "diverged": cell.diverged})
     return rows

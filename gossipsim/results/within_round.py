@@ -5,13 +5,13 @@ sent. On an axis that measures communication, it would favor methods with many l
 """
 
 import math
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from itertools import pairwise
 from typing import Any
 
 from gossipsim.results.cells import Cell, Run
 from gossipsim.results.files import LABELS
-from gossipsim.results.metrics import WITHIN_ROUND
+from gossipsim.results.metrics import WITHIN_ROUND, select_round_ends
 from gossipsim.utils.containers import get_nested
 
 Record = dict[str, Any]
@@ -27,11 +27,6 @@ DEFAULT_LOCAL_STEPS = {
     **dict.fromkeys(("DiLoCo", "MuLoCo", "NoLoCo"), 50),
 }
 """The built-in strategies whose default is not 1. Stored specs have no defaults, and the classes need torch."""
-
-
-def select_round_ends(records: Iterable[Record]) -> list[Record]:
-    """The records of the start and of the ends of rounds."""
-    return [record for record in records if not record.get(WITHIN_ROUND)]
 
 
 def select_for_axis(records: list[Record], axis: str) -> list[Record]:

@@ -12,7 +12,7 @@ from gossipsim.engines.node import restore_scheduler, scheduler_to_tree
 from gossipsim.results import Modes, mode_of
 from gossipsim.results.convergence import get_measure, is_within_tolerance
 from gossipsim.results.metrics import RELATIVE, WITHIN_ROUND, format_unknown_mode
-from gossipsim.results.selection import is_reached
+from gossipsim.results.targets import is_reached
 from gossipsim.spec import did_you_mean
 from gossipsim.trainers.buffers import list_stored_buffers
 from gossipsim.trainers.callbacks import Callback, Training

@@ -160,12 +160,15 @@ def _make_placeholder_run(run: RunSpec) -> Run:
 
 
 def _add_network_metrics(results: Results, plan: Plan) -> Results:
-    """Adds the properties of networks that claims use to the histories, like other metrics."""
+    """Adds the properties of networks that claims use. They need no training."""
     metrics = {claim.metric for claim in plan.claims if claim.metric.startswith(NETWORK)}
     if not metrics:
         return results
     specs = {run.key: run for run in plan.runs}
-    runs = [replace(run, history=[*run.history, _measure_network(specs[run.key], metrics)]) for run in results.runs]
+    runs = [
+        replace(run, summary=run.summary | {"network": _measure_network(specs[run.key], metrics)})
+        for run in results.runs
+    ]
     return replace(results, runs=runs)
 
 
@@ -174,7 +177,7 @@ def _measure_network(run: RunSpec, metrics: Iterable[str]) -> dict[str, Any]:
     properties = {"exact_after": None} | network.certificate()
     if f"{NETWORK}exact_after" in metrics and network.period == 1:
         properties["exact_after"] = exact_after([network.matrix(0)])
-    return {f"{NETWORK}{name}": value for name, value in properties.items()}
+    return properties
 
 
 # Draws the figures of a reproduced paper: those of its configuration, or else measured and published values.

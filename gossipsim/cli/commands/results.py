@@ -262,20 +262,23 @@ def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
         ValueError: naming the available metrics, if `metric` is not one of both experiments.
     """
     from gossipsim.report.metrics import select_primary_metric
+    from gossipsim.results.run_metrics import find_metric
 
     common = [name for name in a.metrics if name in b.metrics]
     selected = metric or select_primary_metric(common, b.cells[0].modes)
-    if selected is None or selected not in common:
-        raise ValueError(
-            f"--metric {metric}: not recorded in both experiments; available: {', '.join(common) or 'none'}"
-        )
-    return selected
+    try:
+        find_metric(selected or "", a.runs)
+        return find_metric(selected or "", b.runs).name
+    except ValueError:
+        available = ", ".join(common) or "none"
+        raise ValueError(f"--metric {metric}: not recorded in both experiments; available: {available}") from None
 
 
 def _print_comparison(compared: ExperimentComparison, title: str) -> None:
     from gossipsim.report.labels import join_labels, split_shared_labels
     from gossipsim.results import LABELS
     from gossipsim.results.cells import explain_cut_rounds, explain_test_division
+    from gossipsim.results.run_metrics import resolve_metric
 
     console = make_console()
     shared, distinct = split_shared_labels([dict(zip(LABELS, pair.labels, strict=True)) for pair in compared.pairs])
@@ -283,7 +286,8 @@ def _print_comparison(compared: ExperimentComparison, title: str) -> None:
     titles = ("cell", "A", "B", "B - A", "95% interval", "p", "p (Holm)", "identical", "")
     texts = [names, *zip(*(_format_row(pair, compared.metric) for pair in compared.pairs), strict=True)]
     caption = "mean ± standard deviation over complete seeds"
-    console.print(f"{title}, last value: {caption}", markup=False, highlight=False)
+    moment = "" if resolve_metric(compared.metric).is_summary else ", last value"
+    console.print(f"{title}{moment}: {caption}", markup=False, highlight=False)
     print_table(console, [Column(head, column, head == "cell") for head, column in zip(titles, texts, strict=True)])
     if shared:
         print_plain(console, f"all rows: {shared}")

@@ -32,7 +32,8 @@ from gossipsim.report.metrics import clamp_rounding_error
 from gossipsim.report.provenance import format_count
 from gossipsim.report.style import MARKERS, Composition, Style, make_distinct
 from gossipsim.results import Cell, Run, is_number, summarize
-from gossipsim.results.cells import format_tuned_values, is_finite
+from gossipsim.results.cells import format_tuned_values
+from gossipsim.results.metrics import is_finite
 from gossipsim.utils.containers import group_by
 
 _STRIP_WIDTH = 0.14  # inches, for the mean and the dots of a cell

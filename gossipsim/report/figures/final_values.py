@@ -51,7 +51,7 @@ from gossipsim.report.labels import format_range
 from gossipsim.report.provenance import Provenance, format_count
 from gossipsim.report.style import Composition, Style, Styles
 from gossipsim.results import Cell, safe_name
-from gossipsim.results.cells import label_metric
+from gossipsim.results.cells import count_seeds, label_metric
 
 _MIN_LOG_RATIO = 7.0  # ratio of the largest to the smallest value from which the small ones need a log axis
 
@@ -99,10 +99,14 @@ def draw_finals(
             layout = choose_facets(with_values, styles, parts, without=(path, *parts.find_dependent_paths(path)))
             groups, not_shown = limit_lines(group_lines(with_values, positions, layout))
             image = _compose_series(groups, layout, metric, short, is_tuning=bool(tuned_by))
-            notes = [describe_seeds(with_values), *format_missing_note(len(cells) - len(with_values)), *not_shown]
+            notes = [
+                describe_seeds(with_values, metric),
+                *format_missing_note(len(cells) - len(with_values)),
+                *not_shown,
+            ]
         elif 1 < place_count <= MAX_PLACES:
             layout = choose_facets(cells, styles, parts, without=(path, *parts.find_dependent_paths(path)))
-            strips = build_strips(cells, path, layout, parts, lambda run: run.last.get(metric))
+            strips = build_strips(cells, path, layout, parts, lambda run: run.value(metric))
             if not any(strip.values for strip in strips) or len({strip.name for strip in strips}) > MAX_LINES:
                 continue
             strips, layout = merge_sparse_panels(strips, layout)
@@ -158,13 +162,13 @@ def build_series(groups: Sequence[LineGroup], metric: str) -> list[Series]:
     return lines
 
 
-def describe_seeds(cells: Sequence[Cell]) -> str:
+def describe_seeds(cells: Sequence[Cell], metric: str) -> str:
     """The caption of means with bars and a dot per seed."""
-    seeds = {len(cell.complete) for cell in cells}
+    seeds = count_seeds(cells, metric)
     note = "One seed."
     if max(seeds) > 1:
         note = f"Mean over {format_range(seeds)} seeds (small dots), bars of one standard deviation."
-    if lost := sum(len(cell.runs) - len(cell.complete) for cell in cells):
+    if lost := sum(len(cell.runs) - len(cell.values(metric)) for cell in cells):
         note += f" The means leave out {format_count(lost, 'run')} without a value."
     return note
 

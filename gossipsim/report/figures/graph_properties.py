@@ -46,7 +46,7 @@ def draw_spectral_gap(
     labels = cells[0].labels
     title = f"final {label_metric(metric, cells)} against the spectral gap"
     png = directory / f"final_{safe_name(metric)}_vs_{x}.png"
-    plot = Plot(labels["task"], labels["model"], "final", title, x, png, describe_seeds(cells))
+    plot = Plot(labels["task"], labels["model"], "final", title, x, png, describe_seeds(cells, metric))
     save_plot(frame.figure, plot, provenance)
     yield plot
 

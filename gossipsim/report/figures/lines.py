@@ -26,7 +26,7 @@ from gossipsim.report.style import PALETTE, Composition, Style
 from gossipsim.results import Cell, Run, get_metric_value, is_number, summarize
 from gossipsim.results.matching import run_matches_all
 from gossipsim.results.methods import TOPOLOGY
-from gossipsim.results.selection import Targets
+from gossipsim.results.targets import Targets
 from gossipsim.results.within_round import advise_on_axis
 from gossipsim.utils.containers import group_by
 

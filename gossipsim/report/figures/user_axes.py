@@ -34,11 +34,11 @@ from gossipsim.report.labels import name_lines
 from gossipsim.report.provenance import format_count
 from gossipsim.report.style import Composition, Styles, make_distinct
 from gossipsim.results import COUNTERS, Cell, Results
-from gossipsim.results.cells import is_finite
 from gossipsim.results.files import LABELS
 from gossipsim.results.frontier import read_cost
 from gossipsim.results.methods import TOPOLOGY
-from gossipsim.results.metrics import DERIVED_COUNTERS, GRAPH_PROPERTIES, format_label, format_unknown_mode
+from gossipsim.results.metrics import DERIVED_COUNTERS, GRAPH_PROPERTIES, format_label, format_unknown_mode, is_finite
+from gossipsim.results.run_metrics import find_metric
 from gossipsim.results.within_round import advise_on_axis
 from gossipsim.spec import did_you_mean
 
@@ -70,20 +70,29 @@ def plot(
     Raises:
         ValueError: for a metric or a counter that no run has recorded, or panels of a setting that is not swept.
     """
-    _check_metric(results, metric, best_so_far=best_so_far)
+    resolved = find_metric(metric, results.runs)
+    path = _list_axis_settings(results).get(x)
     if ax is not None and panels:
         raise ValueError("panels need a figure of their own; give either panels or ax")
-    if path := _list_axis_settings(results).get(x):
-        if best_so_far:
-            raise ValueError(f"best_so_far needs a counter such as x='step'; x={x!r} shows final values")
-        if path in GRAPH_PROPERTIES:
-            return _plot_over_property(results, metric, path, ax, panels)
-        return _plot_final_values(results, metric, path, ax, panels)
-    x, cells = _resolve_axis(results, x), results.cells
-    if final:
-        if best_so_far:
-            raise ValueError("best_so_far needs curves; final=True shows final values")
-        return _plot_over_cost(results, metric, x, ax, panels)
+    if path is None and resolved.has_curve and not final:
+        return _plot_curves(results, resolved.name, _resolve_axis(results, x), ax, panels, best_so_far=best_so_far)
+    if best_so_far and path is not None:
+        raise ValueError(f"best_so_far needs a counter such as x='step'; x={x!r} shows final values")
+    if best_so_far:
+        raise ValueError("best_so_far needs curves; final=True shows final values")
+    if path is None:
+        return _plot_over_cost(results, resolved.name, _resolve_axis(results, x), ax, panels)
+    if path in GRAPH_PROPERTIES:
+        return _plot_over_property(results, resolved.name, path, ax, panels)
+    return _plot_final_values(results, resolved.name, path, ax, panels)
+
+
+def _plot_curves(
+    results: Results, metric: str, x: str, ax: Axes | None, panels: str | bool, *, best_so_far: bool
+) -> Axes:
+    cells = results.cells
+    if best_so_far and all(cell.mode(metric) is None for cell in cells):
+        raise ValueError(f"best_so_far: {format_unknown_mode(metric)}")
     facets = _choose_panels(results, panels)
     lines, remarks = _build_lines(cells, facets, x, metric, best_so_far=best_so_far)
     advice = advise_on_axis(cells, x)
@@ -91,9 +100,9 @@ def plot(
         reasons = "; ".join([*remarks, *advice])
         raise ValueError(f"no finished run has two values of {metric} to draw a line through: {reasons}")
     for text in advice:
-        warnings.warn(text, ExperimentWarning, stacklevel=3)
+        warnings.warn(text, ExperimentWarning, stacklevel=4)
     if any(explain_missing_axis(cell, x) for cell in cells) and remarks:
-        warnings.warn(f"not drawn over {x}: {'; '.join(remarks)}", stacklevel=3)
+        warnings.warn(f"not drawn over {x}: {'; '.join(remarks)}", stacklevel=4)
     all_axes = _create_axes(*facets.arrange(cells)) if ax is None else {"": ax}
     by_axes = {axes: [line for line in lines if line.panel == title] for title, axes in all_axes.items()}
     draw_panels(by_axes, cells, metric, x, start=True)
@@ -146,7 +155,7 @@ def _plot_over_cost(results: Results, metric: str, x: str, ax: Axes | None, pane
 def _plot_final_values(results: Results, metric: str, path: str, ax: Axes | None, panels: str | bool) -> Axes:
     facets = _choose_panels(results, panels, without=[path])
     parts = Composition.from_results(results)
-    strips = build_strips(results.cells, path, facets, parts, lambda run: run.last.get(metric))
+    strips = build_strips(results.cells, path, facets, parts, lambda run: run.value(metric))
     if not any(strip.values for strip in strips):
         raise ValueError(f"no complete run has a final value of {metric}")
     if panels is True:
@@ -208,14 +217,6 @@ def _name_in_panels(cells: Sequence[Cell], facets: Facets) -> list[str]:
     distinct = list(dict.fromkeys(rows))
     names = dict(zip(distinct, name_lines([dict(row) for row in distinct]), strict=True))
     return [names[row] for row in rows]
-
-
-def _check_metric(results: Results, metric: str, *, best_so_far: bool) -> None:
-    if metric not in results.metrics:
-        suggestion = did_you_mean(metric, results.metrics)
-        raise ValueError(f"no run has recorded {metric!r}{suggestion}; there are {', '.join(results.metrics)}")
-    if best_so_far and all(run.mode(metric) is None for run in results.runs):
-        raise ValueError(f"best_so_far: {format_unknown_mode(metric)}")
 
 
 def _resolve_axis(results: Results, x: str) -> str:

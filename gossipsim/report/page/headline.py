@@ -83,7 +83,7 @@ def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting]) -> He
         value=value,
         spread=spread or None,
         interval=" to ".join(ends) or None,
-        seeds=len(best.complete),
+        seeds=summary.n,
         others=len(ranked) - 1,
         shared=shared,
         finding=effects[0].describe(label) if effects else "",

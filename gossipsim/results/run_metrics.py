@@ -1,0 +1,239 @@
+""":class:`Metric`: one number per run. Tables, tests, figures and gates all read their values through it.
+
+    test_loss, last_test_loss       the final value
+    best_val_loss                   the best value of any evaluation
+    test_loss_at_best_val           the value at the evaluation with the best validation
+    rounds_to_val_accuracy_0.9      the cost of a target
+    train_seconds, bits_sent        counters that are derived from other records
+    relative_distance               the final value over the initial one
+    spectral_gap, network.slem      a property of the graph
+
+A recorded name always means its own record, even if it has one of these forms.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Literal
+
+from gossipsim.config import NETWORK
+from gossipsim.config.models import AXIS_ALIASES
+from gossipsim.config.runs import strip_names, to_canonical_json
+from gossipsim.given import find_object_paths
+from gossipsim.results.metrics import (
+    AT_BEST_VAL,
+    COST_COUNTERS,
+    DERIVED_COUNTERS,
+    GRAPH_PROPERTIES,
+    KNOWN_METRICS,
+    RELATIVE,
+    Mode,
+    Modes,
+    format_label,
+    get_base_metric,
+    get_node_prefix,
+    is_cost,
+    is_finite,
+    is_number,
+    mode_of,
+    select_round_ends,
+)
+from gossipsim.results.targets import Targets, read_metric, target_columns
+from gossipsim.spec.text import did_you_mean
+
+if TYPE_CHECKING:
+    from gossipsim.results.cells import Run
+
+Source = Literal["last", "best", "best validation", "target", "network"]
+Unit = Literal["bytes", "seconds", ""]
+
+_UNITS: dict[str, Unit] = {"bytes_sent": "bytes", "sim_time": "seconds", "train_seconds": "seconds"}
+
+
+@dataclass(frozen=True)
+class Metric:
+    """A name that views accept, and what it means.
+
+    Attributes:
+        name: Its standard spelling.
+        field: The field of the records, or of the network, that has its value.
+        source: Which of the run's records counts.
+    """
+
+    name: str
+    field: str
+    source: Source = "last"
+
+    @property
+    def label(self) -> str:
+        return format_label(self.name)
+
+    @property
+    def unit(self) -> Unit:
+        return _UNITS.get(self.field, "")
+
+    @property
+    def is_summary(self) -> bool:
+        """Whether it is about the whole run, instead of its end."""
+        return self.source in ("best", "best validation", "target")
+
+    @property
+    def has_curve(self) -> bool:
+        """Whether every evaluation has a value."""
+        return self.source == "last"
+
+    def mode(self, modes: Modes) -> Mode | None:
+        """ "max" if higher is better, "min" if lower is; None if unknown. `modes` are the declared directions."""
+        if self.source == "target":
+            return "min"
+        if self.source == "network":
+            return None
+        return mode_of(self.field, modes) or mode_of(self.field.removeprefix(RELATIVE), modes)
+
+    def is_comparable(self, runs: Iterable[Run]) -> bool:
+        """Whether it has the same scale in these runs. A Frank-Wolfe gap grows with the feasible set."""
+        known = KNOWN_METRICS.get(self.field)
+        if known is None or not known.depends_on_set:
+            return True
+        return len({_identify_feasible_set(run) for run in runs if self.field in run.last}) <= 1
+
+    def is_ranked(self, runs: Iterable[Run]) -> bool:
+        """Whether a better value means a more successful run."""
+        known = KNOWN_METRICS.get(self.field)
+        if self.source == "target" or known is None:
+            return True
+        return known.is_ranked and known.kind != "counter" and self.is_comparable(runs)
+
+    def read(self, run: Run) -> float | None:
+        """Its value for a run; None if the run has none."""
+        match self.source:
+            case "last":
+                value = _read_last(run, self.field)
+            case "best":
+                value = _read_best(run, self.field)
+            case "best validation":
+                value = _read_at_best_validation(run, self.field)
+            case "target":
+                value = run.target_costs.get(self.name)
+            case "network":
+                value = run.graph_properties.get(self.field)
+        return value if is_number(value) else None
+
+
+@lru_cache(maxsize=1024)
+def resolve_metric(name: str, *, is_recorded: bool = False) -> Metric:
+    """The meaning of a name.
+
+    >>> resolve_metric("best_val_loss")
+    Metric(name='best_val_loss', field='val_loss', source='best')
+    >>> resolve_metric("last_layer_norm").field, resolve_metric("last_layer_norm", is_recorded=True).field
+    ('layer_norm', 'last_layer_norm')
+    """
+    if is_recorded:
+        return Metric(name, name)
+    if is_cost(name):
+        return Metric(name, COST_COUNTERS[name.partition("_to_")[0]], "target")
+    if name.startswith("best_"):
+        return Metric(name, name.removeprefix("best_"), "best")
+    if name.endswith(AT_BEST_VAL):
+        return Metric(name, name.removesuffix(AT_BEST_VAL), "best validation")
+    field = name.removeprefix(NETWORK)
+    if field in GRAPH_PROPERTIES:
+        return Metric(field, field, "network")
+    if field != name:
+        return Metric(name, field, "network")
+    field = AXIS_ALIASES.get(name, name.removeprefix("last_"))
+    return Metric(field, field)
+
+
+def find_metric(name: str, runs: Sequence[Run]) -> Metric:
+    """The metric that a user has asked for.
+
+    Raises:
+        ValueError: if these runs cannot have it. The message lists those that they have.
+    """
+    recorded = dict.fromkeys(field for run in runs for field in run.recorded)
+    targets = dict.fromkeys(column for run in runs[:1] for column in target_columns(run.targets))
+    known = [*recorded, *DERIVED_COUNTERS, *GRAPH_PROPERTIES]
+    metric = resolve_metric(name, is_recorded=name in recorded)
+    if metric.name in known or metric.name in targets:
+        return metric
+    if metric.source == "best" and metric.field in recorded:
+        return metric
+    if any(metric.read(run) is not None for run in runs):
+        return metric
+    suggestion = did_you_mean(name, [*known, *targets])
+    raise ValueError(f"no run has recorded {name!r}{suggestion}; there are {', '.join(known)}")
+
+
+def get_metric_value(run: Run, metric: str, targets: Targets, which: Literal["last", "best"] = "last") -> float | None:
+    """The value of a metric for gates, claims and figures; None if the run has none.
+
+    Args:
+        targets: The targets whose costs can be named, as in ``rounds_to_test_accuracy_0.9``.
+        which: For a recorded metric, its last or its best value.
+    """
+    resolved = run.metric(metric)
+    if which == "best" and resolved.has_curve:
+        resolved = replace(resolved, source="best")
+    return resolved.read(run.with_targets(targets))
+
+
+def _read_last(run: Run, field: str) -> Any:
+    if field in run.last:
+        return run.last[field]
+    if field == "train_seconds" and run.timing:
+        return run.timing[-1].get(field)
+    if not run.history:
+        return None
+    if field == "bits_sent" and "bytes_sent" in run.last:
+        return 8 * run.last["bytes_sent"]
+    return read_metric(field, run.last, run.history[0])
+
+
+def _read_best(run: Run, field: str) -> float | None:
+    mode = run.mode(field)
+    if mode is None:
+        return None
+    values = (read_metric(field, record, run.history[0]) for record in run.history)
+    choose = max if mode == "max" else min
+    return choose(filter(is_finite, values), default=None)
+
+
+def _read_at_best_validation(run: Run, metric: str) -> float | None:
+    """A test metric at the first evaluation that is best by the same metric of the validation set.
+
+    Only trained models at the ends of rounds count. The nodes have no validation data of their own, so a metric of
+    their own models follows their mean on the common set.
+
+    Raises:
+        ValueError: if a complete run has the test metric, but not that of the validation set.
+    """
+    prefix = "ema_" * metric.startswith("ema_")
+    base = get_base_metric(metric)
+    candidates = [f"local_val_{base}_mean"] * (get_node_prefix(metric) is not None) + [f"{prefix}val_{base}"]
+    watched = next((name for name in candidates if name in run.last and run.mode(name)), None)
+    if watched is None:
+        if run.status == "complete" and metric in run.last:
+            raise ValueError(
+                f"{metric}{AT_BEST_VAL} needs val_{base} and its direction; give the task a validation set"
+            )
+        return None
+    records = [each for each in select_round_ends(run.history) if each["step"] > 0 and is_finite(each.get(watched))]
+    choose = max if run.mode(watched) == "max" else min
+    value = choose(records, key=lambda record: record[watched], default={}).get(metric)
+    return value if is_number(value) else None
+
+
+def _identify_feasible_set(run: Run) -> str:
+    """A text that is equal for runs over the same set, as far as their specs show it."""
+    settings = []
+    for part in ("task", "optimizer"):
+        spec = run.spec.get(part, {})
+        params = spec.get("params", {})
+        settings += [params.get("constraint"), params.get("radius")]
+        if find_object_paths({"class": spec.get("class", "")}) and "constraint" not in params:
+            settings.append(spec["class"])  # an object of the user has its set inside
+    return to_canonical_json(strip_names(settings))

@@ -1,0 +1,97 @@
+"""The cost of reaching a target: epochs, rounds, bytes and the other COST_COUNTERS.
+
+A run reaches a target at the first evaluation where the metric is at least the target (at most, if lower is better).
+Metrics of unknown direction reach none. The cost is read from the counters of that evaluation, without interpolation,
+so ``eval_every`` sets the resolution. A target stays reached if the metric gets worse later.
+Evaluations within a round do not count, whatever the cost: no node has their model.
+
+A target of ``relative_distance`` refers to the distance divided by its initial value; likewise for every metric.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from gossipsim.results.metrics import (
+    COST_COUNTERS,
+    LATE_COUNTERS,
+    MEAN_SQUARE_DISTANCE,
+    RELATIVE,
+    Mode,
+    is_number,
+    select_round_ends,
+)
+
+if TYPE_CHECKING:
+    from gossipsim.results.cells import Run
+
+Targets = Mapping[str, Sequence[float]]
+
+
+def target_columns(targets: Targets, *, timed: bool = True, recorded: Collection[str] = LATE_COUNTERS) -> list[str]:
+    """The names of the costs of all targets.
+
+    Args:
+        timed: whether to include real seconds. Files that are identical for every launch leave them out.
+        recorded: the experiment's metrics. Counters that few strategies have get a column only if they are among them.
+
+    >>> target_columns({"test_accuracy": [0.9]})[:2]
+    ['epochs_to_test_accuracy_0.9', 'rounds_to_test_accuracy_0.9']
+    """
+    omitted = {*LATE_COUNTERS}.difference(recorded) | (set() if timed else {"seconds"})
+    return [
+        _name_cost_column(cost, metric, value)
+        for metric, values in targets.items()
+        for value in values
+        for cost in COST_COUNTERS
+        if cost not in omitted
+    ]
+
+
+def get_target_costs(run: Run, targets: Targets) -> dict[str, float]:
+    """The cost of each target that a run has reached, by column.
+
+    Targets not reached and counters not recorded are absent.
+    """
+    costs: dict[str, float] = {}
+    for metric, values in targets.items():
+        history = select_round_ends(run.history_with_costs)
+        mode = run.mode(metric)
+        for value in values:
+            hits = (entry for entry in history if is_reached(metric, value, entry, history[0], mode))
+            record = next(hits, {})
+            for cost, counter in COST_COUNTERS.items():
+                if counter in record:
+                    costs[_name_cost_column(cost, metric, value)] = record[counter]
+    return costs
+
+
+def is_reached(
+    metric: str, target: float, record: Mapping[str, Any], start: Mapping[str, Any], mode: Mode | None
+) -> bool:
+    """Whether a record has reached a target.
+
+    Args:
+        start: the first record of the run, by which a relative metric is divided.
+        mode: direction of the metric; None if unknown, and then nothing is reached.
+    """
+    value = read_metric(metric, record, start)
+    if mode is None or not is_number(value):
+        return False
+    return value >= target if mode == "max" else value <= target
+
+
+def read_metric(metric: str, record: Mapping[str, Any], start: Mapping[str, Any]) -> Any:
+    """The value of a metric in a record, divided by its initial value for a relative one; None if there is none."""
+    base = metric.removeprefix(RELATIVE)
+    if metric == MEAN_SQUARE_DISTANCE and metric not in record and {"consensus", "distance"} <= record.keys():
+        return record["consensus"] + record["distance"] ** 2
+    if base == metric or metric in record:
+        return record.get(metric)
+    value, first = (read_metric(base, source, start) for source in (record, start))
+    return value / first if is_number(value) and is_number(first) and first else None
+
+
+def _name_cost_column(cost: str, metric: str, value: float) -> str:
+    return f"{cost}_to_{metric}_{value:g}"
