@@ -14,7 +14,7 @@ from gossipsim.caller import ExperimentWarning
 from gossipsim.compression import Compressor, Shapes
 from gossipsim.compression.compressor import WireFormat, has_fixed_payload
 from gossipsim.mixing.plan import MixingPlan
-from gossipsim.utils.torch_private import get_version
+from gossipsim.utils.torch_private import get_version, pytree
 from gossipsim.world import IncomingRows, World
 from gossipsim.world.transport import SingleProcessTransport
 
@@ -98,6 +98,7 @@ class Encoder:
     def __init__(self, world: World) -> None:
         self._world = world
         self._formats: dict[tuple[object, ...], tuple[Compressor, WireFormat | None]] = {}
+        self._checked: set[type] = set()
 
     def encode(
         self, X: Tensor, compressor: Compressor, shapes: Shapes, streams: Sequence[torch.Generator]
@@ -105,16 +106,33 @@ class Encoder:
         """The messages of the rows X (n, d), each with its own random stream."""
         rows, wire = torch.empty_like(X), self.get_format(X, compressor, shapes)
         data = X.new_empty(len(X), 0 if wire is None else wire.nbytes, dtype=torch.uint8)
+        nbytes = compressor.nbytes(X.shape[1], X.element_size(), shapes)
         for k, stream in enumerate(streams):
             row = X[k]
             if row.data_ptr() % _ALIGNMENT or not row.is_contiguous():
                 row = row.clone(memory_format=torch.contiguous_format)
             payload = compressor.encode(row, shapes, stream)
+            if type(compressor) not in self._checked:
+                self._check_declared_bytes(compressor, nbytes, payload)
             if wire is not None:
                 data[k] = wire.pack(payload)
             rows[k] = compressor.decode(payload, row, shapes)
         packed = None if wire is None else Payloads(data, wire.decode, (rows, get_version(rows)))
-        return Compressed(rows, compressor.nbytes(X.shape[1], X.element_size(), shapes), packed)
+        return Compressed(rows, nbytes, packed)
+
+    def _check_declared_bytes(self, compressor: Compressor, declared: int, payload: Sequence[Tensor]) -> None:
+        """A warning, and not an error: `nbytes` may stand for a packing that the user has not written out."""
+        self._checked.add(type(compressor))
+        actual = sum(
+            part.nbytes for part in pytree.tree_leaves(payload) if isinstance(part, Tensor) and not part.is_sparse
+        )
+        if actual > declared and self._world.rank == 0:
+            warnings.warn(
+                f"{type(compressor).__name__}.nbytes declares {declared} bytes, which bytes_sent counts, but its "
+                f"payload has {actual}; count all its tensors, including indices, or pack them",
+                ExperimentWarning,
+                stacklevel=2,
+            )
 
     def get_format(self, X: Tensor, compressor: Compressor, shapes: Shapes) -> WireFormat | None:
         """The format in which rows like X (n, d) travel; None if they travel as numbers."""
