@@ -202,6 +202,8 @@ class Algorithm:
     def describe_network(self) -> dict[str, Any]:
         """Properties of W, and the edges of the graph in the first round unless there are too many."""
         description: dict[str, Any] = {"network": self.network.certificate()}
+        if self.claims.over != "graph" and not self.strategy_spec["class"].startswith("gossipsim.strategies."):
+            description["over"] = self.claims.over  # readers know it only of built-in strategies
         graph = self.network.first_graph
         if graph.number_of_edges() <= MAX_DRAWN_EDGES:
             edges = [[int(u), int(v)] for u, v in graph.edges]

@@ -188,7 +188,19 @@ def add_implied_settings(run: RunSpec) -> RunSpec:
 
 def find_figure_errors(plan: Plan) -> list[Issue]:
     """The errors in `figures`."""
-    runs = [Run(Path(), "", run.seed, run.labels, run.cell, spec=run.resolved(), tuned=run.tuned) for run in plan.runs]
+    runs = [
+        Run(
+            Path(),
+            "",
+            run.seed,
+            run.labels,
+            run.cell,
+            spec=run.resolved(),
+            tuned=run.tuned,
+            swept_labels=run.swept_labels,
+        )
+        for run in plan.runs
+    ]
     return [
         plan.runs[0].origins.locate(Issue.at(f"figures[{index}].{path}", message))
         for index, figure in enumerate(plan.figures)

@@ -39,6 +39,7 @@ from gossipsim.execution.progress import (
     format_title,
     render_progress,
 )
+from gossipsim.execution.progress.titles import locate_run
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import print_plain
 from gossipsim.results import Results
@@ -78,7 +79,7 @@ class _ActiveRun:
     def line(self, now: float) -> Line:
         speed = self.pace.speed
         return Line(
-            self.entry.run.labels,
+            locate_run(self.entry.run),
             self.entry.run.seed,
             step=None if self.total is None else self.pace.step,
             total=self.total,
@@ -201,7 +202,7 @@ class Display:
     def _format_title(self, entry: RunEntry, reserved: int) -> str:
         """The title of a run, shortened on a terminal to leave room for `reserved` characters."""
         width = max(20, self.console.width - reserved) if self.console.is_terminal else sys.maxsize
-        return format_title(entry.run.labels, entry.run.seed, self._varying, width)
+        return format_title(locate_run(entry.run), entry.run.seed, self._varying, width)
 
     def _print_heartbeat(self, entry: RunEntry, line: Line) -> None:
         share = f" ({line.step / line.total:.0%})" if line.total and line.step is not None else ""
@@ -287,7 +288,7 @@ def _estimate_work(entry: RunEntry) -> Work:
 
 
 def _find_varying_labels(entries: Sequence[RunEntry]) -> set[str]:
-    return find_varying([(entry.run.labels, entry.run.seed) for entry in entries])
+    return find_varying([(locate_run(entry.run), entry.run.seed) for entry in entries])
 
 
 # Detects `breakpoint()` and `input()`, so that progress bars can be removed before they use the terminal.

@@ -13,6 +13,7 @@ from gossipsim.config.names import format_spec
 from gossipsim.config.runs import Study
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.progress import find_varying, format_shared
+from gossipsim.execution.progress.titles import locate_run
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import print_plain
 from gossipsim.spec.formulas import SEED_FORMULA
@@ -58,8 +59,8 @@ def _describe_stage(study: Study) -> str:
 
 def print_shared_labels(console: Console, entries: Sequence[RunEntry]) -> None:
     """Prints the labels that all runs share, which progress lines and the final table leave out."""
-    varying = find_varying([(entry.run.labels, entry.run.seed) for entry in entries])
-    if entries and (line := format_shared(entries[0].run.labels, entries[0].run.seed, varying)):
+    varying = find_varying([(locate_run(entry.run), entry.run.seed) for entry in entries])
+    if entries and (line := format_shared(locate_run(entries[0].run), entries[0].run.seed, varying)):
         print_plain(console, line)
 
 

@@ -38,6 +38,7 @@ from gossipsim.network import rows_sent
 from gossipsim.nodes import Nodes
 from gossipsim.optim.roles import record_assignments
 from gossipsim.results import LABELS
+from gossipsim.results.coordinates import Coordinates, Grid
 from gossipsim.strategies import rounds_within, steps_after_rounds
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.consensus import ConsensusState
@@ -127,6 +128,7 @@ def _survey_cell(
         **{name: run.labels[name] for name in LABELS},
         "method": run.method[-1],
         "swept": run.cell,
+        "swept_labels": run.swept_labels,
         "complete": len(entries) - missing,
         "missing": missing,
         "nodes": algorithm.nodes,
@@ -184,10 +186,13 @@ def print_cells(console: Console, experiment: Experiment, survey: dict[str, Any]
         print_plain(console, f"estimated time: {_format_duration(survey['seconds'])}, plus the report{extrapolated}")
 
 
+def _locate_row(row: dict[str, Any]) -> Coordinates:
+    return Coordinates.of({name: row[name] for name in LABELS}, row["swept"], row["swept_labels"])
+
+
 def _list_cost_columns(rows: list[dict[str, Any]]) -> list[Column]:
     groups = group_by(rows, lambda row: tuple(row[name] for name in LABELS))
-    swept = list(dict.fromkeys(path for row in rows for path in row["swept"]))
-    columns = list_label_columns([members[0] for members in groups.values()], swept)
+    columns = list_label_columns(Grid(_locate_row(members[0]) for members in groups.values()))
     if len({row["optimizer"] for row in rows}) == 1:
         columns.insert(0, Column("optimizer", [rows[0]["optimizer"]] * len(groups), is_label=True))
     complete = [sum(row["complete"] for row in members) for members in groups.values()]

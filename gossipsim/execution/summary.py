@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from rich.console import Console
 
-from gossipsim.config.names import shorten_paths
-from gossipsim.execution.progress import (
-    find_varying,
-    split_labels,
-    strip_swept_names,
-)
 from gossipsim.execution.terminal import print_plain, print_table
 from gossipsim.results import Cell, Results, list_recorded_metrics
 from gossipsim.results.cells import (
+    build_grid,
     explain_cut_rounds,
     explain_test_division,
     format_metric_column,
@@ -24,6 +19,8 @@ from gossipsim.results.cells import (
     mark_cut_round,
     name_metric,
 )
+from gossipsim.results.coordinates import Grid
+from gossipsim.results.files import LABELS
 from gossipsim.results.methods import group_rivals
 from gossipsim.results.metrics import select_headline_metrics
 from gossipsim.utils.text_table import Column
@@ -37,7 +34,7 @@ def print_summary(console: Console, results: Results) -> None:
     reported = results.winners if results.winners.runs else results
     metrics = select_headline_metrics(list_recorded_metrics(reported.cells), reported.cells[0].modes)[:MAX_METRICS]
     if metrics:
-        labels = list_label_columns([cell.labels for cell in reported.cells], reported.swept)
+        labels = list_label_columns(build_grid(reported.cells))
         if reported.selections:
             labels.append(Column("tuned", list(map(format_tuned_values, reported.cells)), is_label=True))
         print_table(console, [*labels, *_list_numbers(reported, metrics)])
@@ -53,19 +50,16 @@ def print_summary(console: Console, results: Results) -> None:
     print_plain(console, f"{output[0]}: {output[1]}")
 
 
-def list_label_columns(rows: Sequence[Mapping[str, str]], swept: Sequence[str]) -> list[Column]:
-    """The labels that differ between rows. The names of the `swept` paths go into the heading."""
-    varying = find_varying([(labels, 0) for labels in rows])
-    shared, distinct = zip(*(split_labels(labels, varying) for labels in rows), strict=True)
+def list_label_columns(grid: Grid) -> list[Column]:
+    """The labels that differ between the cells. The names of the swept paths go into the heading."""
     columns = []
-    for name in distinct[0]:
-        title = name
-        texts = [labels[name] for labels in distinct]
-        if name == "cell":
-            constants = f", {shared[0].get('cell', '')}"  # swept parameters with the same value in all cells
-            title = ", ".join(path for path in shorten_paths(swept) if f", {path}=" not in constants) or name
-            texts = list(map(strip_swept_names, texts))
-        columns.append(Column(title, texts, is_label=True))
+    for name in LABELS:
+        if name == "cell" and grid.is_distinct:
+            title = ", ".join(map(grid.shorten, grid.varying))
+            texts = [grid.format_varying(cell, bare=grid.paths) for cell in grid.cells]
+            columns.append(Column(title, texts, is_label=True))
+        elif grid.count([name]) > 1:
+            columns.append(Column(name, [cell[name] for cell in grid.cells], is_label=True))
     return columns
 
 

@@ -18,7 +18,8 @@ from gossipsim.report.provenance import format_count
 from gossipsim.report.tables import get_ranking_mean, has_clear_winner
 from gossipsim.results import Cell, compare
 from gossipsim.results.cells import get_ranking_mode
-from gossipsim.results.methods import METHODS, TOPOLOGY, compares_topologies
+from gossipsim.results.coordinates import TOPOLOGY
+from gossipsim.results.methods import METHODS, compares_topologies
 from gossipsim.results.statistics import LEVEL, ROUNDING, Comparison, compute_anova_p
 from gossipsim.utils.containers import group_by
 

@@ -15,7 +15,8 @@ from functools import partial
 
 from gossipsim.report.style import Composition, Styles
 from gossipsim.results import Cell
-from gossipsim.results.methods import METHODS, TOPOLOGY
+from gossipsim.results.coordinates import TOPOLOGY
+from gossipsim.results.methods import METHODS
 
 MAX_UNSPLIT_CURVES = 8  # curves in one panel
 MAX_PANEL_CURVES = 12  # curves that a panel of several may hold

@@ -5,8 +5,9 @@ from typing import NamedTuple
 
 from gossipsim.report.labels import name_lines
 from gossipsim.results import Cell
+from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.differences import list_disparities
-from gossipsim.results.methods import METHODS, TOPOLOGY, compares_topologies
+from gossipsim.results.methods import METHODS, compares_topologies
 from gossipsim.utils.containers import group_by
 
 
@@ -43,7 +44,7 @@ def explain_disparities(cells: Sequence[Cell], shown: Collection[str]) -> list[s
 
 def _find_extremes(cells: Sequence[Cell], besides: Collection[str]) -> Iterator[tuple[str, tuple[_Value, _Value]]]:
     """The lowest and the highest value of each count that differs; of other things, two values."""
-    names = name_lines([cell.labels for cell in cells])
+    names = name_lines([cell.coordinates for cell in cells])
     first = next((index for index, cell in enumerate(cells) if cell.complete), 0)
     values: dict[str, list[_Value]] = {}
     for cell, name in zip(cells, names, strict=True):

@@ -1,7 +1,7 @@
 """The tables that users ask for: `gossipsim table`, and `to_latex`, `to_markdown` and `compare` of the results."""
 
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
@@ -9,7 +9,6 @@ from typing import Any, Literal
 from gossipsim.caller import ExperimentWarning
 from gossipsim.report.provenance import format_count
 from gossipsim.report.tables import (
-    Axes,
     Row,
     Table,
     build_cell_table,
@@ -25,15 +24,10 @@ from gossipsim.report.typesetting import (
     table_to_csv,
 )
 from gossipsim.results import Results
-from gossipsim.results.baselines import (
-    FRONTIER,
-    Baseline,
-    Difference,
-    compare_with_baseline,
-    compare_with_frontier,
-    format_setting,
-)
-from gossipsim.results.cells import get_ranking_mode
+from gossipsim.results.baselines import FRONTIER, Baseline, Difference, compare_with_baseline, compare_with_frontier
+from gossipsim.results.cells import Cell, get_ranking_mode
+from gossipsim.results.coordinates import format_setting
+from gossipsim.results.matching import select_runs
 from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.tables import format_csv
 from gossipsim.utils.containers import group_by
@@ -85,10 +79,10 @@ def list_differences(results: Results, metric: str, baseline: Baseline) -> list[
     differences = _compare_cells(results, table, table.metrics[0], baseline)
     if unmatched := [each.labels for each in differences if each.baseline is None]:
         more = f", and of {len(unmatched) - 1} more" if len(unmatched) > 1 else ""
-        lack = "sends as few bytes as" if baseline == FRONTIER else "has the other settings of"
+        lack = "has a result to compare with" if baseline == FRONTIER else "has the other settings of"
         warnings.warn(f"no baseline {lack} {unmatched[0]}{more}", ExperimentWarning, stacklevel=3)
     # With other data, the two values do not even measure the same thing.
-    if other_data := [each for each in differences if each.differs.startswith(("data", "file "))]:
+    if other_data := [each for each in differences if any(other.is_data for other in each.disparities)]:
         text = f"{other_data[0].labels} and its baseline have different data; see the column `differs`"
         warnings.warn(text, ExperimentWarning, stacklevel=3)
     if baseline == FRONTIER:
@@ -98,8 +92,8 @@ def list_differences(results: Results, metric: str, baseline: Baseline) -> list[
 
 def _compare_cells(results: Results, table: Table, metric: str, baseline: Baseline) -> list[Difference]:
     if baseline == "frontier":
-        return compare_with_frontier(table.cells, results.paths, metric, results.directory)
-    return compare_with_baseline(table.cells, results.paths, metric, baseline)
+        return compare_with_frontier(table.cells, metric, results.directory)
+    return compare_with_baseline(table.cells, metric, baseline)
 
 
 def _split(names: Names) -> list[str]:
@@ -116,12 +110,12 @@ def _build_table(
         raise ValueError(f"{results.directory}: no winner of the tuning has a result yet")
     texts = [name for name in names if _is_text_column(results, name)]
     metrics = [name for name in names if name not in texts]
-    cells = Axes(results.swept).where(results.cells, where)
+    cells = filter_results(results, where).cells
     if columns:
         if texts or len(metrics) > 1:
             raise ValueError(f"--metrics {','.join(names)}: with --columns, give a single metric")
         metric = metrics[0] if metrics else None
-        return build_pivot_table(cells, results.swept, rows or ["optimizer"], ",".join(columns), metric)
+        return build_pivot_table(cells, rows or ["optimizer"], ",".join(columns), metric)
     if rows:
         raise ValueError("--rows requires --columns")
     table = build_cell_table(cells, metrics or None)
@@ -129,6 +123,23 @@ def _build_table(
         if name not in table.heads:
             table = table.add_labels(name, _read_column(results, name))
     return table
+
+
+def filter_results(results: Results, conditions: Sequence[str]) -> Results:
+    """The runs that meet all conditions ``axis=value`` and ``axis!=value`` of the command line."""
+    runs = results.runs
+    for condition in conditions:
+        name, equals, value = condition.partition("=")
+        if not equals:
+            raise ValueError(f"--where {condition}: write axis=value or axis!=value")
+        try:
+            matching = set(map(id, select_runs(results.runs, name.removesuffix("!").strip(), value)))
+        except ValueError as error:
+            raise ValueError(f"--where {condition}: {error}") from None
+        runs = [run for run in runs if (id(run) in matching) != name.endswith("!")]
+        if not runs:
+            raise ValueError(f"--where {condition}: no cell is left")
+    return replace(results, runs=runs, sources=[results])
 
 
 def _is_text_column(results: Results, name: str) -> bool:
@@ -157,21 +168,11 @@ def _tabulate_differences(differences: Sequence[Difference], table: Table, metri
     matched = [each for each in differences if each.baseline is not None]
     blocks = list(group_by(matched, lambda each: id(each.baseline)).values())
     remarks = list(dict.fromkeys(each.differs for members in blocks for each in members if each.differs))
-    rows = []
-    cells = []
+    rows: list[Row] = []
+    cells: list[Cell] = []
     for block, members in enumerate(blocks):
-        assert members[0].baseline is not None
-        rivals = [members[0].baseline, *(each.cell for each in members)]
-        labels = [members[0].baseline_labels, *(each.labels for each in members)]
-        texts = [["baseline", "", "", "", str(len(rivals[0].values(metric)))]]
-        for each in members:
-            size, *test = _format_test(each, scale)
-            texts.append([f"{size} ({remarks.index(each.differs) + 1})" if each.differs else size, *test])
-        for names, entry, own in zip(labels, build_entries(rivals, metric), texts, strict=True):
-            # Its tests are in the row, so the best entry needs no asterisk.
-            number = entry and replace(entry.to_percent() if scale > 1 else entry, significant=False)
-            rows.append(Row(list(map(format_setting, names.values())), [number], (str(block),), texts=own))
-        cells += rivals
+        rows += _build_difference_rows(members, metric, scale, remarks, str(block))
+        cells += filter(None, [members[0].baseline, *(each.cell for each in members)])
 
     arrow = {"max": " ↑", "min": " ↓", None: ""}[get_ranking_mode(table.cells, metric)]
     titles = [f"difference{arrow}", "95% interval", "p", "p (Holm)", "n"]
@@ -180,7 +181,7 @@ def _tabulate_differences(differences: Sequence[Difference], table: Table, metri
         rows = [replace(row, texts=row.texts[:-1]) for row in rows]
     footnotes = [f"({number}) Differs from its baseline in {text}." for number, text in enumerate(remarks, 1)]
     if unmatched := len(differences) - len(matched):
-        need = "sends no more bytes" if baseline == FRONTIER else "has the same settings"
+        need = "has a result" if baseline == FRONTIER else "has the same settings"
         footnotes.append(f"Left out: {format_count(unmatched, 'cell')} without a baseline that {need}.")
     return Table(
         list(differences[0].labels),
@@ -193,6 +194,28 @@ def _tabulate_differences(differences: Sequence[Difference], table: Table, metri
         explanation=_explain_differences(baseline, are_alike=not remarks),
         footnotes=footnotes,
     )
+
+
+def _build_difference_rows(
+    members: Sequence[Difference], metric: str, scale: float, remarks: Sequence[str], block: str
+) -> Iterator[Row]:
+    """The row of a baseline, and the rows that are compared with it. These refer to `remarks` by number."""
+    base = members[0].baseline
+    assert base is not None
+    labels = [members[0].baseline_labels]
+    texts = [["baseline", "", "", "", str(len(base.values(metric)))]]
+    for each in members:
+        size, *test = _format_test(each, scale)
+        if each.differs:
+            size += f" ({remarks.index(each.differs) + 1})"
+        labels.append(each.labels)
+        texts.append([size, *test])
+    entries = build_entries([base, *(each.cell for each in members)], metric)
+    for names, entry, own in zip(labels, entries, texts, strict=True):
+        number = None
+        if entry is not None:  # its tests are in the row, so the best entry needs no asterisk
+            number = replace(entry.to_percent() if scale > 1 else entry, significant=False)
+        yield Row(list(map(format_setting, names.values())), [number], (block,), texts=own)
 
 
 def _format_test(difference: Difference, scale: float) -> list[str]:
@@ -209,10 +232,10 @@ def _format_test(difference: Difference, scale: float) -> list[str]:
 
 
 def _explain_differences(baseline: Baseline, *, are_alike: bool) -> str:
-    name = "the best baseline that sends no more bytes"
+    name = "the best baseline that sends no more bytes (or else the cheapest)"
     if isinstance(baseline, Mapping):
         name = ", ".join(f"{setting}={format_setting(value)}" for setting, value in baseline.items())
-    alike = ", which has the same other settings and costs" if are_alike else ""
+    alike = ", which has the same other settings and recorded costs" if are_alike else ""
     return (
         f"Difference: this row minus {name}{alike}. "
         "p tests whether the two differ (t-test over n seeds, paired if they are shared). "

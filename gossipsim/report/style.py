@@ -18,10 +18,11 @@ from typing import Any
 
 from gossipsim.config.names import format_spec, format_swept_value, shorten_paths
 from gossipsim.config.sweep import is_spec_path
-from gossipsim.report.labels import is_name
 from gossipsim.results import Cell, Results, Run
+from gossipsim.results.cells import build_grid
+from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Coordinates, Grid, is_name
 from gossipsim.results.labels import Label
-from gossipsim.results.methods import TOPOLOGY, compares_topologies
+from gossipsim.results.methods import compares_topologies
 from gossipsim.spec import is_spec
 from gossipsim.spec.topologies import TOPOLOGIES, find_topology_family
 
@@ -244,8 +245,6 @@ def _assign_slots(names: Iterable[str], preferred: Mapping[str, int], families: 
 
 # The topology and the other swept values of each cell, as text.
 
-_LABELED_PARTS = ("task", "model", "optimizer")  # have labels of their own
-
 
 @dataclass(frozen=True)
 class Composition:
@@ -260,6 +259,7 @@ class Composition:
     families: dict[str, str]
     groups: dict[str, str]
     optimizers: dict[str, str]
+    grid: Grid
 
     @classmethod
     def from_results(cls, results: Results) -> Composition:
@@ -267,14 +267,17 @@ class Composition:
         swept: dict[str, dict[str, Any]] = {}
         families: dict[str, str] = {}
         groups: dict[str, str] = {}
-        for run in results.runs:
-            cell = run.labels["cell"]
+        grid = build_grid(results.cells)
+        for cell in results.cells:
+            run = next((run for run in cell.runs if run.spec), cell.runs[0])
+            label = cell.labels["cell"]
             values = run.swept | {path: run.labeled_values[path] for path in run.swept_labels}
-            swept.setdefault(cell, {path: value for path, value in values.items() if _is_rest(path)})
-            topology, spec = _get_topology_spec(run), run.spec.get("optimizer")
-            if topology and not topologies.get(cell):
-                topologies[cell] = format_spec(topology)
+            swept.setdefault(label, {path: value for path, value in values.items() if _is_rest(path)})
+            topology = get_topology_spec(run)
+            if topology and label not in topologies:
+                topologies[label] = _name_topology(grid, cell.coordinates) or format_spec(topology)
                 families.setdefault(format_spec(topology), _get_family(topology))
+            spec = run.spec.get("optimizer")
             optimizer = run.labels["optimizer"]
             if run.tuned:
                 groups[optimizer] = run.tuned["optimizer"]
@@ -282,7 +285,7 @@ class Composition:
                 families.setdefault(groups.get(optimizer, optimizer), _get_family(spec))
         with_own = [run.labels for run in results.runs if "optimizer" in run.swept]
         optimizers = {labels["cell"]: groups.get(labels["optimizer"], labels["optimizer"]) for labels in with_own}
-        return cls(topologies, swept, families, groups, optimizers)
+        return cls(topologies, swept, families, groups, optimizers, grid)
 
     def paths(self) -> list[str]:
         """The swept paths with several values, in order."""
@@ -341,10 +344,21 @@ class Composition:
 
 
 def _is_rest(path: str) -> bool:
-    return path not in (TOPOLOGY, *_LABELED_PARTS) and not path.startswith(f"{TOPOLOGY}.")
+    return path not in (TOPOLOGY, *COMPONENTS) and not path.startswith(f"{TOPOLOGY}.")
 
 
-def _get_topology_spec(run: Run) -> Any:
+def _name_topology(grid: Grid, cell: Coordinates) -> str:
+    """What varies about a cell's graph, such as "ring" or "p=0.03"; "" if the graph is not swept."""
+    texts = []
+    for path in grid.varying:
+        if path == TOPOLOGY:
+            texts.append(grid.label(cell, path))
+        elif path.startswith(f"{TOPOLOGY}.params.") and path in cell.swept:
+            texts.append(f"{grid.shorten(path)}={cell.swept[path].short_label}")
+    return ", ".join(filter(None, texts))
+
+
+def get_topology_spec(run: Run) -> Any:
     """The swept spec, which has the name given by the user, else that of the run."""
     network = run.swept.get("network")
     for spec in (run.swept.get(TOPOLOGY), network.get("topology") if isinstance(network, Mapping) else None):

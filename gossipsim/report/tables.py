@@ -6,7 +6,6 @@ significantly better than all others.
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace
@@ -26,6 +25,7 @@ from gossipsim.results import (
     list_recorded_metrics,
 )
 from gossipsim.results.cells import (
+    build_grid,
     explain_cut_rounds,
     format_seeds,
     format_tuned_values,
@@ -33,6 +33,7 @@ from gossipsim.results.cells import (
     get_ranking_mode,
     label_metric,
 )
+from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Grid
 from gossipsim.results.methods import METHODS, group_rivals
 from gossipsim.results.metrics import GRAPH_PROPERTIES
 from gossipsim.results.run_metrics import Metric, find_metric
@@ -139,10 +140,12 @@ class Table:
 
     def drop_shared_labels(self) -> Table:
         """The same table with what all rows share of task, model, optimizer and cell moved to ``shared``."""
-        if not self.rows:
+        if not self.rows or not all(row.cell for row in self.rows):
             return self
         labels = [dict(zip(self.heads, row.labels, strict=True)) for row in self.rows]
-        shared, distinct = split_shared_labels([{head: row[head] for head in row if head in LABELS} for row in labels])
+        shared, distinct = split_shared_labels(
+            [row.cell.coordinates.keep_labels(self.heads) for row in self.rows if row.cell]
+        )
         heads = [head for head in self.heads if head in distinct[0] or head not in LABELS]
         rows = [
             replace(row, labels=[short.get(head, full[head]) for head in heads])
@@ -155,17 +158,18 @@ class Table:
         cells = [row.cell for row in self.rows if row.cell is not None]
         if "cell" not in self.heads or len(cells) < max(2, len(self.rows)):
             return self
-        axes, index = Axes(list(dict.fromkeys(path for cell in cells for path in cell.swept))), self.heads.index("cell")
-        paths = [path for path in axes.swept if len({axes.value(cell, path) for cell in cells}) > 1]
-        paths = [path for path in paths if path not in self.heads]
-        labels = [
-            [*row.labels[:index], *(axes.value(cell, path) for path in paths), *row.labels[index + 1 :]]
-            for row, cell in zip(self.rows, cells, strict=True)
-        ]
-        if len(set(map(tuple, labels))) < len(labels):
+        grid = build_grid(cells)
+        if grid.count([*COMPONENTS, *grid.varying]) < len(cells):
             return self
-        heads = [*self.heads[:index], *map(axes.short, paths), *self.heads[index + 1 :]]
-        return replace(self, heads=heads, rows=[replace(r, labels=n) for r, n in zip(self.rows, labels, strict=True)])
+        index = self.heads.index("cell")
+        rows = []
+        for row, cell in zip(self.rows, grid.cells, strict=True):
+            labels = {path: grid.label(cell, path) for path in grid.varying}
+            if TOPOLOGY in labels and cell.graph_replacement:
+                labels[TOPOLOGY] = cell.graph_replacement
+            rows.append(replace(row, labels=[*row.labels[:index], *labels.values(), *row.labels[index + 1 :]]))
+        heads = [*self.heads[:index], *map(grid.shorten, grid.varying), *self.heads[index + 1 :]]
+        return replace(self, heads=heads, rows=rows)
 
     def condense(self) -> Table:
         """The table for a paper: the note has what all rows share, including the number of seeds."""
@@ -239,24 +243,29 @@ def build_cell_table(
     if metrics is None:
         metrics = report_metrics.select_main_metrics(list_recorded_metrics(cells), cells[0].modes if cells else None)
     column_metrics = _resolve_metrics(metrics, cells)
+    grid = build_grid(cells)
     if heads is None:
-        heads = [label for label in LABELS if label == "optimizer" or len({cell.labels[label] for cell in cells}) > 1]
+        heads = [label for label in LABELS if label == "optimizer" or grid.count([label]) > 1]
     if any(cell.tuned for cell in cells):
         heads = [*heads, "tuned"]
-    rank_by = next(iter(column_metrics), "") if rank_by is None else rank_by
-    rows = []
+    if rank_by is None:
+        rank_by = next(iter(column_metrics), "")
+    rows: list[Row] = []
     for block, members in group_rivals(cells).items():
         ordered = report_metrics.rank_cells(members, rank_by) if rank_by else members
-        entries = [build_entries(ordered, metric) for metric in column_metrics]
-        for position, cell in enumerate(ordered):
-            numbers = [column[position] for column in entries]
-            labels = cell.labels | {"tuned": format_tuned_values(cell)}
-            rows.append(Row([*(labels[head] for head in heads), format_seeds(cell)], numbers, block, cell))
+        rows += _build_cell_rows(ordered, heads, column_metrics, block)
     titles = [label_metric(metric, cells) for metric in column_metrics]
-    footnotes = explain_disparities(
-        cells, [*dict.fromkeys(path for cell in cells for path in cell.swept), *column_metrics]
-    )
+    footnotes = explain_disparities(cells, [*grid.paths, *column_metrics])
     return Table([*heads, "n"], titles, column_metrics, rows, list(cells), footnotes=footnotes)
+
+
+def _build_cell_rows(
+    rivals: Sequence[Cell], heads: Sequence[str], metrics: Sequence[str], block: tuple[str, ...]
+) -> Iterator[Row]:
+    columns = [build_entries(rivals, metric) for metric in metrics]
+    for cell, *numbers in zip(rivals, *columns, strict=True):
+        labels = cell.labels | {"tuned": format_tuned_values(cell)}
+        yield Row([*(labels[head] for head in heads), format_seeds(cell)], numbers, block, cell)
 
 
 def build_report_table(cells: Sequence[Cell], *, with_seconds: bool = True) -> Table:
@@ -273,9 +282,7 @@ def build_report_table(cells: Sequence[Cell], *, with_seconds: bool = True) -> T
     )
 
 
-def build_pivot_table(
-    cells: Sequence[Cell], swept: Sequence[str], rows: Sequence[str], columns: str, metric: str | None
-) -> Table:
+def build_pivot_table(cells: Sequence[Cell], rows: Sequence[str], columns: str, metric: str | None) -> Table:
     """One metric, with a row per value of `rows` and a column per value of `columns`: axes, separated by commas.
 
     The values of the last axis in `rows` are compared with each other, in each column. The other axes form row groups,
@@ -289,39 +296,48 @@ def build_pivot_table(
     if metric is None:
         raise ValueError("no complete run has recorded a metric to rank by; give --metrics")
     (metric,) = _resolve_metrics([metric], cells)
-    axes = Axes(swept)
-    row_axes = [label for label in ("task", "model") if len({cell.labels[label] for cell in cells}) > 1]
-    requested = list(map(axes.resolve, rows))
-    column_axes = [axes.resolve(name.strip()) for name in columns.split(",")]
-    row_axes = [label for label in row_axes if label not in {*requested, *column_axes}] + requested
+    grid = Grid(cell.coordinates.replace_labels(**cell.runs[0].method_labels) for cell in cells)
+    row_axes = list(map(grid.resolve, rows))
+    column_axes = [grid.resolve(name.strip()) for name in columns.split(",")]
+    for label in ("model", "task"):
+        if label not in (*row_axes, *column_axes) and grid.count([label]) > 1:
+            row_axes.insert(0, label)
+    _check_one_cell_per_entry(grid, [*row_axes, *column_axes])
+
     headings: dict[str, tuple[str, ...]] = {}
-    grid: dict[tuple[str, ...], dict[str, Cell]] = {}
-    for cell in cells:
-        line = grid.setdefault(tuple(axes.value(cell, axis) for axis in row_axes), {})
-        values = tuple(axes.value(cell, axis) for axis in column_axes)
+    lines: dict[tuple[str, ...], dict[str, Cell]] = {}
+    for cell, place in zip(cells, grid.cells, strict=True):
+        values = grid.list_labels(place, column_axes)
         title = ", ".join(values)
         headings[title] = values
-        if other := line.get(title):
-            differing = [axis for axis in (*LABELS[:3], *swept) if axes.value(cell, axis) != axes.value(other, axis)]
-            missing = [axis for axis in differing if axis not in {*row_axes, *column_axes}] or ["cell"]
-            raise ValueError(
-                f"several cells in one place of the table: they differ in {', '.join(missing)}; add it to --rows, or "
-                f"take one value: --where '{axes.short(missing[0])}={axes.value(other, missing[0])}'"
-            )
-        line[title] = cell
+        lines.setdefault(grid.list_labels(place, row_axes), {})[title] = cell
     groups = group_by(headings, lambda title: headings[title][0])
     titles = [title for group in groups.values() for title in group]
     return Table(
-        [axes.short(axis) for axis in row_axes],
+        list(map(grid.shorten, row_axes)),
         titles,
         [metric] * len(titles),
-        _build_pivot_rows(grid, titles, metric),
+        _build_pivot_rows(lines, titles, metric),
         list(cells),
         pivot_metric=metric,
-        column_axes=[axes.short(axis) for axis in column_axes],
+        column_axes=list(map(grid.shorten, column_axes)),
         column_values=[headings[title] for title in titles],
         footnotes=explain_disparities(cells, [*row_axes, *column_axes, metric]),
     )
+
+
+def _check_one_cell_per_entry(grid: Grid, axes: Sequence[str]) -> None:
+    for first, *others in group_by(grid.cells, lambda cell: grid.list_labels(cell, axes)).values():
+        if not others:
+            continue
+        missing = [
+            path for path in (*COMPONENTS, *grid.paths) if grid.label(first, path) != grid.label(others[0], path)
+        ]
+        missing = missing or ["cell"]
+        raise ValueError(
+            f"several cells in one place of the table: they differ in {', '.join(missing)}; add it to --rows, or "
+            f"take one value: --where '{grid.shorten(missing[0])}={grid.label(first, missing[0])}'"
+        )
 
 
 def build_comparison_table(cells: Sequence[Cell], settings: Mapping[str, Setting], metric: str) -> Table | None:
@@ -336,14 +352,16 @@ def build_comparison_table(cells: Sequence[Cell], settings: Mapping[str, Setting
         return None
     paths = [path for path in settings if path not in columns]
     heads = shorten_paths(paths)
-    grid: dict[tuple[str, ...], dict[str, Cell]] = {}
+    lines: dict[tuple[str, ...], dict[str, Cell]] = {}
     for cell in cells:
-        labels = (settings[path](cell).removeprefix(f"{head}=") for path, head in zip(paths, heads, strict=True))
-        grid.setdefault(tuple(labels), {})[", ".join(key(cell) for key in columns.values())] = cell
+        labels = {path: settings[path](cell) for path in paths}
+        for path in labels.keys() & cell.coordinates.swept.keys() - {TOPOLOGY}:  # its heading has its name
+            labels[path] = cell.coordinates.swept[path].short_label
+        lines.setdefault(tuple(labels.values()), {})[", ".join(key(cell) for key in columns.values())] = cell
     titles = list(dict.fromkeys(", ".join(key(cell) for key in columns.values()) for cell in cells))
     compared = len(add_dependent(cells, settings, paths[-1:]).keys() & {*paths} | {*METHODS} & {*paths})
-    rows = _build_pivot_rows(grid, titles, metric, compared)
-    shared, _ = split_shared_labels([cell.labels for cell in cells])
+    rows = _build_pivot_rows(lines, titles, metric, compared)
+    shared, _ = split_shared_labels([cell.coordinates for cell in cells])
     return Table(
         heads,
         titles,
@@ -368,60 +386,6 @@ def _build_pivot_rows(
             columns.append(dict(zip(present, build_entries(list(present.values()), metric, count=True), strict=True)))
         rows += [Row(list(labels), [column.get(labels) for column in columns], block) for labels in members]
     return rows
-
-
-@dataclass(frozen=True)
-class Axes:
-    """The axes of a table by their full and their short names."""
-
-    swept: Sequence[str]
-
-    def resolve(self, name: str) -> str:
-        """The axis that was meant.
-
-        Raises:
-            ValueError: naming those there are.
-        """
-        full = {self.short(axis): axis for axis in (*LABELS, *self.swept)} | {axis: axis for axis in self.swept}
-        if name not in full:
-            raise ValueError(f"{name!r} is not an axis of this experiment; there are {', '.join(full)}")
-        return full[name]
-
-    def short(self, axis: str) -> str:
-        if axis not in self.swept:
-            return axis
-        short = dict(zip(self.swept, shorten_paths(self.swept), strict=True))[axis]
-        return axis if short in LABELS else short
-
-    def value(self, cell: Cell, axis: str) -> str:
-        """A cell's value on an axis, as text."""
-        if axis == "optimizer":
-            return cell.runs[0].method_labels[axis]
-        if axis in LABELS and axis not in self.swept:
-            return cell.labels[axis]
-        value = cell.runs[0].labeled_values.get(axis, "")
-        return str(value) if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-
-    def where(self, cells: Sequence[Cell], conditions: Sequence[str]) -> list[Cell]:
-        """The cells that meet all conditions ``axis=value`` and ``axis!=value``.
-
-        Raises:
-            ValueError: for a value that no cell has, naming those there are, and where no cell is left.
-        """
-        selected = list(cells)
-        for condition in conditions:
-            name, equals, expected = condition.partition("=")
-            if not equals:
-                raise ValueError(f"--where {condition}: write axis=value or axis!=value")
-            excluded, name = name.endswith("!"), name.removesuffix("!").strip()
-            axis = self.resolve(name)
-            values = dict.fromkeys(self.value(cell, axis) for cell in selected)
-            if expected not in values:
-                raise ValueError(f"--where {condition}: no cell; {name} is one of {', '.join(values)}")
-            selected = [cell for cell in selected if (self.value(cell, axis) == expected) != excluded]
-            if not selected:
-                raise ValueError(f"--where {condition}: no cell is left; all have {name}={expected}")
-        return selected
 
 
 def _resolve_metrics(names: Sequence[str], cells: Sequence[Cell]) -> list[str]:

@@ -168,7 +168,7 @@ def _name_methods(results: Results) -> dict[tuple[str, ...], str]:
     """A short name for each method in each setting, such as "SGD with gossip"."""
     cells = [*results.cells, *(selection.standing for selection in results.selections)]
     groups = group_by(cells, lambda cell: (cell.labels["task"], cell.labels["model"], cell.labels["cell"])).values()
-    settings = name_lines([members[0].labels | {"optimizer": ""} for members in groups])
+    settings = name_lines([members[0].coordinates.replace_labels(optimizer="") for members in groups])
     return {
         _identify(cell): " with ".join(filter(None, (cell.runs[0].method_labels["optimizer"], setting)))
         for setting, members in zip(settings, groups, strict=True)

@@ -19,6 +19,7 @@ from gossipsim.config.runs import Stage
 from gossipsim.given import find_object_paths
 from gossipsim.results.columns import format_column
 from gossipsim.results.convergence import Verdict
+from gossipsim.results.coordinates import Coordinates, Grid
 from gossipsim.results.files import read_jsonl
 from gossipsim.results.labels import Label
 from gossipsim.results.metrics import (
@@ -33,6 +34,7 @@ from gossipsim.results.metrics import (
     is_finite,
     is_number,
 )
+from gossipsim.results.networks import name_graph_replacement
 from gossipsim.results.run_metrics import Metric, resolve_metric
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.statistics import Summary, summarize
@@ -120,6 +122,12 @@ class Run:
         params = self.tuned["params"] if self.tuned else {}
         return dict(zip(shorten_paths(list(params)), params.values(), strict=True))
 
+    @cached_property
+    def tuned_columns(self) -> dict[str, Any]:
+        """Its tuned values for `where`. Each is also `tuned_<name>`, its column if a metric has the same name."""
+        values = {name: Label.of(name, value) for name, value in self.tuned_values.items()}
+        return values | {f"tuned_{name}": value for name, value in values.items()}
+
     @property
     def verdict(self) -> Verdict | None:
         """For a result of `gs.minimize`: "converged", "still improving", "stalled" or "worse than its start".
@@ -155,10 +163,24 @@ class Run:
         """Names of the numbers in its history, in the order in which they first appear."""
         return dict.fromkeys(name for record in self.history for name, value in record.items() if is_number(value))
 
+    @cached_property
+    def graph_replacement(self) -> str | None:
+        """What its strategy has used instead of the graph: "server", "all nodes" or "no links"; otherwise None."""
+        return name_graph_replacement(self.spec.get("strategy") or {}, self.summary.get("over", "graph"))
+
     @property
     def graph_properties(self) -> dict[str, Any]:
-        """The properties of its graph and its weights."""
-        return self.summary.get("network") or {}
+        """The properties of its graph and its weights. Without a graph, there is only the number of nodes."""
+        properties = self.summary.get("network") or {}
+        if properties and self.graph_replacement is not None:
+            return {"nodes": properties.get("nodes")}
+        return properties
+
+    @cached_property
+    def coordinates(self) -> Coordinates:
+        """Its labels, and each swept setting with its value and its label."""
+        coordinates = Coordinates.of(self.labels, self.swept, self.swept_labels)
+        return replace(coordinates, graph_replacement=self.graph_replacement)
 
     def is_lost(self, metric: str | None = None) -> bool:
         """Whether it has diverged, raised an error, or ended without the metric, as when it misses a target.
@@ -270,6 +292,11 @@ class Cell:
     swept: dict[str, Any]
     runs: list[Run]
 
+    @cached_property
+    def coordinates(self) -> Coordinates:
+        """Its labels, and each swept setting with its value and its label."""
+        return (self.complete or self.runs)[0].coordinates  # a run that has not started has no spec
+
     @property
     def complete(self) -> list[Run]:
         """The runs that are complete."""
@@ -321,6 +348,10 @@ class Cell:
         """Mean and standard deviation of the last values over complete seeds; None if undefined."""
         summary = self.summary(metric)
         return (None, None) if summary is None else (summary.mean, summary.std)
+
+
+def build_grid(cells: Iterable[Cell]) -> Grid:
+    return Grid(cell.coordinates for cell in cells)
 
 
 def get_metric(cells: Iterable[Cell], name: str) -> Metric:

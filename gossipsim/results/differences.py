@@ -4,15 +4,18 @@ A difference between their results may be due to any of these. Every view of a c
 """
 
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 from gossipsim.config.names import format_spec, format_swept_value
+from gossipsim.config.sweep import get_tuned_path
 from gossipsim.results.cells import Cell
 from gossipsim.results.columns import format_bytes
+from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.existing import align_specs
 from gossipsim.results.files import read_json
+from gossipsim.results.methods import METHODS
 from gossipsim.spec import is_spec
 from gossipsim.utils.containers import get_nested
 
@@ -47,25 +50,57 @@ class Disparity(NamedTuple):
     first: str
     second: str
     numbers: tuple[float, float] | None = None
+    is_data: bool = False
 
 
 def describe_differences(a: Cell, b: Cell, besides: Collection[str] = ()) -> str:
     """Such as "steps: 36 vs 12; candidates: 1 vs 4"; "" if nothing differs. See :func:`list_disparities`."""
-    return "; ".join(f"{each.name}: {each.first} vs {each.second}" for each in list_disparities(a, b, besides))
+    return format_disparities(list_disparities(a, b, besides))
+
+
+def format_disparities(disparities: Iterable[Disparity]) -> str:
+    return "; ".join(f"{each.name}: {each.first} vs {each.second}" for each in disparities)
 
 
 def list_disparities(a: Cell, b: Cell, besides: Collection[str] = ()) -> list[Disparity]:
-    """Everything that differs between two cells, apart from optimizer and strategy.
+    """Everything that differs between two cells, apart from an optimizer or a strategy with another name.
 
     Args:
         besides: Further dotted paths that belong to the method.
     """
     disparities = list(_compare_inputs(a, b))
     specs = align_specs([a, b])
-    for path, name in _CONDITIONS.items() if all(specs) else ():
-        first, second = (get_nested(spec, path) for spec in specs)
-        disparities += _compare_settings(path, name, first, second, besides)
+    if all(specs):
+        ignored = [*besides]
+        if a.coordinates.graph_replacement or b.coordinates.graph_replacement:
+            ignored += [TOPOLOGY, "network.weights"]
+        for path, name in _CONDITIONS.items():
+            first, second = (get_nested(spec, path) for spec in specs)
+            disparities += _compare_settings(path, name, first, second, ignored)
+        disparities += _compare_networks(a, b, specs)
+        disparities += _compare_namesakes(a, b, specs, besides)
     return [*disparities, *_compare_costs(a, b), *_compare_protocols(a, b)]
+
+
+def _compare_networks(a: Cell, b: Cell, specs: Sequence[Mapping[str, Any]]) -> Iterator[Disparity]:
+    """Such as a server and a ring."""
+    first, second = a.coordinates.graph_replacement, b.coordinates.graph_replacement
+    if first != second:
+        graphs = [_format_setting(get_nested(spec, TOPOLOGY)) for spec in specs]
+        yield Disparity("network", first or graphs[0], second or graphs[1])
+
+
+def _compare_namesakes(
+    a: Cell, b: Cell, specs: Sequence[Mapping[str, Any]], besides: Collection[str]
+) -> Iterator[Disparity]:
+    """The untuned settings of optimizers or strategies that have the same name, which would hide them."""
+    ignored = {"optimizer.schedule", *besides} - {*METHODS}
+    for tuned in filter(None, (a.tuned, b.tuned)):
+        ignored.update(".".join(get_tuned_path(key)) for key in tuned["params"])
+    names = [cell.runs[0].labeled_values | cell.runs[0].method_labels for cell in (a, b)]
+    for part in METHODS:
+        if part in names[0] and names[0][part] == names[1].get(part):
+            yield from _compare_settings(part, part, specs[0].get(part), specs[1].get(part), ignored)
 
 
 def _compare_settings(path: str, name: str, first: Any, second: Any, besides: Collection[str]) -> Iterator[Disparity]:
@@ -75,7 +110,7 @@ def _compare_settings(path: str, name: str, first: Any, second: Any, besides: Co
         texts = _format_setting(first), _format_setting(second)
         if texts[0] == texts[1]:  # two Python objects of one class
             texts = _format_setting(first, with_digest=True), _format_setting(second, with_digest=True)
-        yield Disparity(name or path, *texts)
+        yield Disparity(name or path, *texts, is_data=path.partition(".")[0] == "task")
         return
     for key in dict.fromkeys([*first, *second]):
         if key == "params":
@@ -98,18 +133,21 @@ def _format_setting(value: Any, *, with_digest: bool = False) -> str:
 
 def _compare_inputs(a: Cell, b: Cell) -> Iterator[Disparity]:
     """The files and the user's code that both cells name, if their contents differ."""
-    first, second = _read_digests(a), _read_digests(b)
-    for name, digest in first.items():
-        if second.get(name, digest) != digest:
-            yield Disparity(name, digest[:6], second[name][:6])
+    records = _read_record(a), _read_record(b)
+    for section, prefix in (("files", "file"), ("code", "code of")):
+        first, second = (
+            {path.rpartition("/")[2]: str(digest) for path, digest in record.get(section, {}).items()}
+            for record in records
+        )
+        for name, digest in first.items():
+            if second.get(name, digest) != digest:
+                yield Disparity(f"{prefix} {name}", digest[:6], second[name][:6], is_data=section == "files")
 
 
-def _read_digests(cell: Cell) -> dict[str, str]:
+def _read_record(cell: Cell) -> dict[str, Any]:
     for run in cell.complete:
         with suppress(OSError, ValueError):
-            record = read_json(run.directory / "run.json")
-            files = {f"file {name.rpartition('/')[2]}": str(digest) for name, digest in record.get("files", {}).items()}
-            return files | {f"code of {name}": str(digest) for name, digest in record.get("code", {}).items()}
+            return dict(read_json(run.directory / "run.json"))
     return {}
 
 

@@ -43,10 +43,16 @@ def list_frontier(cells: Sequence[Cell], metric: str, cost: str) -> list[tuple[f
 
 
 def find_rival(entry: Cell, baselines: Sequence[Cell], metric: str) -> Cell | None:
-    """The best baseline that sends no more bytes than an entry. The validation set chooses it, if there is one."""
+    """The best baseline that sends no more bytes than an entry, or else the cheapest.
+
+    The validation set chooses it, if there is one.
+    """
     of_validation = metric.replace("test_", "val_")
     if all(cell.values(of_validation) for cell in baselines if cell.complete):
         metric = of_validation
     budget = (1 + COST_TOLERANCE) * (read_cost(entry, "bytes_sent") or 0.0)
-    affordable = [cell for sent, cell in list_frontier(baselines, metric, "bytes_sent") if sent <= budget]
-    return affordable[-1] if affordable else None
+    frontier = list_frontier(baselines, metric, "bytes_sent")
+    if not frontier:
+        return None
+    affordable = [cell for sent, cell in frontier if sent <= budget]
+    return affordable[-1] if affordable else frontier[0][1]

@@ -1,30 +1,75 @@
-"""Whether a run meets the conditions of a `where`."""
+"""Selects runs by their settings, for `where`, `--where`, `baseline`, figures, gates and claims.
 
-import re
-from collections.abc import Mapping
+A setting is a label, "seed", "status", a swept or tuned setting by its full or short name, or a dotted path into the
+configuration. A value is named by itself, by its label, or by the text of a number. A part is also named by its class.
+"""
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from enum import IntEnum
 from typing import Any
 
+from gossipsim.config.names import format_spec, shorten_paths
 from gossipsim.results.cells import Run
+from gossipsim.results.coordinates import TOPOLOGY, format_setting
 from gossipsim.results.files import LABELS
+from gossipsim.results.labels import Label
+from gossipsim.spec.build import is_spec
+from gossipsim.spec.text import did_you_mean
 from gossipsim.utils.containers import get_nested
 
 
-def run_matches(run: Run, key: str, wanted: str | float, *, numbered: bool = False) -> bool:
-    """Whether a run's `key` (a label, "seed", or a dotted path into its configuration) is what is wanted.
+class Match(IntEnum):
+    """How well a name fits a run."""
 
-    A spec is named by its display name, its class path, or the last part of that.
+    NONE = 0
+    NAMESAKE = 1  # "SGD" for "SGD #2", which was given the same name
+    ALIAS = 2  # "SGD" for "SGD(momentum=0.9)", or "1e-3" for 0.001
+    EXACT = 3
+
+
+def resolve_setting(name: str, runs: Sequence[Run]) -> str:
+    """The full name of a setting. Raises ValueError with the names there are."""
+    paths = list(dict.fromkeys(path for run in runs for path in run.coordinates.swept))
+    tuned = dict.fromkeys(column for run in runs for column in run.tuned_columns)
+    names = dict(zip(shorten_paths(paths), paths, strict=True))
+    names |= {full: full for full in (*LABELS, *paths, "seed", "status", *tuned)}
+    if tuned:
+        names["method"] = "method"
+    if name in names:
+        return names[name]
+    if any(get_nested(run.spec, name) is not None for run in runs):
+        return name
+    raise ValueError(f"{name!r} is not swept{did_you_mean(name, names)}; use {', '.join(names)}")
+
+
+def select_runs(runs: Sequence[Run], name: str, wanted: Any) -> list[Run]:
+    """The runs with a value. If some have it as their label, those that only share its class are left out.
+
+    Raises:
+        ValueError: if no run has the setting or the value. The message lists those there are.
+    """
+    path = resolve_setting(name, runs)
+    matches = [_match(run, path, wanted) for run in runs]
+    best = max(matches, default=Match.NONE)
+    if best < Match.ALIAS:
+        labels = dict.fromkeys(repr(value) for run in runs for value in _list_values(run, path)[:1])
+        raise ValueError(f"no run has {name}={wanted!r}; there are {', '.join(labels)}")
+    return [run for run, match in zip(runs, matches, strict=True) if match == best]
+
+
+def run_matches(run: Run, key: str, wanted: str | float, *, numbered: bool = False) -> bool:
+    """Whether a run's setting `key` is what is wanted, by its label or by its class.
 
     Args:
         numbered: whether "SGD" also names "SGD #2", which was given the same name.
     """
-    candidates: list[Any] = [run.labels[key]] if key in LABELS else []
-    if key == "seed":
-        candidates.append(run.seed)
-    if key in run.swept:
-        candidates += [run.swept[key], run.swept_labels.get(key)]
-    candidates.append(get_nested(run.spec, key))
-    names = {name for candidate in candidates for name in _list_aliases(candidate)}
-    return wanted in names or (numbered and wanted in {re.sub(r" #\d+$", "", str(name)) for name in names})
+    try:
+        path = resolve_setting(key, [run])
+    except ValueError:
+        return False
+    return _match(run, path, wanted) >= (Match.NAMESAKE if numbered else Match.ALIAS)
 
 
 def run_matches_all(run: Run, where: Mapping[str, Any], *, numbered: bool = False) -> bool:
@@ -32,10 +77,48 @@ def run_matches_all(run: Run, where: Mapping[str, Any], *, numbered: bool = Fals
     return all(run_matches(run, key, value, numbered=numbered) for key, value in where.items())
 
 
-def _list_aliases(value: object) -> list[Any]:
-    if isinstance(value, Mapping):
-        path = str(value.get("class", ""))
-        return [value.get("name"), path, path.rpartition(".")[2]]
+def _match(run: Run, path: str, wanted: Any) -> Match:
+    values = _list_values(run, path)
+    names = [*values, *map(format_setting, values)]
+    if wanted in names:
+        return Match.EXACT
+    for value in (run.swept.get(path), get_nested(run.spec, path)):
+        names += _list_aliases(value)
+    if path == TOPOLOGY and run.graph_replacement is not None:
+        names.append(run.graph_replacement)
+    if wanted in names or _parse_value(wanted) in names:
+        return Match.ALIAS
+    if any(str(name).startswith(f"{wanted} #") for name in names):
+        return Match.NAMESAKE
+    return Match.NONE
+
+
+def _list_values(run: Run, path: str) -> list[Any]:
+    """The run's value in a setting; [] if it has none. A candidate has its method's name and its own."""
+    if path == "optimizer":
+        return [run.method_labels[path], run.labels[path]]
+    columns = {"seed": run.seed, "status": run.status, "method": run.method_labels["optimizer"]}
+    columns |= run.labeled_values | run.labels | run.tuned_columns
+    if path in columns:
+        return [columns[path]]
+    configured = get_nested(run.spec, path)
+    return [] if configured is None else [Label.of(path, configured)]
+
+
+def _list_aliases(value: Any) -> Iterator[Any]:
+    if is_spec(value):
+        yield format_spec(value)
+        value = value["class"]
+    if value is not None:
+        yield value
     if isinstance(value, str):
-        return [value, value.rpartition(".")[2]]
-    return [value] if isinstance(value, int | float) else []
+        yield value.rpartition(".")[2]
+
+
+def _parse_value(wanted: Any) -> Any:
+    """The number or list that a text of the command line stands for. Anything else is unchanged."""
+    if isinstance(wanted, str):
+        for parse in (json.loads, float):
+            with suppress(ValueError):
+                return parse(wanted)
+    return wanted

@@ -18,7 +18,6 @@ from typing import Any
 
 from gossipsim.caller import ExperimentWarning, warn_caller
 from gossipsim.config import Figure
-from gossipsim.config.names import shorten_paths
 from gossipsim.config.shipped import RESULTS_PREFIX, find_builtin_results
 from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.results.archive import RECORDS, unpack_archive
@@ -26,6 +25,7 @@ from gossipsim.results.baselines import REAL_COLUMNS, Baseline
 from gossipsim.results.cells import (
     Cell,
     Run,
+    build_grid,
     explain_cut_rounds,
     explain_test_division,
     format_metric_column,
@@ -41,6 +41,7 @@ from gossipsim.results.existing import join_cells
 from gossipsim.results.files import LABELS, LAST_USED, find_changed_files, find_experiments, read_json, read_jsonl
 from gossipsim.results.labels import Label
 from gossipsim.results.long_format import Records, iter_long_rows
+from gossipsim.results.matching import select_runs
 from gossipsim.results.metrics import (
     COUNTERS,
     PERSONAL_SPREAD,
@@ -58,7 +59,6 @@ from gossipsim.results.states import RESULT_STATES, get_revision, get_run_state
 from gossipsim.results.targets import target_columns
 from gossipsim.results.versions import describe_version_differences
 from gossipsim.results.within_round import infer_marks
-from gossipsim.spec import did_you_mean
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.hooks import get_hook
 from gossipsim.utils.text_table import Column, fit_table
@@ -156,29 +156,28 @@ class Results:
 
         Args:
             labels: A label, or a list of labels to choose from, for "task", "model", "optimizer", "cell", "seed",
-                "status", or a swept or tuned setting. An optimizer's name stands for all its candidates.
+                "status", or a swept or tuned setting. An optimizer's name stands for all its candidates. If no run
+                has the label, it names a class, such as "SGD".
 
         Raises:
             ValueError: for a setting or a label that no run has, and if no run is left.
         """
-        rows = [self._describe_run(run) for run in self.runs]
-        columns = dict(zip(shorten_paths(self.paths), self.paths, strict=True))
-        columns |= {name: name for row in rows for name in row}
-        kept = set(range(len(rows)))
+        runs = self.runs
         for name, wanted in labels.items():
-            if name not in columns:
-                raise ValueError(f"where: {name!r} is not swept{did_you_mean(name, columns)}; use {', '.join(columns)}")
-            names = ["method", name] if name == "optimizer" else [columns[name]]
-            present = [[row[column] for column in names if column in row] for row in rows]
             choices = wanted if isinstance(wanted, list | tuple | set | range) else [wanted]
-            for choice in choices:
-                if not any(choice in values for values in present):
-                    known = dict.fromkeys(repr(values[0]) for values in present if values)
-                    raise ValueError(f"where: no run has {name}={choice!r}; there are {', '.join(known)}")
-            kept &= {index for index, values in enumerate(present) if any(choice in values for choice in choices)}
-        if not kept:
+            kept = {id(run) for choice in choices for run in self._select_runs(name, choice)}
+            runs = [run for run in runs if id(run) in kept]
+        if not runs:
             raise ValueError(f"where: no run has all of {labels}")
-        return replace(self, runs=[self.runs[index] for index in sorted(kept)], sources=[self])
+        return replace(self, runs=runs, sources=[self])
+
+    def _select_runs(self, name: str, wanted: Any) -> list[Run]:
+        if name == "selected" and self.selections:  # it is not a setting of a run, but the result of all
+            return [run for run in self.runs if self._describe_run(run)[name] == wanted]
+        try:
+            return select_runs(self.runs, name, wanted)
+        except ValueError as error:
+            raise ValueError(f"where: {error}") from None
 
     def _describe_run(self, run: Run) -> dict[str, Any]:
         """The columns that identify a run in a data frame."""
@@ -302,7 +301,8 @@ class Results:
             metric: Any metric of a table: a final value, a best value, or the cost of a target.
             baseline: Its labels, as in :meth:`where`, such as ``{"strategy": "gossip"}``. In joined results,
                 "frontier" compares each cell of the later experiments with the best cell of the first that sends no
-                more bytes. The validation set chooses that cell, and the column `baseline` has its labels.
+                more bytes, or else with the cheapest. The validation set chooses that cell, and the column `baseline`
+                has its labels.
 
         Returns:
             A ``pandas.DataFrame`` with a row per cell other than the baselines: the swept settings, `difference`
@@ -460,6 +460,10 @@ class Results:
         """A table of the :attr:`winners`, with a header row: mean and standard deviation of the main metrics."""
         cells = self._select_shown().cells
         labels = [cell.runs[0].method_labels | {"tuned": format_tuned_values(cell)} for cell in cells]
+        grid = build_grid(cells)
+        if grid.is_distinct:
+            for row, place in zip(labels, grid.cells, strict=True):
+                row["cell"] = grid.format_varying(place)
         heads = [name for name in LABELS if len({row[name] for row in labels}) > 1] or ["optimizer"]
         if self.selections:
             heads.append("tuned")

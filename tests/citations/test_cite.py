@@ -14,8 +14,7 @@ from typer.testing import CliRunner
 
 from gossipsim.cli import app
 from gossipsim.config.schema import BuiltinPart, list_builtin_parts
-from gossipsim.report.citations import _ignores_graph, _read_data, cite, find_sources, read_entries
-from gossipsim.strategies import claims_of
+from gossipsim.report.citations import _read_data, cite, find_sources, read_entries
 
 FOLKLORE = {
     "strategy": {"AllReduce", "LocalOnly"},
@@ -63,19 +62,6 @@ def ours(kind: str) -> list[BuiltinPart]:
 def test_every_builtin_has_an_entry_or_is_folklore(kind: str) -> None:
     rules = _read_data("sources.json")
     assert {part.name for part in ours(kind) if part.path not in rules} == FOLKLORE[kind]
-
-
-def test_strategies_without_a_graph_are_those_that_claim_so() -> None:
-    from gossipsim.compression import TopK
-    from gossipsim.strategies import DiLoCo, Scaffnew
-
-    for part in ours("strategy"):
-        strategy = part.target(TopK(k=1)) if part.name == "CHOCO" else part.target()
-        assert (claims_of(strategy).over != "graph") == _ignores_graph({"class": part.path}), part.path
-    for name, strategy in (("Scaffnew", Scaffnew), ("DiLoCo", DiLoCo)):
-        for over in ("graph", "server"):
-            ignores = _ignores_graph({"class": f"gossipsim.strategies.{name}", "params": {"over": over}})
-            assert (claims_of(strategy(over=over)).over != "graph") == ignores
 
 
 def test_every_rule_names_entries_params_and_classes_that_exist() -> None:

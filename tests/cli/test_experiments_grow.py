@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import gossipsim
-from gossipsim.report.tables import Axes
+from gossipsim.results.cells import build_grid
 from gossipsim.testing import fingerprint
 from tests.cli.conftest import Workplace
 from tests.helpers import FULL_BATCHES, QUADRATIC, SGD, config, with_params
@@ -128,8 +128,8 @@ def test_a_label_stands_for_one_method(part: str, first: Any, second: Any, place
     assert [len(found) for found in methods.values()] == [1] * len(methods)
     assert len(methods) == (3 if part == "strategy" else 2)
     assert sorted(len(each.candidates) for each in results.selections) == ([2, 2, 3] if part == "strategy" else [2, 2])
-    axes = Axes(results.swept)
-    shown = {tuple(axes.value(cell, axis) for axis in ("optimizer", *results.swept)) for cell in results.cells}
+    grid = build_grid(results.cells)
+    shown = {grid.list_labels(cell, ["optimizer", *results.swept]) for cell in grid.cells}
     assert len(shown) == len(methods), "in tables and exports, too"
 
 

@@ -26,6 +26,7 @@ from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.summary import print_summary
 from gossipsim.results import load, mean_table
 from gossipsim.results.columns import format_column
+from gossipsim.results.coordinates import Coordinates
 from tests.helpers import config
 from tests.results import fake_experiment
 
@@ -206,7 +207,8 @@ def test_shared_labels_are_printed_once(
 def test_bars_omit_shared_labels() -> None:
     labels = {"task": "digits", "model": "MLP", "optimizer": "SGD", "cell": "nodes=4, topology=ring"}
     screen, file = console(200, terminal=True)
-    screen.print(render_progress([Line(labels, 0)], Overall(4, 0), {"cell", "topology=ring", "topology=star", "seed"}))
+    place = Coordinates.of(labels, {"network.nodes": 4, "network.topology": "ring"}, {})
+    screen.print(render_progress([Line(place, 0)], Overall(4, 0), {"cell", "network.topology", "seed"}))
     assert file.getvalue().splitlines()[1].startswith("topology=ring / seed 0 ")
 
 

@@ -161,7 +161,7 @@ def test_agreement_to_rounding_is_drawn_at_the_edge() -> None:
 
 
 def test_nodes_are_colored_by_distance_if_recorded(results: Results, tmp_path: Path) -> None:
-    found = group_networks(results, Styles.from_results(results))
+    found = group_networks(results)
     runs = found["cycle_graph"]
     assert choose_node_colors(runs).label == "total variation of classes"
     assert choose_node_colors(runs).values in [run.summary["total_variation"] for run in runs]

@@ -8,7 +8,6 @@ import pytest
 from matplotlib import pyplot
 from scipy import stats
 
-from gossipsim.caller import ExperimentWarning
 from tests.results.in_memory import make_results, make_run
 
 NOISE = np.array([-0.01, 0.0, 0.01])
@@ -97,11 +96,10 @@ def test_table_has_only_the_entry_and_its_rival():
     assert "bytes_sent: 600 B vs 100 B" in table.replace("\\", "")
 
 
-def test_entry_below_all_budgets_has_no_rival():
-    with pytest.warns(ExperimentWarning, match="no baseline sends as few bytes as"):
-        (row,) = enter(5).compare("test_accuracy", baseline="frontier").to_dict("records")
-    assert np.isnan(row["difference"])
-    assert "1 cell without a baseline that sends no more bytes" in enter(5).to_markdown(baseline="frontier")
+def test_entry_below_all_budgets_is_compared_with_the_cheapest():
+    (row,) = enter(5).compare("test_accuracy", baseline="frontier").to_dict("records")
+    assert row["differs"] == "bytes_sent: 5 B vs 10 B"
+    assert "| mine" in enter(5).to_markdown(baseline="frontier")
 
 
 def test_frontier_needs_two_experiments():

@@ -9,6 +9,7 @@ import pytest
 
 from gossipsim import report
 from gossipsim.report.labels import split_shared_labels
+from gossipsim.results.coordinates import Coordinates
 from tests.results import fake_experiment
 
 SGD = "SGD(lr=0.05, momentum=0.9)"
@@ -73,14 +74,8 @@ def test_shared_labels_are_escaped(tmp_path: Path) -> None:
     assert "<img" not in (tmp_path / "tables" / "digits" / "M.md").read_text()
 
 
-@pytest.mark.parametrize(
-    "labels",
-    [
-        ["partition=A(k=1, alpha=1, size=2)", "partition=B(k=1, alpha=1, size=2)"],
-        ["strategy=gossip, fast", "strategy=tracking, fast"],
-        ["nodes=4", "nodes=4, alpha=1"],
-    ],
-)
-def test_split_neither_cuts_a_value_nor_empties_a_label(labels: list[str]) -> None:
-    rows = [{"cell": label} for label in labels]
-    assert split_shared_labels(rows) == ("", rows)
+@pytest.mark.parametrize("ending", ["(k=1, alpha=1, size=2)", ", fast", ", beta=1", " :-("])
+def test_any_name_stays_whole(ending: str) -> None:
+    names = [f"A{ending}", f"B{ending}"]
+    rows = [Coordinates.of({"cell": name}, {"strategy": name[0], "nodes": 4}, {"strategy": name}) for name in names]
+    assert split_shared_labels(rows) == ("nodes=4", [{"cell": f"strategy={name}"} for name in names])

@@ -15,7 +15,8 @@ import pytest
 from scipy import stats
 
 from gossipsim.report.page.headline import build_headline
-from gossipsim.report.tables import Axes, Entry, Row, Table, build_cell_table, build_pivot_table
+from gossipsim.report.requested import filter_results
+from gossipsim.report.tables import Entry, Row, Table, build_cell_table, build_pivot_table
 from gossipsim.report.typesetting import (
     SPREADS,
     escape_latex,
@@ -94,21 +95,21 @@ def test_the_headline_has_the_standard_deviation_and_the_interval_of_the_best(re
 
 
 def test_where_can_exclude_a_value(results: Results) -> None:
-    axes, cells = Axes(results.swept), results.selected_cells
-    assert axes.where(cells, [f"optimizer!={NAMES[0]}", "nodes!=8"]) == [
+    cells = results.winners.cells
+    assert filter_results(results.winners, [f"optimizer!={NAMES[0]}", "nodes!=8"]).cells == [
         cell for cell in cells if cell.labels["optimizer"] != NAMES[0] and cell.swept["network.nodes"] == 4
     ]
     for conditions, message in (
-        (["nodes!=9"], "nodes!=9: no cell; nodes is one of 4, 8"),
-        (["nodes=4", "nodes!=4"], "nodes!=4: no cell is left; all have nodes=4"),
+        (["nodes!=9"], "nodes!=9: no run has nodes='9'; there are 4, 8"),
+        (["nodes=4", "nodes!=4"], "nodes!=4: no cell is left"),
         (["nodes"], "write axis=value or axis!=value"),
     ):
         with pytest.raises(ValueError, match=message):
-            axes.where(cells, conditions)
+            filter_results(results.winners, conditions)
 
 
 def test_csv_is_not_rounded(results: Results) -> None:
-    grid = build_pivot_table(results.selected_cells, results.swept, ["nodes", "optimizer"], "topology", "test_loss")
+    grid = build_pivot_table(results.selected_cells, ["nodes", "optimizer"], "topology", "test_loss")
     rows = list(csv.DictReader(io.StringIO(table_to_csv(grid))))
     assert [(row["nodes"], row["optimizer"]) for row in rows] == [(n, name) for n in "48" for name in NAMES]
     for row in rows:
@@ -120,7 +121,7 @@ def test_csv_is_not_rounded(results: Results) -> None:
 
 
 def test_a_pivot_compares_within_columns_and_blocks(results: Results) -> None:
-    grid = build_pivot_table(results.selected_cells, results.swept, ["nodes", "optimizer"], "topology", "test_accuracy")
+    grid = build_pivot_table(results.selected_cells, ["nodes", "optimizer"], "topology", "test_accuracy")
     assert grid.columns == ["cycle_graph", "complete_graph"]
     for column in range(2):
         for nodes in "48":
@@ -135,15 +136,14 @@ def test_a_pivot_compares_within_columns_and_blocks(results: Results) -> None:
 
 def test_pivot_rejects_ambiguous_entries_with_a_hint(results: Results) -> None:
     with pytest.raises(ValueError, match=r"they differ in network\.nodes; add it to --rows, or .*--where 'nodes=4'"):
-        build_pivot_table(results.selected_cells, results.swept, ["optimizer"], "topology", None)
+        build_pivot_table(results.selected_cells, ["optimizer"], "topology", None)
     with pytest.raises(ValueError, match=r"'colour' is not an axis.*topology"):
-        build_pivot_table(results.selected_cells, results.swept, ["optimizer"], "colour", None)
+        build_pivot_table(results.selected_cells, ["optimizer"], "colour", None)
     with pytest.raises(ValueError, match="recorded 'f1'; there are epoch"):
         build_cell_table(results.selected_cells, ["f1"])
-    axes = Axes(results.swept)
-    assert len(axes.where(results.selected_cells, ["nodes=8", f"optimizer={NAMES[0]}"])) == 2
-    with pytest.raises(ValueError, match="nodes is one of 4, 8"):
-        axes.where(results.selected_cells, ["nodes=9"])
+    assert len(filter_results(results.winners, ["nodes=8", f"optimizer={NAMES[0]}"]).cells) == 2
+    with pytest.raises(ValueError, match="there are 4, 8"):
+        filter_results(results.winners, ["nodes=9"])
 
 
 def test_one_seed_shows_no_spread(tmp_path: Path) -> None:
@@ -219,7 +219,7 @@ def test_latex_compiles(results: Results, tmp_path: Path, engine: str) -> None:
     """Both tables have a Chinese letter, so pdflatex gets them without it."""
     grids = [
         build_cell_table(results.selected_cells),
-        build_pivot_table(results.selected_cells, results.swept, ["nodes", "optimizer"], "topology", None),
+        build_pivot_table(results.selected_cells, ["nodes", "optimizer"], "topology", None),
     ]
     tables = "\n\n".join(format_latex(grid, origin="50% of \\x") for grid in grids)
     assert tables.count("% Needs XeLaTeX or LuaLaTeX, with fontspec and a font that has: 学\n") == 2

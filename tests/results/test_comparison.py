@@ -157,4 +157,4 @@ def test_rows_omit_shared_labels_and_mark_a_cut_round(pair: tuple[Path, Path]) -
         fake_experiment.write_lines(path, [*records, last | {"within_round": True}])
     lines = call(*pair)[1].splitlines()
     assert [line for line in lines if "digits" in line] == ["all rows: digits · M · SGD"]
-    assert [(line.split()[0], line.count("†")) for line in lines if "†" in line] == [("ring", 1), ("†:", 1)]
+    assert [(line.split()[0], line.count("†")) for line in lines if "†" in line] == [("t=ring", 1), ("†:", 1)]

@@ -70,5 +70,5 @@ def test_cell_without_a_baseline_has_no_difference():
     cells = []
     for rule, nodes, loss in [("a", 4, 1), ("b", 4, 3), ("b", 8, 9)]:
         cells.append(make_cell(make_run({"loss": loss}, cell=f"{rule}{nodes}", swept={"rule": rule, "nodes": nodes})))
-    differences = compare_with_baseline(cells, ["rule", "nodes"], "loss", {"rule": "a"})
+    differences = compare_with_baseline(cells, "loss", {"rule": "a"})
     assert [each.to_row(100)["difference"] for each in differences] == [200, None]

@@ -217,7 +217,7 @@ def count_claims(methods, seeds, noise, trials, lead=0.0):
             values[:, 0, values[:, 0].mean(axis=0) < 0.78] = math.nan
         a, b = (build_methods(each, **RAISED if noise == "raised" else {}) for each in values.tolist())
         pair = compare(*a.cells[:2], METRIC)
-        differences = compare_with_baseline(a.cells, a.paths, METRIC, {"strategy": "m0"})
+        differences = compare_with_baseline(a.cells, METRIC, {"strategy": "m0"})
         entries = [row.numbers[0] for row in build_cell_table(a.cells, [METRIC]).rows]
         claims = {
             "pair": pair is not None and pair.significant,

@@ -72,7 +72,7 @@ def test_tables_and_plots_name_the_sample():
     label = "test accuracy, mean of 2 of 5 nodes"
     table = build_cell_table(results.cells, [OWN, LOCAL])
     assert table.columns == ["test accuracy, own data, mean of nodes", label]
-    pivot = build_pivot_table(results.cells, [], ["optimizer"], "model", LOCAL)
+    pivot = build_pivot_table(results.cells, ["optimizer"], "model", LOCAL)
     assert all(label in typeset(one) for typeset in (format_latex, format_markdown) for one in (table, pivot))
     assert results.plot(LOCAL, ax=Figure().add_subplot()).get_ylabel() == label
     assert f"last_{LOCAL}" in results.columns

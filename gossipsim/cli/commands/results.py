@@ -276,12 +276,11 @@ def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
 
 def _print_comparison(compared: ExperimentComparison, title: str) -> None:
     from gossipsim.report.labels import join_labels, split_shared_labels
-    from gossipsim.results import LABELS
     from gossipsim.results.cells import explain_cut_rounds, explain_test_division
     from gossipsim.results.run_metrics import resolve_metric
 
     console = make_console()
-    shared, distinct = split_shared_labels([dict(zip(LABELS, pair.labels, strict=True)) for pair in compared.pairs])
+    shared, distinct = split_shared_labels([pair.cells[0].coordinates for pair in compared.pairs])
     names = [join_labels(labels.values()) for labels in distinct]
     titles = ("cell", "A", "B", "B - A", "95% interval", "p", "p (Holm)", "identical", "")
     texts = [names, *zip(*(_format_row(pair, compared.metric) for pair in compared.pairs), strict=True)]

@@ -10,16 +10,13 @@ from gossipsim.execution.progress.table import (
     Line,
     NotebookBar,
     Overall,
-    find_varying,
     format_duration,
     format_main_metric,
-    format_shared,
     format_speed,
-    format_title,
     render_progress,
-    split_labels,
-    strip_swept_names,
 )
+from gossipsim.execution.progress.titles import find_varying, format_shared, format_title, split_labels
+from gossipsim.utils.aliases import forward_names
 
 __all__ = [
     "STATUS_STYLES",
@@ -41,5 +38,6 @@ __all__ = [
     "read_snapshot",
     "render_progress",
     "split_labels",
-    "strip_swept_names",
 ]
+
+forward_names(__name__)

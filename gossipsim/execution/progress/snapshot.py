@@ -11,8 +11,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from gossipsim.execution.progress.table import Line, Overall, find_varying, format_duration, format_main_metric
+from gossipsim.execution.progress.table import Line, Overall, format_duration, format_main_metric
+from gossipsim.execution.progress.titles import find_varying
 from gossipsim.results import FINAL_STATES, LABELS, get_run_state, read_json, read_lock_holders
+from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.metrics import WITHIN_ROUND
 
 SILENCE_SECONDS = 300.0
@@ -33,7 +35,7 @@ class RunState:
     """
 
     directory: str
-    labels: dict[str, str]
+    labels: Mapping[str, str]
     seed: int
     status: str = "missing"
     step: int | None = None
@@ -180,9 +182,10 @@ def read_snapshot(directory: Path, before: Snapshot | None = None) -> Snapshot:
 
 def _read_run(experiment: Path, entry: Mapping[str, Any], known: RunState | None, now: float) -> RunState:
     directory = experiment / entry["directory"]
+    labels = {label: entry[label] for label in LABELS}
     state = {
         "directory": entry["directory"],
-        "labels": {label: entry[label] for label in LABELS},
+        "labels": Coordinates.of(labels, entry.get("swept", {}), entry.get("swept_labels", {})),
         "seed": entry["seed"],
     }
     try:

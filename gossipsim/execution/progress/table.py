@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import math
-import re
-import sys
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from html import escape
 from typing import Any
@@ -16,7 +14,8 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from gossipsim.results import LABELS, is_finite
+from gossipsim.execution.progress.titles import format_title
+from gossipsim.results import is_finite
 from gossipsim.results.cells import read_local_nodes
 from gossipsim.results.metrics import get_node_prefix, select_headline_metrics
 
@@ -145,19 +144,6 @@ def _render_overall(overall: Overall, width: int) -> Table:
     return table
 
 
-_SEPARATOR = " / "
-_SWEPT_NAME = re.compile(r"(^|, )[^,=(]+=(?![^(]*\))")  # not a param, inside parentheses
-
-
-def strip_swept_names(cell: str) -> str:
-    """The label of a cell without the names of the swept parameters.
-
-    >>> strip_swept_names("topology=ring, partition=Dirichlet(alpha=0.1, min_samples=1)")
-    'ring, Dirichlet(alpha=0.1, min_samples=1)'
-    """
-    return _SWEPT_NAME.sub(r"\1", cell)
-
-
 def format_main_metric(metrics: Mapping[str, Any], spec: Mapping[str, Any] | None = None) -> str:
     """The main metric of a record, e.g. `test_accuracy 0.94`. `spec` is the configuration of its run."""
     name = next(iter(select_headline_metrics(name for name, value in metrics.items() if is_finite(value))), None)
@@ -195,97 +181,6 @@ def format_speed(speed: float | None) -> str:
         if speed >= factor:
             return f"{speed / factor:.3g}{letter}"
     return f"{speed:.3g}"
-
-
-def find_varying(runs: Sequence[tuple[Mapping[str, str], int]]) -> set[str]:
-    """What differs between runs, given as (labels, seed): names of labels, "seed", and settings of cells.
-
-    >>> labels = {"task": "digits", "model": "MLP", "optimizer": "SGD"}
-    >>> sorted(find_varying([(labels | {"cell": f"nodes=8, lr={lr}"}, 0) for lr in (1, 2)]))
-    ['cell', 'lr=1', 'lr=2']
-    """
-    varying = {name for name in LABELS if len({labels[name] for labels, _ in runs}) > 1}
-    if "cell" in varying:
-        cells = [set(_split_settings(cell)) for cell in {labels["cell"] for labels, _ in runs}]
-        varying.update(cells[0].union(*cells) - cells[0].intersection(*cells))
-    return varying | ({"seed"} if len({seed for _, seed in runs}) > 1 else set())
-
-
-def _split_settings(cell: str) -> list[str]:
-    """Splits the label of a cell into one setting per swept parameter.
-
-    >>> _split_settings("nodes=8, strategy=Choco(step=1, compressor=TopK(k=2)), betas=[0.9, 0.99]")
-    ['nodes=8', 'strategy=Choco(step=1, compressor=TopK(k=2))', 'betas=[0.9, 0.99]']
-    """
-    settings: list[str] = []
-    depth = 0
-    for piece in cell.split(", "):
-        if settings and (depth > 0 or "=" not in piece):
-            settings[-1] += f", {piece}"
-        else:
-            settings.append(piece)
-        depth += sum(map(piece.count, "([{")) - sum(map(piece.count, ")]}"))
-    return settings
-
-
-def split_labels(labels: Mapping[str, str], varying: Collection[str]) -> tuple[dict[str, str], dict[str, str]]:
-    """The labels of a run in two parts: those that all runs share, and the others. A cell can be in both.
-
-    Args:
-        varying: The result of :func:`find_varying`.
-    """
-    shared = {name: labels[name] for name in LABELS if name not in varying}
-    distinct = {name: labels[name] for name in LABELS if name in varying}
-    settings = _split_settings(labels["cell"])
-    constants = [setting for setting in settings if setting not in varying]
-    if "cell" in distinct and 0 < len(constants) < len(settings):
-        shared["cell"] = ", ".join(constants)
-        distinct["cell"] = ", ".join(setting for setting in settings if setting in varying)
-    return shared, distinct
-
-
-def format_shared(labels: Mapping[str, str], seed: int, varying: Collection[str]) -> str:
-    """A line with the labels that all runs share, given any of the runs. Empty if they share none.
-
-    >>> labels = {"task": "digits", "model": "MLP", "optimizer": "SGD", "cell": "nodes=8, lr=1"}
-    >>> format_shared(labels, 0, {"cell", "lr=1", "lr=2"})
-    'all runs: digits / MLP / SGD / nodes=8 / seed 0'
-    """
-    parts = [label for label in split_labels(labels, varying)[0].values() if label != "default"]
-    if varying and "seed" not in varying:  # the seed of a single run is its title
-        parts.append(f"seed {seed}")
-    return f"{'all runs' if varying else 'run'}: {_SEPARATOR.join(parts)}" if parts else ""
-
-
-def format_title(labels: Mapping[str, str], seed: int, varying: Collection[str], width: int = sys.maxsize) -> str:
-    """Title of a run, without the labels that all runs share. It leaves out further words to fit `width`.
-
-    Args:
-        varying: The result of :func:`find_varying`.
-
-    >>> labels = {"task": "digits", "model": "MLP", "optimizer": "SGD", "cell": "topology=ring, partition=IID"}
-    >>> for width in (60, 30, 20):
-    ...     print(format_title(labels, 0, {"optimizer", "cell", "seed"}, width))
-    SGD / topology=ring, partition=IID / seed 0
-    SGD / ring, IID / seed 0
-    SGD / ring, IID / 0
-    """
-    parts: list[str] = []
-    for parts in _generate_titles(labels, seed, varying):
-        if len(_SEPARATOR.join(parts)) <= width:
-            return _SEPARATOR.join(parts)
-    return _SEPARATOR.join(parts)
-
-
-def _generate_titles(labels: Mapping[str, str], seed: int, varying: Collection[str]) -> Iterator[list[str]]:
-    """Possible titles of a run, as lists of parts, from long to short."""
-    distinct = {name: label for name, label in split_labels(labels, varying)[1].items() if label != "default"}
-    seeds = [f"seed {seed}"] if "seed" in varying or not distinct else []
-    yield [*distinct.values(), *seeds]
-    if "cell" in distinct:
-        distinct["cell"] = strip_swept_names(distinct["cell"])
-    yield [*distinct.values(), *seeds]
-    yield [*distinct.values(), *([str(seed)] if seeds else [])]
 
 
 # Progress of an experiment in a notebook: a single line with a bar, finished runs and remaining time.

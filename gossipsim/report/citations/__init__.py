@@ -1,7 +1,6 @@
 """BibTeX entries to cite for a run, looked up by class path.
 
 ``entries.bib`` contains the entries. ``sources.json`` maps a class to its entries, always or for some of its params.
-``ignores_graph.json`` lists the strategies that use neither topology nor weights, always or for some params.
 """
 
 import functools
@@ -15,6 +14,7 @@ from typing import Any
 
 from gossipsim.config.shipped import RESULTS_PREFIX, find_experiment_file
 from gossipsim.results import read_json, resolve_experiment
+from gossipsim.results.networks import name_graph_replacement
 from gossipsim.results.reading import find_enclosing_experiment
 from gossipsim.spec.build import iter_specs
 
@@ -129,7 +129,7 @@ def _iter_used_parts(run: Spec) -> Iterator[tuple[str, Spec, list[str]]]:
     network = run.get("network") or {}
     network = {**network, "attack": network.get("byzantine", {}).get("attack")}
     skipped = {"strategy", "partition", *_NETWORK_PARTS} if network.get("nodes", 1) == 1 else set[str]()
-    if _ignores_graph(run["strategy"]):
+    if name_graph_replacement(run["strategy"]):
         skipped |= {"topology", "weights"}
     parts = {role: network.get(role) if role in _NETWORK_PARTS else run.get(role) for role in _PARTS}
     used = {role: spec for role, spec in parts.items() if spec and role not in skipped}
@@ -137,11 +137,6 @@ def _iter_used_parts(run: Spec) -> Iterator[tuple[str, Spec, list[str]]]:
     for role, spec in used.items():
         for nested in iter_specs(spec):
             yield role, nested, paths
-
-
-def _ignores_graph(strategy: Spec) -> bool:
-    conditions = _read_data("ignores_graph.json").get(_shorten_path(strategy["class"]))
-    return conditions is not None and _rule_applies({"params": conditions}, strategy.get("params") or {}, set())
 
 
 def read_run_specs(path: Path) -> tuple[list[dict[str, Any]], dict[str, str]]:

@@ -19,7 +19,6 @@ from matplotlib.lines import Line2D
 from matplotlib.markers import CARETDOWN, CARETUP
 
 from gossipsim.config import Figure
-from gossipsim.config.names import format_swept_value
 from gossipsim.report.curves import Curve
 from gossipsim.report.facets import Facets, count_values, list_settings
 from gossipsim.report.figures.axes import LABEL_GAP, apply_axis_config, measure_width, scale_vertically
@@ -33,6 +32,7 @@ from gossipsim.report.provenance import format_count
 from gossipsim.report.style import MARKERS, Composition, Style, make_distinct
 from gossipsim.results import Cell, Run, is_number, summarize
 from gossipsim.results.cells import format_tuned_values
+from gossipsim.results.coordinates import Grid
 from gossipsim.results.metrics import is_finite
 from gossipsim.utils.containers import group_by
 
@@ -70,13 +70,16 @@ class Strip:
         return [summary.mean - summary.ci95, summary.mean + summary.ci95]
 
 
-def read_place(cell: Cell, path: str) -> str:
-    """A cell's label in a setting: a swept path, or task, model, optimizer or cell."""
-    run = cell.runs[0]
-    value = (run.labeled_values | run.method_labels).get(path, "—")
-    if isinstance(value, float):
-        return f"{value:g}"
-    return str(value) if isinstance(value, str) else format_swept_value(value, is_class_path=False)
+def read_place(cell: Cell, path: str, grid: Grid) -> str:
+    """A cell's label on the horizontal axis. Candidates stand under their method."""
+    if path == "optimizer":
+        return cell.runs[0].method_labels[path]
+    coordinate = grid.locate(cell.coordinates, path)
+    if coordinate is None:
+        return "—"
+    if isinstance(coordinate.value, float) and path not in cell.runs[0].swept_labels:
+        return f"{coordinate.value:g}"
+    return coordinate.label
 
 
 def build_strips(
@@ -93,7 +96,9 @@ def build_strips(
     strips = []
     for cell, name in zip(cells, names, strict=True):
         values = [float(value) for value in map(measure, cell.complete) if is_finite(value)]
-        strips.append(Strip(cell, facets.get_title(cell), read_place(cell, path), name, styles[name], values))
+        strips.append(
+            Strip(cell, facets.get_title(cell), read_place(cell, path, parts.grid), name, styles[name], values)
+        )
     return strips
 
 
@@ -101,7 +106,7 @@ def _name_cells(cells: Sequence[Cell], path: str, facets: Facets, parts: Composi
     """Names that distinguish the cells at one place of one panel."""
 
     def locate(cell: Cell) -> str:
-        return f"{facets.get_title(cell)}\n{read_place(cell, path)}"
+        return f"{facets.get_title(cell)}\n{read_place(cell, path, parts.grid)}"
 
     settings = list(list_settings(cells, facets.styles, parts).values())
     settings = [key for key in settings if count_values(cells, [locate, key]) > count_values(cells, [locate])]

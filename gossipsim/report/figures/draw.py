@@ -80,7 +80,7 @@ def _iter_plots(results: Results, provenance: Provenance) -> Iterator[Plot]:
         plot = Plot(placement.task, "", "data", title, "", placement.png, format_caption(placement))
         save_plot(draw_heat_map(placement), plot, provenance)
         yield plot
-    yield from draw_networks(results, styles, provenance)
+    yield from draw_networks(results, provenance)
 
 
 def _draw_tuning(results: Results, provenance: Provenance) -> Iterator[Plot]:

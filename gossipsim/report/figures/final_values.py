@@ -94,7 +94,7 @@ def draw_finals(
     labels = cells[0].labels
     for path, short in zip(swept, shorten_paths(swept), strict=True):
         positions = position_cells(with_values, path, parts)
-        place_count = len({read_place(cell, path) for cell in cells})
+        place_count = len({read_place(cell, path, parts.grid) for cell in cells})
         if positions.numeric and len(set(positions.words)) > 1:
             layout = choose_facets(with_values, styles, parts, without=(path, *parts.find_dependent_paths(path)))
             groups, not_shown = limit_lines(group_lines(with_values, positions, layout))

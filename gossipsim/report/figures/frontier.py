@@ -22,7 +22,7 @@ from gossipsim.report.figures.names import fit_names
 from gossipsim.report.scales import add_margin
 from gossipsim.report.style import MARKERS, PALETTE
 from gossipsim.results import Cell
-from gossipsim.results.baselines import format_setting
+from gossipsim.results.coordinates import format_setting
 from gossipsim.results.frontier import is_entry, list_frontier, read_cost
 from gossipsim.results.methods import METHODS
 from gossipsim.utils.containers import group_by

@@ -26,7 +26,7 @@ from gossipsim.report.scales import add_margin
 from gossipsim.report.style import DASHES, Composition, Styles
 from gossipsim.results import LABELS, Cell, safe_name
 from gossipsim.results.cells import label_metric
-from gossipsim.results.methods import TOPOLOGY
+from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.utils.containers import group_by
 
 

@@ -16,7 +16,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossipsim.config import Figure
-from gossipsim.config.names import shorten_paths
 from gossipsim.report.curves import Curve, build_curve, explain_missing_axis
 from gossipsim.report.facets import MAX_LINES, Facets
 from gossipsim.report.figures.names import shorten_compound_names, shorten_name
@@ -24,8 +23,8 @@ from gossipsim.report.labels import name_lines
 from gossipsim.report.provenance import format_count
 from gossipsim.report.style import PALETTE, Composition, Style
 from gossipsim.results import Cell, Run, get_metric_value, is_number, summarize
+from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.matching import run_matches_all
-from gossipsim.results.methods import TOPOLOGY
 from gossipsim.results.targets import Targets
 from gossipsim.results.within_round import advise_on_axis
 from gossipsim.utils.containers import group_by
@@ -92,12 +91,10 @@ def position_cells(cells: Sequence[Cell], path: str, parts: Composition) -> Axis
     if not topology and all(map(is_number, values)):
         numbers = [float(value) for value in values if is_number(value)]
         return AxisPositions(True, numbers, [f"{number:g}" for number in numbers])
-    words = []
-    for cell in cells:
-        label = cell.labels["cell"]
-        value_text = parts.topologies.get(label, "") if topology else parts.value(label, path)
-        value_text = value_text.removeprefix(f"{shorten_paths([path])[0]}=")
-        words.append(value_text or cell.labels.get(path, "—"))
+    if topology:
+        words = [parts.topologies.get(cell.labels["cell"], "—") for cell in cells]
+    else:
+        words = [parts.grid.label(cell.coordinates, path) or "—" for cell in cells]
     order = list(dict.fromkeys(words))
     return AxisPositions(False, [float(order.index(word)) for word in words], words)
 
@@ -243,7 +240,7 @@ def format_missing_note(cells: int) -> list[str]:
 def format_axis_notes(cells: Sequence[Cell], x: str) -> list[str]:
     """The notes about cells that have no curve because their counter `x` stays 0 or is missing, or too few points."""
     by_reason: dict[str, list[str]] = {}
-    for cell, name in zip(cells, name_lines([cell.labels for cell in cells]), strict=True):
+    for cell, name in zip(cells, name_lines([cell.coordinates for cell in cells]), strict=True):
         if reason := explain_missing_axis(cell, x):
             by_reason.setdefault(reason, []).append(shorten_name(name))
     notes = [

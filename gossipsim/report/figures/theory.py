@@ -41,7 +41,7 @@ class Guide:
 
 def read_slem(run: Run) -> float | None:
     """Factor by which one round shrinks sqrt(consensus); None if unknown, or if nothing decays."""
-    properties = run.summary.get("network") or {}
+    properties = run.graph_properties
     if "phases" in properties:  # no single rate
         return None
     rate = properties.get("expected_slem", properties.get("slem"))

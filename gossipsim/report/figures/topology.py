@@ -23,11 +23,11 @@ from matplotlib.colors import Normalize, to_rgba_array
 from matplotlib.figure import Figure
 from matplotlib.path import Path as Outline
 
-from gossipsim.config.names import format_phases
+from gossipsim.config.names import format_phases, format_spec
 from gossipsim.report.figures.settings import Plot, configure_matplotlib, save_plot
 from gossipsim.report.graphs import Drawing, lay_out_circle, summary_to_graph
 from gossipsim.report.provenance import Provenance
-from gossipsim.report.style import PALETTE, Styles
+from gossipsim.report.style import PALETTE, get_topology_spec
 from gossipsim.results import Results, Run, is_finite, safe_name, unique_names
 
 FORMATS = (".png", ".pdf", ".svg")
@@ -209,9 +209,9 @@ MAX_NODES = 300
 MAX_READ_RUNS = 8  # runs whose nodes.jsonl is looked into
 
 
-def draw_networks(results: Results, styles: Styles, provenance: Provenance) -> Iterator[Plot]:
+def draw_networks(results: Results, provenance: Provenance) -> Iterator[Plot]:
     """A figure for each distinct network that is small enough."""
-    for name, runs in group_networks(results, styles).items():
+    for name, runs in group_networks(results).items():
         run = runs[0]
         graph = summary_to_graph(int(run.summary["network"]["nodes"]), run.summary["graph"])
         colors = choose_node_colors(runs)
@@ -223,15 +223,21 @@ def draw_networks(results: Results, styles: Styles, provenance: Provenance) -> I
         yield plot
 
 
-def group_networks(results: Results, styles: Styles) -> dict[str, list[Run]]:
+def group_networks(results: Results) -> dict[str, list[Run]]:
     """The complete runs of each distinct network, by the name of the network, with its size if names are shared."""
     groups: dict[str, list[Run]] = {}
     for run in results.runs:
         properties, graph = run.summary.get("network"), run.summary.get("graph")
-        if run.status == "complete" and properties and graph and 2 <= properties["nodes"] <= MAX_NODES:
+        if (
+            run.status == "complete"
+            and not run.graph_replacement
+            and properties
+            and graph
+            and 2 <= properties["nodes"] <= MAX_NODES
+        ):
             groups.setdefault(json.dumps([graph, properties]), []).append(run)
     networks = list(groups.values())[:MAX_NETWORKS]
-    short = [_name_network(runs[0], styles) for runs in networks]
+    short = [_name_network(runs[0]) for runs in networks]
     sized = [
         f"{name}, n={runs[0].summary['nodes']}" if short.count(name) > 1 else name
         for name, runs in zip(short, networks, strict=True)
@@ -240,8 +246,8 @@ def group_networks(results: Results, styles: Styles) -> dict[str, list[Run]]:
     return dict(zip(names, networks, strict=True))
 
 
-def _name_network(run: Run, styles: Styles) -> str:
-    return styles.topology(run.labels["cell"]) or str(run.summary["network"]["name"]).rpartition(".")[2]
+def _name_network(run: Run) -> str:
+    return format_spec(get_topology_spec(run) or str(run.summary["network"]["name"]))
 
 
 def choose_node_colors(runs: Sequence[Run]) -> NodeColors:

@@ -34,9 +34,9 @@ from gossipsim.report.labels import name_lines
 from gossipsim.report.provenance import format_count
 from gossipsim.report.style import Composition, Styles, make_distinct
 from gossipsim.results import COUNTERS, Cell, Results
+from gossipsim.results.coordinates import TOPOLOGY, Coordinates
 from gossipsim.results.files import LABELS
 from gossipsim.results.frontier import read_cost
-from gossipsim.results.methods import TOPOLOGY
 from gossipsim.results.metrics import DERIVED_COUNTERS, GRAPH_PROPERTIES, format_label, format_unknown_mode, is_finite
 from gossipsim.results.run_metrics import find_metric
 from gossipsim.results.within_round import advise_on_axis
@@ -190,7 +190,7 @@ def _build_lines(
     cells: Sequence[Cell], facets: Facets, x: str, metric: str, *, best_so_far: bool
 ) -> tuple[list[Line], list[str]]:
     """The lines, and the names of cells without one, with the reason. Namesakes look the same in all panels."""
-    names = _name_in_panels(cells, facets) if facets.paths else name_lines([cell.labels for cell in cells])
+    names = _name_in_panels(cells, facets) if facets.paths else name_lines([cell.coordinates for cell in cells])
     short_names = fit_names(names)
     styles = {name: facets.styles.of(cell) for name, cell in zip(names, cells, strict=True)}
     looks = dict(zip(styles, make_distinct(list(styles.values())), strict=True))
@@ -215,7 +215,7 @@ def _name_in_panels(cells: Sequence[Cell], facets: Facets) -> list[str]:
         row |= {"optimizer": cell.labels["optimizer"]} if cell.labels != cell.runs[0].method_labels else {}
         rows.append((*row.items(), ("cell", facets.name_line(cell))))
     distinct = list(dict.fromkeys(rows))
-    names = dict(zip(distinct, name_lines([dict(row) for row in distinct]), strict=True))
+    names = dict(zip(distinct, name_lines([Coordinates(dict(row)) for row in distinct]), strict=True))
     return [names[row] for row in rows]
 
 

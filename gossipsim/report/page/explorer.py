@@ -9,6 +9,7 @@ import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 from markupsafe import Markup
@@ -17,12 +18,13 @@ from gossipsim.config.names import format_spec, shorten_paths
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve, build_curve, choose_x_axis, thin_indices
 from gossipsim.report.facets import MAX_LINES, Facets
-from gossipsim.report.labels import is_name, join_labels
+from gossipsim.report.labels import join_labels
 from gossipsim.report.page import svg
 from gossipsim.report.scales import compute_limits, shows_start, spans_decades
 from gossipsim.report.style import DASHES, MARKERS, PALETTE, Style
 from gossipsim.results import COUNTERS, LABELS, Cell, is_finite
-from gossipsim.results.cells import count_incomplete_plotted, label_metric, list_plotted_metrics
+from gossipsim.results.cells import build_grid, count_incomplete_plotted, label_metric, list_plotted_metrics
+from gossipsim.results.coordinates import Coordinates, Grid, is_name
 from gossipsim.results.labels import Label
 from gossipsim.results.metrics import CURVE_AXES
 from gossipsim.results.within_round import select_for_axis
@@ -41,7 +43,14 @@ class Filter:
 
     title: str
     path: str
-    values: list[str]
+    grid: Grid
+
+    def read(self, cell: Coordinates) -> str:
+        return self.grid.label(cell, self.path) or "–"
+
+    @cached_property
+    def values(self) -> list[str]:
+        return list(dict.fromkeys(map(self.read, self.grid.cells)))
 
 
 @dataclass(frozen=True)
@@ -105,7 +114,7 @@ class Explorer:
         return sum(item.visible for group in self.groups for item in group.items)
 
 
-def build_explorer(cells: Sequence[Cell], facets: Facets, swept: Sequence[str], *, max_numbers: int) -> Explorer | None:
+def build_explorer(cells: Sequence[Cell], facets: Facets, *, max_numbers: int) -> Explorer | None:
     """The curves of the cells of one task and model, in about `max_numbers` numbers at most; None if there are none."""
     plotted_cells = [cell for cell in cells if cell.plotted]
     points = _choose_point_count(len(plotted_cells), max_numbers)
@@ -130,7 +139,7 @@ def build_explorer(cells: Sequence[Cell], facets: Facets, swept: Sequence[str], 
 
     axes = _list_axes(plotted_cells, payload)
     cell_styles = [facets.styles.of(cell) for cell in plotted_cells]
-    filters = _build_filters(cells, swept)
+    filters = _build_filters(cells)
     groups = _build_legend(plotted_cells, cell_styles, filters, facets)
     panels, columns = facets.arrange(plotted_cells)
     curves_json = [
@@ -289,24 +298,14 @@ def _style_to_json(style: Style) -> dict[str, Any]:
     }
 
 
-def _build_filters(cells: Sequence[Cell], swept: Sequence[str]) -> list[Filter]:
+def _build_filters(cells: Sequence[Cell]) -> list[Filter]:
     """A filter for each setting in which the cells differ."""
-    filters = []
-    for path, title in {"optimizer": "optimizer", **name_dimensions(swept)}.items():
-        values = list(dict.fromkeys(_read_value(cell, path) for cell in cells))
-        if len(values) > 1:
-            filters.append(Filter(title, path, values))
-    return filters
-
-
-def _read_value(cell: Cell, path: str) -> str:
-    if path == "optimizer":
-        return cell.labels[path]
-    return format_swept_value(cell.runs[0].labeled_values[path]) if path in cell.swept else "–"
+    grid = build_grid(cells)
+    return [Filter(grid.shorten(path), path, grid) for path in ("optimizer", *grid.paths) if grid.count([path]) > 1]
 
 
 def _tag_cell(cell: Cell, filters: Sequence[Filter]) -> list[int]:
-    return [each.values.index(_read_value(cell, each.path)) for each in filters]
+    return [each.values.index(each.read(cell.coordinates)) for each in filters]
 
 
 def _build_legend(
@@ -320,7 +319,7 @@ def _build_legend(
     differing = [each for each in filters if each.path != "optimizer"]
     for index, (cell, style) in enumerate(zip(cells, cell_styles, strict=True)):
         optimizer, label = cell.labels["optimizer"], cell.labels["cell"]
-        parts = [_format_filter_value(each.title, _read_value(cell, each.path)) for each in differing]
+        parts = [_format_filter_value(each.title, each.read(cell.coordinates)) for each in differing]
         parts = [facets.name_line(cell)] if by_panel else parts
         item = LegendItem(
             index,

@@ -61,7 +61,7 @@ def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting]) -> He
     value, _, spread = report_metrics.format_with_spread(summary.mean, summary.std, metric).partition(" ± ")
     half = summary.ci95
     ends = [] if half is None else [report_metrics.format_number(summary.mean + end, metric) for end in (-half, half)]
-    shared, distinct = split_shared_labels([{key: cell.labels[key] for key in ("optimizer", "cell")} for cell in cells])
+    shared, distinct = split_shared_labels([cell.coordinates.keep_labels(("optimizer", "cell")) for cell in cells])
     names = {id(cell): join_labels(labels.values()) for cell, labels in zip(cells, distinct, strict=True)}
 
     effects = measure_effects(cells, settings, metric)

@@ -65,7 +65,7 @@ def build_player(results: Results) -> Player | None:
     drawings: list[str] = []
     metrics: list[str] = []
     bytes_left, runs = MAX_BYTES, _find_playable_runs(results)
-    _, distinct = split_shared_labels([{key: run.labels[key] for key in ("optimizer", "cell")} for run in runs])
+    _, distinct = split_shared_labels([run.coordinates.keep_labels(("optimizer", "cell")) for run in runs])
     for run, names in zip(runs, distinct, strict=True):
         frames = run.frames()
         encoded = _encode_run(run, _thin_frames(frames), metrics)
@@ -73,7 +73,9 @@ def build_player(results: Results) -> Player | None:
         if bytes_left < 0:
             break
         nodes = len(frames[0]["distance"])
-        graph = run.summary.get("graph") or {"edges": [], "directed": False}
+        graph = run.summary.get("graph")
+        if not graph or run.graph_replacement:
+            graph = {"edges": [], "directed": False}
         graph_key = f"{nodes} {graph}"
         if graph_key not in graphs:
             graphs[graph_key] = len(drawings)

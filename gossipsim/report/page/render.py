@@ -101,10 +101,10 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance)
     pictures = _embed_pictures(results.directory, plots)
     parts = _build_sections(results.winners, [plot for plot in plots if plot.section != "tuning"], pictures)
     film = build_player(results.winners)
-    shared_by_runs, run_labels = split_shared_labels([run.labels for run in results.runs])
+    shared_by_runs, run_labels = split_shared_labels([run.coordinates for run in results.runs])
     shared_by_candidates, candidate_labels = split_shared_labels(
         [
-            {"task": selection.task, "model": selection.model, "optimizer": selection.optimizer, "cell": selection.cell}
+            selection.standing.coordinates.replace_labels(optimizer=selection.optimizer)
             for selection in results.selections
             for _ in selection.candidates
         ]
@@ -210,7 +210,7 @@ def _build_sections(results: Results, plots: Sequence[Plot], pictures: Mapping[P
                 title=f"{task} · {model}",
                 headline=build_headline(cells, settings),
                 opening=pictures[opening.png] if opening else None,
-                explorer=build_explorer(cells, facets, results.swept, max_numbers=MAX_NUMBERS // len(groups)),
+                explorer=build_explorer(cells, facets, max_numbers=MAX_NUMBERS // len(groups)),
                 comparison=_build_small_table(cells, settings),
                 table=table.drop_shared_labels().split_cell_labels(),
                 costs=build_cost_table(cells, results.targets),

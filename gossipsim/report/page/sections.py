@@ -13,6 +13,8 @@ from gossipsim.report.labels import join_labels
 from gossipsim.report.page import svg
 from gossipsim.report.page.explorer import format_swept_value, name_dimensions
 from gossipsim.results import Cell, Results, Run
+from gossipsim.results.cells import build_grid
+from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY
 from gossipsim.utils.containers import get_nested, group_by
 
 MAX_DRAWINGS = 16
@@ -24,7 +26,12 @@ MAX_MAP_ENTRIES = 640  # nodes x classes
 
 _BOOLEAN_KEYS = ("connected", "doubly_stochastic", "symmetric")
 _MIXING_KEYS = ("spectral_gap", "slem", "expected_slem")
-_SPEC_PATHS = {"strategy": "strategy", "topology": "network.topology", "partition": "partition"}
+_SPEC_PATHS = {
+    "strategy": "strategy",
+    "topology": "network.topology",
+    "partition": "partition",
+    "nodes": "network.nodes",
+}
 
 
 @dataclass(frozen=True)
@@ -67,28 +74,29 @@ class Failure:
 def build_tiles(results: Results) -> list[Tile]:
     """The setup, for the top of the page: what was combined, what was swept, and what all runs share."""
     runs = results.runs
-    setup: dict[str, list[str]] = {
-        "tasks": list(dict.fromkeys(run.labels["task"] for run in runs)),
-        "models": list(dict.fromkeys(run.labels["model"] for run in runs)),
-        "optimizers": list(dict.fromkeys((run.tuned or run.labels)["optimizer"] for run in runs)),
-    }
-    for path, title in name_dimensions(results.swept).items():
-        setup[title] = list(
-            dict.fromkeys(format_swept_value(run.labeled_values[path]) for run in runs if path in run.swept)
-        )
+    grid = build_grid(results.cells)
+    setup = {f"{name}s": [run.method_labels[name] for run in runs] for name in COMPONENTS}
+    for path in grid.paths:
+        setup[grid.shorten(path)] = [grid.label(cell, path) for cell in grid.cells if path in cell.swept]
     for title, path in _SPEC_PATHS.items():
-        if not any(swept == path or swept.startswith(f"{path}.") for swept in results.swept):
-            setup[title] = _list_distinct_values([run for run in runs if path != "partition" or not run.own_loop], path)
-    if "network.nodes" not in results.swept:
-        setup["nodes"] = _list_distinct_values(runs, "network.nodes")
-    setup["seeds"] = [str(seed) for seed in dict.fromkeys(run.seed for run in runs if run.stage != "tuning")]
+        if not any(f"{swept}.".startswith(f"{path}.") for swept in grid.paths):
+            setup[title] = [_describe_setting(run, path) for run in runs]
+    setup["seeds"] = [str(run.seed) for run in runs if run.stage != "tuning"]
     setup["training"] = _describe_training(runs)
-    return [Tile(title, values[:MAX_VALUES], len(values)) for title, values in setup.items() if values]
+    tiles = []
+    for title, texts in setup.items():
+        if values := list(dict.fromkeys(filter(None, texts))):
+            tiles.append(Tile(title, values[:MAX_VALUES], len(values)))
+    return tiles
 
 
-def _list_distinct_values(runs: Sequence[Run], path: str) -> list[str]:
-    values = (get_nested(run.spec, path) for run in runs)
-    return list(dict.fromkeys(format_swept_value(value) for value in values if value is not None))
+def _describe_setting(run: Run, path: str) -> str:
+    if path == TOPOLOGY and run.graph_replacement:
+        return run.graph_replacement
+    value = get_nested(run.spec, path)
+    if value is None or (path == "partition" and run.own_loop):
+        return ""
+    return format_swept_value(value)
 
 
 def _describe_training(runs: Sequence[Run]) -> list[str]:
@@ -103,7 +111,7 @@ def _describe_training(runs: Sequence[Run]) -> list[str]:
 
 def build_networks(runs: Sequence[Run]) -> list[NetworkSection]:
     """One entry per distinct network, in the order of the runs."""
-    with_network = [run for run in runs if run.summary.get("network")]
+    with_network = [run for run in runs if run.graph_properties and not run.graph_replacement]
     groups = group_by(with_network, lambda run: json.dumps([run.summary["network"], run.summary.get("graph")]))
     return [_build_network(group, with_drawing=index < MAX_DRAWINGS) for index, group in enumerate(groups.values())]
 
@@ -170,7 +178,7 @@ def list_failures(runs: Sequence[Run]) -> list[Failure]:
 
 def shares_random_graph(cell: Cell) -> bool:
     """Whether several seeds of a cell have trained on the same draw of a random graph."""
-    runs = [run for run in cell.runs if (run.summary.get("network") or {}).get("random")]
+    runs = [run for run in cell.runs if run.graph_properties.get("random")]
     return len(runs) > 1 and all(run.summary.get("graph") == runs[0].summary.get("graph") for run in runs)
 
 

@@ -1,0 +1,96 @@
+"""The titles of runs in the terminal. They name only what differs between the runs of an experiment.
+
+With :class:`~gossipsim.results.coordinates.Coordinates` as `labels`, that also holds for the settings within a cell.
+"""
+
+import sys
+from collections.abc import Collection, Mapping, Sequence
+
+from gossipsim.config.names import format_cell_label, shorten_paths
+from gossipsim.config.runs import RunSpec
+from gossipsim.results.coordinates import UNSWEPT, Coordinates, Grid
+from gossipsim.results.files import LABELS
+
+_SEPARATOR = " / "
+
+
+def locate_run(run: RunSpec) -> Coordinates:
+    """The coordinates of a planned run."""
+    return Coordinates.of(run.labels, run.cell, run.swept_labels)
+
+
+def find_varying(runs: Sequence[tuple[Mapping[str, str], int]]) -> set[str]:
+    """What differs between runs, given as (labels, seed): names of labels, swept paths, and "seed"."""
+    grid = Grid(_to_coordinates(labels) for labels, _ in runs)
+    varying = {name for name in LABELS if grid.count([name]) > 1}
+    if grid.is_distinct:
+        varying.update(grid.varying)
+    if len({seed for _, seed in runs}) > 1:
+        varying.add("seed")
+    return varying
+
+
+def split_labels(labels: Mapping[str, str], varying: Collection[str]) -> tuple[dict[str, str], dict[str, str]]:
+    """The labels of a run in two parts: those that all runs share, and the others. A cell can be in both.
+
+    Args:
+        varying: The result of :func:`find_varying`.
+    """
+    shared = {name: labels[name] for name in LABELS if name not in varying}
+    distinct = {name: labels[name] for name in LABELS if name in varying}
+    constants, variables = _divide_settings(labels, varying)
+    if constants and variables:
+        shared["cell"] = format_cell_label(list(constants), list(constants.values()))
+        distinct["cell"] = format_cell_label(list(variables), list(variables.values()))
+    return shared, distinct
+
+
+def format_shared(labels: Mapping[str, str], seed: int, varying: Collection[str]) -> str:
+    """A line with the labels that all runs share, given any of the runs. Empty if they share none."""
+    shared, _ = split_labels(labels, varying)
+    parts = [label for label in shared.values() if label != UNSWEPT]
+    if not varying:  # the seed of a single run is its title
+        return f"run: {_SEPARATOR.join(parts)}"
+    if "seed" not in varying:
+        parts.append(f"seed {seed}")
+    return f"all runs: {_SEPARATOR.join(parts)}" if parts else ""
+
+
+def format_title(labels: Mapping[str, str], seed: int, varying: Collection[str], width: int = sys.maxsize) -> str:
+    """Title of a run, without the labels that all runs share. It leaves out further words to fit `width`.
+
+    >>> labels = {"task": "digits", "model": "MLP", "optimizer": "SGD", "cell": "nodes=8, partition=IID"}
+    >>> run = Coordinates.of(labels, {"network.nodes": 8, "partition": "IID"}, {})
+    >>> for width in (60, 25, 15):
+    ...     print(format_title(run, 0, {"optimizer", "cell", "partition", "seed"}, width))
+    SGD / partition=IID / seed 0
+    SGD / IID / seed 0
+    SGD / IID / 0
+    """
+    _, distinct = split_labels(labels, varying)
+    parts = {name: label for name, label in distinct.items() if label != UNSWEPT}
+    if "seed" in varying or not parts:
+        parts["seed"] = f"seed {seed}"
+    _, variables = _divide_settings(labels, varying)
+    if variables and len(_SEPARATOR.join(parts.values())) > width:
+        parts["cell"] = ", ".join(variables.values())
+    if "seed" in parts and len(_SEPARATOR.join(parts.values())) > width:
+        parts["seed"] = str(seed)
+    return _SEPARATOR.join(parts.values())
+
+
+def _divide_settings(labels: Mapping[str, str], varying: Collection[str]) -> tuple[dict[str, str], dict[str, str]]:
+    """The labels of the constant and of the varying swept settings, by their short names."""
+    swept = _to_coordinates(labels).swept
+    constants = {}
+    variables = {}
+    for path, name in zip(swept, shorten_paths(list(swept)), strict=True):
+        if path in varying:
+            variables[name] = swept[path].short_label
+        else:
+            constants[name] = swept[path].short_label
+    return constants, variables
+
+
+def _to_coordinates(labels: Mapping[str, str]) -> Coordinates:
+    return labels if isinstance(labels, Coordinates) else Coordinates(labels)
