@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from rich.console import Console
 
 from gossipsim.execution.terminal import print_plain, print_table
-from gossipsim.results import Cell, Results, list_recorded_metrics
+from gossipsim.results import Cell, Results
 from gossipsim.results.cells import (
     build_grid,
     explain_cut_rounds,
@@ -17,29 +17,28 @@ from gossipsim.results.cells import (
     format_verdicts,
     get_ranking_mode,
     mark_cut_round,
-    name_metric,
 )
 from gossipsim.results.coordinates import Grid
 from gossipsim.results.files import LABELS
+from gossipsim.results.lead import Lead, choose_lead, select_terminal_metrics
 from gossipsim.results.methods import group_rivals
-from gossipsim.results.metrics import select_headline_metrics
 from gossipsim.utils.text_table import Column
-
-MAX_METRICS = 4
-"""Maximum number of metrics in the final table. Fewer are shown if the terminal is too narrow."""
 
 
 def print_summary(console: Console, results: Results) -> None:
     """Prints the final table (mean and standard deviation over seeds), failures, and the path of the report."""
     reported = results.winners if results.winners.runs else results
-    metrics = select_headline_metrics(list_recorded_metrics(reported.cells), reported.cells[0].modes)[:MAX_METRICS]
+    lead = choose_lead(reported.cells)
+    metrics = select_terminal_metrics(reported.cells, lead)
     if metrics:
         labels = list_label_columns(build_grid(reported.cells))
         if reported.selections:
             labels.append(Column("tuned", list(map(format_tuned_values, reported.cells)), is_label=True))
-        print_table(console, [*labels, *_list_numbers(reported, metrics)])
+        print_table(console, [*labels, *_list_numbers(reported, metrics, lead)])
     if any(len(cell.complete) > 1 for cell in reported.cells):
         print_plain(console, "mean ± standard deviation of the last value over n complete seeds")
+    if lead.note:
+        print_plain(console, lead.note)
     if note := explain_cut_rounds(reported.cells):
         print_plain(console, note)
     if note := explain_test_division(reported.cells, metrics):
@@ -63,16 +62,16 @@ def list_label_columns(grid: Grid) -> list[Column]:
     return columns
 
 
-def _list_numbers(results: Results, metrics: Sequence[str]) -> list[Column]:
-    """The metrics, of which only the first must fit, and the number of seeds."""
+def _list_numbers(results: Results, metrics: Sequence[str], lead: Lead) -> list[Column]:
+    """The metrics, of which only the leading ones must fit, and the number of seeds."""
     cells = results.cells
     columns = []
     for metric in metrics:
         best = [_find_best_cell(rivals, metric) for rivals in group_rivals(cells).values()]
         styles = ["bold green" if any(cell is winner for winner in best) else "" for cell in cells]
-        title = name_metric(metric, results.runs).replace("_", " ")
+        title = lead.name_column(metric, results.runs).replace("_", " ")
         texts = format_metric_column(cells, metric)
-        columns.append(Column(title, texts, is_optional=metric != metrics[0], styles=styles))
+        columns.append(Column(title, texts, is_optional=metric not in lead.extend(metrics[:1]), styles=styles))
     counts = [f"{len(cell.complete)}{f' (+{cell.diverged} diverged)' if cell.diverged else ''}" for cell in cells]
     columns.append(Column("n", list(map(mark_cut_round, counts, cells))))
     if any(run.verdict for run in results.runs):

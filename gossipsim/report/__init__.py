@@ -8,6 +8,7 @@ from pathlib import Path
 from gossipsim.report.provenance import Provenance, write_readme
 from gossipsim.results import Results, write_text
 from gossipsim.results.reading import load_whole
+from gossipsim.results.run_metrics import find_metric
 from gossipsim.utils.waiting import explain_wait
 
 __all__ = ["Provenance", "build", "plots", "write_readme"]
@@ -22,17 +23,19 @@ def plots(source: Path | str | Results) -> list[Path]:
 
 
 @explain_wait("drawing the figures and the report")
-def build(source: Path | str | Results, *, figures: bool = True) -> Path:
+def build(source: Path | str | Results, *, figures: bool = True, metric: str | None = None) -> Path:
     """Draws ``plots/``, writes ``tables/`` and the self-contained ``report.html`` of an experiment.
 
     `source` is an experiment directory, a workflow (the experiment used last is taken) or loaded results. Without
-    `figures`, ``plots/`` is skipped; the page draws its curves and graphs itself.
+    `figures`, ``plots/`` is skipped; the page draws its curves and graphs itself. `metric` ranks the cells in
+    place of the default.
 
     Returns:
         The path of the page.
 
     Raises:
         FileNotFoundError: when there is no experiment.
+        ValueError: for an unknown metric.
     """
     from gossipsim.report.figures.draw import draw_plots
     from gossipsim.report.page.render import render_page
@@ -40,7 +43,10 @@ def build(source: Path | str | Results, *, figures: bool = True) -> Path:
 
     results = load_whole(source)
     provenance = Provenance.of(results)
-    write_paper_tables(results)
+    if metric is not None:
+        metric = find_metric(metric, results.runs).name
+    write_paper_tables(results, metric)
     page = results.directory / "report.html"
-    write_text(page, render_page(results, draw_plots(results, provenance) if figures else [], provenance))
+    drawn = draw_plots(results, provenance, metric) if figures else []
+    write_text(page, render_page(results, drawn, provenance, metric))
     return page

@@ -13,7 +13,7 @@ from functools import partial
 
 from gossipsim.config.names import shorten_paths
 from gossipsim.report.facets import Setting, add_dependent
-from gossipsim.report.metrics import clamp_rounding_error, rank_cells
+from gossipsim.report.metrics import clamp_rounding_error, is_share, rank_cells
 from gossipsim.report.provenance import format_count
 from gossipsim.report.tables import get_ranking_mean, has_clear_winner
 from gossipsim.results import Cell, compare
@@ -39,20 +39,28 @@ class Gap:
     worse: str
     cells: tuple[Cell, Cell]
     comparison: Comparison
+    in_points: bool = False
 
     @property
     def size(self) -> float:
         return self.comparison.difference
 
-    def describe(self, verb: str, label: str = "") -> str:
-        """Such as "tracking beats gossip by 0.042 in test accuracy (ring; 95% interval: 0.011 to 0.073)"."""
-        text = f"{self.better} {verb} {self.worse} by {_format_size(self.size)}"
+    def describe(self, verb: str, label: str = "", *, with_interval: bool = True) -> str:
+        """Such as "tracking beats gossip by 4.2 points in test accuracy (ring; 95% interval: 1.1 to 7.3)"."""
+        text = f"{self.better} {verb} {self.worse} by {self._format(self.size)}"
+        if self.in_points:
+            text += " point" if self._format(self.size) == "1" else " points"
         if label:
             text += f" in {label}"
         remarks = [self.context] if self.context else []
-        if self.comparison.low is not None and self.comparison.high is not None:
-            remarks.append(f"95% interval: {_format_size(self.comparison.low)} to {_format_size(self.comparison.high)}")
+        low, high = self.comparison.low, self.comparison.high
+        if with_interval and low is not None and high is not None:
+            remarks.append(f"95% interval: {self._format(low)} to {self._format(high)}")
         return f"{text} ({'; '.join(remarks)})" if remarks else text
+
+    def _format(self, value: float) -> str:
+        scale = 100 if self.in_points else 1
+        return "−" * (value < 0) + f"{scale * abs(value):.3g}"
 
 
 @dataclass(frozen=True)
@@ -91,8 +99,17 @@ class Effect:
         """The gap in its sentence: the largest significant one, else the largest."""
         return self.significant or next(iter(self.gaps), None)
 
+    def summarize(self, label: str) -> str:
+        """One sentence for the headline, without the details of the test."""
+        gap = self.stated
+        if gap is None or gap.comparison.p is None:
+            return self.describe(label)
+        if self.significant:
+            return f"{gap.describe('beats', label, with_interval=False)}."
+        return f"No significant difference in {label}, although {gap.describe('leads', with_interval=False)}."
+
     def describe(self, label: str = "") -> str:
-        """One sentence, with the `label` of the metric if it is given."""
+        """The largest gap with its test, and with the `label` of the metric if it is given."""
         if significant := self.significant:
             return f"{significant.describe('beats', label)}."
         metric = f" in {label}" if label else ""
@@ -112,10 +129,6 @@ _UNTESTED = {
     "no variance": "there is no test without variance between the seeds",
     "lost seeds": "there is no test with lost seeds",
 }
-
-
-def _format_size(value: float) -> str:
-    return "−" * (value < 0) + f"{abs(value):.3g}"
 
 
 def measure_effects(cells: Sequence[Cell], settings: Mapping[str, Setting], metric: str) -> list[Effect]:
@@ -184,4 +197,11 @@ def _measure_gap(context: str, better: Cell, worse: Cell, varied: Mapping[str, S
     comparison = compare(higher, lower, metric)
     if comparison is None or comparison.difference <= 0 or math.isclose(*means, rel_tol=ROUNDING):
         return None
-    return Gap(context, _name(varied, better), _name(varied, worse), (better, worse), comparison)
+    return Gap(
+        context,
+        _name(varied, better),
+        _name(varied, worse),
+        (better, worse),
+        comparison,
+        is_share([better, worse], metric),
+    )

@@ -121,6 +121,18 @@ def format_number(value: float | None, metric: str = "") -> str:
     return f"{value:.4f}" if 1e-2 <= abs(value) < 10 else f"{value:#.4g}"
 
 
+def is_share(cells: Sequence[Cell], metric: str) -> bool:
+    return get_metric(cells, metric).is_share(run for cell in cells for run in cell.complete)
+
+
+def format_mean(cell: Cell, metric: str, among: Sequence[Cell]) -> str:
+    """The mean of a cell for a sentence, with an accuracy in percent."""
+    mean, _ = cell.statistics(metric)
+    if mean is not None and is_share(among, metric):
+        return f"{mean:.1%}"
+    return format_number(mean, metric)
+
+
 def format_with_spread(mean: float | None, std: float | None, metric: str = "") -> str:
     """``mean ± std``; the std with two digits.
 

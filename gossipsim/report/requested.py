@@ -13,6 +13,7 @@ from gossipsim.report.tables import (
     Table,
     build_cell_table,
     build_entries,
+    build_lead_table,
     build_pivot_table,
 )
 from gossipsim.report.typesetting import (
@@ -27,6 +28,7 @@ from gossipsim.results import Results
 from gossipsim.results.baselines import FRONTIER, Baseline, Difference, compare_with_baseline, compare_with_frontier
 from gossipsim.results.cells import Cell, get_ranking_mode
 from gossipsim.results.coordinates import format_setting
+from gossipsim.results.lead import choose_lead
 from gossipsim.results.matching import select_runs
 from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.tables import format_csv
@@ -52,6 +54,8 @@ def format_table(
     if spread not in SPREADS:
         raise ValueError(f"spread must be one of {', '.join(SPREADS)}, got {spread!r}")
     table = _build_table(results, _split(metrics), _split(rows), _split(columns), where)
+    if not (metrics or columns or baseline or form == "csv"):  # the table for a reader who has asked for nothing
+        table = build_lead_table(table.cells, choose_lead(table.cells), table.metrics)
     if percent:
         table = table.to_percent()
     typeset = {"latex": format_latex, "text": format_text}.get(form, format_markdown)

@@ -7,7 +7,7 @@ significantly better than all others.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace
 from pathlib import Path
 
@@ -34,8 +34,9 @@ from gossipsim.results.cells import (
     label_metric,
 )
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Grid
+from gossipsim.results.lead import Lead, choose_lead, group_choices
 from gossipsim.results.methods import METHODS, group_rivals
-from gossipsim.results.metrics import GRAPH_PROPERTIES
+from gossipsim.results.metrics import GRAPH_PROPERTIES, HELD
 from gossipsim.results.run_metrics import Metric, find_metric
 from gossipsim.utils.containers import group_by
 
@@ -105,7 +106,7 @@ class Table:
 
     def label(self, metric: str) -> str:
         """The title of a metric, with its unit."""
-        return label_metric(metric, self.cells) + (" (%)" if metric in self.percent else "")
+        return _label_column(metric, self.metrics, self.cells) + (" (%)" if metric in self.percent else "")
 
     def to_percent(self) -> Table:
         """The same table with scores from 0 to 1 in percent. A single metric may also be an error rate.
@@ -213,6 +214,13 @@ class Table:
             yield f"Columns: {', '.join(self.column_axes)}."
 
 
+def _label_column(metric: str, columns: Sequence[str], cells: Sequence[Cell]) -> str:
+    """Beside the nodes' models, the averaged model says what it is."""
+    if f"local_{metric}_mean" in columns or HELD + metric in columns:
+        return f"{label_metric(metric, cells)}, averaged model"
+    return label_metric(metric, cells)
+
+
 def _describe_seeds(entries: Sequence[Entry], metrics: Sequence[Metric]) -> Iterator[str]:
     if any(metric.source == "target" for metric in metrics):
         yield "Costs cover the seeds that reached the target."
@@ -229,6 +237,7 @@ def build_cell_table(
     *,
     heads: Sequence[str] | None = None,
     rank_by: str | None = None,
+    group: Callable[[Sequence[Cell]], dict[tuple[str, ...], list[Cell]]] = group_rivals,
 ) -> Table:
     """A row per cell, best first among its rivals, and a column per metric.
 
@@ -236,12 +245,13 @@ def build_cell_table(
         metrics: default: the main ones.
         heads: labels to show; default: the optimizer, and those that differ.
         rank_by: metric that sorts the rows; default: the first column; "": keep the order.
+        group: Divides the cells into rivals.
 
     Raises:
         ValueError: for a metric that no complete run has recorded.
     """
     if metrics is None:
-        metrics = report_metrics.select_main_metrics(list_recorded_metrics(cells), cells[0].modes if cells else None)
+        metrics = list_main_metrics(cells)
     column_metrics = _resolve_metrics(metrics, cells)
     grid = build_grid(cells)
     if heads is None:
@@ -251,10 +261,10 @@ def build_cell_table(
     if rank_by is None:
         rank_by = next(iter(column_metrics), "")
     rows: list[Row] = []
-    for block, members in group_rivals(cells).items():
+    for block, members in group(cells).items():
         ordered = report_metrics.rank_cells(members, rank_by) if rank_by else members
         rows += _build_cell_rows(ordered, heads, column_metrics, block)
-    titles = [label_metric(metric, cells) for metric in column_metrics]
+    titles = [_label_column(metric, column_metrics, cells) for metric in column_metrics]
     footnotes = explain_disparities(cells, [*grid.paths, *column_metrics])
     return Table([*heads, "n"], titles, column_metrics, rows, list(cells), footnotes=footnotes)
 
@@ -268,18 +278,38 @@ def _build_cell_rows(
         yield Row([*(labels[head] for head in heads), format_seeds(cell)], numbers, block, cell)
 
 
-def build_report_table(cells: Sequence[Cell], *, with_seconds: bool = True) -> Table:
-    """The cells of one task and model with all their metrics, ranked by the main one."""
+def build_report_table(cells: Sequence[Cell], lead: Lead | None = None, *, with_seconds: bool = True) -> Table:
+    """The cells of one task and model with all their metrics, ranked by the leading one."""
+    lead = lead or choose_lead(cells)
     metrics = report_metrics.select_column_metrics(cells)
     if len({cell.statistics(GRAPH_PROPERTIES[0])[0] for cell in cells} - {None}) > 1:
         metrics[1:1] = GRAPH_PROPERTIES
-    if with_seconds and not all(
-        run.own_loop for cell in cells for run in cell.runs
-    ):  # whose seconds include more than training
+    is_own_loop = all(run.own_loop for cell in cells for run in cell.runs)  # whose seconds include more than training
+    if with_seconds and not is_own_loop:
         metrics.append(TRAIN_SECONDS)
-    return build_cell_table(
-        cells, metrics, heads=("optimizer", "cell"), rank_by=report_metrics.select_ranking_metric(cells) or ""
-    )
+    if lead.metric is not None and lead.metric not in metrics:
+        metrics.insert(0, lead.metric)
+    return build_cell_table(cells, metrics, heads=("optimizer", "cell"), rank_by=lead.metric or "")
+
+
+def build_lead_table(cells: Sequence[Cell], lead: Lead, further: Sequence[str] = ()) -> Table:
+    """A row per cell with the leading metrics, and `further` ones."""
+    metrics = list(dict.fromkeys([*lead.metrics, *further]))
+    table = build_cell_table(cells, metrics, group=group_choices if lead.cost else group_rivals)
+    return replace(table, explanation=lead.note)
+
+
+def build_first_table(
+    cells: Sequence[Cell], settings: Mapping[str, Setting], lead: Lead, further: Sequence[str] = ()
+) -> Table:
+    """The table that opens a report: a single leading metric over the grid of settings, or else a row per cell."""
+    if len(lead.metrics) == 1 and (pivot := build_comparison_table(cells, settings, lead.metrics[0])):
+        return replace(pivot, explanation=lead.note)
+    return build_lead_table(cells, lead, further)
+
+
+def list_main_metrics(cells: Sequence[Cell]) -> list[str]:
+    return report_metrics.select_main_metrics(list_recorded_metrics(cells), cells[0].modes if cells else None)
 
 
 def build_pivot_table(cells: Sequence[Cell], rows: Sequence[str], columns: str, metric: str | None) -> Table:

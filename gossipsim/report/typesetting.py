@@ -25,15 +25,17 @@ from gossipsim.report.style import Composition, Styles
 from gossipsim.report.tables import (
     Entry,
     Table,
-    build_cell_table,
     build_comparison_table,
+    build_first_table,
     build_report_table,
     group_by_folder,
+    list_main_metrics,
 )
 from gossipsim.report.tuning import tabulate_winners
 from gossipsim.results import Results, Summary, safe_name, write_text
 from gossipsim.results.cells import get_ranking_mode
 from gossipsim.results.columns import format_bytes
+from gossipsim.results.lead import choose_lead
 from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.tables import format_csv
 from gossipsim.spec import escape_markdown
@@ -58,10 +60,11 @@ _TIGHT_GAP = 1.2
 _MIN_LABEL_LETTERS = 14  # of a label that wraps
 
 
-def write_paper_tables(results: Results) -> list[Path]:
+def write_paper_tables(results: Results, metric: str | None = None) -> list[Path]:
     """Writes ``tables/<task>/<model>.tex`` and ``.md``: the main metrics of the selected cells.
 
-    If settings form a grid, these files have the metric that ranks, and ``<model>/<metric>.tex`` the others.
+    These files begin as the report's first table does. If settings form a grid, ``<model>/<metric>.tex`` has each
+    other main metric over it.
     That folder also has the report's tables of all metrics and of the costs of targets.
     ``tables/protocol`` and ``tables/winners``, in both formats, describe the tuning.
     """
@@ -70,11 +73,14 @@ def write_paper_tables(results: Results) -> list[Path]:
     styles, parts = Styles.from_results(results), Composition.from_results(results)
     origin = f"{results.name}, experiment key {results.key[:12]}"
     for stem, cells in group_by_folder(results, "tables").items():
-        by_cell, settings = build_cell_table(cells), list_settings(cells, styles, parts)
-        pivots = [pivot for metric in by_cell.metrics if (pivot := build_comparison_table(cells, settings, metric))]
-        first, *others = pivots or [by_cell]
-        tables = {stem: first, stem / ALL_METRICS: build_report_table(cells, with_seconds=False)}
-        tables |= {stem / safe_name(other.pivot_metric): other for other in others}
+        settings = list_settings(cells, styles, parts)
+        lead = choose_lead(cells, metric)
+        main_metrics = list_main_metrics(cells)
+        first = build_first_table(cells, settings, lead, main_metrics)
+        tables = {stem: first, stem / ALL_METRICS: build_report_table(cells, lead, with_seconds=False)}
+        for name in dict.fromkeys([*lead.metrics, *main_metrics]):
+            if name != first.pivot_metric and (pivot := build_comparison_table(cells, settings, name)):
+                tables[stem / safe_name(name)] = pivot
         if costs := build_cost_table(cells, results.targets):
             tables[stem / TARGET_COSTS] = costs
         for path, table in tables.items():

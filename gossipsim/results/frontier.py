@@ -11,9 +11,9 @@ from gossipsim.results.differences import COST_TOLERANCE
 from gossipsim.results.metrics import is_finite
 
 
-def is_entry(cell: Cell, first_experiment: Path) -> bool:
-    """Whether a cell comes from another experiment than the first."""
-    return not cell.runs[0].directory.is_relative_to(first_experiment)
+def is_entry(cell: Cell, first_experiment: Path | None) -> bool:
+    """Whether a cell comes from another experiment than the first. None: there is only one."""
+    return first_experiment is not None and not cell.runs[0].directory.is_relative_to(first_experiment)
 
 
 def read_cost(cell: Cell, cost: str) -> float | None:

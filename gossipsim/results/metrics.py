@@ -161,6 +161,11 @@ MAX_LOCAL_EVAL_NODES = 32
 AT_BEST_VAL = "_at_best_val"
 """Suffix of a test metric at the evaluation with the best validation value."""
 
+HELD = "held_"
+"""Prefix of a final value of the models that really exist: the server's if there is one, otherwise the nodes' own."""
+
+NODE_MODELS = "nodes' models"
+
 RELATIVE = "relative_"
 """Prefix of a metric divided by its initial value."""
 
@@ -327,12 +332,16 @@ def format_label(recorded: str, sample: str = "") -> str:
     """
     if recorded.endswith(AT_BEST_VAL):
         return f"{format_label(recorded.removesuffix(AT_BEST_VAL), sample)}, at the best validation"
+    if recorded.startswith(HELD) and _DATASET_METRIC.fullmatch(recorded.removeprefix(HELD)):
+        return f"{format_label(recorded.removeprefix(HELD))}, {NODE_MODELS}"
     for prefix in ("local", "own"):
         inner = recorded.removeprefix(f"{prefix}_")
         if inner != recorded and _DATASET_METRIC.fullmatch(inner) and (match := _STATISTIC.search(inner)):
             statistic = _STATISTIC_LABELS[match[1]]
             if sample:
                 statistic = f"{match[1]} of {sample}"
+            elif (prefix, match[1]) == ("local", "mean"):  # "mean of nodes" could be their averaged model
+                statistic = NODE_MODELS
             data_note = ", own data" if prefix == "own" else ""
             return f"{format_label(inner[: match.start()])}{data_note}, {statistic}"
     label = recorded.removeprefix("network.").replace("_", " ")

@@ -25,7 +25,6 @@ from gossipsim.results.baselines import REAL_COLUMNS, Baseline
 from gossipsim.results.cells import (
     Cell,
     Run,
-    build_grid,
     explain_cut_rounds,
     explain_test_division,
     format_metric_column,
@@ -33,13 +32,14 @@ from gossipsim.results.cells import (
     format_tuned_values,
     format_verdicts,
     has_records_within_rounds,
-    list_recorded_metrics,
     mark_cut_round,
     name_metric,
 )
+from gossipsim.results.coordinates import Grid
 from gossipsim.results.existing import join_cells
 from gossipsim.results.files import LABELS, LAST_USED, find_changed_files, find_experiments, read_json, read_jsonl
 from gossipsim.results.labels import Label
+from gossipsim.results.lead import choose_lead, select_terminal_metrics
 from gossipsim.results.long_format import Records, iter_long_rows
 from gossipsim.results.matching import select_runs
 from gossipsim.results.metrics import (
@@ -50,7 +50,6 @@ from gossipsim.results.metrics import (
     Modes,
     merge_modes,
     mode_of,
-    select_headline_metrics,
     select_primary_metric,
 )
 from gossipsim.results.run_metrics import Metric, find_metric
@@ -436,7 +435,7 @@ class Results:
         counts = ", ".join(f"{count} {status}" for status, count in states.items())
         title = self.name if self.sources else self.directory
         width = shutil.get_terminal_size().columns if sys.stdout is not None and sys.stdout.isatty() else sys.maxsize
-        head, *rows = self.overview()
+        head, *rows = self._tabulate(plain_names=True)
         columns = [
             Column(name, texts, is_label=name in (*LABELS, "tuned"))
             for name, *texts in zip_longest(head, *rows, fillvalue="")
@@ -445,7 +444,7 @@ class Results:
         return "\n".join(filter(None, [f"{title}: {counts}", table, *self._list_notes()]))
 
     def _repr_html_(self) -> str:
-        head, *rows = self.overview()
+        head, *rows = self._tabulate(plain_names=True)
         cells = "".join(f"<th>{escape(text)}</th>" for text in head)
         body = "".join(f"<tr>{''.join(f'<td>{escape(text)}</td>' for text in row)}</tr>" for row in rows)
         note = " ".join(self._list_notes())
@@ -453,29 +452,30 @@ class Results:
 
     def _list_notes(self) -> list[str]:
         cells = self._select_shown().cells
-        notes = explain_cut_rounds(cells), explain_test_division(cells, _select_overview_metrics(cells))
+        lead = choose_lead(cells)
+        notes = lead.note, explain_cut_rounds(cells), explain_test_division(cells, select_terminal_metrics(cells, lead))
         return [note for note in notes if note]
 
     def overview(self) -> list[list[str]]:
         """A table of the :attr:`winners`, with a header row: mean and standard deviation of the main metrics."""
+        return self._tabulate(plain_names=False)
+
+    def _tabulate(self, *, plain_names: bool) -> list[list[str]]:
         cells = self._select_shown().cells
-        labels = [cell.runs[0].method_labels | {"tuned": format_tuned_values(cell)} for cell in cells]
-        grid = build_grid(cells)
-        if grid.is_distinct:
-            for row, place in zip(labels, grid.cells, strict=True):
-                row["cell"] = grid.format_varying(place)
-        heads = [name for name in LABELS if len({row[name] for row in labels}) > 1] or ["optimizer"]
+        lead = choose_lead(cells)
+        columns = _list_label_columns(cells)
         if self.selections:
-            heads.append("tuned")
-        metrics = _select_overview_metrics(cells)
-        has_verdicts = any(run.verdict for run in self.runs)
-        rows = [[*heads, *(name_metric(metric, self.runs) for metric in metrics), "seeds", *["verdict"] * has_verdicts]]
-        columns = [format_metric_column(cells, metric) for metric in metrics]
-        for cell, names, *values in zip(cells, labels, *columns, strict=True):
-            failed = [run.error["message"] for run in cell.runs if run.error]
-            notes = [format_verdicts(cell.runs)] * has_verdicts + failed[:1]
-            seeds = mark_cut_round(format_seeds(cell, reasons=True), cell)
-            rows.append([*(names[head] for head in heads), *values, seeds, *notes])
+            columns["tuned"] = list(map(format_tuned_values, cells))
+        name_column = lead.name_column if plain_names else name_metric
+        for metric in select_terminal_metrics(cells, lead):
+            columns[name_column(metric, self.runs)] = format_metric_column(cells, metric)
+        columns["seeds"] = [mark_cut_round(format_seeds(cell, reasons=True), cell) for cell in cells]
+        if any(run.verdict for run in self.runs):
+            columns["verdict"] = [format_verdicts(cell.runs) for cell in cells]
+        rows = [list(columns)]
+        for cell, *texts in zip(cells, *columns.values(), strict=True):
+            errors = [run.error["message"] for run in cell.runs if run.error]
+            rows.append([*texts, *errors[:1]])
         return rows
 
     def long(self, records: Records = "history") -> Iterator[dict[str, Any]]:
@@ -704,7 +704,11 @@ class _RunFileReader:
             return []
 
 
-def _select_overview_metrics(cells: Sequence[Cell]) -> list[str]:
-    if not cells:
-        return []
-    return select_headline_metrics(list_recorded_metrics(cells), cells[0].modes)[:4]
+def _list_label_columns(cells: Sequence[Cell]) -> dict[str, list[str]]:
+    """The labels in which the methods differ, or else their optimizer."""
+    grid = Grid(cell.coordinates.replace_labels(**cell.runs[0].method_labels) for cell in cells)
+    heads = [name for name in LABELS if grid.count([name]) > 1] or ["optimizer"]
+    columns = {name: [cell[name] for cell in grid.cells] for name in heads}
+    if "cell" in columns:
+        columns["cell"] = list(map(grid.format_varying, grid.cells))
+    return columns

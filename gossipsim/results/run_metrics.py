@@ -3,6 +3,7 @@
     test_loss, last_test_loss       the final value
     best_val_loss                   the best value of any evaluation
     test_loss_at_best_val           the value at the evaluation with the best validation
+    held_test_accuracy              the final value of the server's model, or else the mean over the nodes' models
     rounds_to_val_accuracy_0.9      the cost of a target
     train_seconds, bits_sent        counters that are derived from other records
     relative_distance               the final value over the initial one
@@ -27,6 +28,7 @@ from gossipsim.results.metrics import (
     COST_COUNTERS,
     DERIVED_COUNTERS,
     GRAPH_PROPERTIES,
+    HELD,
     KNOWN_METRICS,
     RELATIVE,
     Mode,
@@ -46,8 +48,11 @@ from gossipsim.spec.text import did_you_mean
 if TYPE_CHECKING:
     from gossipsim.results.cells import Run
 
-Source = Literal["last", "best", "best validation", "target", "network"]
+Source = Literal["last", "best", "best validation", "target", "network", "held"]
 Unit = Literal["bytes", "seconds", ""]
+
+MAX_AGREED_CONSENSUS = 1e-8
+"""Nodes agree up to this consensus error. Rounding in float32 leaves about 1e-12."""
 
 _UNITS: dict[str, Unit] = {"bytes_sent": "bytes", "sim_time": "seconds", "train_seconds": "seconds"}
 
@@ -73,6 +78,10 @@ class Metric:
     @property
     def unit(self) -> Unit:
         return _UNITS.get(self.field, "")
+
+    def is_share(self, runs: Iterable[Run]) -> bool:
+        """Whether it is an accuracy from 0 to 1, which sentences state in percent and points."""
+        return "accuracy" in self.field and all(0 <= (self.read(run) or 0) <= 1 for run in runs)
 
     @property
     def is_summary(self) -> bool:
@@ -115,6 +124,8 @@ class Metric:
                 value = _read_best(run, self.field)
             case "best validation":
                 value = _read_at_best_validation(run, self.field)
+            case "held":
+                value = _read_held(run, self.field)
             case "target":
                 value = run.target_costs.get(self.name)
             case "network":
@@ -137,6 +148,8 @@ def resolve_metric(name: str, *, is_recorded: bool = False) -> Metric:
         return Metric(name, COST_COUNTERS[name.partition("_to_")[0]], "target")
     if name.startswith("best_"):
         return Metric(name, name.removeprefix("best_"), "best")
+    if name.startswith(HELD):
+        return Metric(name, name.removeprefix(HELD), "held")
     if name.endswith(AT_BEST_VAL):
         return Metric(name, name.removesuffix(AT_BEST_VAL), "best validation")
     field = name.removeprefix(NETWORK)
@@ -191,6 +204,17 @@ def _read_last(run: Run, field: str) -> Any:
     if field == "bits_sent" and "bytes_sent" in run.last:
         return 8 * run.last["bytes_sent"]
     return read_metric(field, run.last, run.history[0])
+
+
+def _read_held(run: Run, field: str) -> float | None:
+    """None if the nodes end apart, and only their average was evaluated."""
+    if "server" in (run.graph_replacement, run.summary.get("reported_model")):
+        return run.last.get(field)
+    if (of_nodes := run.last.get(f"local_{field}_mean")) is not None:
+        return of_nodes
+    if run.last.get("consensus", 0.0) <= MAX_AGREED_CONSENSUS:
+        return run.last.get(field)
+    return None
 
 
 def _read_best(run: Run, field: str) -> float | None:

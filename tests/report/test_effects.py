@@ -23,7 +23,7 @@ ACCURACIES = {
 
 
 def build_headline(folder: Path, accuracies: dict[tuple[str, str], tuple[float, ...]], seeds: int = 3) -> str:
-    """Writes the report and the tables, and returns the text of the headline."""
+    """Writes the report and the tables, and returns the text of the headline and of the tests below it."""
     cells = {"-".join(key): {"network.topology": f"x.{key[0]}", "strategy": f"x.{key[1]}"} for key in accuracies}
     fake_experiment.experiment(folder, models=("M",), optimizers=("SGD",), cells=cells, seeds=range(seeds))
     for key, values in accuracies.items():
@@ -32,14 +32,16 @@ def build_headline(folder: Path, accuracies: dict[tuple[str, str], tuple[float, 
             fake_experiment.write_lines(file, [{"step": 1, "test_accuracy": values[seed]}])
     page = report.build(folder, figures=False).read_text()
     article = page.partition('<article class="headline">')[2].partition("</article>")[0]
+    article += page.partition("<h3>Tests of")[2].partition("</ul>")[0]
     return " ".join(html.unescape(re.sub("<.*?>", "", article)).split())
 
 
 def test_headline_states_the_largest_significant_difference_with_its_interval(tmp_path: Path) -> None:
     text = build_headline(tmp_path, ACCURACIES | {("star", "gossip"): (0.10, 0.89, 0.88)})
     low, high = stats.ttest_rel(ACCURACIES["ring", "tracking"], ACCURACIES["ring", "gossip"]).confidence_interval()
-    assert f"M tracking beats gossip by 0.19 in test accuracy (ring; 95% interval: {low:.3g} to {high:.3g})." in text
-    assert "A larger difference is not significant: tracking leads gossip by 0.267 (star; 95% interval: −" in text
+    assert "M tracking beats gossip by 19 points in test accuracy (ring)." in text
+    assert f"by 19 points (ring; 95% interval: {100 * low:.3g} to {100 * high:.3g})." in text
+    assert "A larger difference is not significant: tracking leads gossip by 26.7 points (star; 95% interval: −" in text
 
 
 @pytest.mark.slow
@@ -51,8 +53,8 @@ def test_headline_begins_with_the_methods(tmp_path: Path, by_graph: float, by_me
         for j, method in enumerate(["gossip", "tracking"])
     }
     text = build_headline(tmp_path, accuracies, seeds=1)
-    assert text.startswith(f"digits · M tracking leads gossip by {by_method} in test accuracy")
-    assert f"topology: star leads ring by {by_graph}" in text
+    assert text.startswith(f"digits · M tracking leads gossip by {100 * by_method:g} points in test accuracy")
+    assert f"topology: star leads ring by {100 * by_graph:g} points" in text
 
 
 @pytest.mark.slow
@@ -60,10 +62,10 @@ def test_one_pair_of_three_is_not_significant_by_itself(tmp_path: Path) -> None:
     accuracies = {("ring", "a"): (0.5, 0.6, 0.7), ("ring", "b"): (0.7, 0.7, 0.7), ("ring", "c"): (0.8, 0.8, 0.88)}
     p = stats.ttest_rel(accuracies["ring", "c"], accuracies["ring", "a"]).pvalue
     assert p < 0.05 < 3 * p
-    assert "c beats a by 0.227" in build_headline(tmp_path / "starred", accuracies)
+    assert "c beats a by 22.7 points" in build_headline(tmp_path / "starred", accuracies)
     accuracies["ring", "b"] = (0.7, 0.9, 0.5)
     text = build_headline(tmp_path / "tied", accuracies)
-    assert "No significant difference in test accuracy. The largest: c leads a by 0.227" in text
+    assert "No significant difference in test accuracy, although c leads a by 22.7 points" in text
     assert "can be chance among 3 pairs" in text
 
 
@@ -83,7 +85,7 @@ def test_equal_differences_of_all_seeds_are_not_taken_for_certainty(tmp_path: Pa
     _, high = stats.ttest_ind(*reversed(accuracies.values()), equal_var=False).confidence_interval()
     text = build_headline(tmp_path, accuracies)
     assert "No significant difference" in text
-    assert f"to {high:.3g})" in text
+    assert f"to {100 * high:.3g})" in text
 
 
 def test_one_seed_claims_no_significance(tmp_path: Path) -> None:

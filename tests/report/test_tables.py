@@ -26,6 +26,7 @@ from gossipsim.report.typesetting import (
     write_paper_tables,
 )
 from gossipsim.results import Results, load, summarize
+from gossipsim.results.lead import choose_lead
 from tests.results import fake_experiment
 
 NAMES = ("SGD_50%", "Dirichlet(α=0.1)|{x}", "Ünicode & 学 ~^\\")
@@ -85,7 +86,7 @@ def test_latex_has_the_spread_that_its_note_names(results: Results, spread: Any)
 
 def test_the_headline_has_the_standard_deviation_and_the_interval_of_the_best(results: Results) -> None:
     cells = [cell for cell in results.selected_cells if cell.labels["cell"] == "nodes=4, complete_graph"]
-    found = build_headline(cells, {})
+    found = build_headline(cells, {}, choose_lead(cells))
     raw = {name: ends(results, "test_accuracy", optimizer=name, cell="nodes=4, complete_graph") for name in NAMES}
     best = max(raw.values(), key=lambda values: float(np.mean(values)))
     mean, std = np.mean(best), np.std(best, ddof=1)

@@ -15,6 +15,7 @@ from gossipsim.report.page.headline import build_headline
 from gossipsim.report.page.sections import shares_random_graph
 from gossipsim.report.style import Composition, Styles
 from gossipsim.results import load
+from gossipsim.results.lead import choose_lead
 from tests.results import fake_experiment
 
 
@@ -33,10 +34,10 @@ def sweep(tmp_path_factory):
 def test_graphs_are_the_lines_and_the_subject_of_the_headline(sweep):
     styles, parts = Styles.from_results(sweep), Composition.from_results(sweep)
     assert choose_facets(sweep.cells, styles, parts).arrange(sweep.cells)[0] == ["nodes=4", "nodes=8"]
-    headline = build_headline(sweep.cells, list_settings(sweep.cells, styles, parts))
+    headline = build_headline(sweep.cells, list_settings(sweep.cells, styles, parts), choose_lead(sweep.cells))
     assert headline.finding.startswith("complete_graph beats cycle_graph by")
     assert headline.details[0].endswith(f"their spectral gaps are 1 and {ring_gap(4):.2g}.")
-    assert [setting for setting, _ in headline.effects] == ["nodes"]
+    assert [setting for setting, _ in headline.effects] == ["topology", "nodes"]
 
 
 def test_tables_mark_the_best_graph_of_each_size_and_take_its_properties(sweep):

@@ -39,20 +39,26 @@ def report(
         ),
     ] = None,
     assume_equal: AssumeEqual = False,
+    metric: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Metric of the headline, the first table and the first figure.")
+    ] = None,
 ) -> None:
     """Make the tables, plots and report.html of an experiment again: gossipsim report workflow/quickstart/exp_0001"""
     from gossipsim.report import build, write_readme
     from gossipsim.results import load, write_tables
     from gossipsim.results.archive import is_from_archive
+    from gossipsim.results.run_metrics import find_metric
     from gossipsim.results.sharing import copy_records
 
     with exit_on_error(FileNotFoundError, ValueError):
         results = load(directory, *(others or ()), assume_equal=assume_equal)
+        if metric is not None:
+            find_metric(metric, results.runs)
         if results.sources or output is not None or is_from_archive(results.directory):
             results = copy_records(results, output)
     write_tables(results)
     write_readme(results)
-    page = build(results)
+    page = build(results, metric=metric)
     if as_json:
         plots = sorted((results.directory / "plots").rglob("*.png"))
         tables = [results.directory / name for name in ("results.csv", "results_mean.csv", "summary.json")]

@@ -140,7 +140,9 @@ def scale_horizontally(axes: Axes, curves: Sequence[Curve], x: str, *, logarithm
     axes.set_xlabel(report_metrics.format_label(x))
     ends = [line.x[-1] for line in curves]
     low, high = min(line.x[0] for line in curves), max(ends)
-    if prefers_log_cost(x, ends) or (logarithmic and low >= 0 and any((line.x > 0).sum() > 2 for line in curves)):
+    fits_log_axis = low >= 0 and any((line.x > 0).sum() > 2 for line in curves)
+    has_free_point = min(ends) <= 0  # such as the final value of nodes that train alone
+    if not has_free_point and (prefers_log_cost(x, ends) or (logarithmic and fits_log_axis)):
         low = low or min(line.x[line.x > 0][0] for line in curves)
         axes.set_xscale("log", nonpositive="mask")
         axes.set_xlim(low / 1.1, high * 1.1)
@@ -149,7 +151,7 @@ def scale_horizontally(axes: Axes, curves: Sequence[Curve], x: str, *, logarithm
         thin_ticks(axes)
         return
     axes.set_xscale("linear")
-    margin = 0.02 * (high - low)
+    margin = 0.02 * (high - low) or 1.0  # final values can all have the same cost
     axes.set_xlim(low - margin, high + margin)
     wide = measure_width(axes) > _WIDE_AXIS_INCHES
     if x in _UNITS or (x in COST_AXES and high >= _MAX_PLAIN_COUNT):

@@ -21,6 +21,7 @@ from gossipsim.report.facets import choose_facets
 from gossipsim.report.figures.compose import collect_texts, compose_figure, draw_custom_figures, draw_panels
 from gossipsim.report.figures.final_values import draw_finals
 from gossipsim.report.figures.frame import GUIDE_DASH, MUTED, Frame, build_frame
+from gossipsim.report.figures.frontier import draw_trade_off
 from gossipsim.report.figures.graph_properties import draw_spectral_gap
 from gossipsim.report.figures.lines import (
     MIN_SAMPLES,
@@ -46,6 +47,7 @@ from gossipsim.report.tables import group_by_folder
 from gossipsim.report.tuning import sweep_candidates
 from gossipsim.results import COUNTERS, Cell, Results, safe_name
 from gossipsim.results.cells import count_incomplete_plotted, label_metric, list_plotted_metrics
+from gossipsim.results.lead import choose_lead
 from gossipsim.results.methods import METHODS
 
 MAX_METRICS = 14  # per task and model
@@ -54,15 +56,15 @@ _MINOR_AXES = ("step", "gradient_evals", "sample_gradients", "projections")  # w
 _GUIDE_AXES = ("epoch", "step", "round")  # the axes along which mixing is a straight line
 
 
-def draw_plots(results: Results, provenance: Provenance) -> list[Plot]:
+def draw_plots(results: Results, provenance: Provenance, metric: str | None = None) -> list[Plot]:
     """Draws all figures of an experiment, whatever the reader's own matplotlib settings are."""
     with mpl.rc_context(), warnings.catch_warnings():
         configure_matplotlib(collect_texts(results))
         warnings.filterwarnings("ignore", "Glyph .* missing")  # configure_matplotlib has warned
-        return list(_iter_plots(results, provenance))
+        return list(_iter_plots(results, provenance, metric))
 
 
-def _iter_plots(results: Results, provenance: Provenance) -> Iterator[Plot]:
+def _iter_plots(results: Results, provenance: Provenance, requested: str | None) -> Iterator[Plot]:
     yield from draw_custom_figures(results, Styles.from_results(results), Composition.from_results(results), provenance)
     styles = Styles.from_results(results.winners)
     parts = Composition.from_results(results.winners)
@@ -71,8 +73,11 @@ def _iter_plots(results: Results, provenance: Provenance) -> Iterator[Plot]:
         settings.append("optimizer")
     for directory, cells in group_by_folder(results.winners, "plots").items():
         yield from _draw_metrics(directory, cells, styles, parts, provenance)
-        yield from draw_finals(directory, cells, styles, parts, settings, provenance)
-        yield from draw_spectral_gap(directory, cells, styles, parts, provenance)
+        lead = choose_lead(cells, requested)
+        yield from draw_trade_off(directory, cells, styles, parts, provenance, lead)
+        for metric in filter(None, (lead.metric, lead.averaged)):
+            yield from draw_finals(directory, cells, styles, parts, settings, provenance, metric)
+            yield from draw_spectral_gap(directory, cells, styles, parts, provenance, metric)
         yield from draw_costs(directory, cells, styles, parts, results.swept, results.targets, provenance)
     yield from _draw_tuning(results, provenance)
     for placement in select_drawable(collect_placements(results)):
@@ -92,7 +97,7 @@ def _draw_tuning(results: Results, provenance: Provenance) -> Iterator[Plot]:
             styles = Styles.from_results(sweep)
             parts = Composition.from_results(sweep)
             for directory, cells in group_by_folder(sweep, "plots").items():
-                yield from draw_finals(directory, cells, styles, parts, [name], provenance, metric)
+                yield from draw_finals(directory, cells, styles, parts, [name], provenance, metric, is_tuning=True)
 
 
 def _list_run_notes(members: Sequence[Cell]) -> list[str]:

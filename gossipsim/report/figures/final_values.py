@@ -79,17 +79,16 @@ def draw_finals(
     parts: Composition,
     swept: Sequence[str],
     provenance: Provenance,
-    tuned_by: str = "",
+    metric: str,
+    *,
+    is_tuning: bool = False,
 ) -> Iterator[Plot]:
     """A figure for each swept path with several values among these cells of one task and model.
 
     Args:
-        tuned_by: if the cells are candidates, the metric that selects among them.
+        is_tuning: Whether the cells are candidates, among which the metric selects.
     """
-    kind = "tuning" if tuned_by else "final"
-    metric = tuned_by or report_metrics.select_ranking_metric(cells)
-    if metric is None:
-        return
+    kind = "tuning" if is_tuning else "final"
     with_values = [cell for cell in cells if cell.summary(metric) is not None]
     labels = cells[0].labels
     for path, short in zip(swept, shorten_paths(swept), strict=True):
@@ -98,7 +97,7 @@ def draw_finals(
         if positions.numeric and len(set(positions.words)) > 1:
             layout = choose_facets(with_values, styles, parts, without=(path, *parts.find_dependent_paths(path)))
             groups, not_shown = limit_lines(group_lines(with_values, positions, layout))
-            image = _compose_series(groups, layout, metric, short, is_tuning=bool(tuned_by))
+            image = _compose_series(groups, layout, metric, short, is_tuning=is_tuning)
             notes = [
                 describe_seeds(with_values, metric),
                 *format_missing_note(len(cells) - len(with_values)),

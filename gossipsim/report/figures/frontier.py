@@ -6,7 +6,7 @@ method. These are the cells whose strategies have the same name up to a comma or
 
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,15 +16,22 @@ from matplotlib.lines import Line2D
 
 from gossipsim.config.names import format_spec, shorten_paths
 from gossipsim.report.curves import Curve
-from gossipsim.report.facets import Facets
+from gossipsim.report.facets import MAX_LINES, MAX_PANELS, Facets, count_values, list_settings
 from gossipsim.report.figures.axes import scale_horizontally, scale_vertically
+from gossipsim.report.figures.frame import build_frame
 from gossipsim.report.figures.names import fit_names
+from gossipsim.report.figures.settings import Plot, save_plot
+from gossipsim.report.provenance import Provenance
 from gossipsim.report.scales import add_margin
-from gossipsim.report.style import MARKERS, PALETTE
+from gossipsim.report.style import MARKERS, PALETTE, Composition, Styles
 from gossipsim.results import Cell
-from gossipsim.results.coordinates import format_setting
+from gossipsim.results.cells import label_metric
+from gossipsim.results.coordinates import TOPOLOGY
+from gossipsim.results.files import safe_name
 from gossipsim.results.frontier import is_entry, list_frontier, read_cost
+from gossipsim.results.lead import Lead, is_condition
 from gossipsim.results.methods import METHODS
+from gossipsim.results.metrics import format_label, is_finite
 from gossipsim.utils.containers import group_by
 
 _BUDGET_PATHS = ("strategy.params", "network.compression")
@@ -35,21 +42,71 @@ _LOST_LOOK: dict[str, Any] = {"marker": "o", "markersize": 11, "color": "#c00000
 _MARKERS = [marker for marker in MARKERS if marker != _ENTRY_LOOK["marker"]]
 
 
-def draw_over_cost(
-    panels: Mapping[str, Axes], cells: Sequence[Cell], facets: Facets, metric: str, x: str, first_experiment: Path
+def draw_trade_off(
+    directory: Path, cells: Sequence[Cell], styles: Styles, parts: Composition, provenance: Provenance, lead: Lead
+) -> Iterator[Plot]:
+    """The figure that opens a report if costs differ widely, with a panel per condition."""
+    metric, x = lead.metric, lead.cost
+    if metric is None or x is None:
+        return
+    cells = select_priced_cells(cells, metric, x)
+    conditions = {path: key for path, key in list_settings(cells, styles, parts).items() if is_condition(path)}
+    facets = Facets.split(styles, parts, conditions)
+    if not cells or count_values(cells, facets.keys) > MAX_PANELS or len(_group_methods(cells, facets)) > MAX_LINES:
+        return
+    frame = build_frame(cells, facets, handles=build_cost_handles(cells, facets, metric))
+    draw_over_cost(frame.panels, cells, facets, metric, x)
+    frame.label()
+    labels = cells[0].labels
+    title = f"final {label_metric(metric, cells)} against {format_label(x)}"
+    png = directory / f"final_{safe_name(metric)}_vs_{x}.png"
+    note = "A point is the mean of a cell, with one standard deviation. A line joins the budgets of one method."
+    plot = Plot(labels["task"], labels["model"], "final", title, x, png, note)
+    save_plot(frame.figure, plot, provenance)
+    yield plot
+
+
+def select_priced_cells(cells: Sequence[Cell], metric: str, x: str) -> list[Cell]:
+    """The cells that have final values of both."""
+    return [cell for cell in cells if is_finite(cell.statistics(metric)[0]) and read_cost(cell, x) is not None]
+
+
+def build_cost_handles(
+    cells: Sequence[Cell], facets: Facets, metric: str, first_experiment: Path | None = None
 ) -> list[Line2D]:
-    """Draws cells that have both values on the axes of their panels, and returns the entries of the legend."""
+    """The entries of the legend."""
     methods = _group_methods(cells, facets)
     labels = fit_names(list(methods))
     handles = []
     for index, (name, members) in enumerate(methods.items()):
-        look = _LINE_LOOK | {"color": PALETTE[index % len(PALETTE)], "marker": _MARKERS[index % len(_MARKERS)]}
-        if all(is_entry(cell, first_experiment) for cell in members):
-            look |= _ENTRY_LOOK
+        handles.append(Line2D([], [], label=labels[name], **_choose_look(index, members, first_experiment)))
+    handles.append(Line2D([], [], label="best within budget", **_FRONTIER_LOOK))
+    if any(cell.is_biased(metric) for cell in cells):
+        handles.append(Line2D([], [], label="has lost seeds", **_LOST_LOOK))
+    return handles
+
+
+def _choose_look(index: int, members: Sequence[Cell], first_experiment: Path | None) -> dict[str, Any]:
+    look = _LINE_LOOK | {"color": PALETTE[index % len(PALETTE)], "marker": _MARKERS[index % len(_MARKERS)]}
+    if all(is_entry(cell, first_experiment) for cell in members):
+        look |= _ENTRY_LOOK
+    return look
+
+
+def draw_over_cost(
+    panels: Mapping[str, Axes],
+    cells: Sequence[Cell],
+    facets: Facets,
+    metric: str,
+    x: str,
+    first_experiment: Path | None = None,
+) -> None:
+    """Draws cells that have both values on the axes of their panels."""
+    for index, members in enumerate(_group_methods(cells, facets).values()):
+        look = _choose_look(index, members, first_experiment)
         for title, line in group_by(members, facets.get_title).items():
             curve = _build_curve(line, metric, x)
             panels[title].errorbar(curve.x, curve.mean, curve.std, elinewidth=0.8, **look)
-        handles.append(Line2D([], [], label=labels[name], **look))
 
     points = [_build_curve([cell], metric, x) for cell in cells]
     for axes in panels.values():
@@ -61,11 +118,9 @@ def draw_over_cost(
     baselines = [cell for cell in cells if not is_entry(cell, first_experiment)]
     for title, members in group_by(baselines, facets.get_title).items():
         _draw_frontier(panels[title], members, metric, x)
-    handles.append(Line2D([], [], label="best within budget", **_FRONTIER_LOOK))
-    lost = [(cell, point) for cell, point in zip(cells, points, strict=True) if cell.is_biased(metric)]
-    for cell, point in lost:
-        panels[facets.get_title(cell)].plot(point.x, point.mean, **_LOST_LOOK)
-    return [*handles, Line2D([], [], label="has lost seeds", **_LOST_LOOK)] if lost else handles
+    for cell, point in zip(cells, points, strict=True):
+        if cell.is_biased(metric):
+            panels[facets.get_title(cell)].plot(point.x, point.mean, **_LOST_LOOK)
 
 
 def _build_curve(cells: Sequence[Cell], metric: str, x: str) -> Curve:
@@ -101,10 +156,13 @@ def _group_methods(cells: Sequence[Cell], facets: Facets) -> dict[str, list[Cell
 def _list_settings(cell: Cell, facets: Facets) -> dict[str, str]:
     """The texts that name a cell, without its budget and its panel."""
     run = cell.runs[0]
-    strategy = str(run.labeled_values.get("strategy") or format_spec(run.spec["strategy"]))
+    strategy = str(run.labeled_values.get("strategy") or format_spec(run.spec.get("strategy", "")))
     settings = {"strategy": re.split(r"[,(]", strategy)[0]}
     settings |= {name: cell.labels[name] for name in ("optimizer", "model", "task")}
-    paths = [path for path in run.swept if path not in settings and not path.startswith(_BUDGET_PATHS)]
+    swept = cell.coordinates.swept
+    paths = [path for path in swept if path not in settings and not path.startswith(_BUDGET_PATHS)]
     for path, short in zip(paths, shorten_paths(paths), strict=True):
-        settings[path] = f"{short}={format_setting(run.labeled_values[path])}"
+        settings[path] = f"{short}={swept[path].label}"
+    if TOPOLOGY in settings:
+        settings[TOPOLOGY] = cell.coordinates.graph_replacement or swept[TOPOLOGY].label
     return {name: text for name, text in settings.items() if name not in facets.paths}

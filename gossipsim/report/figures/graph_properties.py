@@ -31,11 +31,10 @@ from gossipsim.utils.containers import group_by
 
 
 def draw_spectral_gap(
-    directory: Path, cells: Sequence[Cell], styles: Styles, parts: Composition, provenance: Provenance
+    directory: Path, cells: Sequence[Cell], styles: Styles, parts: Composition, provenance: Provenance, metric: str
 ) -> Iterator[Plot]:
-    """The figure of the ranking metric, if these cells of one task and model have several topologies."""
+    """The figure of a metric, if these cells of one task and model have several topologies."""
     x = "spectral_gap"
-    metric = report_metrics.select_ranking_metric(cells) or ""
     cells = select_drawable_cells(cells, metric, x)
     if len({styles.topology(cell.labels["cell"]) for cell in cells}) < 2:
         return

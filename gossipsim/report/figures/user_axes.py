@@ -26,7 +26,7 @@ from gossipsim.report.figures.dots import (
     estimate_panel_width,
     merge_sparse_panels,
 )
-from gossipsim.report.figures.frontier import draw_over_cost
+from gossipsim.report.figures.frontier import build_cost_handles, draw_over_cost, select_priced_cells
 from gossipsim.report.figures.graph_properties import build_property_handles, draw_over_property, select_drawable_cells
 from gossipsim.report.figures.lines import Line
 from gossipsim.report.figures.names import fit_names
@@ -36,8 +36,7 @@ from gossipsim.report.style import Composition, Styles, make_distinct
 from gossipsim.results import COUNTERS, Cell, Results
 from gossipsim.results.coordinates import TOPOLOGY, Coordinates
 from gossipsim.results.files import LABELS
-from gossipsim.results.frontier import read_cost
-from gossipsim.results.metrics import DERIVED_COUNTERS, GRAPH_PROPERTIES, format_label, format_unknown_mode, is_finite
+from gossipsim.results.metrics import DERIVED_COUNTERS, GRAPH_PROPERTIES, format_label, format_unknown_mode
 from gossipsim.results.run_metrics import find_metric
 from gossipsim.results.within_round import advise_on_axis
 from gossipsim.spec import did_you_mean
@@ -138,7 +137,7 @@ def _plot_over_property(results: Results, metric: str, x: str, ax: Axes | None, 
 
 
 def _plot_over_cost(results: Results, metric: str, x: str, ax: Axes | None, panels: str | bool) -> Axes:
-    cells = [cell for cell in results.cells if is_finite(cell.statistics(metric)[0]) and read_cost(cell, x) is not None]
+    cells = select_priced_cells(results.cells, metric, x)
     if not cells:
         raise ValueError(f"no complete run has final values of both {metric} and {x}")
     if len(cells) < len(results.cells):
@@ -146,7 +145,8 @@ def _plot_over_cost(results: Results, metric: str, x: str, ax: Axes | None, pane
         warnings.warn(f"not drawn: {missing} without final values of {metric} and {x}", stacklevel=4)
     facets = _choose_panels(results, panels)
     all_axes = _create_axes(*facets.arrange(cells)) if ax is None else {"": ax}
-    handles = draw_over_cost(all_axes, cells, facets, metric, x, results.directory)
+    draw_over_cost(all_axes, cells, facets, metric, x, results.directory)
+    handles = build_cost_handles(cells, facets, metric, results.directory)
     first = _keep_outer_labels(all_axes)
     _add_legend(first, handles, below=ax is None, handle_length=2.0)
     return first

@@ -26,6 +26,7 @@ from gossipsim.results import COUNTERS, LABELS, Cell, is_finite
 from gossipsim.results.cells import build_grid, count_incomplete_plotted, label_metric, list_plotted_metrics
 from gossipsim.results.coordinates import Coordinates, Grid, is_name
 from gossipsim.results.labels import Label
+from gossipsim.results.lead import Lead
 from gossipsim.results.metrics import CURVE_AXES
 from gossipsim.results.within_round import select_for_axis
 from gossipsim.spec import is_spec
@@ -114,7 +115,7 @@ class Explorer:
         return sum(item.visible for group in self.groups for item in group.items)
 
 
-def build_explorer(cells: Sequence[Cell], facets: Facets, *, max_numbers: int) -> Explorer | None:
+def build_explorer(cells: Sequence[Cell], facets: Facets, lead: Lead, *, max_numbers: int) -> Explorer | None:
     """The curves of the cells of one task and model, in about `max_numbers` numbers at most; None if there are none."""
     plotted_cells = [cell for cell in cells if cell.plotted]
     points = _choose_point_count(len(plotted_cells), max_numbers)
@@ -123,7 +124,8 @@ def build_explorer(cells: Sequence[Cell], facets: Facets, *, max_numbers: int) -
     payload: list[dict[str, Any]] = []
     left_out: list[str] = []
     positions = [_map_step_positions(cell) for cell in plotted_cells]
-    for records, metric in _iter_metrics(plotted_cells):
+    first = f"local_{lead.averaged}_mean" if lead.averaged else lead.metric
+    for records, metric in sorted(_iter_metrics(plotted_cells), key=lambda pair: pair != ("history", first)):
         # The main metrics come first, and are included even if they exceed the budget.
         if len(choices) >= report_metrics.MAX_MAIN_METRICS and pool.size > max_numbers:
             left_out.append(label_metric(metric, plotted_cells))

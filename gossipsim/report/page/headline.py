@@ -1,17 +1,21 @@
-"""The summary of a task and model at the top of report.html: the largest significant difference, and the best cell."""
+"""The summary of a task and model at the top of report.html: the trade with cost, or else the largest difference."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.effects import Effect, Gap, measure_effects
 from gossipsim.report.facets import Setting
 from gossipsim.report.labels import join_labels, split_shared_labels
+from gossipsim.report.trade_offs import TradeOff, list_trade_offs
 from gossipsim.results import Cell
-from gossipsim.results.cells import label_metric
+from gossipsim.results.cells import describe_node_sample, label_metric
 from gossipsim.results.differences import describe_differences
+from gossipsim.results.lead import Lead
 from gossipsim.results.methods import compares_topologies
+from gossipsim.results.metrics import NODE_MODELS, format_label
 
+_MAX_CONDITIONS = 3  # more would push the figure off the first screen
 _FEW_SEEDS = 5  # with fewer, an interval reaches more than three standard errors to each side
 
 
@@ -25,9 +29,10 @@ class Headline:
         spread: Its standard deviation over the seeds, if it has several.
         interval: The 95% confidence interval of its mean, likewise.
         others: The number of cells that it was compared with.
-        finding: The sentence on the methods, or else on the setting with the largest effect; "" if nothing is compared.
+        finding: The one sentence on top; "" if nothing is compared.
         details: The values behind that sentence.
-        effects: A sentence for each further setting, by its name.
+        conditions: The trade-off under each further condition, by its name.
+        effects: The test of each setting, by its name. These stand further down.
     """
 
     metric: str
@@ -42,56 +47,78 @@ class Headline:
     shared: str = ""
     finding: str = ""
     details: Sequence[str] = ()
+    conditions: Sequence[tuple[str, str]] = ()
     effects: Sequence[tuple[str, str]] = ()
 
 
-def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting]) -> Headline:
-    """The effects of the `settings` and the best cell, in the metric that ranks the tables."""
-    metric = report_metrics.select_ranking_metric(cells) or ""
-    ranked = [cell for cell in report_metrics.rank_cells(cells, metric) if cell.summary(metric)] if metric else []
-    biased = sum(cell.is_biased() for cell in cells)
-    extreme = "highest" if cells and cells[0].mode(metric) == "max" else "lowest"
-    label = label_metric(metric, cells)
-    if not ranked:
-        return Headline(label, extreme, biased)
-
-    best = ranked[0]
-    summary = best.summary(metric)
-    assert summary is not None
-    value, _, spread = report_metrics.format_with_spread(summary.mean, summary.std, metric).partition(" ± ")
-    half = summary.ci95
-    ends = [] if half is None else [report_metrics.format_number(summary.mean + end, metric) for end in (-half, half)]
-    shared, distinct = split_shared_labels([cell.coordinates.keep_labels(("optimizer", "cell")) for cell in cells])
-    names = {id(cell): join_labels(labels.values()) for cell, labels in zip(cells, distinct, strict=True)}
-
+def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting], lead: Lead) -> Headline:
+    """The finding, the effects of the `settings` and the best cell, in the leading metric."""
+    metric = lead.metric or ""
+    headline = _describe_best(cells, lead)
+    if headline.best is None:
+        return headline
     effects = measure_effects(cells, settings, metric)
+    headline = replace(
+        headline, effects=[(each.setting, _describe_test(each, headline.others + 1)) for each in effects]
+    )
+    if trade_offs := list_trade_offs(cells, settings, lead):
+        return _add_trade_offs(headline, trade_offs)
+    if not effects:
+        return headline
     details = []
-    if effects and (stated := effects[0].stated):
+    if stated := effects[0].stated:
         details.append(_describe_means(stated, metric, with_spectral_gaps=compares_topologies(cells)))
         if differs := describe_differences(*stated.cells, besides=[*settings, *stated.cells[0].swept]):
             details.append(f"They also differ in {differs}.")
-        if stated is not effects[0].gaps[0]:
-            details.append(f"A larger difference is not significant: {effects[0].gaps[0].describe('leads')}.")
-        if stated.comparison.undecided and stated.comparison.n < _FEW_SEEDS:
-            details.append(f"{stated.comparison.n} seeds may be too few to show a difference.")
-        details += _describe_coverage(effects[0], len(ranked))
-    return Headline(
-        label,
-        extreme,
-        biased,
-        best=names[id(best)],
-        value=value,
-        spread=spread or None,
-        interval=" to ".join(ends) or None,
-        seeds=summary.n,
-        others=len(ranked) - 1,
-        shared=shared,
-        finding=effects[0].describe(label) if effects else "",
-        details=details,
-        effects=[
-            (each.setting, " ".join([each.describe(), *_describe_coverage(each, len(ranked))])) for each in effects[1:]
-        ],
+    details += _describe_coverage(effects[0], headline.others + 1)
+    return replace(headline, finding=effects[0].summarize(headline.metric), details=details)
+
+
+def _describe_best(cells: Sequence[Cell], lead: Lead) -> Headline:
+    metric = lead.metric or ""
+    label = label_metric(metric, cells)
+    if lead.averaged is not None:
+        sample = describe_node_sample(metric, cells[0].runs)
+        label = f"{format_label(lead.averaged)} of {sample or f'the {NODE_MODELS}'}"
+    extreme = "highest" if cells[0].mode(metric) == "max" else "lowest"
+    headline = Headline(label, extreme, sum(cell.is_biased() for cell in cells))
+    ranked = [cell for cell in report_metrics.rank_cells(cells, metric) if cell.summary(metric)]
+    if not ranked:
+        return headline
+
+    summary = ranked[0].summary(metric)
+    assert summary is not None
+    value, _, spread = report_metrics.format_with_spread(summary.mean, summary.std, metric).partition(" ± ")
+    if summary.ci95 is not None:
+        low = report_metrics.format_number(summary.mean - summary.ci95, metric)
+        high = report_metrics.format_number(summary.mean + summary.ci95, metric)
+        headline = replace(headline, interval=f"{low} to {high}")
+    shared, distinct = split_shared_labels([cell.coordinates.keep_labels(("optimizer", "cell")) for cell in cells])
+    best = join_labels(distinct[cells.index(ranked[0])].values())
+    return replace(
+        headline, best=best, value=value, spread=spread or None, seeds=summary.n, others=len(ranked) - 1, shared=shared
     )
+
+
+def _add_trade_offs(headline: Headline, trade_offs: Sequence[TradeOff]) -> Headline:
+    first, *others = trade_offs
+    finding = first.describe()
+    if first.condition:
+        finding = f"With {first.condition}, {finding}"
+    cost = "simulated time" if first.cost == "sim_time" else "the bytes that all nodes have sent"
+    details = [f"These are the {headline.metric} and {cost}.", *first.describe_extremes()]
+    conditions = [(each.condition, each.describe()) for each in others[:_MAX_CONDITIONS]]
+    return replace(headline, finding=finding, details=details, conditions=conditions)
+
+
+def _describe_test(effect: Effect, total: int) -> str:
+    sentences = [effect.describe()]
+    if stated := effect.stated:
+        if stated is not effect.gaps[0]:
+            sentences.append(f"A larger difference is not significant: {effect.gaps[0].describe('leads')}.")
+        if stated.comparison.undecided and stated.comparison.n < _FEW_SEEDS:
+            sentences.append(f"{stated.comparison.n} seeds may be too few to show a difference.")
+    return " ".join([*sentences, *_describe_coverage(effect, total)])
 
 
 def _describe_coverage(effect: Effect, total: int) -> list[str]:
@@ -102,7 +129,7 @@ def _describe_coverage(effect: Effect, total: int) -> list[str]:
 
 
 def _describe_means(gap: Gap, metric: str, *, with_spectral_gaps: bool) -> str:
-    means = [report_metrics.format_number(cell.statistics(metric)[0], metric) for cell in gap.cells]
+    means = [report_metrics.format_mean(cell, metric, gap.cells) for cell in gap.cells]
     text = f"The two end at {means[0]} and {means[1]}"
     first, second = (cell.statistics("spectral_gap")[0] for cell in gap.cells)
     if with_spectral_gaps and first is not None and second is not None:

@@ -16,7 +16,7 @@ from markupsafe import Markup
 
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.costs import build_cost_table, build_traffic_table, has_network_traffic
-from gossipsim.report.facets import Setting, choose_facets, list_settings
+from gossipsim.report.facets import choose_facets, list_settings
 from gossipsim.report.figures.partition import Placement, collect_placements
 from gossipsim.report.figures.settings import Plot, is_wide
 from gossipsim.report.labels import join_labels, split_shared_labels
@@ -30,15 +30,15 @@ from gossipsim.report.tables import (
     TRAIN_SECONDS,
     Entry,
     Table,
-    build_cell_table,
-    build_comparison_table,
+    build_first_table,
     build_report_table,
     get_task_and_model,
     group_by_folder,
 )
 from gossipsim.report.typesetting import ALL_METRICS, TARGET_COSTS
-from gossipsim.results import Cell, Results, Summary, read_json
+from gossipsim.results import Results, Summary, read_json
 from gossipsim.results.cells import format_seeds, format_verdicts, label_metric
+from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.metrics import COST_AXES
 from gossipsim.results.selection import format_edge_warnings
 from gossipsim.results.within_round import advise_on_axis, advise_on_targets
@@ -70,6 +70,7 @@ class Section:
 
     anchor: str
     title: str
+    lead: Lead
     headline: Headline
     opening: Picture | None
     explorer: Explorer | None
@@ -96,10 +97,10 @@ class Shards:
     picture: Picture | None
 
 
-def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance) -> str:
+def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance, metric: str | None = None) -> str:
     """The text of report.html."""
     pictures = _embed_pictures(results.directory, plots)
-    parts = _build_sections(results.winners, [plot for plot in plots if plot.section != "tuning"], pictures)
+    parts = _build_sections(results.winners, [plot for plot in plots if plot.section != "tuning"], pictures, metric)
     film = build_player(results.winners)
     shared_by_runs, run_labels = split_shared_labels([run.coordinates for run in results.runs])
     shared_by_candidates, candidate_labels = split_shared_labels(
@@ -193,25 +194,32 @@ def _embed_pictures(directory: Path, plots: Sequence[Plot]) -> dict[Path, Pictur
     return pictures
 
 
-def _build_sections(results: Results, plots: Sequence[Plot], pictures: Mapping[Path, Picture]) -> list[Section]:
+def _build_sections(
+    results: Results, plots: Sequence[Plot], pictures: Mapping[Path, Picture], metric: str | None
+) -> list[Section]:
     styles, parts = Styles.from_results(results), Composition.from_results(results)
     groups = group_by_folder(results, "tables")
     page_sections = []
     for index, (files, cells) in enumerate(groups.items()):
         task, model = get_task_and_model(cells[0])
-        table = build_report_table(cells)
+        lead = choose_lead(cells, metric)
+        table = build_report_table(cells, lead)
         settings = list_settings(cells, styles, parts)
         facets = choose_facets([cell for cell in cells if cell.plotted], styles, parts)
         own_plots = [plot for plot in plots if (plot.task, plot.model) == (task, model)]
-        opening = _choose_opening(own_plots, styles)
+        opening = _choose_opening(own_plots, styles, lead)
+        first_table = None
+        if lead.averaged or (lead.metric and len(cells) > 1):
+            first_table = build_first_table(cells, settings, lead).condense()
         page_sections.append(
             Section(
                 anchor=f"section-{index}",
                 title=f"{task} · {model}",
-                headline=build_headline(cells, settings),
+                lead=lead,
+                headline=build_headline(cells, settings, lead),
                 opening=pictures[opening.png] if opening else None,
-                explorer=build_explorer(cells, facets, max_numbers=MAX_NUMBERS // len(groups)),
-                comparison=_build_small_table(cells, settings),
+                explorer=build_explorer(cells, facets, lead, max_numbers=MAX_NUMBERS // len(groups)),
+                comparison=first_table,
                 table=table.drop_shared_labels().split_cell_labels(),
                 costs=build_cost_table(cells, results.targets),
                 traffic=build_traffic_table(cells),
@@ -226,19 +234,11 @@ def _build_sections(results: Results, plots: Sequence[Plot], pictures: Mapping[P
     return page_sections
 
 
-def _build_small_table(cells: Sequence[Cell], settings: Mapping[str, Setting]) -> Table | None:
-    """The metric that ranks the cells, if there are several."""
-    metric = report_metrics.select_ranking_metric(cells)
-    if metric is None or len(cells) < 2:
-        return None
-    return build_comparison_table(cells, settings, metric) or build_cell_table(cells, [metric]).condense()
-
-
-def _choose_opening(plots: Sequence[Plot], styles: Styles) -> Plot | None:
-    """The figure next to the first table: the final values by method."""
+def _choose_opening(plots: Sequence[Plot], styles: Styles, lead: Lead) -> Plot | None:
+    """The figure next to the first table: the final values over their cost, or else by method."""
     axes = ("spectral_gap", "topology") if styles.compares_topologies else ("strategy", "optimizer")
     finals = [plot for plot in plots if plot.section == "final"]
-    return min(finals, key=lambda plot: [plot.x != axis for axis in axes], default=None)
+    return min(finals, key=lambda plot: [plot.x != axis for axis in (lead.cost, *axes)], default=None)
 
 
 def _build_shards(results: Results, pictures: Mapping[Path, Picture]) -> list[Shards]:

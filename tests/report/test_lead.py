@@ -1,0 +1,113 @@
+"""The report and the terminal open with the models that exist, and with their cost if it differs widely."""
+
+import io
+
+import pytest
+from rich.console import Console
+
+import gossipsim as gs
+from gossipsim.execution.summary import print_summary
+from gossipsim.report.facets import list_settings
+from gossipsim.report.figures.frontier import draw_trade_off
+from gossipsim.report.page.headline import build_headline
+from gossipsim.report.style import Composition, Styles
+from gossipsim.results.lead import Lead, choose_lead
+from tests.helpers import spec
+from tests.results import fake_experiment
+from tests.results.in_memory import make_results, make_run
+
+LOCAL = "local_test_accuracy_mean"
+
+
+def make_graph_run(graph, averaged, nodes, sent=1000, strategy="KGT", links="fast", **record):
+    record = {"test_accuracy": averaged, LOCAL: nodes, "consensus": 1.0, "bytes_sent": sent} | record
+    swept = {"network.topology": graph, "network.links": links}
+    return make_run(record, cell=str(swept), swept=swept, spec={"strategy": spec(f"gossipsim.strategies.{strategy}")})
+
+
+def read_headline(*runs):
+    results = make_results(*runs)
+    settings = list_settings(results.cells, Styles.from_results(results), Composition.from_results(results))
+    return build_headline(results.cells, settings, choose_lead(results.cells))
+
+
+def test_nodes_that_end_apart_come_first_in_every_view():
+    results = make_results(make_graph_run("ring", 0.78, 0.32), make_graph_run("complete", 0.77, 0.77))
+    screen = io.StringIO()
+    print_summary(Console(file=screen, width=200), results)
+    for text in (repr(results), results.to_markdown(), screen.getvalue()):
+        assert text.index("nodes' models") < text.index("averaged model")
+        assert text.index("0.32") < text.index("0.78")
+    assert read_headline(*results.runs).finding.startswith(
+        "complete leads ring by 45 points in test accuracy of the nodes"
+    )
+    with pytest.warns(gs.ExperimentWarning, match="chosen by test_accuracy"):
+        assert results.best() is results.runs[0], "its default stays"
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        make_graph_run("complete", 0.77, 0.77),
+        make_graph_run("complete", 0.77, None, consensus=1e-13),
+        make_graph_run("ring", 0.77, 0.32, strategy="FedAvg"),
+    ],
+    ids=["equal", "agreed", "server"],
+)
+def test_one_model_has_one_number(run):
+    assert choose_lead(make_results(run).cells) == Lead("test_accuracy")
+
+
+def test_server_is_not_scored_by_its_stale_clients():
+    cells = make_results(make_graph_run("ring", 0.8, 0.6), make_graph_run("star", 0.7, 0.3, strategy="FedAvg")).cells
+    assert [cell.statistics(choose_lead(cells).metric)[0] for cell in cells] == [0.6, 0.7]
+
+
+def test_nodes_that_were_not_evaluated_get_one_line():
+    results = make_results(make_graph_run("ring", 0.78, None))
+    assert repr(results).count("not evaluated") == results.to_markdown().count("not evaluated") == 1
+
+
+@pytest.mark.parametrize(
+    ("accuracy", "finding"),
+    [
+        (0.895, "ring comes close to the best for less: 89.5% for 1 kB, against 90.0% for 9 kB with complete."),
+        (0.5, "complete leads: 90.0% for 9 kB, against 50.0% for 1 kB with ring."),
+        (0.95, "ring leads at the lowest cost: 95.0% for 1 kB, against 90.0% for 9 kB with complete."),
+    ],
+)
+def test_headline_states_the_trade(accuracy, finding):
+    headline = read_headline(make_graph_run("ring", 0.99, accuracy), make_graph_run("complete", 0.9, 0.9, 9000))
+    assert headline.finding == finding
+
+
+def test_time_is_traded_only_on_the_same_links():
+    seconds = {("ring", "fast"): 1, ("complete", "fast"): 2, ("ring", "slow"): 10, ("complete", "slow"): 80}
+    runs = [make_graph_run(graph, 0.9, 0.9, links=links, sim_time=time) for (graph, links), time in seconds.items()]
+    expected = "With slow, ring leads at the lowest cost: 90.0% in 10 s, against 90.0% in 80 s with complete."
+    assert read_headline(*runs).finding == expected
+    assert choose_lead(make_results(*runs[:3]).cells).cost is None
+
+
+def test_figure_over_cost_has_the_nodes_values_and_room_for_a_free_control(tmp_path, monkeypatch):
+    points = [("none", 0.2, 0), ("ring", 0.5, 10), ("complete", 0.9, 9000)]
+    results = make_results(*(make_graph_run(graph, 0.9, nodes, sent) for graph, nodes, sent in points))
+    saved = []
+    monkeypatch.setattr("gossipsim.report.figures.frontier.save_plot", lambda figure, *_: saved.append(figure))
+    looks = Styles.from_results(results), Composition.from_results(results)
+    (plot,) = draw_trade_off(tmp_path, results.cells, *looks, None, choose_lead(results.cells))
+    assert plot.png.name == f"final_{LOCAL}_vs_bytes_sent.png"
+    assert [line.get_xydata().tolist() for line in saved[0].axes[0].lines[:3]] == [
+        [[0, 0.2]],
+        [[10, 0.5]],
+        [[9000, 0.9]],
+    ]
+
+
+@pytest.mark.slow
+def test_report_takes_a_metric(tmp_path):
+    directory = fake_experiment.experiment(tmp_path / "exp_0001", models=("M",))
+    page = gs.report.build(directory, figures=False, metric="best_test_loss").read_text()
+    assert "best test loss" in page.partition('class="finding"')[2].partition("</article>")[0]
+    with pytest.raises(ValueError, match="did you mean 'test_loss'"):
+        gs.report.build(directory, metric="test_los")
