@@ -253,9 +253,10 @@ class Results:
         ax: Any = None,
         *,
         best_so_far: bool = False,
-        panels: str | bool = False,
+        panels: str | Sequence[str] | bool = False,
         candidates: bool = False,
         final: bool = False,
+        colors: str | None = None,
     ) -> Any:
         """Plots a metric over the epochs, or another counter, and returns the matplotlib axes.
 
@@ -274,11 +275,13 @@ class Results:
                 "spectral_gap" or "max_degree".
             ax: axes on which all lines are drawn, without panels; None creates a figure.
             best_so_far: draw the best value of each seed up to each point.
-            panels: a swept setting, such as "strategy", to get a panel per value. True chooses it as the report does.
+            panels: a swept setting, such as "strategy", or several, to get a panel per value. True chooses them as the
+                report does.
             candidates: draw all candidates of tuned methods, instead of their :attr:`winners`.
             final: draw a point per cell, at the final values of the metric and of the counter `x`, such as
                 "bytes_sent". A gray line is the frontier: the best value within each budget. In joined results, it
                 covers the first experiment, and the cells of the other experiments are stars.
+            colors: a swept setting, to get a color per value. Other curves then differ in their pattern.
 
         Returns:
             The `Axes`. With `panels`, the first panel. The others share its limits, and are in `ax.figure.axes`.
@@ -287,7 +290,9 @@ class Results:
             ValueError: for a metric or a counter that no run has recorded, or panels of a setting that is not swept.
         """
         shown = self._select_shown(candidates=candidates)
-        return get_hook("Results.plot")(shown, metric, x, ax, best_so_far=best_so_far, panels=panels, final=final)
+        return get_hook("Results.plot")(
+            shown, metric, x, ax, best_so_far=best_so_far, panels=panels, final=final, colors=colors
+        )
 
     def protocol(self) -> str:
         """A paragraph on the tuning: values tried, candidates, metric, seeds and winners; "" without any."""

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from matplotlib import pyplot
 
 from gossipsim.report.page import render as pages
 from gossipsim.report.provenance import Provenance
@@ -314,3 +315,48 @@ def test_script_in_a_name_does_not_run(browser: Any, tmp_path: Path) -> None:
     assert tab.locator("h1").inner_text() == name
     assert tab.locator("img").count() == 0
     tab.close()
+
+
+def run_shown_call(tab: Any) -> Any:
+    """The axes of the call below the curves, after a check that it draws the curves of the page."""
+    scope: dict[str, Any] = {}
+    exec(tab.locator(f"{EXPLORER} .call").inner_text(), scope)
+    figure = scope["ax"].figure
+    figure.canvas.draw()
+    traces = tab.evaluate("document.querySelector('#section-0 .chart').data.filter((one) => one.fill === undefined)")
+    ends = [line.get_ydata()[-1] for axes in figure.axes for line in axes.lines]
+    assert sorted(ends) == pytest.approx(sorted(trace["y"][-1] for trace in traces), rel=1e-4)
+    assert sum(bool(axes.lines) for axes in figure.axes) == len({trace["xaxis"] for trace in traces})
+    pyplot.close(figure)
+    return scope["ax"]
+
+
+def test_chosen_view_survives_a_reload_and_has_a_call_that_draws_it(tab: Any) -> None:
+    run_shown_call(tab)
+    tab.locator(f"{EXPLORER} .split").select_option(label="optimizer")
+    tab.locator(f"{EXPLORER} .paint").select_option(label="topology")
+    tab.locator(f"{EXPLORER} .axis").select_option("bytes_sent")
+    tab.locator(f"{EXPLORER} .log-x").check()
+    tab.locator(f"{EXPLORER} .pill").filter(has_text="4").click()
+    wait_for_lines(tab, 4)
+    call = tab.locator(f"{EXPLORER} .call").inner_text()
+    assert '.where(nodes="8")' in call
+
+    tab.reload()
+    tab.locator(f"{EXPLORER} .scatterlayer .trace").first.wait_for()
+    assert tab.locator(f"{EXPLORER} .call").inner_text() == call
+    assert tab.evaluate("document.querySelector('#section-0 .chart').layout.xaxis.type") == "log"
+    axes = run_shown_call(tab)
+    assert axes.get_xscale() == "log"
+    assert axes.get_xlim()[0] > 0
+    assert len({line.get_color() for panel in axes.figure.axes for line in panel.lines}) == 2
+
+
+def test_downloaded_figure_has_a_legend(tab: Any) -> None:
+    tab.locator(f"{EXPLORER} .split").select_option("none")
+    wait_for_lines(tab, 7)
+    with tab.expect_download() as download:
+        tab.locator(f"{EXPLORER} .download").click()
+    text = Path(download.value.path()).read_text()
+    assert text.count('class="legendtext"') == 7
+    assert "SGD, nodes=8, cycle_graph" in text

@@ -208,3 +208,16 @@ def test_graph_is_named_by_the_parameter_that_varies():
         for p in (0.03, 0.1)
     ]
     assert Styles.from_results(make_results(*runs, swept=[path])).names("topology") == ["p=0.03", "p=0.1"]
+
+
+def test_colors_follow_the_chosen_setting():
+    runs = [
+        make_run({"loss": 2}, {"loss": 1}, optimizer=name, cell=str(nodes), swept={"network.nodes": nodes})
+        for name in "ab"
+        for nodes in (4, 8)
+    ]
+    lines = (
+        make_results(*runs, swept=["network.nodes"]).plot("loss", "step", Figure().add_subplot(), colors="nodes").lines
+    )
+    assert lines[0].get_color() == lines[2].get_color() != lines[1].get_color() == lines[3].get_color()
+    assert lines[0].get_marker() != lines[2].get_marker()

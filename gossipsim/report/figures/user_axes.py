@@ -1,5 +1,6 @@
 """Figures of an experiment on the user's own matplotlib axes, for notebooks and papers: :meth:`Results.plot`."""
 
+import itertools
 import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -32,14 +33,18 @@ from gossipsim.report.figures.lines import Line
 from gossipsim.report.figures.names import fit_names
 from gossipsim.report.labels import name_lines
 from gossipsim.report.provenance import format_count
-from gossipsim.report.style import Composition, Styles, make_distinct
+from gossipsim.report.style import DASHES, MARKERS, PALETTE, Composition, Style, Styles, make_distinct
 from gossipsim.results import COUNTERS, Cell, Results
-from gossipsim.results.coordinates import TOPOLOGY, Coordinates
+from gossipsim.results.cells import build_grid
+from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Coordinates
 from gossipsim.results.files import LABELS
 from gossipsim.results.metrics import DERIVED_COUNTERS, GRAPH_PROPERTIES, format_label, format_unknown_mode
 from gossipsim.results.run_metrics import find_metric
 from gossipsim.results.within_round import advise_on_axis
 from gossipsim.spec import did_you_mean
+from gossipsim.utils.containers import group_by
+
+Panels = str | Sequence[str] | bool
 
 _PANEL_WIDTH, _PANEL_HEIGHT, _MARGIN = 2.6, 2.2, 0.8  # inches; the margin holds labels and legend
 _HANDLE_WIDTH, _LETTER_WIDTH = 0.9, 0.08  # inches, in a legend
@@ -56,8 +61,9 @@ def plot(
     ax: Any = None,
     *,
     best_so_far: bool = False,
-    panels: str | bool = False,
+    panels: Panels = False,
     final: bool = False,
+    colors: str | None = None,
 ) -> Axes:
     """Draws a metric against `x`: a line for each cell, the mean over its seeds, in a band of one standard deviation.
 
@@ -74,7 +80,11 @@ def plot(
     if ax is not None and panels:
         raise ValueError("panels need a figure of their own; give either panels or ax")
     if path is None and resolved.has_curve and not final:
-        return _plot_curves(results, resolved.name, _resolve_axis(results, x), ax, panels, best_so_far=best_so_far)
+        return _plot_curves(
+            results, resolved.name, _resolve_axis(results, x), ax, panels, colors, best_so_far=best_so_far
+        )
+    if colors is not None:
+        raise ValueError("colors needs curves; final values have a color per method")
     if best_so_far and path is not None:
         raise ValueError(f"best_so_far needs a counter such as x='step'; x={x!r} shows final values")
     if best_so_far:
@@ -87,13 +97,13 @@ def plot(
 
 
 def _plot_curves(
-    results: Results, metric: str, x: str, ax: Axes | None, panels: str | bool, *, best_so_far: bool
+    results: Results, metric: str, x: str, ax: Axes | None, panels: Panels, colors: str | None, *, best_so_far: bool
 ) -> Axes:
     cells = results.cells
     if best_so_far and all(cell.mode(metric) is None for cell in cells):
         raise ValueError(f"best_so_far: {format_unknown_mode(metric)}")
     facets = _choose_panels(results, panels)
-    lines, remarks = _build_lines(cells, facets, x, metric, best_so_far=best_so_far)
+    lines, remarks = _build_lines(cells, facets, x, metric, colors, best_so_far=best_so_far)
     advice = advise_on_axis(cells, x)
     if not lines:
         reasons = "; ".join([*remarks, *advice])
@@ -124,7 +134,7 @@ def _list_axis_settings(results: Results) -> dict[str, str]:
     return {name: path for name, path in paths.items() if AXIS_ALIASES.get(name, name) not in COUNTERS}
 
 
-def _plot_over_property(results: Results, metric: str, x: str, ax: Axes | None, panels: str | bool) -> Axes:
+def _plot_over_property(results: Results, metric: str, x: str, ax: Axes | None, panels: Panels) -> Axes:
     cells = select_drawable_cells(results.cells, metric, x)
     if not cells:
         raise ValueError(f"no complete run has both a final value of {metric} and a graph")
@@ -136,7 +146,7 @@ def _plot_over_property(results: Results, metric: str, x: str, ax: Axes | None, 
     return first
 
 
-def _plot_over_cost(results: Results, metric: str, x: str, ax: Axes | None, panels: str | bool) -> Axes:
+def _plot_over_cost(results: Results, metric: str, x: str, ax: Axes | None, panels: Panels) -> Axes:
     cells = select_priced_cells(results.cells, metric, x)
     if not cells:
         raise ValueError(f"no complete run has final values of both {metric} and {x}")
@@ -152,7 +162,7 @@ def _plot_over_cost(results: Results, metric: str, x: str, ax: Axes | None, pane
     return first
 
 
-def _plot_final_values(results: Results, metric: str, path: str, ax: Axes | None, panels: str | bool) -> Axes:
+def _plot_final_values(results: Results, metric: str, path: str, ax: Axes | None, panels: Panels) -> Axes:
     facets = _choose_panels(results, panels, without=[path])
     parts = Composition.from_results(results)
     strips = build_strips(results.cells, path, facets, parts, lambda run: run.value(metric))
@@ -173,27 +183,36 @@ def _plot_final_values(results: Results, metric: str, path: str, ax: Axes | None
     return first
 
 
-def _choose_panels(results: Results, panels: str | bool, without: Sequence[str] = ()) -> Facets:
+def _choose_panels(results: Results, panels: Panels, without: Sequence[str] = ()) -> Facets:
     styles, parts = Styles.from_results(results), Composition.from_results(results)
-    if not isinstance(panels, str):
-        return choose_facets(results.cells, styles, parts, without=without) if panels else Facets(styles)
+    if not panels:
+        return Facets(styles)
+    if panels is True:
+        return choose_facets(results.cells, styles, parts, without=without)
     settings = list_settings(results.cells, styles, parts)
-    short_names = dict(zip(shorten_paths(list(settings)), settings, strict=True))
-    path = short_names.get(panels, panels)
-    if path not in settings:
-        choices = f"choose one of {', '.join(short_names)}" if settings else "this experiment has a single cell"
-        raise ValueError(f"panels: {panels!r} is not swept{did_you_mean(panels, short_names)}; {choices}")
-    return Facets.split(styles, parts, add_dependent(results.cells, settings, [path]))
+    names = {parts.grid.shorten(path): path for path in parts.grid.paths}
+    names |= dict(zip(shorten_paths(list(settings)), settings, strict=True))
+    paths = []
+    for name in [panels] if isinstance(panels, str) else panels:
+        path = names.get(name, name)
+        if path not in (*COMPONENTS, *names.values()):
+            choices = f"choose one of {', '.join(names)}" if names else "this experiment has a single cell"
+            raise ValueError(f"panels: {name!r} is not swept{did_you_mean(name, names)}; {choices}")
+        paths.append(TOPOLOGY if path.startswith(TOPOLOGY) else path)  # the title of a graph includes its parameters
+    varying = [path for path in paths if path in settings]  # `where` may have left a single value
+    return Facets.split(styles, parts, add_dependent(results.cells, settings, varying))
 
 
 def _build_lines(
-    cells: Sequence[Cell], facets: Facets, x: str, metric: str, *, best_so_far: bool
+    cells: Sequence[Cell], facets: Facets, x: str, metric: str, colors: str | None, *, best_so_far: bool
 ) -> tuple[list[Line], list[str]]:
     """The lines, and the names of cells without one, with the reason. Namesakes look the same in all panels."""
     names = _name_in_panels(cells, facets) if facets.paths else name_lines([cell.coordinates for cell in cells])
     short_names = fit_names(names)
     styles = {name: facets.styles.of(cell) for name, cell in zip(names, cells, strict=True)}
     looks = dict(zip(styles, make_distinct(list(styles.values())), strict=True))
+    if colors is not None:
+        looks = _color_by_setting(cells, names, colors)
     lines = []
     remarks = []
     for cell, name in zip(cells, names, strict=True):
@@ -204,6 +223,18 @@ def _build_lines(
             full_name = ", ".join(filter(None, (panel, short_names[name])))
             remarks.append(f"{full_name} ({_explain_missing_curve(cell, x, metric)})")
     return lines, remarks
+
+
+def _color_by_setting(cells: Sequence[Cell], names: Sequence[str], setting: str) -> dict[str, Style]:
+    """The style of each name: a color per value of the setting, and a pattern for each of its lines."""
+    grid = build_grid(cells)
+    path = grid.resolve(setting)
+    values = {name: grid.label(cell, path) for name, cell in zip(names, grid.cells, strict=True)}
+    looks = {}
+    for color, group in zip(itertools.cycle(PALETTE), group_by(values, values.get).values()):
+        for name, dash, marker in zip(group, itertools.cycle(DASHES), itertools.cycle(MARKERS)):
+            looks[name] = Style(color, dash, marker)
+    return looks
 
 
 def _name_in_panels(cells: Sequence[Cell], facets: Facets) -> list[str]:

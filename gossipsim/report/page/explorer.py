@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from keyword import iskeyword
 from typing import Any
 
 from markupsafe import Markup
@@ -24,7 +25,7 @@ from gossipsim.report.scales import compute_limits, shows_start, spans_decades
 from gossipsim.report.style import DASHES, MARKERS, PALETTE, Style
 from gossipsim.results import COUNTERS, LABELS, Cell, is_finite
 from gossipsim.results.cells import build_grid, count_incomplete_plotted, label_metric, list_plotted_metrics
-from gossipsim.results.coordinates import Coordinates, Grid, is_name
+from gossipsim.results.coordinates import TOPOLOGY, Coordinates, Grid, is_name
 from gossipsim.results.labels import Label
 from gossipsim.results.lead import Lead
 from gossipsim.results.metrics import CURVE_AXES
@@ -49,6 +50,15 @@ class Filter:
     def read(self, cell: Coordinates) -> str:
         return self.grid.label(cell, self.path) or "–"
 
+    @property
+    def is_selectable(self) -> bool:
+        """Whether `where(title=value)` selects exactly the cells that have this value here."""
+        if not self.title.isidentifier() or iskeyword(self.title) or self.title in ("seed", "status"):
+            return False
+        if self.path == TOPOLOGY and any(cell.graph_replacement for cell in self.grid.cells):
+            return False
+        return all(self.grid.label(cell, self.path) for cell in self.grid.cells)
+
     @cached_property
     def values(self) -> list[str]:
         return list(dict.fromkeys(map(self.read, self.grid.cells)))
@@ -65,6 +75,7 @@ class LegendItem:
     sample: Markup
     tags: list[int]
     visible: bool
+    cell: str
 
 
 @dataclass(frozen=True)
@@ -81,6 +92,7 @@ class Choice:
 
     label: str
     per_step: bool
+    name: str
 
 
 @dataclass(frozen=True)
@@ -88,7 +100,7 @@ class Explorer:
     """The curves of one task and model; ``left_out`` are metrics omitted for lack of space.
 
     ``incomplete`` is the number of runs that are drawn although they are not complete. ``panels`` are the titles of the
-    panels row by row, in ``columns`` columns.
+    panels row by row, in ``columns`` columns, and ``panel_settings`` the filters that they show.
     """
 
     metrics: list[Choice]
@@ -100,6 +112,7 @@ class Explorer:
     panels: list[str]
     columns: int
     incomplete: int = 0
+    panel_settings: Sequence[str] = ()
 
     def tag(self, cell: Cell) -> list[int]:
         """The positions of a cell's values in the filters."""
@@ -133,7 +146,7 @@ def build_explorer(cells: Sequence[Cell], facets: Facets, lead: Lead, *, max_num
         step_curves = [build_curve(cell, "step", metric, records=records) for cell in plotted_cells]
         curves = {index: curve for index, curve in enumerate(step_curves) if curve}
         if lines := _pool_lines(plotted_cells, curves, positions, metric, records, pool, points):
-            choices.append(Choice(label_metric(metric, plotted_cells), records == "steps"))
+            choices.append(Choice(label_metric(metric, plotted_cells), records == "steps", metric))
             scale = "log" if spans_decades(list(curves.values()), metric) else "linear"
             payload.append({"scale": scale, "lines": lines})
     if not choices:
@@ -150,7 +163,28 @@ def build_explorer(cells: Sequence[Cell], facets: Facets, lead: Lead, *, max_num
     ]
     looks = [_style_to_json(Style(*look)) for look in zip(PALETTE, itertools.cycle(DASHES), itertools.cycle(MARKERS))]
     data = format_script_json(arrays=pool.arrays, metrics=payload, curves=curves_json, looks=looks)
-    return Explorer(choices, axes, filters, groups, left_out, data, panels, columns, count_incomplete_plotted(cells))
+    return Explorer(
+        choices,
+        axes,
+        filters,
+        groups,
+        left_out,
+        data,
+        panels,
+        columns,
+        count_incomplete_plotted(cells),
+        _list_panel_settings(facets, filters),
+    )
+
+
+def _list_panel_settings(facets: Facets, filters: Sequence[Filter]) -> list[str]:
+    titles = []
+    for path in facets.paths:
+        # The title of a graph includes its parameters.
+        titles += [
+            each.title for each in filters if each.path == path or (path == TOPOLOGY and each.path.startswith(path))
+        ]
+    return titles
 
 
 def _choose_point_count(cell_count: int, max_numbers: int) -> int:
@@ -330,6 +364,7 @@ def _build_legend(
             svg.draw_legend_sample(style),
             _tag_cell(cell, filters),
             index < MAX_LINES,
+            label,
         )
         groups[facets.get_title(cell) if by_panel else optimizer].items.append(item)
     return list(groups.values())

@@ -265,7 +265,7 @@ def _format_configuration(config: Mapping[str, Any]) -> str:
 # plotly.js is 4.8 MB; compressed it takes 2 MB of the page and unpacks in a few hundredths of a second.
 
 _TEMPLATES = Path(__file__).parent / "templates"
-_PAGE_SCRIPTS = ("page.js", "curves.js", "player.js")
+_PAGE_SCRIPTS = ("page.js", "view.js", "curves.js", "player.js")
 
 
 @dataclass(frozen=True)

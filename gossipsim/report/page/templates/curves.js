@@ -4,7 +4,7 @@ function explorer(element) {
   const find = (selector) => element.querySelector(selector);
   const all = (selector) => [...element.querySelectorAll(selector)];
   const { arrays, metrics, curves, looks } = JSON.parse(find(".numbers").textContent);
-  const [metric, axis, band, chart] = [".metric", ".axis", ".band", ".chart"].map(find);
+  const [metric, axis, band, logX, chart] = [".metric", ".axis", ".band", ".log-x", ".chart"].map(find);
   const section = element.closest("section");
   const opening = section.querySelector(".opening");
   const tagsOf = (node) => (node.dataset.tags === "" ? [] : node.dataset.tags.split(",").map(Number));
@@ -14,6 +14,7 @@ function explorer(element) {
   const scales = all(".scale");
   const dimensions = all(".filters fieldset").map((fieldset) => ({
     title: fieldset.querySelector("legend").textContent, values: [...fieldset.querySelectorAll(".pill span")].map((span) => span.textContent),
+    isSelectable: "selectable" in fieldset.dataset,
   }));
   let titles, preferredColumns; // of the panels
   let scale = null; // null: that of the metric
@@ -24,10 +25,48 @@ function explorer(element) {
   const lineOf = (item) => chosen().lines[axis.value]?.[item.curve];
   const visible = () => items.filter((item) => item.on && passes(item) && lineOf(item));
 
+  const nameValue = (k, value) => (/^\p{L}/u.test(value) ? value : `${dimensions[k].title}=${value}`);
+
+  // The view: the controls by position, without those that are as at first.
+  const controls = all("select, input");
+  const property = (control) => (control.type === "checkbox" ? "checked" : "selectedIndex");
+  const readState = () => [...controls.map((control) => control[property(control)]), ...items.map((item) => item.on), scale];
+  const initial = readState();
+  const readView = () => Object.fromEntries([...readState().entries()].filter(([k, value]) => value !== initial[k]));
+  const restoreView = (view) => {
+    const state = initial.map((value, k) => view[k] ?? value);
+    for (const control of controls) {
+      control[property(control)] = state.shift();
+      if (control.selectedIndex < 0) control.selectedIndex = 0; // the address is that of an earlier report
+    }
+    for (const item of items) item.on = Boolean(state.shift());
+    scale = ["linear", "log"].find((name) => name === state[0]) ?? null;
+  };
+
+  const describeCall = () => {
+    const kept = items.filter((item) => item.on && passes(item));
+    const { name, perStep } = metric.selectedOptions[0].dataset;
+    if (!kept.length) return "# No curve is selected.";
+    if (perStep !== undefined) return '# Records per step are in results.long("steps"), and their figures in plots/.';
+    const distinct = (read) => [...new Set(kept.map(read))];
+    const values = dimensions.map((dimension, k) => distinct((item) => dimension.values[item.tags[k]]));
+    const where = { task: element.dataset.task, model: element.dataset.model };
+    dimensions.forEach((dimension, k) => {
+      if (dimension.isSelectable && values[k].length < dimension.values.length) where[dimension.title] = values[k];
+    });
+    const isSelected = (item) => dimensions.every((dimension, k) => where[dimension.title]?.includes(dimension.values[item.tags[k]]) ?? true);
+    if (items.filter(isSelected).length > kept.length) where.cell = distinct((item) => item.button.dataset.cell);
+    const [split, paint] = [".split", ".paint"].map((selector) => find(selector)?.value);
+    const title = (k) => values[k]?.length > 1 && dimensions[k].title;
+    const automatic = JSON.parse(find(".panels").dataset.settings);
+    const panels = split === "auto" ? automatic.length > 0 && automatic : title(split);
+    return formatCall(name, where, { x: axis.value, panels, colors: title(paint) }, { xscale: logX.checked && "log", yscale: scale });
+  };
+
   // Gives each curve its panel and its look: those of the figures, unless the reader has chosen a setting for either.
   const assign = () => {
     const [split, paint] = [".split", ".paint"].map((selector) => find(selector)?.value ?? "auto");
-    const chosenPanels = dimensions[split]?.values.map((value) => (/^\p{L}/u.test(value) ? value : `${dimensions[split].title}=${value}`));
+    const chosenPanels = dimensions[split]?.values.map((value) => nameValue(split, value));
     titles = split === "auto" ? all(".panels span").map((span) => span.textContent) : chosenPanels ?? [""];
     preferredColumns = split === "auto" ? Number(find(".panels").dataset.columns) : Math.ceil(titles.length / Math.ceil(titles.length / 4));
     for (const item of items) item.panel = split === "auto" ? curves[item.curve].panel : item.tags[split] ?? 0;
@@ -44,6 +83,8 @@ function explorer(element) {
     const patterns = number(paint === "auto" ? [] : free.filter((k) => k !== Number(paint)));
     items.forEach((item, index) => {
       item.look = split === "auto" && paint === "auto" ? curves[item.curve] : { ...patterns[index], colour: colours[index].colour };
+      const named = dimensions.map((_, k) => k).filter((k) => free.includes(k) || k === Number(paint));
+      item.name = named.map((k) => nameValue(k, dimensions[k].values[item.tags[k]])).join(", ") || item.title;
       const sample = item.button.querySelector(".sample");
       sample.style.setProperty("--curve", item.look.colour);
       sample.innerHTML = item.look.sample;
@@ -120,7 +161,7 @@ function explorer(element) {
       const start = log ? means.findIndex((value) => value >= own[4]) : Number(xs[0] === 0 && (means[0] < limits[0] || means[0] > limits[1]));
       if (bands && stds) {
         const floor = log && limits ? 10 ** (limits[0] - 2) : -Infinity;
-        const known = means.map((_, k) => k).filter((k) => means[k] !== null && k >= start && !(log && means[k] <= 0));
+        const known = means.map((_, k) => k).filter((k) => means[k] !== null && k >= start && !(log && means[k] <= 0) && !(logX.checked && xs[k] <= 0));
         areas.push({
           x: [...known.map((k) => xs[k]), ...known.toReversed().map((k) => xs[k])],
           y: [...known.map((k) => means[k] + (stds[k] ?? 0)), ...known.toReversed().map((k) => Math.max(floor, means[k] - (stds[k] ?? 0)))],
@@ -129,7 +170,7 @@ function explorer(element) {
       }
       const seeds = curves[item.curve].seeds === 1 ? "one seed" : `${curves[item.curve].seeds} seeds`;
       lines.push({
-        x: xs, y: means.map((value, k) => (k >= start && !(log && value <= 0) ? value : null)), name: item.title,
+        x: xs, y: means.map((value, k) => (k >= start && !(log && value <= 0) ? value : null)), name: item.title, legendgroup: safe(item.name),
         type: "scatter", mode: "lines+markers", connectgaps: true,
         line: { color: colour, width: 2, dash: look.dash }, opacity: 0.95,
         marker: { symbol: look.symbol, size: 6.5, color: colour, maxdisplayed: 7 },
@@ -159,12 +200,16 @@ function explorer(element) {
     find(".shown").textContent = `${shown.length} of ${items.length} curves${remark}`;
     const title = `${metric.selectedOptions[0].text} against ${axis.selectedOptions[0].text}`;
     const file = [...section.querySelectorAll(".pdf")].find((link) => link.dataset.title === title);
-    Object.assign(find(".file"), { hidden: !file, href: file?.getAttribute("href") ?? "" });
+    const view = readView();
+    const isAsInFile = Object.keys(view).every((k) => [metric, axis].includes(controls[k]));
+    saveView(section.id, view);
+    find(".call").textContent = describeCall();
+    Object.assign(find(".file"), { hidden: !file || !isAsInFile, href: file?.getAttribute("href") ?? "" });
     filterTables();
     const limits = range(lines, log, bands);
     const decades = log && limits ? limits[1] - limits[0] : 0;
     const xaxis = {
-      ...axisStyle(), title: { text: safe(axis.selectedOptions[0].text), standoff: 8 },
+      ...axisStyle(), title: { text: safe(axis.selectedOptions[0].text), standoff: 8 }, type: logX.checked ? "log" : "linear",
       ...(axis.value === "bytes_sent" ? { ticksuffix: "B" } : {}),
       ...(["epoch", "sim_time", "train_seconds"].includes(axis.value) ? { exponentformat: "e" } : { tickformat: "~s" }),
     };
@@ -176,10 +221,11 @@ function explorer(element) {
     const panels = used.length ? used : [0];
     const layout = {
       ...chartStyle(), hovermode: "closest", dragmode: touch ? false : "zoom",
-      uirevision: [metric.value, axis.value, type, titles].join(), ...arrange(panels, xaxis, yaxis),
+      uirevision: [metric.value, axis.value, type, logX.checked, titles].join(), ...arrange(panels, xaxis, yaxis),
     };
     const P = await plotly();
-    await P.react(chart, traces(shown, panels, log, bands, limits), layout, chartOptions);
+    const saveButton = { name: "toImage", title: "Download plot", icon: P.Icons.camera, click: downloadWithLegend };
+    await P.react(chart, traces(shown, panels, log, bands, limits), layout, { ...chartOptions, modeBarButtons: [[saveButton], ...chartOptions.modeBarButtons.slice(1)] });
   }
 
   // Metrics per step know steps only; an axis that the metric does not have is not offered.
@@ -190,6 +236,8 @@ function explorer(element) {
   metric.addEventListener("change", () => { scale = null; offer(); draw(); });
   axis.addEventListener("change", draw);
   band.addEventListener("change", draw);
+  logX.addEventListener("change", draw);
+  find(".download").addEventListener("click", () => downloadWithLegend(chart));
   all(".split, .paint").forEach((select) => select.addEventListener("change", () => { assign(); draw(); }));
   scales.forEach((button) => button.addEventListener("click", () => { scale = button.value; draw(); }));
   all(".filter").forEach((box) => {
@@ -215,6 +263,7 @@ function explorer(element) {
     items.forEach((item) => { item.on = bulk[button.value](item); });
     draw();
   }));
+  restoreView(loadView(section.id));
   offer();
   assign();
   inView(chart, draw);
