@@ -159,7 +159,7 @@ def test_the_best_value_of_each_metric_is_bold(tmp_path: Path) -> None:
     print_summary(Console(file=file, width=200, force_terminal=True, color_system="standard"), results)
     (accuracies,) = [[row["test_accuracy_mean"] for row in mean_table(results)]]
     marked = re.findall(r"\x1b\[1;32m *([\d.]+) ±", file.getvalue())
-    assert f"{max(accuracies):.4f}" == marked[0]
+    assert f"{max(accuracies):.4f}" == marked[1]
     assert f"{min(accuracies):.4f}" not in marked
 
 
@@ -216,23 +216,24 @@ def test_table_omits_shared_labels(tmp_path: Path) -> None:
     cells = {f"nodes=4, lr={lr}": {"network.nodes": 4, "optimizer.params.lr": lr} for lr in (1, 2)}
     lines = table_lines(tmp_path, models=("M", "N"), optimizers=("SGD",), cells=cells)
     heading, *rows = [[text.strip() for text in re.split("  +", line)[:3]] for line in lines]
-    assert heading == ["model", "lr", "test accuracy"]
+    assert heading == ["model", "lr", "test accuracy (nodes' models)"]
     assert sorted(row[:2] for row in rows) == [["M", "1"], ["M", "2"], ["N", "1"], ["N", "2"]]
 
 
 def test_table_of_one_cell_has_only_metrics(tmp_path: Path) -> None:
     heading, row = table_lines(tmp_path, models=("M",), optimizers=("SGD",), cells={"default": {}})
-    assert heading.split("  ")[0] == "test accuracy"
-    assert row.count("±") == 4
+    assert heading.split("  ")[0] == "test accuracy (nodes' models)"
+    assert row.count("±") == 5
 
 
-@pytest.mark.parametrize("width", [60, 80, 100])
+@pytest.mark.parametrize("width", [70, 80, 100])
 def test_table_drops_metrics_instead_of_wrapping(width: int, tmp_path: Path) -> None:
-    heading, *rows = table_lines(tmp_path, width, models=("M",), optimizers=("SGD",))
+    lines = table_lines(tmp_path, width, models=("M",), optimizers=("SGD",))
+    rows = [line for line in lines if "±" in line]
     assert len(rows) == len(fake_experiment.CELLS)
-    assert len(heading) <= width
+    assert max(map(len, lines)) <= width
     assert "…" not in "".join(rows)
-    assert len({tuple(match.start() for match in re.finditer(r"[.±]", row)) for row in rows}) == 1
+    assert len({tuple(match.start() for match in re.finditer(r"\.\d+ ±|±", row)) for row in rows}) == 1
 
 
 def test_table_aligns_a_cell_with_one_seed(tmp_path: Path) -> None:

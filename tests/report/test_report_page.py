@@ -101,7 +101,7 @@ def test_metrics_and_axes_of_the_curves_can_be_chosen(page: Page) -> None:
     ]
     metrics = page.source.split('<select class="metric">')[1].split("</select>")[0]
     labels = re.findall(r">([^<>]+)</option>", metrics)
-    assert labels[0] == "test accuracy"
+    assert labels[:2] == ["test accuracy, nodes&#39; models", "test accuracy"]
     assert {"train loss", "consensus error", "batch loss", "test accuracy, worst node"} <= set(labels)
 
 
@@ -113,7 +113,7 @@ def test_curve_data_matches_the_runs(page: Page, directory: Path) -> None:
     for number, cell in enumerate(cells):
         x, mean, std = (None if at is None else data["arrays"][at] for at in lines["bytes_sent"][str(number)][:3])
         assert x == [record["bytes_sent"] for record in cell.complete[0].history]
-        values = [[record["test_accuracy"] for record in run.history] for run in cell.complete]
+        values = [[record["local_test_accuracy_mean"] for record in run.history] for run in cell.complete]
         np.testing.assert_allclose(mean, np.mean(values, axis=0), rtol=1e-4)
         expected = None if len(values) == 1 else np.std(values, axis=0, ddof=1)
         assert (std is None) == (expected is None)

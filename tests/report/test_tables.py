@@ -26,7 +26,7 @@ from gossipsim.report.typesetting import (
     write_paper_tables,
 )
 from gossipsim.results import Results, load, summarize
-from gossipsim.results.lead import choose_lead
+from gossipsim.results.lead import Lead
 from tests.results import fake_experiment
 
 NAMES = ("SGD_50%", "Dirichlet(α=0.1)|{x}", "Ünicode & 学 ~^\\")
@@ -86,7 +86,7 @@ def test_latex_has_the_spread_that_its_note_names(results: Results, spread: Any)
 
 def test_the_headline_has_the_standard_deviation_and_the_interval_of_the_best(results: Results) -> None:
     cells = [cell for cell in results.selected_cells if cell.labels["cell"] == "nodes=4, complete_graph"]
-    found = build_headline(cells, {}, choose_lead(cells))
+    found = build_headline(cells, {}, Lead("test_accuracy"))
     raw = {name: ends(results, "test_accuracy", optimizer=name, cell="nodes=4, complete_graph") for name in NAMES}
     best = max(raw.values(), key=lambda values: float(np.mean(values)))
     mean, std = np.mean(best), np.std(best, ddof=1)
@@ -193,11 +193,13 @@ def test_latex_table_names_the_engine_it_needs() -> None:
 
 def test_paper_tables_are_written_as_latex_and_markdown(results: Results) -> None:
     written = write_paper_tables(results)
-    names = ("M_1", "M_1/all_metrics", "M_1/train_loss", "M_1/consensus")
+    metrics = ("local_test_accuracy_mean", "test_accuracy", "bytes_sent", "train_loss", "consensus")
+    names = ("M_1", "M_1/all_metrics", *(f"M_1/{metric}" for metric in metrics))
     assert [path.relative_to(results.directory).as_posix() for path in written] == [
         f"tables/digits/{name}{suffix}" for name in names for suffix in (".tex", ".md")
     ]
-    text = written[0].read_text()
+    assert all(title in written[1].read_text() for title in ("nodes' models", "averaged model", "bytes sent"))
+    text = written[4].read_text()
     for rule in (r"\toprule", r"\bottomrule", r"\mathbf{", r"nodes & optimizer & cycle\_graph & complete\_graph \\"):
         assert rule in text
     assert all(line.startswith("%") for line in text.splitlines()[:3])
