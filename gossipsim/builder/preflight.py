@@ -24,6 +24,7 @@ from gossipsim.builder.link_notes import list_link_notes
 from gossipsim.builder.model_source import find_model_source
 from gossipsim.builder.optimum import explain_unused_optimum
 from gossipsim.builder.probe import RunObjects, build_trainer, depends_on_length, probe, probe_seed
+from gossipsim.builder.shared_draws import list_shared_draws
 from gossipsim.builder.trials import run_seed_trials, run_trials
 from gossipsim.builder.warnings import warn_mean_metrics, warn_seed
 from gossipsim.config import NETWORK, ConfigError, Figure, Issue, Plan, RunSpec
@@ -132,8 +133,7 @@ class _RunChecker:
         has_own_graph = uses_seed(run.network["topology"])
         if objects.algorithm.uses_graph:
             self._plan.graph_users.add(objects.run.communication)
-            if objects.algorithm.network.draw is not None and not has_own_graph:
-                self._plan.shared_draws.add(objects.run.communication)
+        self._plan.shared_draws.update(list_shared_draws(objects.run, objects.algorithm))
         # The user's classes may draw from the seed when they are built, and the number of rounds may depend on it.
         has_own_parts = has_user_code([run.trainer, run.strategy, run.network])
         if not has_own_parts and not has_own_graph and not depends_on_length(run, objects.algorithm):

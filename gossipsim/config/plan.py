@@ -90,7 +90,14 @@ from gossipsim.spec import (
     use_import_path,
 )
 from gossipsim.spec.build import BuildError, Spec, forwards_arguments
-from gossipsim.spec.formulas import broadcast_formulas, eval_cell_formulas, stub_formulas, stub_seed
+from gossipsim.spec.formulas import (
+    broadcast_formulas,
+    eval_cell_formulas,
+    find_seed_formulas,
+    stub_formulas,
+    stub_seed,
+    substitute_seed,
+)
 from gossipsim.spec.kinds import KINDS, Kind
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import describe_unknown_name, expand_short_name
@@ -657,6 +664,11 @@ def find_spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
     if spec["class"] and "." not in spec["class"]:  # built-in names have been expanded
         return [(("class",), describe_unknown_name(kind_name, spec["class"]))]
     spec = expand_class_paths(spec)
+    for place, formula in list(find_seed_formulas(spec)):
+        try:
+            set_at_path(spec, place, substitute_seed(formula, 0))
+        except ValueError as error:
+            return [(place, str(error))]
     target = locate_or_none(spec["class"])
     problem = kind.problem(target) if inspect.isclass(target) else _describe_plain_return(target, kind)
     if problem:

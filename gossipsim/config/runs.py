@@ -18,8 +18,9 @@ from gossipsim.config.origins import Origins
 from gossipsim.config.sweep import NETWORK_SPECS
 from gossipsim.files.idx import AS_PUBLISHED
 from gossipsim.files.paths import resolve_input_path
-from gossipsim.spec import expand_class_paths, is_spec, normalize_spec
+from gossipsim.spec import Path, expand_class_paths, is_spec, normalize_spec
 from gossipsim.spec.build import Spec, iter_specs
+from gossipsim.spec.formulas import find_seed_formulas, substitute_seed, sweeps_seed
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.utils.hooks import get_hook
 
@@ -53,10 +54,25 @@ class RunSpec:
     has_targets: bool = False  # whether the plan has targets, which can add evaluations; not part of the key
     stage: Stage | None = None
     swept_labels: dict[str, str] = field(default_factory=dict)  # swept path -> label, if the value does not carry it
+    seed_formulas: dict[Path, str] = field(default_factory=dict)  # the specs have their values for this seed
+
+    def __post_init__(self) -> None:
+        """Gives each part with a formula such as "seed": "=seed" its number. A topology evaluates its own."""
+        sections = {name: getattr(self, name) for name in SECTIONS}
+        formulas = dict(self.seed_formulas)
+        for path, formula in find_seed_formulas(sections):
+            if path[:2] != ("network", "topology") and not sweeps_seed(self.cell):
+                formulas[path] = formula
+        for path, formula in formulas.items():
+            sections = _replace_at(sections, path, substitute_seed(formula, self.seed))
+        vars(self).update(sections, seed_formulas=formulas)
 
     def resolved(self) -> dict[str, Any]:
         """The specs that determine the result, without display names, as a copy of plain JSON values."""
-        return {name: strip_names(getattr(self, name)) for name in SECTIONS}
+        sections = {name: strip_names(getattr(self, name)) for name in SECTIONS}
+        for path, formula in self.seed_formulas.items():  # equal specs make the seeds one cell
+            sections = _replace_at(sections, path, formula)
+        return sections
 
     @property
     def method(self) -> tuple[str, str, str, str]:
@@ -122,7 +138,7 @@ class Plan:
     fingerprints: dict[str, dict[str, Any]] = field(default_factory=dict)  # see gossipsim.builder.fingerprints
     changes: dict[str, Any] = field(default_factory=dict)  # by key; see gossipsim.compat.revisions
     graph_users: set[str] = field(default_factory=set)  # the `communication` of checked runs that use their graph
-    shared_draws: set[str] = field(default_factory=set)  # those of them whose random graph is the same for all seeds
+    shared_draws: set[str] = field(default_factory=set)  # the random parts that are the same for all seeds
     expected_warnings: set[str] = field(default_factory=set)  # those of its runs that the whole plan makes needless
     study: Study | None = None  # if `selection` has "seeds" or "widen", and something is tuned
     notes: set[str] = field(default_factory=set, compare=False, repr=False)
@@ -136,6 +152,15 @@ class Plan:
     def has_next_stage(self) -> bool:
         """Whether the results of these runs decide on further ones."""
         return self.study is not None and not self.study.is_last_stage
+
+
+def _replace_at(value: Any, path: Path, item: object) -> Any:
+    """A copy with another item at a path. The runs of a cell share the original."""
+    if not path:
+        return item
+    copied = copy.copy(value)
+    copied[path[0]] = _replace_at(value[path[0]], path[1:], item)
+    return copied
 
 
 def select_key_fields(resolved: Mapping[str, Any], files: Mapping[str, str], code: Mapping[str, str]) -> dict[str, Any]:

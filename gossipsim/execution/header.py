@@ -17,7 +17,6 @@ from gossipsim.execution.progress.titles import locate_run
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import print_plain
 from gossipsim.spec.formulas import SEED_FORMULA
-from gossipsim.utils.containers import group_by
 
 CountRanks = Callable[[RunSpec], int]
 
@@ -35,8 +34,8 @@ def print_header(
     runs = f"{len(experiment.entries)} run{'s' if len(experiment.entries) > 1 else ''}"
     print_plain(console, f"{experiment.plan.name}: {runs}{note} -> {experiment.directory}")
     print_plain(console, describe_training(experiment.plan, count_ranks))
-    if (shared_graphs := describe_shared_graphs(experiment.plan)) is not None:
-        print_plain(console, shared_graphs)
+    if (shared_draws := describe_shared_draws(experiment.plan)) is not None:
+        print_plain(console, shared_draws)
     print_shared_labels(console, experiment.entries)
     for note in sorted(experiment.plan.notes):
         print_plain(console, note)
@@ -78,18 +77,15 @@ def describe_training(plan: Plan, count_ranks: CountRanks) -> str:
     return ", ".join(parts)
 
 
-def describe_shared_graphs(plan: Plan) -> str | None:
-    """A line if several seeds of a checked plan train on the same random graph."""
-    if not plan.shared_draws:
+def describe_shared_draws(plan: Plan) -> str | None:
+    """A line if several seeds of a checked plan have the same draw of a random part."""
+    seeds = {run.seed for run in plan.runs}
+    if plan.study is not None:
+        seeds.update(plan.study.seeds)
+    if not plan.shared_draws or len(seeds) == 1:
         return None
-    names = []
-    for key, runs in group_by(plan.runs, lambda run: run.communication).items():
-        if key in plan.shared_draws and len({run.seed for run in runs}) > 1:
-            names.append(_name_topology(runs[0].network["topology"]))
-    if not names:
-        return None
-    remedy = f'for a graph per seed, pass seed="{SEED_FORMULA}" to the generator'
-    return f"all seeds share one random graph ({_name_or_count(names, 'topologies')}); {remedy}"
+    parts = ", ".join(sorted(plan.shared_draws))
+    return f'all seeds share one random {parts}; for a draw per seed, pass seed="{SEED_FORMULA}"'
 
 
 def _format_count(counts: Collection[int], singular: str, plural: str) -> str:

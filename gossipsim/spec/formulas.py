@@ -3,7 +3,8 @@
 Arithmetic and a few functions, evaluated from the syntax tree: nothing is run as Python. A name is the last part of a
 swept path, or as much of the path as makes it unique. In an optimizer and its schedule, `steps` and `epochs` are the
 length of the run, swept or not: ``"T_max": "=steps"``. In a strategy or a topology, `round` is the current round and
-`rounds` their number: ``"gamma": "=1-round/rounds"``. In a topology, `seed` is the seed of the run.
+`rounds` their number: ``"gamma": "=1-round/rounds"``. In a topology, and in the parameter `seed` of any other part,
+`seed` is the seed of the run.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import ast
 import math
 import operator
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache, partial
 from numbers import Real
 from typing import Any, Protocol, get_args
@@ -144,8 +145,9 @@ def eval_cell_formulas(
             evaluated[location] = value  # evaluated when the number of rounds is known
         else:
             annotation = _find_annotation(path, swept, sections)
-            keeps_seed = path.partition(".")[0] == "network" and not _is_swept("seed", _select_numbers(swept))
-            evaluated[location] = _eval_nested(value, swept, annotation, problems, location, keeps_seed=keeps_seed)
+            evaluated[location] = _eval_nested(
+                value, swept, annotation, problems, location, keeps_seed=not sweeps_seed(swept)
+            )
     return evaluated, problems
 
 
@@ -211,6 +213,25 @@ def uses_seed(value: object) -> bool:
     return "seed" in find_variables(value)
 
 
+def sweeps_seed(swept: Swept) -> bool:
+    """Whether a swept number is called `seed`. Formulas then mean that number."""
+    return _is_swept("seed", _select_numbers(swept))
+
+
+def find_seed_formulas(value: Any, path: Path = ()) -> Iterator[tuple[Path, str]]:
+    """The parameters `seed` that are formulas of the run's seed, at any depth, with their paths."""
+    if isinstance(value, list):
+        for index, item in enumerate(value):
+            if isinstance(item, dict | list):
+                yield from find_seed_formulas(item, (*path, index))
+    elif isinstance(value, dict):
+        for key, item in value.items():
+            if isinstance(item, dict | list):
+                yield from find_seed_formulas(item, (*path, key))
+            elif key == "seed" and uses_seed(item):
+                yield (*path, key), item
+
+
 def substitute_seed(value: Any, seed: int) -> Any:
     """A copy in which the formulas of the seed are evaluated, as integers.
 
@@ -243,7 +264,7 @@ def substitute_constants(value: Any, known: Swept) -> Any:
     """
 
     def substitute(name: re.Match[str]) -> str:
-        if name[0] == "round" or (name[0] == "seed" and not _is_swept("seed", _select_numbers(known))):
+        if name[0] == "round" or (name[0] == "seed" and not sweeps_seed(known)):
             return name[0]
         return f"({_look_up_variable(name[0], known)})"
 

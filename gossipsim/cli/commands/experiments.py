@@ -390,7 +390,7 @@ def _submit_stages(
     """Submits the runs of an experiment, and those of a study stage by stage. Returns the exit code."""
     from gossipsim.execution.display import print_warnings
     from gossipsim.execution.experiment import Experiment
-    from gossipsim.execution.header import describe_shared_graphs, describe_training
+    from gossipsim.execution.header import describe_shared_draws, describe_training
     from gossipsim.execution.study import plan_next_stage
     from gossipsim.results import load
     from gossipsim.results.states import FINAL_STATES
@@ -399,8 +399,8 @@ def _submit_stages(
     ids = ", ".join(job.job_id for job in submitted) or "none; every run has a result"
     typer.echo(f"{experiment.plan.name}: jobs {ids} -> {experiment.directory}")
     typer.echo(describe_training(experiment.plan, count_ranks))
-    if (shared_graphs := describe_shared_graphs(experiment.plan)) is not None:
-        typer.echo(shared_graphs)
+    if (shared_draws := describe_shared_draws(experiment.plan)) is not None:
+        typer.echo(shared_draws)
     if not wait:
         typer.echo(f"when all jobs have ended, run: gossipsim report {experiment.directory}")
         return OK
