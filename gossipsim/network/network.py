@@ -196,7 +196,8 @@ class Network:
         Time-varying networks: `slem` is the mean per round, ``slem_period ** (1 / rounds)``, of the product over one
         period; `slem_rounds` has the value of each round; `exact_after` is the number of rounds that give the exact
         mean, or null (absent for thousands of nodes); `lambda_2` and `lambda_min` are null. `rounds_examined` is
-        present if the period is unknown, `expected_slem`, sqrt(||E[W^T W] - J||), if the topology defines it.
+        present if the period is unknown, `expected_slem`, sqrt(||E[W^T W] - J||), if the topology defines it,
+        and otherwise `sampled_slem`, its estimate from a sample of rounds.
         """
         return copy.deepcopy(self._certificate)
 
@@ -234,6 +235,8 @@ class Network:
             certificate["rounds_examined"] = len(self._rounds)
         if self._expected_slem is not None:
             certificate["expected_slem"] = self._expected_slem
+        elif self.period is None and self.mean_slem != self._slem:
+            certificate["sampled_slem"] = self.mean_slem
         return certificate
 
     def problems(self, needs: frozenset[str]) -> tuple[list[str], list[str]]:

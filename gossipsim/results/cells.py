@@ -174,6 +174,10 @@ class Run:
         properties = self.summary.get("network") or {}
         if properties and self.graph_replacement is not None:
             return {"nodes": properties.get("nodes")}
+        # A few random rounds can average exactly by luck. As in `plan`, the contraction in the mean square counts.
+        slem = properties.get("expected_slem") or properties.get("sampled_slem")
+        if slem is not None and properties.get("period") is None:
+            return properties | {"slem": slem, "spectral_gap": 1 - slem}
         return properties
 
     @cached_property

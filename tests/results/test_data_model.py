@@ -221,3 +221,9 @@ def test_colors_follow_the_chosen_setting():
     )
     assert lines[0].get_color() == lines[2].get_color() != lines[1].get_color() == lines[3].get_color()
     assert lines[0].get_marker() != lines[2].get_marker()
+
+
+def test_gap_of_random_matchings_is_their_expected_contraction(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (run,) = gs.train("Vector", "QuadraticTask", topology="RandomMatching", nodes=4, steps=1, engine="loop").runs
+    assert run.value("spectral_gap") == pytest.approx(1 - 3**-0.5)  # E[W] = I/3 + 2J/3, and W is a projection

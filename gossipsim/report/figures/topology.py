@@ -215,7 +215,7 @@ def draw_networks(results: Results, provenance: Provenance) -> Iterator[Plot]:
         run = runs[0]
         graph = summary_to_graph(int(run.summary["network"]["nodes"]), run.summary["graph"])
         colors = choose_node_colors(runs)
-        facts = format_caption({**run.summary["network"], "name": name}, rounds_shown=None).replace("\n", " · ")
+        facts = format_caption({**run.graph_properties, "name": name}, rounds_shown=None).replace("\n", " · ")
         note = f"{facts}. Colors: {colors.source}." if colors.source else f"{facts}."
         png = results.directory / "plots" / f"topology_{safe_name(name)}.png"
         plot = Plot("", "", "network", f"topology {name}", "", png, note)

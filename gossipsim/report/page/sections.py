@@ -117,7 +117,7 @@ def build_networks(runs: Sequence[Run]) -> list[NetworkSection]:
 
 
 def _build_network(runs: Sequence[Run], *, with_drawing: bool) -> NetworkSection:
-    properties = runs[0].summary["network"]
+    properties = runs[0].graph_properties
     graph = runs[0].summary.get("graph")
     if "phases" in properties:
         properties = properties | {"phases": format_phases(properties["phases"])}
