@@ -20,7 +20,7 @@ from typing import Any, TextIO
 
 from rich.console import Console, RenderableType
 from rich.live import Live
-from rich.markup import escape
+from rich.text import Text
 
 from gossipsim.execution.executor import Observer
 from gossipsim.execution.progress import (
@@ -189,14 +189,10 @@ class Display:
         figures = f"{run.main_metric} {seconds:.1f} s".strip()
         counter = f"{position:>{len(str(self._total))}}/{self._total}"
         title = self._format_title(entry, len(f"{counter} {status}  {figures}"))
-        self.console.print(
-            f"[dim]{counter}[/] [{STATUS_STYLES.get(status, '')}]{status}[/] ",
-            escape(f"{title} "),
-            f"[dim]{figures}[/]",
-            sep="",
-            highlight=False,
-            soft_wrap=True,
+        line = Text.assemble(
+            (counter, "dim"), " ", (status, STATUS_STYLES.get(status, "")), f" {title} ", (figures, "dim")
         )
+        print_plain(self.console, line)
         self._failures.ended(entry, status, failure)
 
     def _format_title(self, entry: RunEntry, reserved: int) -> str:
@@ -264,7 +260,7 @@ class FailurePrinter(Observer):
 
 def print_warnings(console: Console, warnings: list[str]) -> None:
     for warning in warnings:
-        console.print(f"warning: {warning}", style="yellow", markup=False, soft_wrap=True)
+        print_plain(console, f"warning: {warning}", "yellow")
 
 
 def warn_undefined_metrics(results: Results) -> list[str]:

@@ -646,5 +646,5 @@ def _make_report(results: Results, console: Console, *, full: bool, plots: bool)
     except Exception as error:
         reason = f"{type(error).__name__}: {format_error_line(error)}{explain_shadowing(error)}"
         warning = f"warning: the report failed ({reason}); try again with `gossipsim report {results.directory}`"
-        console.print(warning, style="yellow", markup=False, soft_wrap=True)
+        print_plain(console, warning, "yellow")
         return None

@@ -17,7 +17,9 @@ from pathlib import Path
 from typing import Any, ParamSpec, TextIO, cast
 
 import typer
+from rich.cells import cell_len
 from rich.console import Console
+from rich.text import Text
 
 from gossipsim.spec.locate import NEEDS_UNIX, UNIX_MODULES
 from gossipsim.utils.allocator import keep_freed_memory
@@ -182,9 +184,30 @@ def make_console(*, quiet: bool = False, lasting: bool = False) -> Console:
     return console
 
 
-def print_plain(console: Console, text: str, style: str = "") -> None:
-    """Prints text without markup or line breaks."""
-    console.print(text, style=style, markup=False, highlight=False, soft_wrap=True)
+def print_plain(console: Console, text: str | Text, style: str = "") -> None:
+    """Prints text without markup. On a terminal, lines break between words; files and pipes get them whole."""
+    styled = Text.assemble(text, style=style)
+    if console.is_terminal:
+        styled.plain = "\n".join(break_between_words(line, console.width) for line in styled.plain.split("\n"))
+    console.print(styled, highlight=False, soft_wrap=True)
+
+
+def break_between_words(line: str, width: int) -> str:
+    r"""Replaces spaces by line breaks, so styles keep their places. Indented code and long paths stay whole.
+
+    >>> break_between_words("test_accuracy 0.503 in workflow/quickstart/exp_0001", 18)
+    'test_accuracy\n0.503 in\nworkflow/quickstart/exp_0001'
+    """
+    if line.startswith("    "):
+        return line
+    first, *words = line.split(" ")
+    lines = [first]
+    for word in words:
+        if cell_len(f"{lines[-1]} {word}") <= width:
+            lines[-1] += f" {word}"
+        else:
+            lines.append(word)
+    return "\n".join(lines)
 
 
 def print_table(console: Console, columns: Sequence[Column]) -> None:
