@@ -139,6 +139,12 @@ class Table:
             rows.append(replace(row, labels=[*row.labels[:-1], ", ".join(texts), row.labels[-1]]))
         return replace(self, heads=[*self.heads[:-1], head, self.heads[-1]], rows=rows)
 
+    def drop_labels(self, head: str) -> Table:
+        """The same table without a column of text, if it has that one."""
+        kept = [index for index, name in enumerate(self.heads) if name != head]
+        rows = [replace(row, labels=[row.labels[index] for index in kept]) for row in self.rows]
+        return replace(self, heads=[self.heads[index] for index in kept], rows=rows)
+
     def drop_shared_labels(self) -> Table:
         """The same table with what all rows share of task, model, optimizer and cell moved to ``shared``."""
         if not self.rows or not all(row.cell for row in self.rows):

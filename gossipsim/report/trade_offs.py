@@ -31,6 +31,7 @@ class TradeOff:
 
     Attributes:
         settings: The settings that name a choice.
+        scores_nodes: Whether the metric is that of the nodes' own models.
     """
 
     condition: str
@@ -38,6 +39,7 @@ class TradeOff:
     settings: Mapping[str, Setting]
     metric: str
     cost: str
+    scores_nodes: bool
 
     @cached_property
     def frontier(self) -> list[Cell]:
@@ -64,6 +66,8 @@ class TradeOff:
         else:
             verb = "leads at the lowest cost"
         numbers = f"{self._format(choice)}, against {self._format(other)}"
+        if self.scores_nodes:
+            numbers = f"the nodes reach {numbers}"
         return f"{self._name(choice)} {verb}: {numbers} with {self._name(other)}."
 
     def describe_extremes(self) -> Iterator[str]:
@@ -111,5 +115,14 @@ def list_trade_offs(cells: Sequence[Cell], settings: Mapping[str, Setting], lead
     for group in group_choices([cell for cell in cells if get_ranking_mean(cell, metric) is not None]).values():
         if measure_cost_ratio(group, cost) >= WIDE_COST_RATIO:
             choices = {path: key for path, key in settings.items() if count_values(group, [key]) > 1}
-            trade_offs.append(TradeOff(", ".join(key(group[0]) for key in conditions), group, choices, metric, cost))
+            trade_offs.append(
+                TradeOff(
+                    ", ".join(key(group[0]) for key in conditions),
+                    group,
+                    choices,
+                    metric,
+                    cost,
+                    lead.averaged is not None,
+                )
+            )
     return sorted(trade_offs, key=lambda each: -measure_cost_ratio(each.cells, cost))

@@ -182,8 +182,8 @@ def test_filters_act_on_the_tables_which_copy_as_rows_and_columns(tab: Any) -> N
     tab.locator("#section-0 .comparison .copy").click()
     tab.locator("#section-0 .comparison .copy", has_text="Copied").wait_for()
     head, *rows = (line.split("\t") for line in tab.evaluate("navigator.clipboard.readText()").strip().splitlines())
-    assert head == ["nodes", "optimizer", "complete_graph"]
-    assert [(len(row), *row[:2]) for row in rows] == [(3, "4", "SGD"), (3, "8", "SGD")]
+    assert head[:3] == ["optimizer", "nodes", "topology"]
+    assert [(len(row), *row[:2]) for row in rows] == [(7, "SGD", "4"), (7, "SGD", "8")]
 
 
 def test_metric_axis_and_scale_can_be_chosen(tab: Any) -> None:

@@ -105,8 +105,8 @@ def _add_trade_offs(headline: Headline, trade_offs: Sequence[TradeOff]) -> Headl
     finding = first.describe()
     if first.condition:
         finding = f"With {first.condition}, {finding}"
-    cost = "simulated time" if first.cost == "sim_time" else "the bytes that all nodes have sent"
-    details = [f"These are the {headline.metric} and {cost}.", *first.describe_extremes()]
+    cost = "simulated time" if first.cost == "sim_time" else "the traffic of all nodes"
+    details = [f"Quality is the {headline.metric}, and cost is {cost}.", *first.describe_extremes()]
     conditions = [(each.condition, each.describe()) for each in others[:_MAX_CONDITIONS]]
     return replace(headline, finding=finding, details=details, conditions=conditions)
 

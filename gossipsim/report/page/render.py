@@ -210,7 +210,8 @@ def _build_sections(
         opening = _choose_opening(own_plots, styles, lead)
         first_table = None
         if lead.averaged or (lead.metric and len(cells) > 1):
-            first_table = build_first_table(cells, settings, lead).condense()
+            # Tuned values would push the numbers out of view.
+            first_table = build_first_table(cells, settings, lead).drop_labels("tuned").condense()
         page_sections.append(
             Section(
                 anchor=f"section-{index}",

@@ -214,7 +214,7 @@ function explorer(element) {
       ...(["epoch", "sim_time", "train_seconds"].includes(axis.value) ? { exponentformat: "e" } : { tickformat: "~s" }),
     };
     const yaxis = {
-      ...axisStyle(), title: { text: safe(metric.selectedOptions[0].text), standoff: 10 }, type, range: limits,
+      ...axisStyle(), title: { text: safe(metric.selectedOptions[0].text).replace(", ", ",<br>"), standoff: 10 }, type, range: limits,
       ...(log ? logTicks(decades) : { exponentformat: "e" }),
     };
     const used = titles.map((_, panel) => panel).filter((panel) => shown.some((item) => item.panel === panel));
