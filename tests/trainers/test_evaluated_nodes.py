@@ -106,4 +106,4 @@ def test_commands_and_the_report_name_the_sample(capsys):
     page = (results.directory / "report.html").read_text()
     assert "test accuracy, worst of 2 of 5 nodes" in page
     assert "rounds to local test accuracy mean 0.01 (2 of 5 nodes)" in page
-    assert "test accuracy, mean of nodes" not in page
+    assert "test accuracy, nodes&#39; models" not in page
