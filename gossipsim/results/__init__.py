@@ -5,7 +5,7 @@ A workflow contains experiments ``exp_0001, exp_0002, ...``. An experiment conta
 it does not import torch, and trains nothing.
 """
 
-from gossipsim.results.cells import Cell, Run, list_recorded_metrics
+from gossipsim.results.cells import Cell, Run, get_metric_value, list_recorded_metrics
 from gossipsim.results.files import (
     LABELS,
     MANIFEST,
@@ -34,7 +34,6 @@ from gossipsim.results.lock import ExperimentLocked, LockHolder, lock_experiment
 from gossipsim.results.matching import run_matches
 from gossipsim.results.metrics import COUNTERS, Mode, Modes, higher_is_better, is_finite, is_number, mode_of
 from gossipsim.results.reading import ChangedResult, Results, load, resolve_experiment
-from gossipsim.results.run_metrics import get_metric_value
 from gossipsim.results.selection import Candidate, Selection
 from gossipsim.results.states import FINAL_STATES, NEXT_STATES, RESULT_STATES, get_run_state
 from gossipsim.results.statistics import Comparison, Summary, compare, summarize

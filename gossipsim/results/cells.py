@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from os import PathLike
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -352,6 +352,19 @@ class Cell:
         """Mean and standard deviation of the last values over complete seeds; None if undefined."""
         summary = self.summary(metric)
         return (None, None) if summary is None else (summary.mean, summary.std)
+
+
+def get_metric_value(run: Run, metric: str, targets: Targets, which: Literal["last", "best"] = "last") -> float | None:
+    """The value of a metric for gates, claims and figures; None if the run has none.
+
+    Args:
+        targets: The targets whose costs can be named, as in ``rounds_to_test_accuracy_0.9``.
+        which: For a recorded metric, its last or its best value.
+    """
+    resolved = run.metric(metric)
+    if which == "best" and resolved.has_curve:
+        resolved = replace(resolved, source="best")
+    return resolved.read(run.with_targets(targets))
 
 
 def build_grid(cells: Iterable[Cell]) -> Grid:

@@ -12,12 +12,10 @@
 A recorded name always means its own record, even if it has one of these forms.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from gossipsim.config import NETWORK
 from gossipsim.config.models import AXIS_ALIASES
@@ -42,11 +40,9 @@ from gossipsim.results.metrics import (
     mode_of,
     select_round_ends,
 )
-from gossipsim.results.targets import Targets, read_metric, target_columns
+from gossipsim.results.recorded_run import RecordedRun
+from gossipsim.results.targets import read_metric, target_columns
 from gossipsim.spec.text import did_you_mean
-
-if TYPE_CHECKING:
-    from gossipsim.results.cells import Run
 
 Source = Literal["last", "best", "best validation", "target", "network", "held"]
 Unit = Literal["bytes", "seconds", ""]
@@ -79,7 +75,7 @@ class Metric:
     def unit(self) -> Unit:
         return _UNITS.get(self.field, "")
 
-    def is_share(self, runs: Iterable[Run]) -> bool:
+    def is_share(self, runs: Iterable[RecordedRun]) -> bool:
         """Whether it is an accuracy from 0 to 1, which sentences state in percent and points."""
         return "accuracy" in self.field and all(0 <= (self.read(run) or 0) <= 1 for run in runs)
 
@@ -101,21 +97,21 @@ class Metric:
             return None
         return mode_of(self.field, modes) or mode_of(self.field.removeprefix(RELATIVE), modes)
 
-    def is_comparable(self, runs: Iterable[Run]) -> bool:
+    def is_comparable(self, runs: Iterable[RecordedRun]) -> bool:
         """Whether it has the same scale in these runs. A Frank-Wolfe gap grows with the feasible set."""
         known = KNOWN_METRICS.get(self.field)
         if known is None or not known.depends_on_set:
             return True
         return len({_identify_feasible_set(run) for run in runs if self.field in run.last}) <= 1
 
-    def is_ranked(self, runs: Iterable[Run]) -> bool:
+    def is_ranked(self, runs: Iterable[RecordedRun]) -> bool:
         """Whether a better value means a more successful run."""
         known = KNOWN_METRICS.get(self.field)
         if self.source == "target" or known is None:
             return True
         return known.is_ranked and known.kind != "counter" and self.is_comparable(runs)
 
-    def read(self, run: Run) -> float | None:
+    def read(self, run: RecordedRun) -> float | None:
         """Its value for a run; None if the run has none."""
         match self.source:
             case "last":
@@ -161,7 +157,7 @@ def resolve_metric(name: str, *, is_recorded: bool = False) -> Metric:
     return Metric(field, field)
 
 
-def find_metric(name: str, runs: Sequence[Run]) -> Metric:
+def find_metric(name: str, runs: Sequence[RecordedRun]) -> Metric:
     """The metric that a user has asked for.
 
     Raises:
@@ -181,20 +177,7 @@ def find_metric(name: str, runs: Sequence[Run]) -> Metric:
     raise ValueError(f"no run has recorded {name!r}{suggestion}; there are {', '.join(known)}")
 
 
-def get_metric_value(run: Run, metric: str, targets: Targets, which: Literal["last", "best"] = "last") -> float | None:
-    """The value of a metric for gates, claims and figures; None if the run has none.
-
-    Args:
-        targets: The targets whose costs can be named, as in ``rounds_to_test_accuracy_0.9``.
-        which: For a recorded metric, its last or its best value.
-    """
-    resolved = run.metric(metric)
-    if which == "best" and resolved.has_curve:
-        resolved = replace(resolved, source="best")
-    return resolved.read(run.with_targets(targets))
-
-
-def _read_last(run: Run, field: str) -> Any:
+def _read_last(run: RecordedRun, field: str) -> Any:
     if field in run.last:
         return run.last[field]
     if field == "train_seconds" and run.timing:
@@ -206,7 +189,7 @@ def _read_last(run: Run, field: str) -> Any:
     return read_metric(field, run.last, run.history[0])
 
 
-def _read_held(run: Run, field: str) -> float | None:
+def _read_held(run: RecordedRun, field: str) -> float | None:
     """None if the nodes end apart, and only their average was evaluated."""
     if "server" in (run.graph_replacement, run.summary.get("reported_model")):
         return run.last.get(field)
@@ -217,7 +200,7 @@ def _read_held(run: Run, field: str) -> float | None:
     return None
 
 
-def _read_best(run: Run, field: str) -> float | None:
+def _read_best(run: RecordedRun, field: str) -> float | None:
     mode = run.mode(field)
     if mode is None:
         return None
@@ -226,7 +209,7 @@ def _read_best(run: Run, field: str) -> float | None:
     return choose(filter(is_finite, values), default=None)
 
 
-def _read_at_best_validation(run: Run, metric: str) -> float | None:
+def _read_at_best_validation(run: RecordedRun, metric: str) -> float | None:
     """A test metric at the first evaluation that is best by the same metric of the validation set.
 
     Only trained models at the ends of rounds count. The nodes have no validation data of their own, so a metric of
@@ -251,7 +234,7 @@ def _read_at_best_validation(run: Run, metric: str) -> float | None:
     return value if is_number(value) else None
 
 
-def _identify_feasible_set(run: Run) -> str:
+def _identify_feasible_set(run: RecordedRun) -> str:
     """A text that is equal for runs over the same set, as far as their specs show it."""
     settings = []
     for part in ("task", "optimizer"):

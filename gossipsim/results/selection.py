@@ -17,14 +17,13 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
-from gossipsim.results.cells import Cell, Run, list_recorded_metrics
+from gossipsim.results.cells import Cell, Run, get_metric_value, list_recorded_metrics
 from gossipsim.results.metrics import (
     PERSONAL_SPREAD,
     SELECTION_METRICS,
     is_finite,
     is_number,
 )
-from gossipsim.results.run_metrics import get_metric_value
 from gossipsim.results.statistics import Summary, summarize
 from gossipsim.results.targets import Targets
 

@@ -8,10 +8,8 @@ Evaluations within a round do not count, whatever the cost: no node has their mo
 A target of ``relative_distance`` refers to the distance divided by its initial value; likewise for every metric.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gossipsim.results.metrics import (
     COST_COUNTERS,
@@ -22,9 +20,7 @@ from gossipsim.results.metrics import (
     is_number,
     select_round_ends,
 )
-
-if TYPE_CHECKING:
-    from gossipsim.results.cells import Run
+from gossipsim.results.recorded_run import RecordedRun
 
 Targets = Mapping[str, Sequence[float]]
 
@@ -49,7 +45,7 @@ def target_columns(targets: Targets, *, timed: bool = True, recorded: Collection
     ]
 
 
-def get_target_costs(run: Run, targets: Targets) -> dict[str, float]:
+def get_target_costs(run: RecordedRun, targets: Targets) -> dict[str, float]:
     """The cost of each target that a run has reached, by column.
 
     Targets not reached and counters not recorded are absent.

@@ -7,7 +7,7 @@ import pytest
 from gossipsim.config import plan
 from gossipsim.execution.study import plan_next_stage
 from gossipsim.results import Run, compare
-from gossipsim.results.run_metrics import get_metric_value
+from gossipsim.results.cells import get_metric_value
 from gossipsim.results.selection import format_edge_warnings, warn_about_missing_winners
 from gossipsim.results.tables import mean_table
 from tests.helpers import config
