@@ -4,6 +4,7 @@ This package does not need torch. :mod:`gossipsim.execution.progress.snapshot` r
 files.
 """
 
+from gossipsim.compat.labels import strip_swept_names
 from gossipsim.execution.progress.snapshot import Estimate, Pace, RunState, Snapshot, UnderWay, Work, read_snapshot
 from gossipsim.execution.progress.table import (
     STATUS_STYLES,
@@ -38,6 +39,5 @@ __all__ = [
     "read_snapshot",
     "render_progress",
     "split_labels",
+    "strip_swept_names",
 ]
-
-forward_names(__name__)
