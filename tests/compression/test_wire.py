@@ -45,7 +45,7 @@ def test_payload_has_the_reported_size_and_decodes_to_the_row(compressor, dtype)
 def test_compressor_without_a_fixed_payload_warns_once_and_sends_rows():
     encoder = connect_encoder()
     with pytest.warns(gs.ExperimentWarning, match="Threshold does not declare fixed_payload") as caught:
-        messages = [encode(Threshold(k=1), encoder=encoder)[1] for _ in range(2)]
+        messages = [encode(Threshold(k=100), encoder=encoder)[1] for _ in range(2)]
     assert len(caught) == 1
     assert [message.payloads for message in messages] == [None, None]
 

@@ -52,7 +52,7 @@ def test_formula_draws_a_graph_per_seed(topology, grid, offset):
     assert list_edges(network.graph(0) for network in networks) == list_edges(expected)
     assert all(network.certificate()["random"] for network in networks)
     assert len({digest_cell(run.deciding) for run in planned.runs}) == 1
-    assert describe_shared_draws(planned) is None
+    assert "graph" not in (describe_shared_draws(planned) or "")
 
 
 def test_formula_seeds_the_global_generators():
@@ -77,12 +77,12 @@ def test_shared_random_graph_is_reported(topology, is_random):
     networks = list_networks(planned)
     assert len(set(map(str, list_edges(network.graph(0) for network in networks)))) == 1
     assert ("random" in networks[0].certificate()) == is_random
-    assert ('seed="=seed"' in (describe_shared_draws(planned) or "")) == is_random
+    assert ("random graph" in (describe_shared_draws(planned) or "")) == is_random
 
 
 @pytest.mark.parametrize("settings", [{"seeds": [3]}, {"strategy": "FedAvg"}])
 def test_header_is_silent_unless_several_seeds_use_the_graph(settings):
-    assert describe_shared_draws(check(spec(BARABASI, m=2), **settings)) is None
+    assert "graph" not in (describe_shared_draws(check(spec(BARABASI, m=2), **settings)) or "")
 
 
 def test_advice_for_a_disconnected_draw_works():

@@ -220,7 +220,7 @@ def test_result_commands_show_what_was_logged(workflow: Path) -> None:
     compared = CliRunner().invoke(app, ["compare", str(workflow), str(workflow), "--json"]).output
     assert json.loads(compared)["metric"] == "top1"
     page = build(workflow, figures=False).read_text()
-    assert "Highest <b>top1</b>" in page
+    assert "<h3>Tests of the top1</h3>" in page
     assert all(f">{name}</option>" in page for name in ("top1", "loss", "spike", "epoch"))
     assert not any(text in page for text in ("<dt>partition", "train time", "bitwise identical results"))
     assert [len(line.get_xdata()) for line in gs.load(workflow).plot("top1").lines] == [2, 2]
