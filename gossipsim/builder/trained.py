@@ -41,7 +41,9 @@ from gossipsim.objects.replicas import forget_original
 from gossipsim.results import Run, read_json, run_to_experiment, write_json
 from gossipsim.results.archive import is_from_archive
 from gossipsim.results.cells import find_parameters
+from gossipsim.results.files import RUN_RECORD
 from gossipsim.results.metrics import PERSONAL_SPREAD
+from gossipsim.results.run_record import RunRecord
 from gossipsim.spec import BuildError, build, importing_from, is_spec
 from gossipsim.tasks.special_tokens import set_special_tokens
 from gossipsim.tasks.tokenizers import load_tokenizer
@@ -114,10 +116,11 @@ def _warn_about_mean(run: Run, *, has_nodes: bool) -> None:
 @contextmanager
 def rebuilding(run: Run) -> Iterator[None]:
     """The context in which parts of a stored run are built: with the folders of its code."""
-    environment, record = run_to_experiment(run.directory) / "env.json", read_json(run.directory / "run.json")
+    environment = run_to_experiment(run.directory) / "env.json"
+    record = RunRecord.read(run.directory)
     folders = read_json(environment).get("import_path", []) if environment.exists() else []
     try:
-        with undo_import_effects(), importing_from(folders, record.get("code", ())), locate_errors(_find_origins(run)):
+        with undo_import_effects(), importing_from(folders, record.code), locate_errors(_find_origins(run)):
             yield
     except ConfigError as error:
         raise ValueError(f"{error}; {_describe_remedy(run, str(error))}") from error
@@ -180,7 +183,7 @@ def _build_verified(run: Run) -> tuple[NodeConfig, nn.Module]:
     if RowLayout(model).d != run.summary.get("parameters") and skips_tied_layers(model):
         recipe = replace(recipe, model=partial(_build_with_tied_adapters, recipe.model), base=FrozenBase())
         model = recipe.initial_model(0)
-    fingerprint = read_json(run.directory / "run.json").get("fingerprint", {})
+    fingerprint = RunRecord.read(run.directory).fingerprint or {}
     if changed := find_model_change(model, input_shape, fingerprint):
         raise ValueError(
             f"the model has changed since the run, in its {changed}; restore the code, variables and files that it is "
@@ -213,12 +216,12 @@ def _restore_node_buffers(model: nn.Module, layout: RowLayout, node_buffers: lis
 
 def _check_unchanged(run: Run, initial: object) -> None:
     """Raises ValueError if the file with the frozen parameters is not the one that the run has read."""
-    if isinstance(initial, str) and hash_file(initial) != read_json(run.directory / "run.json")["files"].get(initial):
+    if isinstance(initial, str) and hash_file(initial) != RunRecord.read(run.directory).files.get(initial):
         raise ValueError(f"{initial} is missing or has changed since the run; restore it: it has the frozen parameters")
 
 
 def _find_origins(run: Run) -> Origins:
-    return Origins({(): Anchor(Source(str(run.directory / "run.json"), run.spec))})
+    return Origins({(): Anchor(Source(str(run.directory / RUN_RECORD), run.spec))})
 
 
 def _rebuild_recipe(run: Run, without: tuple[str, ...]) -> tuple[NodeConfig, Any]:

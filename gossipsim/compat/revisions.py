@@ -17,8 +17,8 @@ from gossipsim.builder.inputs import explain_changed_inputs
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.config import Plan, RunSpec
 from gossipsim.given import find_object_paths
-from gossipsim.results import read_json
 from gossipsim.results.existing import StoredRun, digest_cell
+from gossipsim.results.run_record import RunRecord
 from gossipsim.spec import format_error_line
 from gossipsim.world import single_thread_mode
 from gossipsim.world.isolation import call_isolated
@@ -89,7 +89,7 @@ def _explain_other_metrics(run: RunSpec, stored: StoredRun) -> str | None:
     """Names a metric that is a Python object, and that a stored run lacks. `metrics` are not in the key."""
     for name, spec in run.metrics.items():
         if paths := find_object_paths(spec):
-            defined = read_json(stored.directory / "run.json").get("metrics", {}).get(name)
+            defined = RunRecord.read(stored.directory).metrics.get(name)
             if not all(path in str(defined) for path in paths):
                 return f"it differs in the metric {name}"
     return None

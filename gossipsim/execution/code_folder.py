@@ -22,6 +22,7 @@ from gossipsim.introspection.own_code import OwnCode, iter_class_paths
 from gossipsim.introspection.values import DIGITS
 from gossipsim.results.existing import module_to_path
 from gossipsim.results.files import INPUTS, read_json, write_bytes
+from gossipsim.results.run_record import RunRecord
 from gossipsim.spec.imports import is_project_file, list_own_folders
 from gossipsim.utils.imported_texts import iter_loaded_files
 
@@ -97,7 +98,7 @@ def _read_recorded_modules(plan: Plan, experiment: Path) -> dict[Path, set[str]]
         with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):  # a damaged run is trained again
             reads = [read for rank in read_json(record)["ranks"] for read in rank["reads"].items()]
             imports = [(name, digest) for name, digest in reads if name.startswith("module:") and digest != MISSING]
-            if imports and read_json(record.with_name("run.json"))["key"] in keys:
+            if imports and RunRecord.read(record.parent).key in keys:
                 for name, digest in imports:
                     digests.setdefault(Path(name.removeprefix("module:")).absolute(), set()).add(digest)
     return digests

@@ -24,9 +24,10 @@ from gossipsim.config import Plan, RunSpec
 from gossipsim.config.runs import hash_json
 from gossipsim.execution.replay import omits_state
 from gossipsim.execution.reuse import define_metrics, explain_refusal
-from gossipsim.results import RESULT_STATES, read_json, replace_atomically, run_to_experiment
+from gossipsim.results import RESULT_STATES, replace_atomically, run_to_experiment
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
 from gossipsim.results.files import INPUTS
+from gossipsim.results.run_record import RunRecord
 from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, DamagedCheckpoint
 from gossipsim.trainers.record_schedule import Snapshots, choose_round_interval
 from gossipsim.trainers.supervised import SupervisedTrainer
@@ -163,7 +164,7 @@ def _read_other_lengths(
 def _has_same_metrics(run: RunSpec, directory: Path) -> bool:
     """Whether a stored run has recorded the `metrics` that this one would. They are not part of the key."""
     try:
-        return bool(read_json(directory / "run.json").get("metrics", {}) == define_metrics(run))
+        return RunRecord.read(directory).metrics == define_metrics(run)
     except (OSError, ValueError):
         return False
 

@@ -15,9 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.builder.fingerprints import Fingerprint
-from gossipsim.results import MANIFEST, read_json, write_json, write_manifest
+from gossipsim.results import MANIFEST, read_json, write_manifest
 from gossipsim.results.existing import StoredRun
-from gossipsim.results.files import INPUTS, RESULT_FILES
+from gossipsim.results.files import INPUTS, RESULT_FILES, RUN_RECORD
+from gossipsim.results.run_record import RunRecord
 from gossipsim.trainers.checkpoints import CHECKPOINT_FOLDER, CheckpointFolder
 
 SHARED_FILES = (*RESULT_FILES, MANIFEST, INPUTS)
@@ -44,23 +45,24 @@ def copy_result(
         fingerprint: That of the run, in case the result has an earlier form of its key.
         origin: From :func:`read_origin`. A copy of a copy keeps its first origin.
     """
-    record = {"origin": origin} | read_json(stored.directory / "run.json") | fields
+    record = RunRecord.read(stored.directory)
+    record = record.update(origin=record.origin or origin, **fields)
     if directory.exists():  # an attempt has failed or was interrupted
         shutil.rmtree(directory)
     _copy_folder(stored.directory, directory, SHARED_FILES)
-    if record["key"] == stored.key:
+    if record.key == stored.key:
         with suppress(OSError):  # without its last state, a longer run starts from step 0
             states = CheckpointFolder.of_result(stored.directory, stored.key).path
             _copy_folder(states, CheckpointFolder.of_result(directory, stored.key).path, os.listdir(states))
     else:
-        write_manifest(directory, record["key"], stored.status, durable=False)
-        record["fingerprint"] = {**(fingerprint or {}), "corrections": stored.corrections}
-    write_json(directory / "run.json", record, durable=False)
+        write_manifest(directory, fields["key"], stored.status, durable=False)
+        record = record.update(fingerprint={**(fingerprint or {}), "corrections": stored.corrections})
+    record.write(directory, durable=False)
 
 
 def _copy_folder(source: Path, target: Path, shared: Collection[str] = ()) -> None:
     """Links the files named in `shared`. Copies others without permissions, since the source may be write-protected."""
-    entries = [entry for entry in os.scandir(source) if entry.name not in ("run.json", CHECKPOINT_FOLDER)]
+    entries = [entry for entry in os.scandir(source) if entry.name not in (RUN_RECORD, CHECKPOINT_FOLDER)]
     target.mkdir(parents=True, exist_ok=True)
     for entry in entries:
         original = source / entry.name

@@ -15,6 +15,7 @@ from gossipsim.config import Plan, RunSpec
 from gossipsim.execution.reuse import find_matches
 from gossipsim.results import Results, find_experiments, read_json, run_to_experiment
 from gossipsim.results.existing import StoredRun, read_run_directories
+from gossipsim.results.run_record import RunRecord
 
 _PLATFORM_FIELDS = ("python", "platform", "processor", "packages", "cpu_capability")
 """The fields of env.json on which the last bits of a result may depend."""
@@ -29,9 +30,9 @@ def date_result(directory: Path) -> dict[str, str]:
 
 def _read_order(directory: Path) -> tuple[int, bool]:
     """Sorts results by their training. A copy has the place of its original. Clocks would differ between machines."""
-    record = read_json(directory / "run.json")
-    origin = record.get("origin", {}).get("experiment", run_to_experiment(directory).name)
-    return int(record.get("trained_after", origin).rpartition("_")[2]), "trained_after" in record
+    record = RunRecord.read(directory)
+    origin = record.origin.get("experiment", run_to_experiment(directory).name)
+    return int((record.trained_after or origin).rpartition("_")[2]), record.trained_after is not None
 
 
 def find_newest(plan: Plan, runs: Sequence[RunSpec], experiments: Iterable[Path]) -> dict[RunSpec, StoredRun]:
@@ -89,6 +90,6 @@ def _read_outcome(directory: Path) -> str | None:
 def _read_platform(directory: Path) -> list[Any]:
     environment = {}
     with suppress(OSError, ValueError, KeyError):
-        origin = read_json(directory / "run.json").get("origin")
+        origin = RunRecord.read(directory).origin
         environment = origin["environment"] if origin else read_json(run_to_experiment(directory) / "env.json")
     return [environment.get(name) for name in _PLATFORM_FIELDS]

@@ -14,8 +14,9 @@ from gossipsim.compat.keys import find_digest_form
 from gossipsim.compat.revisions import Changes, examine_stored_runs, explain_mismatch
 from gossipsim.config import Plan, RunSpec
 from gossipsim.execution.replay import explain_replay, get_verdicts
-from gossipsim.results import RESULT_STATES, Results, find_changed_files, find_experiments, read_json
+from gossipsim.results import RESULT_STATES, Results, find_changed_files, find_experiments
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
+from gossipsim.results.run_record import RunRecord
 from gossipsim.trainers.model_metrics import select_model_metrics
 from gossipsim.utils.waiting import explain_wait
 from gossipsim.world.isolation import call_in_one_fork
@@ -98,7 +99,7 @@ def warn_about_stored_metrics(plan: Plan, results: Results) -> list[str]:
     finished = [run for run in results.runs if run.status in RESULT_STATES] if requested else []
     problems = Counter[str]()
     for run in finished:
-        defined = read_json(run.directory / "run.json").get("metrics", {})
+        defined = RunRecord.read(run.directory).metrics
         fields = {field for record in run.history for field in record}
         for name, definition in requested.items():
             if name not in defined and not any(f"_{name}_" in f"_{field}_" for field in fields):

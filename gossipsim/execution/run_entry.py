@@ -25,24 +25,21 @@ from gossipsim.results import (
     OUTCOME_FILES,
     RECORD_FILES,
     RESULT_STATES,
-    Process,
     Vanished,
     find_changed_files,
-    get_run_state,
     has_manifest,
     is_brief,
-    read_json,
     remove_temporaries,
     run_to_experiment,
     wrap_write_errors,
-    write_json,
     write_manifest,
 )
 from gossipsim.results.derived import remove_derived_files
 from gossipsim.results.existing import (
     read_stored_run,
 )
-from gossipsim.results.files import INPUTS, set_aside
+from gossipsim.results.files import INPUTS, RUN_RECORD, set_aside
+from gossipsim.results.run_record import RunRecord
 from gossipsim.trainers.checkpoints import CheckpointFolder
 from gossipsim.world import Failure
 
@@ -89,12 +86,11 @@ class RunEntry:
 
     def status(self) -> str:
         """The status in run.json. "missing" if there is none, or it belongs to another run."""
-        status = str(self._read_record().get("status"))
-        return status if status in NEXT_STATES else "missing"
+        return self._read_record().status
 
     def state(self) -> str:
         """The status, but "interrupted" if the process that started the run is dead."""
-        return get_run_state({"status": "missing"} | self._read_record())
+        return self._read_record().state
 
     def list_differences(self) -> list[str] | None:
         """How a result differs from its manifest, or from what the code builds now. None if there is no result."""
@@ -105,7 +101,7 @@ class RunEntry:
     def explain_mismatch(self) -> str | None:
         """Why the result or the checkpoints do not belong to what the code builds now; None if they do."""
         is_checked = self.fingerprint is not None or self.changes is not None or (self.directory / INPUTS).exists()
-        is_checked = is_checked or self._read_record().get("source") not in (None, digest_source())
+        is_checked = is_checked or self._read_record().source not in (None, digest_source())
         if not is_checked or not self._has_progress():
             return None
         stored = read_stored_run(self.directory)
@@ -140,7 +136,10 @@ class RunEntry:
         resumes = status not in ("missing", *RESULT_STATES)
         if resumes and self.explain_mismatch():  # before run.json gets the new fingerprint
             self.checkpoints.clear()
-        changed = bool(self.list_differences()) or (status == "missing" and has_manifest(self.directory))
+        if status in RESULT_STATES:
+            changed = bool(self.list_differences())
+        else:
+            changed = status == "missing" and has_manifest(self.directory)
         with wrap_write_errors(self.directory):
             if not run_to_experiment(self.directory).is_dir():
                 raise Vanished(run_to_experiment(self.directory))
@@ -159,13 +158,10 @@ class RunEntry:
             if not keeps_records:
                 self.checkpoints.clear()
 
-    def _read_record(self) -> dict[str, Any]:
-        """run.json, or {} if it is missing or belongs to another run."""
-        try:
-            record: dict[str, Any] = read_json(self.directory / "run.json")
-            return record if record["key"] == self.run.key else {}
-        except (OSError, ValueError, KeyError, TypeError):
-            return {}
+    def _read_record(self) -> RunRecord:
+        """run.json. It has no fields if it is missing or belongs to another run."""
+        record = RunRecord.read_or_empty(self.directory)
+        return record if record.key == self.run.key else RunRecord()
 
     def mark(self, status: str, failure: Failure | None = None, total_steps: int | None = None) -> None:
         """Writes run.json and, for a result, its manifest.
@@ -176,40 +172,38 @@ class RunEntry:
         Raises:
             CannotWrite: if it cannot be written, or the run was removed in the meantime.
         """
-        if status not in NEXT_STATES[self.status()] or not self.directory.is_dir():
-            raise Vanished(self.directory / "run.json")
+        record = self._read_record()
+        if status not in NEXT_STATES[record.status] or not self.directory.is_dir():
+            raise Vanished(self.directory / RUN_RECORD)
         remove_derived_files(run_to_experiment(self.directory))  # a report can be made while jobs are running
-        durable = total_steps is None and (self.directory / "run.json").exists()  # a new run has nothing to lose
-        if status in RESULT_STATES:
+        durable = total_steps is None and (self.directory / RUN_RECORD).exists()  # a new run has nothing to lose
+        if status == "running":  # any rank may record the end of an attempt, but only rank 0 can describe it
+            record = self._describe_attempt()
+        elif status in RESULT_STATES:
             durable = not is_brief(self.directory)
             write_manifest(self.directory, self.run.key, status, durable=durable)
             trust_result(self.directory)
-        error = None
-        if failure is not None:
-            error = {name: getattr(failure, name) for name in ("message", "node", "rank", "traceback")}
-        if status in ("failed", "interrupted"):
-            # Any rank may record this, and only rank 0 knows the fingerprint on which the checkpoints depend.
-            record = self._read_record() | {"status": status, "error": error}
-            record.pop("launcher", None)
-            write_json(self.directory / "run.json", record, durable=durable)
-            return
+            record = record.update(**date_result(self.directory))
+        elif failure is not None:
+            record = record.update(
+                error={name: getattr(failure, name) for name in ("message", "node", "rank", "traceback")}
+            )
+        if total_steps is not None:
+            record = record.update(total_steps=total_steps)
+        record.with_status(status).write(self.directory, durable=durable)
+
+    def _describe_attempt(self) -> RunRecord:
         fingerprint = dict(self.fingerprint or {})
         fingerprint.pop("frames", None)  # results are shared, and these have the user's paths
         if self.changes is not None and self.changes.corrections:  # readers cannot detect what the earlier runs lack
             fingerprint["corrections"] = self.changes.corrections
-        record = {
-            **self.description,
-            "status": status,
-            **({} if total_steps is None else {"total_steps": total_steps}),
-            **({"launcher": Process.this().as_json()} if status == "running" else {}),
-            **(date_result(self.directory) if status in RESULT_STATES else {}),
-            "error": None,
-            **({"code": self.run.code} if self.run.code else {}),
-            **({"fingerprint": fingerprint} if fingerprint else {}),
-            **({"metrics": metrics} if (metrics := define_metrics(self.run)) else {}),
-            "version": VERSION,
-            "revision": REVISION,
-            "source": digest_source(),
-            "platform": digest_platform(),
-        }
-        write_json(self.directory / "run.json", record, durable=durable)
+        optional = {"code": self.run.code, "fingerprint": fingerprint, "metrics": define_metrics(self.run)}
+        return RunRecord(self.description).update(
+            status="running",
+            error=None,
+            **{name: value for name, value in optional.items() if value},
+            version=VERSION,
+            revision=REVISION,
+            source=digest_source(),
+            platform=digest_platform(),
+        )

@@ -36,7 +36,7 @@ from gossipsim.execution.executor import (
 )
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.results import MANIFEST, RESULT_FILES, CannotWrite, Results, load, wrap_write_errors
-from gossipsim.results.files import INPUTS
+from gossipsim.results.files import INPUTS, RUN_RECORD
 from gossipsim.spec.user_frames import select_user_frames
 from gossipsim.world import (
     Failure,
@@ -305,7 +305,7 @@ def share_results(world: World, results: Results | None) -> Results:
 
 def _list_files(results: Results) -> Listing:
     paths = [results.directory / name for name in EXPERIMENT_FILES]
-    paths += [run.directory / name for run in results.runs for name in ("run.json", MANIFEST, INPUTS, *RESULT_FILES)]
+    paths += [run.directory / name for run in results.runs for name in (RUN_RECORD, MANIFEST, INPUTS, *RESULT_FILES)]
     descriptions = {path.relative_to(results.directory).as_posix(): _describe_file(path) for path in paths}
     return {name: description for name, description in descriptions.items() if description is not None}
 

@@ -40,7 +40,6 @@ from gossipsim.results import (
     create_next_experiment,
     find_experiments,
     lock_experiment,
-    read_json,
     read_jsonl,
     run_to_experiment,
     wrap_write_errors,
@@ -48,6 +47,7 @@ from gossipsim.results import (
 )
 from gossipsim.results.cells import OWN_LOOP_TRAINER
 from gossipsim.results.existing import StoredRun, read_stored_runs
+from gossipsim.results.run_record import RunRecord
 from gossipsim.spec import use_import_path
 from gossipsim.trainers.recorder import Recorder
 
@@ -193,7 +193,7 @@ def _name_own_part(kind: str, name: str, **params: object) -> Any:
 
 def _is_running_elsewhere(run: StoredRun) -> bool:
     """Whether another process is known to be writing the run."""
-    writer = Process.of(read_json(run.directory / "run.json").get("launcher"))
+    writer = RunRecord.read(run.directory).launcher
     return writer is not None and writer != Process.this() and bool(writer.lives())
 
 

@@ -18,7 +18,7 @@ import zlib
 from collections.abc import Mapping
 from pathlib import Path, PureWindowsPath
 
-from gossipsim.results.files import INPUTS
+from gossipsim.results.files import INPUTS, RUN_RECORD
 from gossipsim.utils.write_errors import wrap_write_errors
 
 FORMAT = 1
@@ -28,7 +28,7 @@ MAX_FILES = 100_000  # with folders
 RECORDS = "records.json.xz"
 """Holds {"format": 1, "files": {file name: {folder: text}}}."""
 
-RUN_FILES = ("run.json", INPUTS, "summary.json", "history.jsonl", "steps.jsonl", "timing.jsonl")
+RUN_FILES = (RUN_RECORD, INPUTS, "summary.json", "history.jsonl", "steps.jsonl", "timing.jsonl")
 """Never parameters.npz: without it, `run.model()` stops before it imports anything."""
 
 _MEMBER = re.compile(r"(config(_\d+)?|env)\.json|code(_\d+)?(/[^/]+){1,32}")

@@ -14,8 +14,8 @@ from gossipsim.results.cells import Cell
 from gossipsim.results.columns import format_bytes
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.existing import align_specs
-from gossipsim.results.files import read_json
 from gossipsim.results.methods import METHODS
+from gossipsim.results.run_record import RunRecord
 from gossipsim.spec import is_spec
 from gossipsim.utils.containers import get_nested
 
@@ -133,22 +133,27 @@ def _format_setting(value: Any, *, with_digest: bool = False) -> str:
 
 def _compare_inputs(a: Cell, b: Cell) -> Iterator[Disparity]:
     """The files and the user's code that both cells name, if their contents differ."""
-    records = _read_record(a), _read_record(b)
-    for section, prefix in (("files", "file"), ("code", "code of")):
-        first, second = (
-            {path.rpartition("/")[2]: str(digest) for path, digest in record.get(section, {}).items()}
-            for record in records
-        )
-        for name, digest in first.items():
-            if second.get(name, digest) != digest:
-                yield Disparity(f"{prefix} {name}", digest[:6], second[name][:6], is_data=section == "files")
+    first, second = _read_record(a), _read_record(b)
+    for name, ours, theirs in _compare_digests(first.files, second.files):
+        yield Disparity(f"file {name}", ours, theirs, is_data=True)
+    for name, ours, theirs in _compare_digests(first.code, second.code):
+        yield Disparity(f"code of {name}", ours, theirs)
 
 
-def _read_record(cell: Cell) -> dict[str, Any]:
+def _compare_digests(first: Mapping[str, Any], second: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
+    """The names, without folders, that have different digests in both."""
+    ours = {path.rpartition("/")[2]: str(digest) for path, digest in first.items()}
+    theirs = {path.rpartition("/")[2]: str(digest) for path, digest in second.items()}
+    for name, digest in ours.items():
+        if theirs.get(name, digest) != digest:
+            yield name, digest[:6], theirs[name][:6]
+
+
+def _read_record(cell: Cell) -> RunRecord:
     for run in cell.complete:
         with suppress(OSError, ValueError):
-            return dict(read_json(run.directory / "run.json"))
-    return {}
+            return RunRecord.read(run.directory)
+    return RunRecord()
 
 
 def _compare_costs(a: Cell, b: Cell) -> Iterator[Disparity]:

@@ -39,7 +39,8 @@ from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.results.cells import Cell, Run
 from gossipsim.results.files import INPUTS, LABELS, read_json, run_directory, unique_names, write_json
 from gossipsim.results.private_paths import hide_paths
-from gossipsim.results.states import RESULT_STATES, get_revision, get_run_state
+from gossipsim.results.run_record import RunRecord
+from gossipsim.results.states import RESULT_STATES
 from gossipsim.spec import is_spec
 from gossipsim.utils.containers import get_nested, group_by
 from gossipsim.utils.hooks import get_hook
@@ -137,12 +138,14 @@ def read_run_directories(experiment: Path) -> dict[str, Path]:
 def read_stored_run(directory: Path, listed: Mapping[str, Any] | None = None) -> StoredRun | None:
     """The run in a directory, with its row of resolved.json if it has one. None if neither identifies the run."""
     try:
-        record = read_json(directory / "run.json")
-        entry = listed if listed is not None and listed["key"] == record["key"] else record
-        state = get_run_state(record)
-        key_fields = select_key_fields(record["spec"], record.get("files", {}), record.get("code", {}))
+        record = RunRecord.read(directory)
+        key_fields = select_key_fields(record.spec, record.files, record.code)
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
-        entry, state, key_fields, record = listed or {}, "missing", {}, {}
+        record = RunRecord()
+        key_fields = {}
+    entry = record.fields
+    if listed is not None and record.key in (None, listed.get("key")):
+        entry = listed
     try:
         labels = {label: entry[label] for label in LABELS}
         return StoredRun(
@@ -151,16 +154,16 @@ def read_stored_run(directory: Path, listed: Mapping[str, Any] | None = None) ->
             entry["seed"],
             labels,
             dict(entry.get("swept", {})),
-            state,
+            record.state if record.key else "missing",
             key_fields,
             entry.get("tuned"),
             listed is not None,
-            record.get("fingerprint"),
-            get_revision(record),
+            record.fingerprint,
+            record.revision,
             stage=entry.get("stage"),
             swept_labels=entry.get("swept_labels", {}),
-            source=record.get("source"),
-            platform=record.get("platform"),
+            source=record.source,
+            platform=record.platform,
         )
     except (KeyError, TypeError):
         return None

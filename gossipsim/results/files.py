@@ -239,6 +239,8 @@ def create_next_experiment(workflow: Path) -> Path:
 # It is written before run.json calls a run a result, so every result has one. Line endings may differ, since git and
 # some programs convert them on Windows. Results of earlier versions have no manifest and are not checked.
 
+RUN_RECORD = "run.json"
+
 MANIFEST = "manifest.json"
 
 RECORD_FILES = ("history.jsonl", "steps.jsonl", "nodes.jsonl", "timing.jsonl")
@@ -352,7 +354,7 @@ def set_aside(directory: Path) -> Path:
     while (folder := target.with_name(f"{target.name}_{suffix}")).exists():
         suffix += 1
     folder.mkdir(parents=True)
-    for name in (*RESULT_FILES, INPUTS, MANIFEST, "run.json"):
+    for name in (*RESULT_FILES, INPUTS, MANIFEST, RUN_RECORD):
         if (directory / name).exists():
             (directory / name).rename(folder / name)
     return folder

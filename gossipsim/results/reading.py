@@ -37,7 +37,15 @@ from gossipsim.results.cells import (
 )
 from gossipsim.results.coordinates import Grid
 from gossipsim.results.existing import join_cells
-from gossipsim.results.files import LABELS, LAST_USED, find_changed_files, find_experiments, read_json, read_jsonl
+from gossipsim.results.files import (
+    LABELS,
+    LAST_USED,
+    RUN_RECORD,
+    find_changed_files,
+    find_experiments,
+    read_json,
+    read_jsonl,
+)
 from gossipsim.results.labels import Label
 from gossipsim.results.lead import choose_lead, select_terminal_metrics
 from gossipsim.results.long_format import Records, iter_long_rows
@@ -53,8 +61,9 @@ from gossipsim.results.metrics import (
     select_primary_metric,
 )
 from gossipsim.results.run_metrics import Metric, find_metric
+from gossipsim.results.run_record import RunRecord
 from gossipsim.results.selection import Selection, select_candidates, select_cells
-from gossipsim.results.states import RESULT_STATES, get_revision, get_run_state
+from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.targets import target_columns
 from gossipsim.results.versions import describe_version_differences
 from gossipsim.results.within_round import infer_marks
@@ -639,10 +648,10 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], declared_modes: Modes)
         raise ValueError(f"{experiment / 'resolved.json'}: {entry['directory']!r} is not a folder of this experiment")
     directory = experiment / relative_path
     files = _RunFileReader(directory)
-    record: dict[str, Any] = files.json("run.json")
-    started = "status" in record
-    status = get_run_state(record) if started else "missing"
-    key = record.get("key", entry["key"])
+    record = RunRecord(files.json(RUN_RECORD))
+    status = record.state
+    started = status != "missing"
+    key = record.key or entry["key"]
     changed = find_changed_files(directory, key, status) if status in RESULT_STATES else []
     summary: dict[str, Any] = files.json("summary.json") if started else {}
     recorded_modes = summary.get("metric_modes", {})
@@ -654,19 +663,19 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], declared_modes: Modes)
         labels={label: entry[label] for label in LABELS},
         swept=dict(entry.get("swept", {})),
         status=status,
-        error=record.get("error"),
-        version=record.get("version", ""),
+        error=record.error,
+        version=record.version or "",
         tuned=entry.get("tuned"),
         stage=entry.get("stage"),
         swept_labels=dict(entry.get("swept_labels", {})),
-        spec=record.get("spec", {}),
+        spec=record.spec,
         history=_drop_stale_worst(files.read_records("history.jsonl"), recorded_modes, modes) if started else [],
         steps=files.read_records("steps.jsonl") if started else [],
         timing=files.read_records("timing.jsonl") if started else [],
         summary=summary,
         doubts=changed or files.damaged,
         modes=modes,
-        revision=get_revision(record),
+        revision=record.revision,
     )
     return replace(run, history=infer_marks(run))
 

@@ -27,12 +27,6 @@ NEXT_STATES = {"running": ("running", *FINAL_STATES, "interrupted")} | dict.from
 """State -> the states that may follow."""
 
 
-def get_revision(record: Mapping[str, Any]) -> int:
-    """The revision in a run.json. Without one, it is the oldest."""
-    revision = record.get("revision")
-    return revision if isinstance(revision, int) else 0
-
-
 def get_run_state(record: Mapping[str, Any]) -> str:
     """The state of a run, from the contents of its run.json."""
     state = str(record.get("status"))

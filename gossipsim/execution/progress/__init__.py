@@ -17,7 +17,6 @@ from gossipsim.execution.progress.table import (
     render_progress,
 )
 from gossipsim.execution.progress.titles import find_varying, format_shared, format_title, split_labels
-from gossipsim.utils.aliases import forward_names
 
 __all__ = [
     "STATUS_STYLES",

@@ -13,9 +13,11 @@ from typing import Any
 
 from gossipsim.execution.progress.table import Line, Overall, format_duration, format_main_metric
 from gossipsim.execution.progress.titles import find_varying
-from gossipsim.results import FINAL_STATES, LABELS, get_run_state, read_json, read_lock_holders
+from gossipsim.results import FINAL_STATES, LABELS, read_json, read_lock_holders
 from gossipsim.results.coordinates import Coordinates
+from gossipsim.results.files import RUN_RECORD
 from gossipsim.results.metrics import WITHIN_ROUND
+from gossipsim.results.run_record import RunRecord
 
 SILENCE_SECONDS = 300.0
 """Seconds without a new record after which the process of a running run may be dead."""
@@ -189,10 +191,10 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], known: RunState | None
         "seed": entry["seed"],
     }
     try:
-        record = read_json(directory / "run.json")
+        record = RunRecord.read(directory)
     except (OSError, ValueError):
         return RunState(**state)
-    status = get_run_state(record)
+    status = record.state
     if known is not None and known.status == status and status in FINAL_STATES:
         return known
     step_record = _read_last_record(directory / "steps.jsonl")
@@ -201,9 +203,9 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], known: RunState | None
     steps = [last["step"] for last in (step_record, evaluation) if "step" in last]
     state |= {
         "status": status,
-        "spec": record.get("spec", {}),
+        "spec": record.spec,
         "step": max(steps, default=None),
-        "total_steps": record.get("total_steps"),
+        "total_steps": record.total_steps,
         "loss": step_record.get("batch_loss"),
         "metrics": {name: value for name, value in evaluation.items() if name != WITHIN_ROUND},
         "seconds": timing["train_seconds"] + timing["eval_seconds"] if timing else None,
@@ -214,11 +216,11 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], known: RunState | None
 
 
 def _estimate_progress(
-    directory: Path, record: Mapping[str, Any], state: Mapping[str, Any], timed_steps: int | None, now: float
+    directory: Path, record: RunRecord, state: Mapping[str, Any], timed_steps: int | None, now: float
 ) -> dict[str, Any]:
     """Speed and times of a running run, from its last evaluation or else from the times of its files."""
-    began = _read_mtime(directory / "run.json")
-    latest = max(_read_mtime(directory / name) for name in ("run.json", "steps.jsonl", "history.jsonl"))
+    began = _read_mtime(directory / RUN_RECORD)
+    latest = max(_read_mtime(directory / name) for name in (RUN_RECORD, "steps.jsonl", "history.jsonl"))
     step, total = state["step"], state["total_steps"]
     per_step = None
     if timed_steps and state["seconds"]:
@@ -230,7 +232,7 @@ def _estimate_progress(
     if per_step and total and silent is None:
         remaining = max(0.0, (total - step) * per_step - (now - latest))
     return {
-        "speed": record["spec"]["network"]["nodes"] / per_step if per_step else None,
+        "speed": record.spec["network"]["nodes"] / per_step if per_step else None,
         "elapsed": max(0.0, now - began),
         "remaining": remaining,
         "silent": silent,

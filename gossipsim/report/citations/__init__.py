@@ -14,8 +14,10 @@ from typing import Any
 
 from gossipsim.config.shipped import RESULTS_PREFIX, find_experiment_file
 from gossipsim.results import read_json, resolve_experiment
+from gossipsim.results.files import RUN_RECORD
 from gossipsim.results.networks import name_graph_replacement
 from gossipsim.results.reading import find_enclosing_experiment
+from gossipsim.results.run_record import RunRecord
 from gossipsim.spec.build import iter_specs
 
 Spec = Mapping[str, Any]
@@ -153,17 +155,15 @@ def read_run_specs(path: Path) -> tuple[list[dict[str, Any]], dict[str, str]]:
         from gossipsim.config import plan
 
         return [run.resolved() for run in plan(configuration).runs], {}
-    if (path / "run.json").is_file():
-        return [read_json(path / "run.json")["spec"]], _read_package_versions(path)
+    if (path / RUN_RECORD).is_file():
+        return [RunRecord.read(path).spec], _read_package_versions(path)
     if not path.is_dir():
         raise FileNotFoundError(
             f"{path}: not a run (with run.json), experiment (with resolved.json), workflow directory or file"
         )
     experiment = resolve_experiment(path)
-    records = [
-        experiment / entry["directory"] / "run.json" for entry in read_json(experiment / "resolved.json")["runs"]
-    ]
-    specs = [read_json(record)["spec"] for record in records if record.is_file()]
+    directories = [experiment / entry["directory"] for entry in read_json(experiment / "resolved.json")["runs"]]
+    specs = [RunRecord.read(directory).spec for directory in directories if (directory / RUN_RECORD).is_file()]
     if not specs:
         raise ValueError(f"{experiment}: no run has started; use its experiment file instead")
     return specs, _read_package_versions(experiment)
