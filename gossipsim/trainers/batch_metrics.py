@@ -1,8 +1,7 @@
-"""Losses and metrics for tasks that load their batches: a `training_step`, or batches of any structure.
+"""The metrics of a held-out set, for tasks that load their batches: a `training_step`, or batches of any structure.
 
-The results of a `training_step` are means over the batches, weighted by their samples. Any other loss is combined as
-:mod:`gossipsim.tasks.reductions` says, for instance to the mean over all tokens. Metrics see the outputs of the whole
-set, if these have one row per sample and the same width.
+Losses are combined as in :mod:`~gossipsim.trainers.batch_objective`. Metrics see the outputs of the whole set, if these
+have one row per sample and the same width.
 """
 
 from __future__ import annotations
@@ -11,17 +10,17 @@ import copy
 import itertools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from gossipsim.data.columns import Values
 from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.outputs import get_logits
+from gossipsim.trainers.batch_objective import BatchObjective
+from gossipsim.trainers.evaluation_batches import EvaluationBatches
 from gossipsim.trainers.metrics import (
     MAX_OUTPUT_BYTES,
     EvaluationModel,
@@ -34,8 +33,7 @@ from gossipsim.trainers.metrics import (
     flatten_metrics,
     list_tensors,
 )
-from gossipsim.utils.streams import save_generators, seeded
-from gossipsim.world import hide_process_group
+from gossipsim.utils.streams import save_generators
 
 
 class _BatchResult(NamedTuple):
@@ -46,10 +44,10 @@ class _BatchResult(NamedTuple):
 
 
 class BatchMetrics(SetMetrics):
-    """:class:`SetMetrics` and :class:`Objective` for sets that are (indices, labels).
+    """:class:`SetMetrics` for sets that are (indices, labels).
 
     Attributes:
-        shard_metrics: The further results of the `training_step` in the last evaluation of each shard, by its address.
+        objective: The objective on a shard, over the same batches.
     """
 
     _task: DatasetTask
@@ -58,29 +56,29 @@ class BatchMetrics(SetMetrics):
         self, model: EvaluationModel, task: DatasetTask, objects: Mapping[str, Any], batch_size: int | None
     ) -> None:
         super().__init__(model, task, objects)
-        self._batch_size = batch_size
+        self._batches = EvaluationBatches(model, task, batch_size)
         self._output_bytes: int | None = None  # per sample
-        self.shard_metrics: dict[int, MetricValues] = {}
+        self.objective = BatchObjective(model, task, self._batches)
 
     def find_chunk_sizes(self, data: Split) -> tuple[int, int]:
         return len(data), len(data)
 
     def measure_locally(self, data: Split) -> MetricValues:
-        batches = self._split_batches(data.inputs)
+        batches = self._batches.split(data.inputs)
         return self._combine(self._measure_batch(number, index, [lambda: None])[0] for number, index in batches)
 
     def count_models_per_pass(self, data: Split) -> int:
         if not self._task.predicts:
             return sys.maxsize
         if self._output_bytes is None:
-            number, index = self._split_batches(data.inputs)[0]
-            with self._load_batch(number, index) as batch:
+            number, index = self._batches.split(data.inputs)[0]
+            with self._batches.load(number, index) as batch:
                 tensors = list_tensors(self._task.predict(self._model.module, batch))
             self._output_bytes = sum(tensor.nbytes for tensor in tensors) // len(index)
         return max(1, MAX_OUTPUT_BYTES // max(1, self._output_bytes * len(data)))
 
     def _measure_together(self, data: Split, loaders: Sequence[LoadModel]) -> list[MetricValues]:
-        by_batch = [self._measure_batch(number, index, loaders) for number, index in self._split_batches(data.inputs)]
+        by_batch = [self._measure_batch(number, index, loaders) for number, index in self._batches.split(data.inputs)]
         measured = []
         for load_model, results in zip(loaders, zip(*by_batch, strict=True), strict=True):
             load_model()  # the metrics may refer to it
@@ -90,77 +88,16 @@ class BatchMetrics(SetMetrics):
     def measure_collectively(self, data: Split) -> MetricValues:
         if self._task.predicts:
             return all_gather_json(self._world, [self.measure_locally(data)] if self._world.rank == 0 else [])[0]
-        batches = self._split_batches(data.inputs)
-        parts = [self._run_step(*batches[batch_index]) for batch_index in self._world.share(len(batches))]
+        batches = self._batches.split(data.inputs)
+        parts = [self._batches.run_step(*batches[batch_index]) for batch_index in self._world.share(len(batches))]
         return average_parts([PartMetrics(*part) for part in all_gather_json(self._world, parts)])
-
-    def objective(self, shard: Tensor, out: Tensor | None = None) -> float:
-        """f_i on one shard. Adds its gradient to the row `out`."""
-        if not self._reductions["loss"].is_sample_mean:
-            self.shard_metrics[id(shard)] = {}
-            return self._reduce_losses(shard, out)
-        means = average_parts(
-            [self._run_step(batch_index, index, out, len(shard)) for batch_index, index in self._split_batches(shard)]
-        )
-        loss = means.pop("loss")
-        self.shard_metrics[id(shard)] = means
-        assert loss is not None
-        return loss
-
-    def _reduce_losses(self, shard: Tensor, out: Tensor | None) -> float:
-        """The loss of a shard, whose divisor is known only after the last batch. Adds its gradient to the row `out`."""
-        reduction = self._reductions["loss"]
-        gradient = None if out is None else torch.zeros_like(out)
-        total = divisor = 0.0
-        for batch_index, index in self._split_batches(shard):
-            with self._load_batch(batch_index, index, gradient=out is not None) as batch:
-                output, target = self._task.predict(self._model.module, batch)
-                count = 1 if reduction.kind == "sum" else reduction.count(target, len(index))
-                loss = self._task.loss_fn(output, target)
-                del output
-                if count:  # a mean of no terms may be NaN
-                    self._model.add_gradient(gradient, [loss], [torch.full_like(loss, count)])
-                    total += loss.item() * count
-                    divisor += count
-                del loss  # its graph, before the next batch is computed
-        if reduction.kind == "sum" or not divisor:
-            divisor = 1
-        if out is not None and gradient is not None:
-            out += gradient / divisor
-        return total / divisor
-
-    def _split_batches(self, index: Values) -> list[tuple[int, Tensor]]:
-        assert isinstance(index, Tensor)
-        assert self._task.batches is not None
-        default = self._model.nodes.recipe.batch_size
-        return list(enumerate(self._task.batches.split(index.cpu(), self._batch_size, default)))
-
-    @contextmanager
-    def _seed_batch(self, index: Tensor) -> Iterator[None]:
-        """A context in which the random numbers for loading a batch depend only on it."""
-        seed = self._model.nodes.recipe.seed
-        with seeded(seed, None, f"evaluation from sample {int(index[0])}"), hide_process_group():
-            yield
-
-    @contextmanager
-    def _use_model(self, batch_index: int, *, gradient: bool = False) -> Iterator[None]:
-        with self._model.drawing(batch_index), torch.set_grad_enabled(gradient or self._task.needs_grad):
-            yield
-
-    @contextmanager
-    def _load_batch(self, batch_index: int, index: Tensor, *, gradient: bool = False) -> Iterator[Any]:
-        """A batch, and a context in which random numbers depend only on it."""
-        with self._seed_batch(index):
-            batch = self._task.load(index, self._world.device)
-            with self._use_model(batch_index, gradient=gradient):
-                yield batch
 
     def _measure_batch(self, batch_index: int, index: Tensor, loaders: Sequence[LoadModel]) -> list[_BatchResult]:
         """The results of some models for a batch, which is loaded once."""
         task = self._task
         has_step = task.training_step is not None
         results = []
-        with self._seed_batch(index):
+        with self._batches.seed(index):
             uses = len(loaders) * (has_step + task.predicts)
             batches = _iter_copies(lambda: task.load(index, self._world.device), uses)
             for load_model in loaders:
@@ -185,28 +122,21 @@ class BatchMetrics(SetMetrics):
             parts.append(result.metrics)
             return result.prediction
 
-        pairs = map(take_prediction, results)
-        metrics = self._metrics(
-            _join_batches(pairs) if task.needs_whole_sets or not task.label_use.per_token else pairs
-        )
+        pairs: Iterator[Any] = map(take_prediction, results)
+        if task.needs_whole_sets or not task.label_use.per_token:  # the logits of all tokens would not fit into memory
+            pairs = _join_batches(pairs)
+        metrics = self._metrics(pairs)
         return self._average(parts) | metrics
 
     def _step(self, batch_index: int, batch: Any, samples: int) -> PartMetrics:
-        with self._use_model(batch_index):
+        with self._batches.use_model(batch_index):
             return PartMetrics(samples, dict(flatten_metrics(self._task.step(self._model.module, batch))))
-
-    def _run_step(self, batch_index: int, index: Tensor, out: Tensor | None = None, total: int = 1) -> PartMetrics:
-        """The results of one batch. Adds the gradient of its share of `total` samples to `out`."""
-        with self._load_batch(batch_index, index, gradient=out is not None) as batch:
-            results = self._task.step(self._model.module, batch)
-            self._model.add_gradient(out, [results["loss"]], [torch.full_like(results["loss"], len(index) / total)])
-        return PartMetrics(len(index), dict(flatten_metrics(results)))
 
     def _predict(self, batch_index: int, batch: Any, samples: int) -> tuple[PartMetrics | None, tuple[Any, Any]]:
         """The loss of a batch, unless a `training_step` defines that, and (output, target)."""
         task = self._task
         metrics = None
-        with self._use_model(batch_index):
+        with self._batches.use_model(batch_index):
             output, target = task.predict(self._model.module, batch)
             if task.training_step is None:
                 count = self._reductions["loss"].count(target, samples)
@@ -258,8 +188,11 @@ def _join_batches(batches: Iterator[tuple[Any, Any]]) -> Iterator[tuple[Any, Any
     for shapes, pairs in itertools.groupby(batches, get_widths):
         group = iter(pairs)
         for first in group:
-            following = (
-                [] if shapes is None else list(itertools.islice(group, MAX_OUTPUT_BYTES // max(1, first[0].nbytes)))
-            )
-            outputs, targets = zip(first, *following, strict=True)
-            yield (torch.cat(outputs), torch.cat(targets)) if following else first
+            following = []
+            if shapes is not None:
+                following = list(itertools.islice(group, MAX_OUTPUT_BYTES // max(1, first[0].nbytes)))
+            if following:
+                outputs, targets = zip(first, *following, strict=True)
+                yield torch.cat(outputs), torch.cat(targets)
+            else:
+                yield first

@@ -6,14 +6,14 @@ f is the mean of the honest nodes' objectives f_i. Each process evaluates those 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import torch
 
 from gossipsim.data.splits import Split
 from gossipsim.mixing.averaging import average_masked
 from gossipsim.tasks.task import Optimum
-from gossipsim.trainers.batch_metrics import BatchMetrics
+from gossipsim.trainers.batch_objective import BatchObjective
 from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.trainers.evaluation_plan import draw_subset
 from gossipsim.trainers.metrics import MetricValues, Objective, PartMetrics, SetMetrics, all_gather_json, average_parts
@@ -37,7 +37,7 @@ class TrainObjective:
         self._world = reported.world
         self._model = reported.model
         self._oracles = reported.nodes.oracles
-        self._metrics = metrics
+        self._step_metrics: list[MetricValues] = []  # of each hosted node, in the last evaluation
         self._objective = objective
         self._optimum = plan.optimum if plan.optimum is not None and self._belongs_to_problem(plan.optimum) else None
         self._chunk = metrics.find_chunk_sizes(train)[0]  # runs the model before it has the state of any node
@@ -83,11 +83,22 @@ class TrainObjective:
             self._reported.model_at(row)
         if G is None:
             return self._average_over_nodes(self._evaluate_objectives(row)), None
-        losses = torch.zeros(len(self._shards), dtype=torch.float64)
         with self._model.differentiating():
-            for k, shard in enumerate(self._shards):
-                losses[k] = self._objective(shard, G[k])
+            losses = self._measure_shards(list(G))
         return self._average_over_nodes(losses), self._average_gradients(G)
+
+    def _measure_shards(self, gradients: Sequence[torch.Tensor | None]) -> torch.Tensor:
+        """f_i on one shard after the other, (n,) float64. Adds their gradients to these rows."""
+        losses = []
+        self._step_metrics = []
+        for shard, out in zip(self._shards, gradients, strict=True):
+            if isinstance(self._objective, BatchObjective):
+                loss, metrics = self._objective.measure(shard, out)
+                self._step_metrics.append(metrics)
+            else:
+                loss = self._objective(shard, out)
+            losses.append(loss)
+        return torch.tensor(losses, dtype=torch.float64)
 
     def _evaluate_objectives(self, row: torch.Tensor) -> torch.Tensor:
         """f_i(row) on the shards of the hosted nodes, (n,) float64. The evaluation model must be at `row`."""
@@ -104,7 +115,7 @@ class TrainObjective:
             return objectives
         if isinstance(self._objective, Objective):
             return torch.tensor(self._objective.measure_each(self._shards), dtype=torch.float64)
-        return torch.tensor([self._objective(shard) for shard in self._shards], dtype=torch.float64)
+        return self._measure_shards([None] * len(self._shards))
 
     def _can_stack(self, row: torch.Tensor) -> bool:
         """Whether the engine evaluates all objectives at once, bitwise identical to one after the other.
@@ -128,9 +139,9 @@ class TrainObjective:
 
     def average_step_metrics(self) -> MetricValues:
         """The further results of the `training_step` in the last :meth:`train_loss`, as means over the nodes."""
-        if not isinstance(self._metrics, BatchMetrics):
+        if not isinstance(self._objective, BatchObjective):
             return {}
-        by_node = all_gather_json(self._world, [self._metrics.shard_metrics[id(shard)] for shard in self._shards])
+        by_node = all_gather_json(self._world, self._step_metrics)
         means = average_parts([PartMetrics(1, by_node[node]) for node in self._reported.honest_ids])
         return {f"train_{name}": value for name, value in means.items()}
 
