@@ -5,11 +5,11 @@ files.
 """
 
 from gossipsim.compat.labels import strip_swept_names
+from gossipsim.execution.progress.notebook import NotebookBar
 from gossipsim.execution.progress.snapshot import Estimate, Pace, RunState, Snapshot, UnderWay, Work, read_snapshot
 from gossipsim.execution.progress.table import (
     STATUS_STYLES,
     Line,
-    NotebookBar,
     Overall,
     format_duration,
     format_main_metric,

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from html import escape
 from typing import Any
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
@@ -32,6 +30,10 @@ WIDE_TERMINAL = 110
 
 NARROW_TERMINAL = 72
 """Terminal width below which runs have no bars."""
+
+MIN_TITLE_WIDTH = 12
+MIN_NUMBER_WIDTH = 8
+"""Columns keep their place while most numbers change."""
 
 
 @dataclass(frozen=True)
@@ -63,7 +65,9 @@ class Overall:
     def counts(self) -> list[tuple[str, str]]:
         """Texts such as `11 complete`, with their styles."""
         named = [(f"{count} {status}", STATUS_STYLES.get(status, "")) for status, count in self.statuses.items()]
-        return [*named, *([(f"{self.under_way} running", "cyan")] if self.under_way else [])]
+        if self.under_way:
+            named.append((f"{self.under_way} running", STATUS_STYLES["running"]))
+        return named
 
 
 def render_progress(lines: Sequence[Line], overall: Overall, varying: Collection[str]) -> RenderableType:
@@ -90,26 +94,44 @@ class _ProgressView:
 
 
 def _render_runs(lines: Sequence[Line], varying: Collection[str], width: int) -> Table:
-    bar_width, show_metric = (24, True) if width >= WIDE_TERMINAL else (10 if width >= NARROW_TERMINAL else 0, False)
-    steps = [_format_steps(line) for line in lines]
-    figures = [_format_figures(line, show_metric) for line in lines]
-    names = ["loss", *(["latest"] if show_metric else []), "node-steps/s", "ETA"]
-    widths = [max(8, *map(len, column)) for column in zip(names, *figures, strict=True)]
-    step_width = max(8, *map(len, steps))
-    title_width = max(12, width - sum(widths) - bar_width - step_width - len(widths) - 2)
+    numbers = _list_number_columns(lines, with_metric=width >= WIDE_TERMINAL)
+    widths = [max(MIN_NUMBER_WIDTH, len(name), *map(len, texts)) for name, texts in numbers.items()]
+    bar_width = _choose_bar_width(width) if width >= NARROW_TERMINAL else 0
+    gaps = len(widths) + 1
+    title_width = max(MIN_TITLE_WIDTH, width - sum(widths) - bar_width - gaps)
+
     table = Table.grid(padding=(0, 1, 0, 0), collapse_padding=True)
     table.add_column(width=title_width, overflow="fold")
+    titles = [Text(format_title(line.labels, line.seed, varying, title_width)) for line in lines]
+    columns: list[list[RenderableType]] = [["", *titles]]
     if bar_width:
         table.add_column(width=bar_width)
-    for size in (step_width, *widths):
+        columns.append(["", *(_render_bar(line, bar_width) for line in lines)])
+    for (name, texts), size in zip(numbers.items(), widths, strict=True):
         table.add_column(justify="right", width=size, no_wrap=True)
-    table.add_row(*[Text(name, style="dim") for name in (*[""] * (2 if bar_width else 1), "step", *names)])
-    for line, step, values in zip(lines, steps, figures, strict=True):
-        known = line.step is not None and line.total
-        progress = ProgressBar(total=line.total or 1, completed=line.step or 0, width=bar_width) if known else ""
-        name = Text(format_title(line.labels, line.seed, varying, title_width))
-        table.add_row(name, *([progress] if bar_width else []), step, *[Text(value) for value in values])
+        columns.append([Text(name, style="dim"), *map(Text, texts)])
+    for row in zip(*columns, strict=True):
+        table.add_row(*row)
     return table
+
+
+def _list_number_columns(lines: Sequence[Line], *, with_metric: bool) -> dict[str, list[str]]:
+    columns = {"step": list(map(_format_steps, lines)), "loss": list(map(_format_loss, lines))}
+    if with_metric:
+        columns["latest"] = [line.metric for line in lines]
+    columns["node-steps/s"] = [format_speed(line.speed) for line in lines]
+    columns["ETA"] = list(map(_format_remaining, lines))
+    return columns
+
+
+def _choose_bar_width(width: int) -> int:
+    return 24 if width >= WIDE_TERMINAL else 10
+
+
+def _render_bar(line: Line, width: int) -> RenderableType:
+    if line.step is None or not line.total:
+        return ""
+    return ProgressBar(total=line.total, completed=line.step, width=width)
 
 
 def _format_steps(line: Line) -> str:
@@ -118,10 +140,14 @@ def _format_steps(line: Line) -> str:
     return f"{line.step}/{line.total}" if line.total else str(line.step)
 
 
-def _format_figures(line: Line, show_metric: bool) -> list[str]:
-    loss = "-" if line.loss is None else f"{line.loss:.4g}"
-    eta = format_duration(line.remaining) if line.silent is None else f"silent {format_duration(line.silent)}"
-    return [loss, *([line.metric] if show_metric else []), format_speed(line.speed), eta]
+def _format_loss(line: Line) -> str:
+    return "-" if line.loss is None else f"{line.loss:.4g}"
+
+
+def _format_remaining(line: Line) -> str:
+    if line.silent is not None:
+        return f"silent {format_duration(line.silent)}"
+    return format_duration(line.remaining)
 
 
 def _render_overall(overall: Overall, width: int) -> Table:
@@ -135,10 +161,10 @@ def _render_overall(overall: Overall, width: int) -> Table:
         times.append(f"ETA {format_duration(overall.remaining)}")
     table = Table.grid(padding=(0, 1, 0, 0), collapse_padding=True, expand=True)
     table.add_column(no_wrap=True)
-    table.add_column(width=24 if width >= WIDE_TERMINAL else 10)
+    table.add_column(width=_choose_bar_width(width))
     table.add_column(ratio=1, overflow="fold")
     table.add_column(justify="right", no_wrap=True)
-    bar = ProgressBar(total=max(1, overall.total), completed=overall.ended, width=24 if width >= WIDE_TERMINAL else 10)
+    bar = ProgressBar(total=max(1, overall.total), completed=overall.ended, width=_choose_bar_width(width))
     runs = Text(f"{overall.ended}/{overall.total} runs", style="bold")
     table.add_row(runs, bar, counts, "  ".join(times))
     return table
@@ -181,43 +207,3 @@ def format_speed(speed: float | None) -> str:
         if speed >= factor:
             return f"{speed / factor:.3g}{letter}"
     return f"{speed:.3g}"
-
-
-# Progress of an experiment in a notebook: a single line with a bar, finished runs and remaining time.
-
-NOTEBOOK_INTERVAL = 0.5
-"""Seconds between updates. Each one is a message to the browser."""
-
-
-class NotebookBar:
-    """A progress bar that is updated in place."""
-
-    def __init__(self) -> None:
-        self._handle: Any = None
-        self._last_update = 0.0
-
-    def is_due(self) -> bool:
-        """Whether `NOTEBOOK_INTERVAL` seconds have passed since the last update."""
-        return time.monotonic() - self._last_update >= NOTEBOOK_INTERVAL
-
-    def show(self, lines: Sequence[Line], overall: Overall) -> None:
-        """Updates the bar."""
-        self._last_update = time.monotonic()
-        begun = sum(line.step / line.total for line in lines if line.step and line.total)
-        share = (overall.ended + begun) / max(1, overall.total)
-        figures = [count for count, _ in overall.counts()] + [line.metric for line in lines[:1] if line.metric]
-        if overall.ended < overall.total:
-            figures.append(f"ETA {format_duration(overall.remaining)}")
-        else:
-            figures.append(format_duration(overall.elapsed))
-        text = f"{overall.ended}/{overall.total} runs: {', '.join(figures)}"
-        content = {
-            "text/plain": f"{share:.0%} {text}",
-            "text/html": f'<progress value="{share:.3f}" style="width: 16em"></progress> {escape(text)}',
-        }
-        if self._handle is None:
-            from IPython.display import display
-
-            self._handle = display(content, raw=True, display_id=True)  # type: ignore[no-untyped-call]
-        else:
-            self._handle.update(content, raw=True)
