@@ -49,7 +49,7 @@ from gossipsim.results import Results
 from gossipsim.spec import is_spec
 from gossipsim.spec.kinds import is_loader_task
 from gossipsim.spec.short_names import expand_short_name
-from gossipsim.spec.signature import Default
+from gossipsim.spec.signature import Default, read_hints
 
 _DATASET_TASK = "gossipsim.tasks.DatasetTask"
 
@@ -57,12 +57,11 @@ _BATCH_SIZE = Default(32)
 _EVAL_EVERY = Default(1)
 _NODES = Default(8)
 
-_TRAINER_ARGUMENTS = (
+_SWEEP_ORDER = (
     *("epochs", "steps", "batch_size", "augment", "label_smoothing", "eval_samples", "ema", "initial", "merge"),
     *("privacy", "eval_every", "eval_batch_size", "patience", "keep_best", "watch", "keep_nodes", "personal"),
-    "monitor",
 )
-"""The arguments that are params of the trainer, in the order in which their sweeps are crossed."""
+"""The order in which sweeps of the trainer's params are crossed, which names stored cells. Further params follow."""
 
 _FUNCTION_ARGUMENTS = ("loss", "metrics", "training_step", "collate")
 
@@ -324,7 +323,8 @@ def _read_task_params(train: Any) -> Mapping[str, Any]:
 
 def _collect_trainer_params(arguments: Mapping[str, Any], grid: Grid) -> dict[str, Any]:
     """The params of the trainer that were passed. The others stay out of the keys of the runs."""
-    values = {name: arguments[name] for name in _TRAINER_ARGUMENTS}
+    names = [name for name in read_hints(DEFAULT_TRAINER) if name in arguments]
+    values = {name: arguments[name] for name in (*_SWEEP_ORDER, *names)}
     if values["epochs"] is None and values["steps"] is None:
         values["epochs"] = 10
     if values["batch_size"] is _BATCH_SIZE and not _may_have_loaders(arguments["train"]):
