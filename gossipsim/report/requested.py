@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 from gossipsim.caller import ExperimentWarning
 from gossipsim.report.provenance import format_count
+from gossipsim.report.request_errors import RequestError
 from gossipsim.report.tables import (
     Row,
     Table,
@@ -117,11 +118,11 @@ def _build_table(
     cells = filter_results(results, where).cells
     if columns:
         if texts or len(metrics) > 1:
-            raise ValueError(f"--metrics {','.join(names)}: with --columns, give a single metric")
+            raise RequestError("{metrics} {names}: with {columns}, give a single metric", names=",".join(names))
         metric = metrics[0] if metrics else None
         return build_pivot_table(cells, rows or ["optimizer"], ",".join(columns), metric)
     if rows:
-        raise ValueError("--rows requires --columns")
+        raise RequestError("{rows} requires {columns}")
     table = build_cell_table(cells, metrics or None)
     for name in texts:
         if name not in table.heads:

@@ -16,6 +16,7 @@ from gossipsim.report import metrics as report_metrics
 from gossipsim.report.facets import Setting, add_dependent, count_values, is_crossed
 from gossipsim.report.labels import format_range, join_labels, split_shared_labels
 from gossipsim.report.remarks import explain_disparities
+from gossipsim.report.request_errors import RequestError
 from gossipsim.results import (
     LABELS,
     Cell,
@@ -123,7 +124,8 @@ class Table:
             if all(abs(value) <= 1 for cell in self.cells for value in cell.values(name).values())
         )
         if not percent:
-            raise ValueError(f"--percent: none of {', '.join(dict.fromkeys(self.metrics))} is a score from 0 to 1")
+            names = ", ".join(dict.fromkeys(self.metrics))
+            raise RequestError("{percent}: none of {names} is a score from 0 to 1", names=names)
         rows = []
         for row in self.rows:
             pairs = zip(row.numbers, self.metrics, strict=True)
@@ -330,7 +332,7 @@ def build_pivot_table(cells: Sequence[Cell], rows: Sequence[str], columns: str, 
     """
     metric = metric or report_metrics.select_ranking_metric(cells)
     if metric is None:
-        raise ValueError("no complete run has recorded a metric to rank by; give --metrics")
+        raise RequestError("no complete run has recorded a metric to rank by; give {metrics}")
     (metric,) = _resolve_metrics([metric], cells)
     grid = Grid(cell.coordinates.replace_labels(**cell.runs[0].method_labels) for cell in cells)
     row_axes = list(map(grid.resolve, rows))
@@ -370,9 +372,12 @@ def _check_one_cell_per_entry(grid: Grid, axes: Sequence[str]) -> None:
             path for path in (*COMPONENTS, *grid.paths) if grid.label(first, path) != grid.label(others[0], path)
         ]
         missing = missing or ["cell"]
-        raise ValueError(
-            f"several cells in one place of the table: they differ in {', '.join(missing)}; add it to --rows, or "
-            f"take one value: --where '{grid.shorten(missing[0])}={grid.label(first, missing[0])}'"
+        raise RequestError(
+            "several cells in one place of the table: they differ in {paths}; add it to {rows}, "
+            "or take one value: {where}",
+            paths=", ".join(missing),
+            name=grid.shorten(missing[0]),
+            value=grid.label(first, missing[0]),
         )
 
 
