@@ -38,8 +38,8 @@ from gossipsim.strategies.error_feedback import default_gamma
 from gossipsim.strategies.fedavg import count_clients
 from gossipsim.strategies.named import COMPANIONS
 
-VARIANT_WARNING = "{} is the published method only with"
-"""The start of the warning about a strategy without the optimizer or graph of its paper."""
+VARIANT_WARNING = "variant of a published method"
+"""The kind of the warning about a strategy without the optimizer or graph of its paper."""
 
 
 def check_algorithm(algorithm: Algorithm, optimizer: OptimizerFacts | None) -> None:
@@ -214,10 +214,8 @@ def _warn_optimizer(
         section, expected = COMPANIONS[algorithm.name]
         actual = optimizer.path if section == "optimizer" else algorithm.network_spec[section]["class"]
         if expected not in actual:
-            yield Issue.at(
-                "strategy",
-                f"{VARIANT_WARNING.format(algorithm.name)} the {section} {expected}, but this run has {actual}",
-            )
+            text = f"{algorithm.name} is the published method only with the {section} {expected}"
+            yield Issue(("strategy",), f"{text}, but this run has {actual}", kind=VARIANT_WARNING)
 
 
 def warn_constraints(algorithm: Algorithm, optimizer: OptimizerFacts) -> Iterator[Issue]:

@@ -6,9 +6,9 @@ import operator
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -48,11 +48,30 @@ _PER_NODE_REMEDY = (
 )
 
 
-def preflight(plan: Plan, *, is_addition: bool = False) -> list[Issue]:
-    """Probes and checks every run. Returns the warnings.
+class CheckedPlan(NamedTuple):
+    """A plan with what its checks have found out.
 
-    The runs of the plan are updated with the settings that their objects imply, and with the values of formulas that
-    depend on the length of the run, such as "T_max": "=steps".
+    Its runs have the settings that their objects imply, and the values of formulas such as "T_max": "=steps".
+    """
+
+    plan: Plan
+    warnings: list[Issue]
+
+
+@dataclass(frozen=True)
+class _CheckedRun:
+    """A completed run. The last fields are the same for all seeds, so only the first seed of a cell needs them."""
+
+    run: RunSpec
+    warnings: Sequence[Issue]
+    notes: Sequence[str] = ()
+    shared_draws: Sequence[str] = ()
+    uses_graph: bool = False
+    is_as_published: bool = False
+
+
+def preflight(plan: Plan, *, is_addition: bool = False) -> CheckedPlan:
+    """Probes and checks every run. The given plan is unchanged.
 
     Args:
         is_addition: Whether the runs join those of the last check. They then use the data that it has loaded.
@@ -66,30 +85,47 @@ def preflight(plan: Plan, *, is_addition: bool = False) -> list[Issue]:
         warnings += map(plan.runs[0].origins.locate, _warn_about_selection(plan))
     for run in plan.runs:  # runs share their task, so its objects are copied for all of them at once
         link_run_objects(run)
-    published: set[str] = set()
+    checked = []
     errors = BuildErrors()
     loader = TaskLoader(plan.runs)
     with single_thread_mode(), limit_memory():
         checker = _RunChecker(plan)
-        for index, run in enumerate(plan.runs):
-            if errors.attempt(loader.load_task, run) and (checked := errors.attempt(checker.check, run)):
-                plan.runs[index], run_warnings = checked
-                warnings += run_warnings
-                variant = VARIANT_WARNING.format(run.strategy["class"])
-                if not any(warning.message.startswith(variant) for warning in run_warnings):
-                    published.add(variant)
+        for run in plan.runs:
+            outcome = None
+            if errors.attempt(loader.load_task, run):
+                outcome = errors.attempt(checker.check, run)
+            checked.append(outcome or _CheckedRun(run, ()))
+            warnings += checked[-1].warnings
+        plan = _complete_plan(plan, checked)
         if plan.figures:
             errors.extend(errors.attempt(find_figure_errors, plan) or ())
     if errors:
         raise errors.to_error(sort_issues)
 
-    # Next to the published method, a variant of it is a deliberate control.
-    plan.expected_warnings.update(each.message for each in warnings if each.message.startswith(tuple(published)))
     distinct: dict[tuple[object, str], Issue] = {}
     for warning in warnings:
         if warning.message not in plan.expected_warnings:
             distinct.setdefault((warning.path, warning.message), warning)
-    return list(distinct.values())
+    return CheckedPlan(plan, list(distinct.values()))
+
+
+def _complete_plan(plan: Plan, checked: Sequence[_CheckedRun]) -> Plan:
+    return replace(
+        plan,
+        runs=[each.run for each in checked],
+        notes=plan.notes.union(*(each.notes for each in checked)),
+        shared_draws=plan.shared_draws.union(*(each.shared_draws for each in checked)),
+        graph_users=plan.graph_users.union(each.run.communication for each in checked if each.uses_graph),
+        expected_warnings=plan.expected_warnings.union(_list_expected_warnings(checked)),
+    )
+
+
+def _list_expected_warnings(checked: Sequence[_CheckedRun]) -> Iterator[str]:
+    """Next to the published method, a variant of it is a deliberate control."""
+    published = {each.run.strategy["class"] for each in checked if each.is_as_published}
+    for each in checked:
+        if each.run.strategy["class"] in published:
+            yield from (warning.message for warning in each.warnings if warning.kind == VARIANT_WARNING)
 
 
 def _warn_about_selection(plan: Plan) -> Iterator[Issue]:
@@ -114,8 +150,7 @@ class _RunChecker:
         self._cell: list[object] = []
         self._probed: tuple[RunObjects, Facts] | None = None
 
-    def check(self, given: RunSpec) -> tuple[RunSpec, list[Issue]]:
-        """The completed run, and its warnings."""
+    def check(self, given: RunSpec) -> _CheckedRun:
         run = add_implied_settings(add_node_files(given))
         cell = [given.task, *(getattr(given, name) for name in CELL)]
         is_same_cell = all(map(operator.is_, cell, self._cell))
@@ -123,23 +158,28 @@ class _RunChecker:
             objects, facts = probed
             with locate_errors(run.origins):
                 run_seed_trials(objects, facts)
-                return run, list(map(run.origins.locate, warn_seed(run, objects.trainer, objects.algorithm, facts)))
+                about_seed = warn_seed(run, objects.trainer, objects.algorithm, facts)
+                return _CheckedRun(run, list(map(run.origins.locate, about_seed)))
         self._probed = None  # it holds the data of the last cell
         objects, facts = probe(run)
         warnings = _check_run(self._plan, objects, facts)
-        self._plan.notes.update(list_link_notes(objects, facts))
+        notes = list(list_link_notes(objects, facts))
         if reason := explain_unused_optimum(objects, facts.optimizer.oracles):
-            self._plan.notes.add(f"suboptimality is not recorded, since the task's optimum does not apply: {reason}")
+            notes.append(f"suboptimality is not recorded, since the task's optimum does not apply: {reason}")
         has_own_graph = uses_seed(run.network["topology"])
-        if objects.algorithm.uses_graph:
-            self._plan.graph_users.add(objects.run.communication)
-        self._plan.shared_draws.update(list_shared_draws(objects.run, objects.algorithm))
         # The user's classes may draw from the seed when they are built, and the number of rounds may depend on it.
         has_own_parts = has_user_code([run.trainer, run.strategy, run.network])
         if not has_own_parts and not has_own_graph and not depends_on_length(run, objects.algorithm):
             self._cell = cell
             self._probed = objects, facts
-        return objects.run, warnings
+        return _CheckedRun(
+            objects.run,
+            warnings,
+            notes,
+            shared_draws=list(list_shared_draws(objects.run, objects.algorithm)),
+            uses_graph=objects.algorithm.uses_graph,
+            is_as_published=all(warning.kind != VARIANT_WARNING for warning in warnings),
+        )
 
 
 def _check_run(plan: Plan, objects: RunObjects, facts: Facts) -> list[Issue]:

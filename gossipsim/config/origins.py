@@ -56,12 +56,14 @@ class Issue:
         path: The setting in a run or in its configuration; empty if the message concerns none.
         origin: None if the setting was not written anywhere.
         frames: The lines of the user's code that have raised the error.
+        kind: A name for code that treats this issue in a special way, whatever its wording.
     """
 
     path: Path
     message: str
     origin: Origin | None = None
     frames: str = field(default="", compare=False)
+    kind: str = field(default="", compare=False)
 
     @classmethod
     def at(cls, path: str, message: str) -> Issue:

@@ -594,6 +594,7 @@ class _Planner(_SectionPlanner):
                         has_targets=bool(self.document.value.get("targets")),
                         stage=stage,
                         swept_labels=cell.labels,
+                        seed_formulas={},
                     )
                     runs.append(run)
         return runs

@@ -182,7 +182,7 @@ def make_plan(options: Options) -> Planned:
     watch_inputs(planned.runs)
     try:
         with defer_compiler():
-            warnings = preflight(planned)
+            planned, warnings = preflight(planned)
     except ConfigError as error:
         raise ConfigError(error.issues + _check_process_count(planned, options)) from error.__cause__
     forget_successful_fork()  # the checks have run the user's code

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 import gossipsim as gs
+from gossipsim.algorithm.checks import VARIANT_WARNING
 from gossipsim.builder import clear_caches
 from gossipsim.builder.build import collect_warnings
 from gossipsim.builder.preflight import preflight
@@ -139,7 +140,7 @@ def normalize_logits():
 def _check_seeds(document, seeds):
     """The messages of the warnings and errors of a plan."""
     try:
-        return {issue.message for issue in preflight(plan(document, seeds=seeds))}
+        return {issue.message for issue in preflight(plan(document, seeds=seeds)).warnings}
     except gs.ConfigError as error:
         return {f"error: {issue.message}" for issue in error.issues}
 
@@ -164,3 +165,8 @@ def test_seeds_of_a_cell_get_the_messages_that_they_get_alone(model, changes):
     messages = set().union(*alone)
     errors = {message for message in messages if message.startswith("error: ")}
     assert _check_seeds(document, sorted(seeds, key=lambda seed: bool(alone[seed] & errors))) == (errors or messages)
+
+
+def test_further_seeds_do_not_silence_the_warning_about_a_variant():
+    document = config(strategy="DeMuon", seeds=[0, 1])
+    assert VARIANT_WARNING in [warning.kind for warning in preflight(plan(document)).warnings]

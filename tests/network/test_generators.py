@@ -19,8 +19,7 @@ BARABASI = "networkx.barabasi_albert_graph"
 
 def check(topology, seeds=(0, 1, 2), **settings):
     planned = plan(config() | {"network": {"nodes": 8, "topology": topology}, "seeds": list(seeds)} | settings)
-    preflight(planned)
-    return planned
+    return preflight(planned).plan
 
 
 def list_networks(planned):

@@ -136,5 +136,5 @@ ONE_PEER = {"topology": "gossipsim.network.OnePeerExponential"}
     ],
 )
 def test_void_attacks_and_weak_defenses_warn(experiment: dict[str, Any], message: str | None) -> None:
-    warnings = preflight(plan(experiment))
+    _, warnings = preflight(plan(experiment))
     assert any(message in str(issue) for issue in warnings) if message else not warnings

@@ -31,5 +31,5 @@ LOCAL = {"class": "LocalThenGossip", "params": {"local_steps": 2}}
 )
 def test_header_says_what_trains(settings, ranks, line):
     planned = plan(config() | {"network": {"nodes": 4}} | settings)
-    preflight(planned)
-    assert describe_training(planned, lambda run: ranks) == line
+    assert describe_training(preflight(planned).plan, lambda run: ranks) == line
+    assert not planned.graph_users, "the checks leave their input as it is"

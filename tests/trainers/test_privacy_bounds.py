@@ -229,7 +229,7 @@ def test_state_that_changes_only_for_a_rare_sample_ends_the_run() -> None:
     ],
 )
 def test_loss_that_is_not_a_mean_over_samples_warns(task: dict[str, Any], warns: bool) -> None:
-    assert any("each sample alone" in str(issue) for issue in preflight(plan(configure(**task)))) == warns
+    assert any("each sample alone" in str(issue) for issue in preflight(plan(configure(**task))).warnings) == warns
 
 
 @cache

@@ -368,7 +368,7 @@ def slurm(
         if planned.study and not wait:
             raise ConfigError(["selection: seeds and widen add runs once others have ended, so they need --wait"])
         watch_inputs(planned.runs)
-        warnings = preflight(planned)
+        planned, warnings = preflight(planned)
         experiment = Experiment.open(planned, exp_id=exp_id, new=new)
         print_warnings(make_console(), [*map(str, warnings), *experiment.warnings()])
         if needed := gpus or max(count_required_gpus(run, ranks) for run in planned.runs):
