@@ -59,6 +59,7 @@ from gossipsim.data.columns import Pair
 from gossipsim.data.partition import targets_to_classes
 from gossipsim.data.problem import Problem
 from gossipsim.data.sources import LoaderOrder
+from gossipsim.models.variable import NodeVariable
 from gossipsim.network import Network
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes import RowLayout
@@ -425,7 +426,8 @@ def _inspect_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, da
     ignores_init = False
     if len(data.shards) > 1 and config.init == "independent":
         differing_tensor, have_equal_weights = _compare_two_models(models, run.seed)
-        ignores_init = have_equal_weights and run.trainer["params"].get("initial") is None
+        has_given_starts = isinstance(model, NodeVariable) or run.trainer["params"].get("initial") is not None
+        ignores_init = have_equal_weights and not has_given_starts
     return ModelFacts(
         traits=models.source.traits,
         num_outputs=num_outputs,

@@ -88,3 +88,10 @@ def test_independent_start_of_a_finished_model_warns(is_module):
         warnings.simplefilter("always")
         train(build_model() if is_module else build_model, overrides={"trainer.params.init": "independent"})
     assert any("same weights" in str(each.message) for each in caught) == is_module
+
+
+def test_given_starts_may_be_equal_on_the_first_nodes(recwarn):
+    gs.minimize(
+        lambda x: x.square().sum(), gs.per_node([torch.zeros(1), torch.zeros(1), torch.ones(1)]), lr=0.1, steps=1
+    )
+    assert not any("same weights" in str(each.message) for each in recwarn)
