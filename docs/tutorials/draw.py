@@ -34,7 +34,10 @@ ASSETS = DOCS / "assets" / "tutorials"
 PAGES = [DOCS / "index.md", DOCS / "quickstart.md", DOCS / "concepts.md", *sorted((DOCS / "tutorials").glob("*.md"))]
 SHELL_PAGES = ("ddp_to_gossip.md", "paper.md")
 """The pages whose shell blocks are run. Those of other pages install gossipsim, or repeat Python."""
-PROGRESS = re.compile(r"\w+: \d+ runs?(, \d+ already finished)? -> |(all runs|run|stage|layout): | *\d+/\d+ complete ")
+PROGRESS = re.compile(
+    r"\w+: \d+ runs?(, \d+ already finished)? -> |\d+ nodes? on \d+ process|(all runs|run|stage|layout): "
+    r"| *\d+/\d+ complete "
+)
 """The lines on the progress of a call, which the pages leave out."""
 
 GRAPH = nx.Graph([(0, 1), (1, 2), (2, 3), (1, 3)])
