@@ -204,6 +204,8 @@ def _warn_optimizer(
     if claims.exact_lmo is False and uses_lmo and not is_homogeneous:
         better = recommend_for_lmo(algorithm, optimizer, settings)
         remedy = f"use {better}" if better else "gradient tracking avoids that, but does not support these settings"
+        if better in COMPANIONS:
+            remedy += ", the form of GradientTracking for this optimizer"
         yield Issue.at(
             "strategy",
             f"{optimizer.path} with {algorithm.name} converges to the wrong point if the nodes' data differ, even on "
