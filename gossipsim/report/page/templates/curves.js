@@ -170,7 +170,7 @@ function explorer(element) {
       }
       const seeds = curves[item.curve].seeds === 1 ? "one seed" : `${curves[item.curve].seeds} seeds`;
       lines.push({
-        x: xs, y: means.map((value, k) => (k >= start && !(log && value <= 0) ? value : null)), name: item.title, legendgroup: safe(item.name),
+        x: xs, y: means.map((value, k) => (k >= start && !(log && value <= 0) && !(logX.checked && xs[k] <= 0) ? value : null)), name: item.title, legendgroup: safe(item.name),
         type: "scatter", mode: "lines+markers", connectgaps: true,
         line: { color: colour, width: 2, dash: look.dash }, opacity: 0.95,
         marker: { symbol: look.symbol, size: 6.5, color: colour, maxdisplayed: 7 },
