@@ -305,6 +305,9 @@ def resume(config: Config, after: int | None = None, hosted: Sequence[Hosting] |
         assert_law(not (cut_dir / "summary.json").exists(), f"resume: a run of {total} steps ended after {middle}")
         _append_torn_lines(cut_dir)
         messages = _Attempt(run, cut_dir, saves=True).train(*resumed)
+        if reasons := [message["cannot_resume"] for message in messages if "cannot_resume" in message]:
+            # Training again gives the same bytes, too, so the files below would not show it.
+            raise LawBroken(f"resume: the run starts again from step 0: {reasons[0]}")
         for name in COMPARED_FILES:
             expected, actual = (
                 (directory / name).read_bytes() if (directory / name).exists() else b""

@@ -121,7 +121,7 @@ class Checkpointing:
                 recorder.load_state_dict(shared["recorder"])
             except (DamagedCheckpoint, OSError, ValueError) as error:
                 self._folder.remove(name)
-                self._emit({"note": f"checkpoint {name} is unusable: {error}"})
+                self._emit({"note": f"checkpoint {name} is unusable: {error}", "cannot_resume": str(error)})
             else:
                 return checkpoint
         recorder.clear()
@@ -184,7 +184,8 @@ class Checkpointing:
         except Unsaveable as error:
             if due:
                 self._frequency = None
-                self._notify(run, note=f"cannot save checkpoints, so this run cannot be resumed: {error}")
+                note = f"cannot save checkpoints, so this run cannot be resumed: {error}"
+                self._notify(run, note=note, cannot_resume=str(error))
             return
         except (PeerLost, CannotWrite):
             raise

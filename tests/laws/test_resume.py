@@ -321,3 +321,17 @@ class LooksAhead:
         nodes.X[:] = mix(nodes.X)
         nodes.rows("G")[:] = nodes.grad()
 '''
+
+
+class RowsInAnAttribute:
+    def init(self, nodes, mix):
+        self.V = 0 * nodes.X
+
+    def round(self, nodes, mix):
+        self.V += nodes.grad()
+        nodes.apply(self.V.clone())
+
+
+def test_run_that_starts_again_breaks_the_resume_law() -> None:
+    with pytest.raises(testing.LawBroken, match="starts again from step 0"):
+        testing.resume(experiment(QUADRATIC) | {"strategy": RowsInAnAttribute})
