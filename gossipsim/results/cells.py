@@ -29,7 +29,6 @@ from gossipsim.results.metrics import (
     Mode,
     Modes,
     count_local_nodes,
-    format_label,
     get_node_prefix,
     is_finite,
     is_number,
@@ -489,7 +488,8 @@ def read_local_nodes(spec: Mapping[str, Any]) -> tuple[int, int]:
 def label_metric(metric: str, cells: Iterable[Cell] = ()) -> str:
     """The label of a metric of these cells, with the nodes that it covers if they are a sample."""
     cells = list(cells)
-    label = format_label(metric, describe_node_sample(metric, (run for cell in cells for run in cell.complete)))
+    sample = describe_node_sample(metric, (run for cell in cells for run in cell.complete))
+    label = get_metric(cells, metric).label(sample)
     if explain_test_division(cells, [metric]):
         return f"{label} (test set divided by class)"
     return label

@@ -550,7 +550,7 @@ def _select_best(metric: Metric, values: Sequence[tuple[float, Run]]) -> Run:
             f"it is unknown whether higher or lower {metric.name} is better; set `metrics` in the configuration"
         )
     if not metric.is_comparable(runs):
-        warn_caller([f"the runs have different feasible sets, so the lowest {metric.label} need not be the best"])
+        warn_caller([f"the runs have different feasible sets, so the lowest {metric.label()} need not be the best"])
     choose = max if mode == "max" else min
     return choose(values, key=lambda pair: pair[0])[1]
 

@@ -67,9 +67,9 @@ class Metric:
     field: str
     source: Source = "last"
 
-    @property
-    def label(self) -> str:
-        return format_label(self.name)
+    def label(self, sample: str = "") -> str:
+        """Its name in tables and plots. `sample` names the nodes that it covers, if not all."""
+        return format_label(self.name, sample)
 
     @property
     def unit(self) -> Unit:
