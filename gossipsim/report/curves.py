@@ -100,13 +100,18 @@ def build_curve(cell: Cell, x: str, y: str, *, records: str = "history", best_so
     Args:
         best_so_far: take the best value of each seed up to each record. None if the direction of `y` is unknown.
     """
-    source = "history_with_costs" if records == "history" and {x, y} & {*DERIVED_COUNTERS, *LATE_COUNTERS} else records
-    selected = [select_for_axis(getattr(run, source), x) for run in cell.plotted]
+    if records == "history" and {x, y} & {*DERIVED_COUNTERS, *LATE_COUNTERS}:
+        records = "history_with_costs"
+    selected = [select_for_axis(getattr(run, records), x) for run in cell.plotted]
+    if not selected:
+        return None
     seeds = [_index_by_step(seed_records, x, y) for seed_records in selected]
     if best_so_far:
         mode = cell.mode(y)
-        seeds = [] if mode is None else [_keep_best(seed, mode) for seed in seeds]
-    steps = sorted(set.intersection(*map(set, seeds))) if seeds else []
+        if mode is None:
+            return None
+        seeds = [_keep_best(seed, mode) for seed in seeds]
+    steps = sorted(set.intersection(*map(set, seeds)))
     if not steps:
         return None
     points = np.array([[seed[step] for step in steps] for seed in seeds])  # (seeds, records, 2)

@@ -363,24 +363,27 @@ class _NumberText:
         return rf"{f'({inner})' if self.spread else inner} \times 10^{{{self.exponent}}}"
 
 
+def _choose_column_formatter(table: Table, metric: str, spread: Spread) -> Callable[[Summary], _NumberText]:
+    if resolve_metric(metric).unit == "bytes":
+        return partial(_format_bytes, spread=spread)
+    summaries = []
+    for row in table.rows:
+        for entry, name in zip(row.numbers, table.metrics, strict=True):
+            if entry is not None and name == metric:
+                summaries.append(entry.summary)
+    return _choose_formatter(summaries, spread)
+
+
 def _format_entries(table: Table, spread: Spread) -> list[list[_NumberText | None]]:
     """The entries of each row; a metric has the same number of decimals in all its columns."""
-    formatters: dict[str, Callable[[Summary], _NumberText]] = {}
-    for metric in table.metrics:
-        numbers = [n for line in table.rows for n, m in zip(line.numbers, table.metrics, strict=True) if m == metric]
-        summaries = [entry.summary for entry in numbers if entry is not None]
-        formatters[metric] = (
-            partial(_format_bytes, spread=spread)
-            if resolve_metric(metric).unit == "bytes"
-            else _choose_formatter(summaries, spread)
-        )
-    texts = [
-        [
-            None if entry is None else replace(formatters[metric](entry.summary), suffix=_format_suffix(entry))
-            for entry, metric in zip(line.numbers, table.metrics, strict=True)
-        ]
-        for line in table.rows
-    ]
+    formatters = {metric: _choose_column_formatter(table, metric, spread) for metric in table.metrics}
+
+    def format_entry(entry: Entry | None, metric: str) -> _NumberText | None:
+        if entry is None:
+            return None
+        return replace(formatters[metric](entry.summary), suffix=_format_suffix(entry))
+
+    texts = [list(map(format_entry, line.numbers, table.metrics)) for line in table.rows]
     for block in {line.block for line in table.rows}:
         members = [(line, row) for line, row in zip(table.rows, texts, strict=True) if line.block == block]
         for column in range(len(table.columns)):

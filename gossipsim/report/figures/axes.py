@@ -129,6 +129,25 @@ def set_log_ticks(axis: Axis, low: float, high: float, formatter: Formatter | No
     axis.set_minor_formatter(FuncFormatter(lambda *_: ""))
 
 
+def _takes_log_axis(curves: Sequence[Curve], x: str, *, is_wanted: bool) -> bool:
+    ends = [line.x[-1] for line in curves]
+    if min(ends) <= 0:  # such as the final value of nodes that train alone
+        return False
+    if prefers_log_cost(x, ends):
+        return True
+    return is_wanted and any((line.x > 0).sum() > 2 for line in curves)
+
+
+def _scale_logarithmically(axes: Axes, x: str, low: float, high: float) -> None:
+    axes.set_xscale("log", nonpositive="mask")
+    axes.set_xlim(low / 1.1, high * 1.1)
+    formatter = None  # powers of ten
+    if x in _UNITS or _MAX_PLAIN_COUNT <= high < 100 * low:
+        formatter = EngFormatter(unit=_UNITS.get(x, ""))
+    set_log_ticks(axes.xaxis, low, high, formatter)
+    thin_ticks(axes)
+
+
 def scale_horizontally(axes: Axes, curves: Sequence[Curve], x: str, *, logarithmic: bool = False) -> None:
     """From zero, or the first record, to the last record of any curve.
 
@@ -138,17 +157,10 @@ def scale_horizontally(axes: Axes, curves: Sequence[Curve], x: str, *, logarithm
         logarithmic: use a log axis anyway, if a curve has at least three points on it.
     """
     axes.set_xlabel(report_metrics.format_label(x))
-    ends = [line.x[-1] for line in curves]
-    low, high = min(line.x[0] for line in curves), max(ends)
-    fits_log_axis = low >= 0 and any((line.x > 0).sum() > 2 for line in curves)
-    has_free_point = min(ends) <= 0  # such as the final value of nodes that train alone
-    if not has_free_point and (prefers_log_cost(x, ends) or (logarithmic and fits_log_axis)):
-        low = low or min(line.x[line.x > 0][0] for line in curves)
-        axes.set_xscale("log", nonpositive="mask")
-        axes.set_xlim(low / 1.1, high * 1.1)
-        has_prefixes = x in _UNITS or (high >= _MAX_PLAIN_COUNT and high < 100 * low)  # else powers of ten
-        set_log_ticks(axes.xaxis, low, high, EngFormatter(unit=_UNITS.get(x, "")) if has_prefixes else None)
-        thin_ticks(axes)
+    low = min(line.x[0] for line in curves)
+    high = max(line.x[-1] for line in curves)
+    if _takes_log_axis(curves, x, is_wanted=logarithmic and low >= 0):
+        _scale_logarithmically(axes, x, low or min(line.x[line.x > 0][0] for line in curves), high)
         return
     axes.set_xscale("linear")
     margin = 0.02 * (high - low) or 1.0  # final values can all have the same cost

@@ -139,18 +139,24 @@ def _draw_frontier(axes: Axes, cells: Sequence[Cell], metric: str, x: str) -> No
 def _group_methods(cells: Sequence[Cell], facets: Facets) -> dict[str, list[Cell]]:
     """The cells that differ only in their budget or their panel, by name."""
     rows = {id(cell): _list_settings(cell, facets) for cell in cells}
-
-    def varies(name: str, among: Sequence[Cell]) -> bool:
-        return len({rows[id(cell)].get(name) for cell in among}) > 1
-
-    # A setting that the method determines, such as a graph of its own, needs no mention.
-    methods = group_by(cells, lambda cell: tuple(rows[id(cell)].get(name) for name in METHODS)).values()
-    names = dict.fromkeys(name for row in rows.values() for name in row)
-    shown = [name for name in names if any(varies(name, group) for group in ([cells] if name in METHODS else methods))]
+    shown = _list_naming_settings(list(rows.values())) or ["strategy"]
     usual, count = Counter(cell.labels["optimizer"] for cell in cells).most_common(1)[0]
     if "strategy" in shown and count > len(cells) / 2:  # only the exceptions name their optimizer
-        rows = {key: row | {"optimizer": ""} if row.get("optimizer") == usual else row for key, row in rows.items()}
-    return group_by(cells, lambda cell: ", ".join(filter(None, map(rows[id(cell)].get, shown or ["strategy"]))))
+        for row in rows.values():
+            if row.get("optimizer") == usual:
+                del row["optimizer"]
+    return group_by(cells, lambda cell: ", ".join(filter(None, map(rows[id(cell)].get, shown))))
+
+
+def _list_naming_settings(rows: list[dict[str, str]]) -> list[str]:
+    """The settings that vary. One that the method determines, such as a graph of its own, needs no mention."""
+    by_method = list(group_by(rows, lambda row: tuple(map(row.get, METHODS))).values())
+    names = []
+    for name in dict.fromkeys(name for row in rows for name in row):
+        groups = [rows] if name in METHODS else by_method
+        if any(len({row.get(name) for row in group}) > 1 for group in groups):
+            names.append(name)
+    return names
 
 
 def _list_settings(cell: Cell, facets: Facets) -> dict[str, str]:

@@ -355,8 +355,12 @@ def _build_legend(
     differing = [each for each in filters if each.path != "optimizer"]
     for index, (cell, style) in enumerate(zip(cells, cell_styles, strict=True)):
         optimizer, label = cell.labels["optimizer"], cell.labels["cell"]
-        parts = [_format_filter_value(each.title, each.read(cell.coordinates)) for each in differing]
-        parts = [facets.name_line(cell)] if by_panel else parts
+        if by_panel:
+            title = facets.get_title(cell)
+            parts = [facets.name_line(cell)]
+        else:
+            title = optimizer
+            parts = [_format_filter_value(each.title, each.read(cell.coordinates)) for each in differing]
         item = LegendItem(
             index,
             " · ".join(parts) or (label if len(cells) > len(optimizers) else ""),
@@ -366,7 +370,7 @@ def _build_legend(
             index < MAX_LINES,
             label,
         )
-        groups[facets.get_title(cell) if by_panel else optimizer].items.append(item)
+        groups[title].items.append(item)
     return list(groups.values())
 
 

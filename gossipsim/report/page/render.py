@@ -5,6 +5,7 @@ import gzip
 import hashlib
 import json
 import pkgutil
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
@@ -38,6 +39,7 @@ from gossipsim.report.tables import (
 from gossipsim.report.typesetting import ALL_METRICS, TARGET_COSTS
 from gossipsim.results import Results, Summary, read_json
 from gossipsim.results.cells import format_seeds, format_verdicts, label_metric
+from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.metrics import COST_AXES
 from gossipsim.results.selection import format_edge_warnings
@@ -103,13 +105,10 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance,
     parts = _build_sections(results.winners, [plot for plot in plots if plot.section != "tuning"], pictures, metric)
     film = build_player(results.winners)
     shared_by_runs, run_labels = split_shared_labels([run.coordinates for run in results.runs])
-    shared_by_candidates, candidate_labels = split_shared_labels(
-        [
-            selection.standing.coordinates.replace_labels(optimizer=selection.optimizer)
-            for selection in results.selections
-            for _ in selection.candidates
-        ]
-    )
+    shared_by_candidates, candidate_labels = split_shared_labels(_locate_candidates(results))
+    by_section = defaultdict(list)
+    for plot in plots:
+        by_section[plot.section].append(pictures[plot.png])
     environment = flatten_nested(provenance.environment)
     config_path = results.directory / "config.json"
     config = read_json(config_path) if config_path.is_file() else None
@@ -124,11 +123,11 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance,
         selections=results.selections,
         candidate_labels=candidate_labels,
         shared_by_candidates=shared_by_candidates,
-        tuning_pictures=[pictures[plot.png] for plot in plots if plot.section == "tuning"],
+        tuning_pictures=by_section["tuning"],
         edges=format_edge_warnings(results.selections),
         networks=sections.build_networks(results.runs),
-        asked_pictures=[pictures[plot.png] for plot in plots if plot.section == "asked"],
-        network_pictures=[pictures[plot.png] for plot in plots if plot.section == "network"],
+        asked_pictures=by_section["asked"],
+        network_pictures=by_section["network"],
         shards=_build_shards(results, pictures),
         failures=sections.list_failures(results.runs),
         warnings=sections.count_warnings(results.runs),
@@ -138,11 +137,18 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance,
         run_names=[join_labels(labels.values()) for labels in run_labels],
         shared_by_runs=shared_by_runs,
         table_files={"all": ALL_METRICS, "costs": TARGET_COSTS},
-        primary=report_metrics.select_primary_metric(
-            results.metrics, results.cells[0].modes if results.cells else None
-        ),
+        primary=choose_lead(results.cells, metric).metric,
         scripts=build_scripts(with_plotly=film is not None or any(part.explorer for part in parts)),
     )
+
+
+def _locate_candidates(results: Results) -> list[Coordinates]:
+    """For each row of the table of tuning, the coordinates of its method."""
+    rows = []
+    for selection in results.selections:
+        method = selection.standing.coordinates.replace_labels(optimizer=selection.optimizer)
+        rows += [method] * len(selection.candidates)
+    return rows
 
 
 def _load_template() -> Template:
