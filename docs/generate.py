@@ -129,6 +129,7 @@ CHOICE = {
         "DiLoCo": "Language models with many local steps. A server applies Nesterov momentum to the averaged updates.",
         "StreamingDiLoCo": "DiLoCo that sends one fragment of the model at a time, while training continues.",
         "CHOCO": "Compressed messages. Preserves the mean of the nodes with every compressor.",
+        "PowerSGD": "Narrow links with little latency: an all-reduce of low-rank factors.",
         "MoTEF": "Compressed messages and different data. Without momentum it is `BEER`.",
         "Teleportation": "Very many nodes that can all connect. Only a few are active in each round.",
     },

@@ -63,6 +63,8 @@ STRATEGIES: dict[str, Any] = {
     "stale gossip": {"class": "gossipsim.strategies.StaleGossip", "params": {"max_delay": 2}},
     "AD-PSGD": "gossipsim.strategies.ADPSGD",
     "ClippedGossip": {"class": "gossipsim.strategies.ClippedGossip", "params": {"radius": 0.05}},
+    "PowerSGD": {"class": "gossipsim.strategies.PowerSGD", "params": {"rank": 2}},
+    "PowerSGD, 3 steps": {"class": "gossipsim.strategies.PowerSGD", "params": {"local_steps": 3}},
     "MoTEF": {
         "class": "gossipsim.strategies.MoTEF",
         "params": {"compressor": {"class": "gossipsim.compression.TopK", "params": {"fraction": 0.3}}},

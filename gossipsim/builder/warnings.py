@@ -20,7 +20,7 @@ from gossipsim.config import Issue, RunSpec
 from gossipsim.config.build_errors import abbreviate_names
 from gossipsim.network import Network
 from gossipsim.results.metrics import get_node_prefix
-from gossipsim.strategies import AllReduce, Claims, convergence_rate, stability_limit
+from gossipsim.strategies import AllReduce, Claims, PowerSGD, convergence_rate, stability_limit
 from gossipsim.tasks.signatures import warn_vocabularies
 from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.trainers.evaluation_plan import select_evaluated_nodes
@@ -54,11 +54,12 @@ def warn_cell(run: RunSpec, algorithm: Algorithm, facts: Facts) -> Iterator[Issu
         yield Issue.at("network.topology", f"has no effect: {algorithm.name} does not exchange over the graph")
     if facts.optimizer.personal and algorithm.claims.over == "none" and not is_swept:
         yield Issue.at("trainer.params.personal", f"has no effect: {algorithm.name} sends no parameters")
-    if isinstance(algorithm.strategy, AllReduce) and facts.config.init != "same" and algorithm.nodes > 1:
+    if isinstance(algorithm.strategy, AllReduce | PowerSGD) and facts.config.init != "same" and algorithm.nodes > 1:
         yield Issue.at(
             "strategy",
-            "AllReduce averages only gradients, so nodes with different starts never agree, and it is not the "
-            "centralized baseline; start all nodes from one model, or use FedAvg, which starts from their mean",
+            f"{type(algorithm.strategy).__name__} averages only gradients, so nodes with different starts never agree, "
+            "and it is not the centralized baseline; start all nodes from one model, or use FedAvg, which starts from "
+            "their mean",
         )
     if link_run_objects(run).refers_to_model:
         yield Issue.at(

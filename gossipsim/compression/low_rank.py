@@ -49,7 +49,7 @@ class LowRank(Compressor):
     def encode(self, row: Tensor, shapes: Shapes, stream: torch.Generator) -> tuple[Tensor, ...]:
         payload: list[Tensor] = []
         pieces = torch.split(row, [shape.numel() for shape in shapes])
-        for piece, matrix in zip(pieces, self._iter_matrix_shapes(shapes), strict=True):
+        for piece, matrix in zip(pieces, self.iter_matrix_shapes(shapes), strict=True):
             fresh = piece.clone()  # products of views have other bits at other addresses
             payload += [fresh] if matrix is None else self._compute_factors(fresh.view(matrix), stream)
         return tuple(payload)
@@ -58,22 +58,22 @@ class LowRank(Compressor):
         tensors = iter(payload)
         pieces = [
             next(tensors) if matrix is None else (next(tensors) @ next(tensors).T).flatten()
-            for matrix in self._iter_matrix_shapes(shapes)
+            for matrix in self.iter_matrix_shapes(shapes)
         ]
         return torch.cat(pieces).to(like)
 
     def nbytes(self, d: int, itemsize: int, shapes: Shapes) -> int:
         sizes = [
             shape.numel() if matrix is None else self.rank * sum(matrix)
-            for shape, matrix in zip(shapes, self._iter_matrix_shapes(shapes), strict=True)
+            for shape, matrix in zip(shapes, self.iter_matrix_shapes(shapes), strict=True)
         ]
         return itemsize * sum(sizes)
 
     def contraction(self, d: int, shapes: Shapes) -> float:
         """The minimum over the parameters; uncompressed ones have 1."""
-        return min(1.0 if matrix is None else self.rank / min(matrix) for matrix in self._iter_matrix_shapes(shapes))
+        return min(1.0 if matrix is None else self.rank / min(matrix) for matrix in self.iter_matrix_shapes(shapes))
 
-    def _iter_matrix_shapes(self, shapes: Shapes) -> Iterator[tuple[int, int] | None]:
+    def iter_matrix_shapes(self, shapes: Shapes) -> Iterator[tuple[int, int] | None]:
         """The shape (n, m) of each parameter as a matrix; None if it is sent uncompressed."""
         for shape in shapes:
             n, m = (shape[0], math.prod(shape[1:])) if len(shape) > 1 else (shape.numel(), 1)
@@ -81,14 +81,14 @@ class LowRank(Compressor):
 
     def _compute_factors(self, M: Tensor, stream: torch.Generator) -> list[Tensor]:
         Q = torch.randn(M.shape[1], self.rank, generator=stream, dtype=M.dtype, device=stream.device).to(M.device)
-        P = _orthonormalize_columns(M @ Q)
+        P = orthonormalize_columns(M @ Q)
         for _ in range(self.iterations - 1):
-            Q = _orthonormalize_columns(M.T @ P)  # unless Q is made orthonormal too, M's scale is squared
-            P = _orthonormalize_columns(M @ Q)
+            Q = orthonormalize_columns(M.T @ P)  # unless Q is made orthonormal too, M's scale is squared
+            P = orthonormalize_columns(M @ Q)
         return [P, M.T @ P]
 
 
-def _orthonormalize_columns(M: Tensor) -> Tensor:
+def orthonormalize_columns(M: Tensor) -> Tensor:
     """An orthonormal basis that spans the columns of M (n, r)."""
     basis: Tensor = torch.linalg.qr(M).Q
     return basis.contiguous()

@@ -6,7 +6,7 @@ from typing import Any
 _DEFAULTS = {
     **dict.fromkeys(("DiLoCo", "MuLoCo", "StreamingDiLoCo", "LocalSGD"), "server"),
     **dict.fromkeys(("FedAvg", "FedProx", "FedFW", "SCAFFOLD"), "server"),
-    **dict.fromkeys(("AllReduce", "Teleportation"), "complete"),
+    **dict.fromkeys(("AllReduce", "PowerSGD", "Teleportation"), "complete"),
     "LocalOnly": "none",
 }
 """The claim `over` of the built-in strategies, unless it is "graph". Their classes need torch."""

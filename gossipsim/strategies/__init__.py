@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from gossipsim.strategies.nids import NIDS
     from gossipsim.strategies.opapc import OPAPC
     from gossipsim.strategies.pg_extra import PGEXTRA
+    from gossipsim.strategies.power_sgd import PowerSGD
     from gossipsim.strategies.push_diging import PushDIGing
     from gossipsim.strategies.push_sum import PushSum
     from gossipsim.strategies.qg_dsgdm import QGDSGDm
@@ -108,6 +109,7 @@ __all__ = [
     "MuLoCo",
     "MultiGossip",
     "NoLoCo",
+    "PowerSGD",
     "PushDIGing",
     "PushSum",
     "QGDSGDm",

@@ -92,6 +92,7 @@ def watch_server(mix):
     watch("from_server", lambda taking_part, *_, **__: int(taking_part[node]))
     watch("to_server", lambda taking_part, *_, **__: int(taking_part[node]))
     watch("begin_through_server", lambda taking_part, *_, **__: 2 * int(taking_part[node]))
+    watch("merge", lambda *_, **__: 2 * (N - 1) / N)
     watch("average", lambda *_, **__: int(mix.present[node]) * (int(mix.present.sum()) - 1))
 
 
@@ -130,13 +131,15 @@ SETTINGS = {
     "personal": {"personal": ["bias"]},
     "absent": {"links": {"absences": [{"nodes": [SLOW_NODE], "leave": 1, "back": 2}]}},
 }
-COMPRESSING = {"streaming DiLoCo", "MoTEF", "CHOCO, top-k", "FedFW", "FedFW+"}
+COMPRESSING = {"PowerSGD", "PowerSGD, 3 steps", "streaming DiLoCo", "MoTEF", "CHOCO, top-k", "FedFW", "FedFW+"}
 REFUSED = {
     # They do not step the optimizer, except for the last one, which names the bias.
     "personal": {*subjects.OWN_STEPS, "DeSGTFW", "DMHSGD"},
     # They need reliable links. With AD-PSGD, the other nodes need time while the slow one is absent.
     "absent": {
         "streaming DiLoCo",
+        "PowerSGD",
+        "PowerSGD, 3 steps",
         "RelaySGD",
         "Teleportation",
         "CECA",

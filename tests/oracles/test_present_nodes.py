@@ -16,7 +16,17 @@ from tests.oracles.quadratics import D, problem, saved
 LEAVING = {"absences": [{"nodes": [0, 3], "leave": 1}]}
 REMAINING = [1, 2, 4]
 CHURN = {"churn": {"leave": 0.9, "back": 0.1}}
-NEED_RELIABLE_LINKS = ("CECA", "CHOCO", "FedFW", "MoTEF", "OPAPC", "RelaySGD", "StreamingDiLoCo", "Teleportation")
+NEED_RELIABLE_LINKS = (
+    "CECA",
+    "CHOCO",
+    "FedFW",
+    "MoTEF",
+    "OPAPC",
+    "PowerSGD",
+    "RelaySGD",
+    "StreamingDiLoCo",
+    "Teleportation",
+)
 TOLERANT = {
     name: spec
     for name, spec in (subjects.STRATEGIES | subjects.OWN_STEPS).items()
