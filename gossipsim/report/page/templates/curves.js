@@ -14,7 +14,7 @@ function explorer(element) {
   const scales = all(".scale");
   const dimensions = all(".filters fieldset").map((fieldset) => ({
     title: fieldset.querySelector("legend").textContent, values: [...fieldset.querySelectorAll(".pill span")].map((span) => span.textContent),
-    isSelectable: "selectable" in fieldset.dataset,
+    isSelectable: fieldset.dataset.selectable === "true",
   }));
   let titles, preferredColumns; // of the panels
   let scale = null; // null: that of the metric
