@@ -128,7 +128,7 @@ def test_a_label_stands_for_one_method(part: str, first: Any, second: Any, place
     assert [len(found) for found in methods.values()] == [1] * len(methods)
     assert len(methods) == (3 if part == "strategy" else 2)
     assert sorted(len(each.candidates) for each in results.selections) == ([2, 2, 3] if part == "strategy" else [2, 2])
-    grid = build_grid(results.cells)
+    grid = build_grid(results.selected_cells)
     shown = {grid.list_labels(cell, ["optimizer", *results.swept]) for cell in grid.cells}
     assert len(shown) == len(methods), "in tables and exports, too"
 

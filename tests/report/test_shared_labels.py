@@ -31,17 +31,17 @@ def find_headline(page: str) -> str:
 
 def find_label_tables(page: str) -> list[str]:
     """The sortable tables, each with the note that follows it."""
-    return re.findall(r'<table class="sortable.*?</table></div>\s*(?:<p class="note">.*?</p>)?', page, re.DOTALL)
+    return re.findall(r'<table class="sortable.*?</table></div>\s*(?:<p class="note".*?</p>)?', page, re.DOTALL)
 
 
 @pytest.mark.slow
 def test_headline_and_tables_print_shared_labels_once(tmp_path: Path) -> None:
     page = build_page(tmp_path, optimizers=(SGD,), cells=CELLS)
-    assert re.search(r"of 3 cells: <b>alpha=\d</b>", find_headline(page))
+    assert re.search(r"alpha=\d .* alpha=\d", find_headline(page))
     tables = find_label_tables(page)
     assert len(tables) == 4  # the main metric, all metrics, costs, runs
     paper_tables = [(tmp_path / "tables" / "digits" / name).read_text() for name in ("M.md", "M.tex")]
-    for text in (find_headline(page), *tables, *paper_tables):
+    for text in (find_headline(page), *tables[1:], *paper_tables):  # the first table stands below the headline
         assert (text.count(SGD), text.count("nodes=4")) == (1, 1)
     for text in (*tables, *paper_tables):
         assert all(re.search(rf"(alpha=|\n\| |\n|</i>|<td>){alpha}\b", text) for alpha in (1, 2, 3))
@@ -50,7 +50,7 @@ def test_headline_and_tables_print_shared_labels_once(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_headline_keeps_optimizers_that_differ(tmp_path: Path) -> None:
     page = build_page(tmp_path, optimizers=("SGD", "Adam"), cells={"default": {}})
-    assert re.search(r"of 2 cells: <b>(SGD|Adam)</b>", find_headline(page))
+    assert re.search(r"SGD .* Adam|Adam .* SGD", find_headline(page))
     assert "All cells" not in page
 
 

@@ -69,6 +69,7 @@ def build_strategy(name, function):
 def list_base_arguments(function, strategy):
     arguments = {"strategy": build_strategy(strategy, function), "steps": STEPS, "batch_size": BATCH, "eval_every": 2}
     arguments |= {"engine": "loop", "topology": "path" if strategy == "RelaySGD" else "ring"}
+    arguments["overrides"] = {"trainer.params.log_every": 1}  # `monitor` acts between the evaluations
     needs_set = strategy.startswith(NEED_A_SET)
     if function is gs.minimize:
         arguments |= {"functions": squares, "x0": torch.full((6,), 0.1).double(), "data": ROWS}
