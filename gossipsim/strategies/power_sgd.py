@@ -69,8 +69,8 @@ class PowerSGD:
     def _average_with_feedback(self, nodes: Nodes, mix: Mix, D: Tensor) -> Tensor:
         """The approximate mean of the rows D (n, d), for every node."""
         sizes = [shape.numel() for shape in nodes.shapes]
-        errors = nodes.rows("error").split(sizes, dim=1)
-        messages = list(D.split(sizes, dim=1))
+        errors = torch.split(nodes.rows("error"), sizes, dim=1)
+        messages = list(torch.split(D, sizes, dim=1))
         M = {}
         for index, shape in self._matrices.items():
             M[index] = errors[index].add_(messages[index]).unflatten(1, shape)
@@ -100,4 +100,4 @@ def _all_reduce(mix: Mix, messages: list[Tensor]) -> list[Tensor]:
     if not messages:
         return []
     mean = mix.merge(torch.cat(messages, dim=1), "ring")
-    return [part.clone() for part in mean.split([message.shape[1] for message in messages])]
+    return [part.clone() for part in torch.split(mean, [message.shape[1] for message in messages])]
