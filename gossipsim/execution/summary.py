@@ -20,7 +20,7 @@ from gossipsim.results.cells import (
 )
 from gossipsim.results.coordinates import Grid
 from gossipsim.results.files import LABELS
-from gossipsim.results.lead import Lead, choose_lead, select_terminal_metrics
+from gossipsim.results.lead import MAX_TERMINAL_METRICS, Lead, choose_lead, select_terminal_metrics
 from gossipsim.results.methods import group_rivals
 from gossipsim.utils.text_table import Column
 
@@ -30,6 +30,8 @@ def print_summary(console: Console, results: Results) -> None:
     reported = results.winners if results.winners.runs else results
     lead = choose_lead(reported.cells)
     metrics = select_terminal_metrics(reported.cells, lead)
+    if lead.averaged is not None:  # the two models and the cost take the room of other metrics
+        metrics = metrics[:MAX_TERMINAL_METRICS]
     if metrics:
         labels = list_label_columns(build_grid(reported.cells))
         if reported.selections:
@@ -69,7 +71,7 @@ def _list_numbers(results: Results, metrics: Sequence[str], lead: Lead) -> list[
     for metric in metrics:
         best = [_find_best_cell(rivals, metric) for rivals in group_rivals(cells).values()]
         styles = ["bold green" if any(cell is winner for winner in best) else "" for cell in cells]
-        title = lead.name_column(metric, results.runs).replace("_", " ")
+        title = lead.name_column(metric, results.runs).replace("_", " ").replace(" (", "\n(")
         texts = format_metric_column(cells, metric)
         columns.append(Column(title, texts, is_optional=metric not in lead.extend(metrics[:1]), styles=styles))
     counts = [f"{len(cell.complete)}{f' (+{cell.diverged} diverged)' if cell.diverged else ''}" for cell in cells]

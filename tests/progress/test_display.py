@@ -215,15 +215,15 @@ def test_bars_omit_shared_labels() -> None:
 def test_table_omits_shared_labels(tmp_path: Path) -> None:
     cells = {f"nodes=4, lr={lr}": {"network.nodes": 4, "optimizer.params.lr": lr} for lr in (1, 2)}
     lines = table_lines(tmp_path, models=("M", "N"), optimizers=("SGD",), cells=cells)
-    heading, *rows = [[text.strip() for text in re.split("  +", line)[:3]] for line in lines]
-    assert heading == ["model", "lr", "test accuracy (nodes' models)"]
+    _, heading, *rows = [[text.strip() for text in re.split("  +", line)[:3]] for line in lines]
+    assert heading == ["model", "lr", "(nodes' models)"]
     assert sorted(row[:2] for row in rows) == [["M", "1"], ["M", "2"], ["N", "1"], ["N", "2"]]
 
 
 def test_table_of_one_cell_has_only_metrics(tmp_path: Path) -> None:
-    heading, row = table_lines(tmp_path, models=("M",), optimizers=("SGD",), cells={"default": {}})
-    assert heading.split("  ")[0] == "test accuracy (nodes' models)"
-    assert row.count("±") == 5
+    *heading, row = table_lines(tmp_path, models=("M",), optimizers=("SGD",), cells={"default": {}})
+    assert [line.split("  ")[0] for line in heading] == ["test accuracy", "(nodes' models)"]
+    assert row.count("±") == 4
 
 
 @pytest.mark.parametrize("width", [70, 80, 100])
@@ -238,7 +238,7 @@ def test_table_drops_metrics_instead_of_wrapping(width: int, tmp_path: Path) -> 
 
 def test_table_aligns_a_cell_with_one_seed(tmp_path: Path) -> None:
     statuses = {("M", "SGD", "default", 1): "diverged"}
-    _, single, both = table_lines(
+    *_, single, both = table_lines(
         tmp_path, models=("M", "N"), optimizers=("SGD",), cells={"default": {}}, statuses=statuses
     )
     assert "1 (+1 diverged)" in single
@@ -271,7 +271,7 @@ def test_quickstart_output_fits_100_columns(tmp_path: Path, monkeypatch: pytest.
     assert outcome.exit_code == 0
     assert [line for line in lines if len(line) > 100] == []
     assert outcome.stdout.count("CNN") == 1
-    assert [line.count("±") for line in lines if re.search(r"\d ± \d", line)] == [4] * 6
+    assert [line.count("±") for line in lines if re.search(r"\d ± \d", line)] == [3] * 6
 
 
 @pytest.mark.parametrize(("stage", "shown"), [("tuning", "val_accuracy 0.8"), ("final", "test_accuracy 0.9")])
