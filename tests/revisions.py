@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from gossipsim.compat.revisions import examine_stored_runs
 from gossipsim.config import Plan
-from gossipsim.execution import experiment
+from gossipsim.execution.evidence import Evidence
 from gossipsim.results import read_json, write_json
 from gossipsim.results.existing import StoredRun
 
@@ -26,10 +25,11 @@ def remove_revisions(folder: Path, corrections: Sequence[str] = ()) -> None:
 
 def meet_oldest_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes every run list the corrections that affect it, as if it had met itself in the oldest revision."""
+    examine = Evidence.examine
 
-    def examine(plan: Plan, stored: Sequence[StoredRun]) -> list[StoredRun]:
+    def examine_with_twins(evidence: Evidence, plan: Plan, stored: Sequence[StoredRun] = ()) -> list[StoredRun]:
         twins = [StoredRun(Path(), run.key, run.seed, run.labels, {}, deciding=run.deciding) for run in plan.runs]
-        examine_stored_runs(plan, twins)
-        return examine_stored_runs(plan, stored)
+        examine(evidence, plan, twins)
+        return examine(evidence, plan, stored)
 
-    monkeypatch.setattr(experiment, "examine_stored_runs", examine)
+    monkeypatch.setattr(Evidence, "examine", examine_with_twins)

@@ -43,7 +43,7 @@ from gossipsim.config import ConfigError
 from gossipsim.config.choices import Sweep, Tune
 from gossipsim.config.models import DEFAULT_PARTITION, DEFAULT_STRATEGY, DEFAULT_TRAINER
 from gossipsim.config.names import format_spec
-from gossipsim.execution.launch import share_weights
+from gossipsim.execution.python_calls import share_weights
 from gossipsim.given import constant_to_spec, is_instance
 from gossipsim.results import Results
 from gossipsim.spec import is_spec

@@ -44,6 +44,7 @@ class TaskFacts:
         assumptions: What was assumed or chosen when the data was read.
         metric_modes: "max" or "min" for the metrics that declare their direction.
         plain_loop_reason: Why the data or the loss need the plain loop, or None.
+        job: A line that says what the model learns from its texts.
     """
 
     name: str
@@ -62,6 +63,7 @@ class TaskFacts:
     assumptions: tuple[str, ...]
     metric_modes: Modes
     plain_loop_reason: str | None
+    job: str | None
 
 
 @dataclass(frozen=True)

@@ -84,17 +84,18 @@ ROUNDING_TOLERANCE = 1e-3
 """Relative difference that another processor or version of PyTorch may cause."""
 
 
-def take_fingerprints(plan: Plan) -> Mapping[str, Fingerprint]:
-    """The fingerprints of the runs with code of the user or with chats, by key. They are kept in the plan."""
-    runs = [run for run in plan.runs if run.key not in plan.fingerprints]
-    fingerprints = _try_or_recall(plan, [run for run in runs if has_user_code(run.deciding)])
+def take_fingerprints(plan: Plan, known: Mapping[str, Fingerprint]) -> dict[str, Fingerprint]:
+    """The fingerprints of the runs with code of the user or with chats, by key, apart from the `known` ones."""
+    runs = [run for run in plan.runs if run.key not in known]
+    tried = _try_or_recall(plan, [run for run in runs if has_user_code(run.deciding)], known)
+    fingerprints = {}
     for run in runs:
-        if fingerprint := fingerprints.get(run) or _describe_template(run):
-            plan.fingerprints.update({form.key: fingerprint for form in (run, *run.earlier)})
-    return plan.fingerprints
+        if fingerprint := tried.get(run) or _describe_template(run):
+            fingerprints.update({form.key: fingerprint for form in (run, *run.earlier)})
+    return fingerprints
 
 
-def _try_or_recall(plan: Plan, runs: Sequence[RunSpec]) -> dict[RunSpec, Fingerprint]:
+def _try_or_recall(plan: Plan, runs: Sequence[RunSpec], known: Mapping[str, Fingerprint]) -> dict[RunSpec, Fingerprint]:
     """The fingerprints of runs, without a trial for each stored seed and candidate.
 
     What a record misses belongs to the user's parts. So the first run with the same parts is the witness of the others:
@@ -107,7 +108,7 @@ def _try_or_recall(plan: Plan, runs: Sequence[RunSpec]) -> dict[RunSpec, Fingerp
     stored = _read_fingerprints(plan, [run for run in runs if run.key != witnesses[run]])
     with explain_wait("taking trial steps with your code, to recognize stored runs"):
         fingerprints = try_runs([run for run in runs if run not in stored])
-    known = plan.fingerprints | {run.key: fingerprint for run, fingerprint in fingerprints.items()}
+    known = dict(known) | {run.key: fingerprint for run, fingerprint in fingerprints.items()}
     digests = {key: _compute_digest(key, known.get(key, {}).get("digests")) for key in set(witnesses.values())}
     for run, fingerprint in stored.items():
         if fingerprint["witness"] == digests[witnesses[run]] and "digests" in known.get(witnesses[run], {}):

@@ -164,6 +164,8 @@ class _RunChecker:
         objects, facts = probe(run)
         warnings = _check_run(self._plan, objects, facts)
         notes = list(list_link_notes(objects, facts))
+        if facts.task.job is not None:
+            notes.append(facts.task.job)
         if reason := explain_unused_optimum(objects, facts.optimizer.oracles):
             notes.append(f"suboptimality is not recorded, since the task's optimum does not apply: {reason}")
         has_own_graph = uses_seed(run.network["topology"])

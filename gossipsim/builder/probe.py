@@ -7,7 +7,7 @@ found once.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -27,7 +27,7 @@ from gossipsim.algorithm.building import (
 from gossipsim.algorithm.checks import check_algorithm
 from gossipsim.algorithm.optimizers import OptimizerFacts, inspect_optimizer
 from gossipsim.algorithm.requirements import PERSONAL, Setting, list_network_settings, list_optimizer_settings
-from gossipsim.builder.cache import BUDGET, FACT_BYTES, cache_key, cached, select_specs
+from gossipsim.builder.cache import BUDGET, FACT_BYTES, cached, select_specs
 from gossipsim.builder.checks import find_setting_errors
 from gossipsim.builder.compatibility import (
     BATCH_STATISTICS,
@@ -301,16 +301,6 @@ def _choose_watched_metric(
 # The data
 
 
-_JOBS: dict[str, str] = {}
-"""What each pair of task and model learns. It outlasts the cached tasks, so printing it loads no data."""
-
-
-def list_jobs(runs: Iterable[RunSpec]) -> list[str]:
-    """The distinct lines that say what some probed runs learn from their texts."""
-    jobs = (_JOBS.get(cache_key([run.task, run.model])) for run in runs) if _JOBS else ()
-    return list(dict.fromkeys(filter(None, jobs)))
-
-
 def _probe_task(run: RunSpec, models: ModelFactory) -> TaskFacts:
     key = [select_specs(run, "model", "trainer", "metrics"), str(models.device)]
     return cached("task facts", key, partial(_inspect_task, run, models.task))
@@ -320,8 +310,6 @@ def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
     with config_errors_at("metrics"):
         modes = resolve_metric_modes(task, run.metrics, build_metrics(task, run.metrics))
     dataset = task if isinstance(task, DatasetTask) else None
-    if dataset is not None and dataset.job is not None:
-        _JOBS[cache_key([run.task, run.model])] = dataset.job
     order = get_loader_order(task)
     problem = Problem(task)
     has_transforms = not problem.loads_batches and problem.randomness is not None
@@ -352,6 +340,7 @@ def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
         assumptions=tuple(filter(None, notes)),
         metric_modes=modes,
         plain_loop_reason=next((reason for reason, applies in plain_loop_reasons.items() if applies), None),
+        job=None if dataset is None else dataset.job,
     )
 
 

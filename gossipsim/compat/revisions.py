@@ -1,7 +1,7 @@
 """Compares the runs of a plan with stored runs of an earlier revision.
 
 run.json has the revision of the code that has written it. Runs of this revision are compared by key, record and
-fingerprint. Only if a plan meets a run of an earlier one does :func:`examine_stored_runs` find out which corrections
+fingerprint. Only if a plan meets a run of an earlier one does :func:`find_changes` find out which corrections
 affect it, and only then are the corrections and their detectors imported.
 """
 
@@ -47,24 +47,19 @@ class Changes:
     first_fingerprint: Fingerprint | None = None
 
 
-def examine_stored_runs(plan: Plan, stored: Sequence[StoredRun]) -> list[StoredRun]:
-    """The stored runs, each with the corrections that it is known to lack.
-
-    Fills `plan.changes` for the runs that may reuse, continue or join a stored run of an earlier revision.
-    """
-    earlier = [run for run in stored if run.deciding and run.revision < REVISION]
-    if not earlier:
-        return list(stored)
+def mark_missing_corrections(
+    plan: Plan, stored: Sequence[StoredRun], changes: Mapping[str, Changes]
+) -> list[StoredRun]:
+    """The stored runs, each with the corrections that it is known to lack. `changes` are by key."""
     from gossipsim.compat.corrections import list_missing
 
-    _find_changes(plan, earlier)
     # The cells of other configurations cannot be built, but their corrected runs list what has affected them.
     by_cell: dict[str, set[str]] = {}
     for stored_run in stored:
         by_cell.setdefault(digest_cell(stored_run.deciding), set()).update(stored_run.corrections)
     for run in plan.runs:
-        if run.key in plan.changes:
-            by_cell.setdefault(digest_cell(run.deciding), set()).update(plan.changes[run.key].corrections)
+        if run.key in changes:
+            by_cell.setdefault(digest_cell(run.deciding), set()).update(changes[run.key].corrections)
     return [replace(run, lacks=list_missing(by_cell[digest_cell(run.deciding)], run)) for run in stored]
 
 
@@ -95,14 +90,14 @@ def _explain_other_metrics(run: RunSpec, stored: StoredRun) -> str | None:
     return None
 
 
-def warn_about_other_seeds(plan: Plan, others: Sequence[StoredRun]) -> list[str]:
+def warn_about_other_seeds(plan: Plan, others: Sequence[StoredRun], changes: Mapping[str, Changes]) -> list[str]:
     """Warnings about stored seeds of the plan's cells that lack a correction, or may lack one."""
     earlier = [run for run in others if run.revision < REVISION]
     if not earlier:
         return []
     from gossipsim.compat.corrections import explain_missing
 
-    errors = {digest_cell(run.deciding): plan.changes[run.key].error for run in plan.runs if run.key in plan.changes}
+    errors = {digest_cell(run.deciding): changes[run.key].error for run in plan.runs if run.key in changes}
     folders = {}
     for run in earlier:
         cell = digest_cell(run.deciding)
@@ -113,8 +108,8 @@ def warn_about_other_seeds(plan: Plan, others: Sequence[StoredRun]) -> list[str]
     return [f"{folder}: {text}" for text, folder in folders.items()]
 
 
-def _find_changes(plan: Plan, earlier: Sequence[StoredRun]) -> None:
-    """Adds to `plan.changes` the runs that differ from one of these stored runs in seed and length at most."""
+def find_changes(plan: Plan, earlier: Sequence[StoredRun], known: Mapping[str, Changes]) -> dict[str, Changes]:
+    """By key, the further changes of the runs that differ from one of these stored runs in seed and length at most."""
     oldest: dict[str, int] = {}
     for stored in earlier:
         method = _digest_method(stored.deciding)
@@ -122,8 +117,7 @@ def _find_changes(plan: Plan, earlier: Sequence[StoredRun]) -> None:
     pending: dict[RunSpec, int] = {}
     for run in plan.runs:
         since = oldest.get(_digest_method(run.deciding), REVISION)
-        known = plan.changes.get(run.key, Changes(REVISION))
-        if since < known.since:
+        if since < known.get(run.key, Changes(REVISION)).since:
             pending[run] = since
 
     # The user's code runs in a fork, so that the trials leave no trace in its objects.
@@ -135,11 +129,13 @@ def _find_changes(plan: Plan, earlier: Sequence[StoredRun]) -> None:
         from gossipsim.compat.detectors import take_first_fingerprints
 
         first_fingerprints = take_first_fingerprints(of_revision_0)
+    changes = {}
     for run, since in pending.items():
         outcome = outcomes_of_users[run] if run in outcomes_of_users else _try_corrections(run, since)
         if outcome is None:
             outcome = {"error": "the check for corrections crashed or did not end"}
-        plan.changes[run.key] = Changes(since, first_fingerprint=first_fingerprints.get(run), **outcome)
+        changes[run.key] = Changes(since, first_fingerprint=first_fingerprints.get(run), **outcome)
+    return changes
 
 
 def _digest_method(key_fields: Mapping[str, Any]) -> str:

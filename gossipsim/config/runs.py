@@ -134,9 +134,6 @@ class Plan:
     claims: list[Claim] = field(default_factory=list)
     figures: list[Figure] = field(default_factory=list)
     own_files: dict[str, FilePath] = field(default_factory=dict)  # the user's own modules that runs need -> their files
-    own_texts: dict[FilePath, bytes] = field(default_factory=dict)  # see gossipsim.execution.code_folder
-    fingerprints: dict[str, dict[str, Any]] = field(default_factory=dict)  # see gossipsim.builder.fingerprints
-    changes: dict[str, Any] = field(default_factory=dict)  # by key; see gossipsim.compat.revisions
     graph_users: set[str] = field(default_factory=set)  # the `communication` of checked runs that use their graph
     shared_draws: set[str] = field(default_factory=set)  # the random parts that are the same for all seeds
     expected_warnings: set[str] = field(default_factory=set)  # those of its runs that the whole plan makes needless

@@ -1,9 +1,9 @@
-"""Says in one line why runs are trained although similar ones are stored."""
+"""Says why runs are trained although similar ones are stored."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +11,8 @@ from gossipsim.builder.inputs import explain_changed_inputs, explain_changed_key
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.config import Plan, RunSpec
 from gossipsim.config.runs import to_canonical_json
-from gossipsim.execution.reuse import explain_refusal, find_matches
+from gossipsim.execution.evidence import Evidence
+from gossipsim.execution.reuse import find_matches
 from gossipsim.results import find_experiments
 from gossipsim.results.existing import (
     StoredRun,
@@ -29,44 +30,50 @@ MAX_SEARCHED_EXPERIMENTS = 5
 _OBJECT = re.compile(r'(?<="gossipsim\.given\.)(\w+)_([0-9a-f]{12})"')
 
 
-def describe_changes(plan: Plan, runs: Sequence[RunSpec], experiment: Path) -> str | None:
-    """Names what has changed since some runs of an experiment were last executed; None if they are new."""
+def explain_changes(plan: Plan, evidence: Evidence, runs: Sequence[RunSpec], experiment: Path) -> dict[RunSpec, str]:
+    """What has changed since some runs of an experiment were last executed. Runs that are new have no entry."""
     others = [path for path in reversed(find_experiments(experiment.parent)) if path != experiment]
+    reasons = {}
     unmatched = list(runs)
     for source in others:
-        matches = find_matches(plan, unmatched, source)
-        if reason := next((match.mismatch for match in matches.values() if match.mismatch), None):
-            return f"training again instead of using {source}: {reason}; its results are kept"
+        matches = find_matches(plan, evidence, unmatched, source)
+        for run, match in matches.items():
+            if match.mismatch:
+                reasons[run] = _format_reason(source, match.mismatch)
         unmatched = [run for run in unmatched if run not in matches]
-        if source < experiment and (reason := _explain_unused_checkpoints(plan, unmatched, source, experiment)):
-            return f"training again instead of using {source}: {reason}; its checkpoints are kept"
+        if source < experiment:
+            reasons.update(_explain_unused_checkpoints(evidence, unmatched, source))
+            unmatched = [run for run in unmatched if run not in reasons]
     earlier = [path for path in others if path < experiment]
-    return _describe_other_keys(plan, unmatched, experiment, earlier[:MAX_SEARCHED_EXPERIMENTS])
+    return reasons | _explain_other_keys(plan, unmatched, experiment, earlier[:MAX_SEARCHED_EXPERIMENTS])
 
 
-def _explain_unused_checkpoints(plan: Plan, runs: Sequence[RunSpec], source: Path, experiment: Path) -> str | None:
-    """Why runs start from step 0 although another experiment has checkpoints of them; None if it has none."""
+def _format_reason(source: Path, change: str, kept: str = "results") -> str:
+    return f"training again instead of using {source}: {change}; its {kept} are kept"
+
+
+def _explain_unused_checkpoints(
+    evidence: Evidence, runs: Sequence[RunSpec], source: Path
+) -> Iterator[tuple[RunSpec, str]]:
+    """Why runs start from step 0 although another experiment has checkpoints of them."""
     directories = read_run_directories(source)
     for run in runs:
-        if not _has_checkpoints(run, directories) or _has_checkpoints(run, read_run_directories(experiment)):
+        if run.key not in directories or not CheckpointFolder(directories[run.key], run.key).names():
             continue
         stored = read_stored_run(directories[run.key])
-        if stored is None:
-            return "its run.json is damaged"
-        reason = explain_refusal(run, plan.fingerprints.get(run.key), plan.changes.get(run.key), stored)
-        return reason or "it resumes only if all its runs are requested again unchanged, and not as a new experiment"
-    return None
+        change = "its run.json is damaged" if stored is None else evidence.explain_refusal(run, stored)
+        if change is None:
+            change = "it resumes only if all its runs are requested again unchanged, and not as a new experiment"
+        yield run, _format_reason(source, change, "checkpoints")
 
 
-def _has_checkpoints(run: RunSpec, directories: Mapping[str, Path]) -> bool:
-    return run.key in directories and bool(CheckpointFolder(directories[run.key], run.key).names())
-
-
-def _describe_other_keys(plan: Plan, runs: Sequence[RunSpec], experiment: Path, earlier: Sequence[Path]) -> str | None:
-    """Names a difference between runs that have no result anywhere and stored runs with the same settings."""
+def _explain_other_keys(
+    plan: Plan, runs: Sequence[RunSpec], experiment: Path, earlier: Sequence[Path]
+) -> dict[RunSpec, str]:
+    """How runs that have no result anywhere differ from the nearest experiment with the same settings."""
     with_inputs = [run for run in runs if run.files or has_user_code([run.deciding, run.metrics])]
     if not with_inputs:
-        return None
+        return {}
     planned = {run.key for run in plan.runs}
     finished = planned - {run.key for run in runs}
     for source in (experiment, *earlier):
@@ -74,10 +81,10 @@ def _describe_other_keys(plan: Plan, runs: Sequence[RunSpec], experiment: Path, 
         skipped = planned if source == experiment else finished
         stored = [run for run in read_stored_runs(source) if run.status != "missing" and run.key not in skipped]
         if changed := _list_changed_files(plan, with_inputs, stored):
-            return f"changed since {source}: {', '.join(changed)}; its results are kept"
-        if reason := _explain_changed_objects(with_inputs, stored):
-            return f"training again instead of using {source}: {reason}; its results are kept"
-    return None
+            return dict.fromkeys(with_inputs, f"changed since {source}: {', '.join(changed)}; its results are kept")
+        if changes := dict(_explain_changed_objects(with_inputs, stored)):
+            return {run: _format_reason(source, change) for run, change in changes.items()}
+    return {}
 
 
 def _list_changed_files(plan: Plan, runs: Sequence[RunSpec], stored: Sequence[StoredRun]) -> list[str]:
@@ -88,7 +95,7 @@ def _list_changed_files(plan: Plan, runs: Sequence[RunSpec], stored: Sequence[St
     return [files.get(name, name) for name in names]
 
 
-def _explain_changed_objects(runs: Sequence[RunSpec], stored: Sequence[StoredRun]) -> str | None:
+def _explain_changed_objects(runs: Sequence[RunSpec], stored: Sequence[StoredRun]) -> Iterator[tuple[RunSpec, str]]:
     """The difference from a stored run with equal settings: an unfinished one, or one with other Python objects."""
     by_settings = {_split_key(run.deciding)[0]: run for run in stored}
     for run in runs:
@@ -97,10 +104,9 @@ def _explain_changed_objects(runs: Sequence[RunSpec], stored: Sequence[StoredRun
             continue
         pairs = zip(objects, _split_key(other.deciding)[1], strict=True)
         if changed := [name for (name, digest), (_, before) in pairs if digest != before]:
-            return explain_changed_key(run, other.directory) or f"the Python object {changed[0]} has changed"
-        if reason := explain_changed_inputs(run, other.directory):
-            return reason
-    return None
+            yield run, explain_changed_key(run, other.directory) or f"the Python object {changed[0]} has changed"
+        elif reason := explain_changed_inputs(run, other.directory):
+            yield run, reason
 
 
 def _split_key(key_fields: Mapping[str, Any]) -> tuple[str, list[tuple[str, str]]]:

@@ -6,7 +6,7 @@ text of ``helper.py`` cannot be known, ``helper.py.unknown`` takes its place and
 
 import os
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -33,8 +33,12 @@ Texts = dict[Path, bytes | None]
 """Path in code/ -> text; None if it is unknown."""
 
 
-def store_code(plan: Plan, experiment: Path) -> None:
-    """Writes the code of a plan's runs to an experiment. A call after the runs adds the modules that they imported."""
+def store_code(plan: Plan, experiment: Path, first_texts: dict[Path, bytes]) -> None:
+    """Writes the code of a plan's runs to an experiment. A call after the runs adds the modules that they imported.
+
+    Args:
+        first_texts: The modules as they were when the study began. Further ones are added to it.
+    """
     if not experiment.is_dir():  # a folder that was deleted during a run must not come back
         return
     folders = [Path(folder).absolute() for folder in (*map(str, plan.search_paths), *list_own_folders())]
@@ -48,7 +52,9 @@ def store_code(plan: Plan, experiment: Path) -> None:
         for name, module, file in iter_loaded_files()
         if module is not main and (name in needed or (is_called_by_user and is_project_file(Path(file), folders)))
     }
-    texts = _read_named_modules(plan, [module.__name__ for module in modules.values()], folders)
+    for path, text in _read_named_modules(plan, [module.__name__ for module in modules.values()], folders):
+        first_texts.setdefault(path, text)
+    texts: Texts = dict(first_texts)
     for file, digests in _read_recorded_modules(plan, experiment).items():
         path = _choose_path("", file, [*folders, *map(Path, sys.path)])
         versions = [texts.get(path), _read_file(experiment / "code" / path), _read_file(file)]
@@ -79,15 +85,14 @@ def _choose_path(name: str, file: Path, folders: Iterable[Path]) -> Path:
     return min(paths, key=lambda path: len(path.parts), default=Path(file.name))
 
 
-def _read_named_modules(plan: Plan, imported: list[str], folders: list[Path]) -> Texts:
-    """The modules that a run may import later, as they were when the study began."""
+def _read_named_modules(plan: Plan, imported: list[str], folders: list[Path]) -> Iterator[tuple[Path, bytes]]:
+    """The modules that a run may import later, with their paths in code/."""
     files = dict(plan.own_files)
     with suppress(OSError, SyntaxError):  # a run that imports such a module reports it
         files |= OwnCode(imported, map(str, folders)).files
     for name, file in files.items():
         if (text := _read_file(file)) is not None:
-            plan.own_texts.setdefault(module_to_path(name, file), text)
-    return dict(plan.own_texts)
+            yield module_to_path(name, file), text
 
 
 def _read_recorded_modules(plan: Plan, experiment: Path) -> dict[Path, set[str]]:

@@ -10,20 +10,19 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from gossipsim.builder.fingerprints import Fingerprint
 from gossipsim.builder.probe import depends_on_length, probe
-from gossipsim.compat.revisions import LENGTH_PARAMS, Changes, examine_stored_runs
+from gossipsim.compat.revisions import LENGTH_PARAMS
 from gossipsim.config import Plan, RunSpec
 from gossipsim.config.runs import hash_json
+from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.replay import omits_state
-from gossipsim.execution.reuse import define_metrics, explain_refusal
+from gossipsim.execution.reuse import define_metrics
 from gossipsim.results import RESULT_STATES, replace_atomically, run_to_experiment
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
 from gossipsim.results.files import INPUTS
@@ -34,57 +33,41 @@ from gossipsim.trainers.supervised import SupervisedTrainer
 from gossipsim.utils.trees import PackedTrees, Tree
 
 
+class Continuation(NamedTuple):
+    """The directories of shorter runs with a checkpoint, longest first, or why shorter runs are passed over."""
+
+    directories: tuple[Path, ...] = ()
+    refusal: str | None = None
+
+
 class ShorterRuns:
-    """The results of an experiment that longer runs can continue from.
+    """The examined results that longer runs can continue from."""
 
-    Attributes:
-        refused: Reason -> number of runs that start from step 0 although a shorter one exists.
-    """
-
-    def __init__(self, stored: Sequence[StoredRun]) -> None:
-        self.refused = Counter[str]()
+    def __init__(self, stored: Sequence[StoredRun], evidence: Evidence) -> None:
         self._stored = stored
+        self._evidence = evidence
 
-    def of(
-        self, run: RunSpec, fingerprint: Fingerprint | None = None, changes: Changes | None = None
-    ) -> tuple[Path, ...]:
-        """Directories of shorter runs with a checkpoint, longest first. Empty if `run` itself has been started."""
+    def of(self, run: RunSpec) -> Continuation:
+        """The way to continue a run. Empty if `run` itself has been started."""
         if not self._stored or run.key in self._started_keys:
-            return ()
+            return Continuation()
         key_fields = run.deciding
         candidates = self._find_shorter(key_fields, schedule=True)
-        if candidates and key_fields["trainer"]["params"].get("eval_every") == "auto":  # only it depends on the length
-            interval = choose_round_interval(_get_length(key_fields)[1] or 1)  # the default length has the interval 1
-            candidates = [s for s in candidates if choose_round_interval(_get_length(s.deciding)[1] or 1) == interval]
-            if not candidates:
-                self.refused['eval_every "auto" evaluates the shorter runs at other steps'] += 1
-                return ()
-        reasons = [explain_refusal(run, fingerprint, changes, shorter) for shorter in candidates]
-        if reasons and all(reasons):
-            self.refused[str(reasons[0])] += 1
-            return ()
-        candidates = [shorter for shorter, reason in zip(candidates, reasons, strict=True) if reason is None]
-        if any(map(omits_state, candidates)):
-            self.refused["training changes state that checkpoints omit"] += 1
-            return ()
-        saved = {
-            stored.directory: names[0]
-            for stored in candidates
-            if (names := CheckpointFolder.of_result(stored.directory, stored.key).names())
-        }
-        if candidates and not saved:
-            self.refused["the shorter runs have no checkpoint with their whole state"] += 1
-        elif not candidates and self._find_shorter(key_fields, schedule=False):
-            self.refused["the shorter runs have a different optimizer.schedule"] += 1
-        return tuple(sorted(saved, key=lambda directory: saved[directory], reverse=True))
+        if not candidates:
+            if self._find_shorter(key_fields, schedule=False):
+                return Continuation(refusal="the shorter runs have a different optimizer.schedule")
+            return Continuation()
 
-    def warnings(self) -> list[str]:
-        """One line per reason in `refused`."""
-        return [
-            f"{count} run{'s start' if count > 1 else ' starts'} from step 0 "
-            f"instead of continuing shorter ones: {reason}"
-            for reason, count in self.refused.items()
-        ]
+        if key_fields["trainer"]["params"].get("eval_every") == "auto":  # only it depends on the length
+            interval = _choose_auto_interval(key_fields)
+            candidates = [stored for stored in candidates if _choose_auto_interval(stored.deciding) == interval]
+            if not candidates:
+                return Continuation(refusal='eval_every "auto" evaluates the shorter runs at other steps')
+
+        reasons = [self._evidence.explain_refusal(run, stored) for stored in candidates]
+        if all(reasons):
+            return Continuation(refusal=reasons[0])
+        return _order_by_checkpoint([stored for stored, reason in zip(candidates, reasons, strict=True) if not reason])
 
     @cached_property
     def _started_keys(self) -> set[str]:
@@ -110,31 +93,46 @@ class ShorterRuns:
         return [stored for stored in candidates if length is None or (_get_length(stored.deciding)[1] or 0) < length]
 
 
-def find_shorter_elsewhere(
-    plan: Plan, runs: Sequence[RunSpec], experiments: Sequence[Path], fresh: Collection[Path] = ()
-) -> tuple[dict[RunSpec, tuple[Path, ...]], list[str]]:
-    """For some runs of a plan, the directories of shorter runs with a checkpoint: longest first, then newest first.
+def _choose_auto_interval(key_fields: Mapping[str, Any]) -> int:
+    _, length = _get_length(key_fields)
+    return choose_round_interval(length or 1)  # the default length has the interval 1
 
-    Also returns a line for each reason why shorter runs are passed over.
+
+def _order_by_checkpoint(candidates: Sequence[StoredRun]) -> Continuation:
+    if any(map(omits_state, candidates)):
+        return Continuation(refusal="training changes state that checkpoints omit")
+    newest = {}
+    for stored in candidates:
+        if names := CheckpointFolder.of_result(stored.directory, stored.key).names():
+            newest[stored.directory] = names[0]
+    if not newest:
+        return Continuation(refusal="the shorter runs have no checkpoint with their whole state")
+    return Continuation(tuple(sorted(newest, key=lambda directory: newest[directory], reverse=True)))
+
+
+def find_shorter_elsewhere(
+    plan: Plan, evidence: Evidence, runs: Sequence[RunSpec], experiments: Sequence[Path], fresh: Collection[Path] = ()
+) -> dict[RunSpec, Continuation]:
+    """The ways to continue some runs of a plan. Among shorter runs of one length, the newest comes first.
 
     Args:
         experiments: The experiments to search, newest first.
         fresh: Those that were started with `new`. Their runs replace the older ones of any length.
     """
-    stored = examine_stored_runs(plan, list(_read_other_lengths(runs, experiments, fresh)))
+    if not experiments:
+        return {}
+    stored = evidence.examine(plan, list(_read_other_lengths(runs, experiments, fresh)))
     # A result with the key of a pending run has been passed over, so it does not mean that the run has started.
     keys = {run.key for run in runs}
-    shorter_runs = ShorterRuns([other for other in stored if other.key not in keys])
-    by_run = {}
+    shorter_runs = ShorterRuns([other for other in stored if other.key not in keys], evidence)
+    continuations = {}
     for run in runs:
-        fingerprint = plan.fingerprints.get(run.key)
-        directories = shorter_runs.of(run, fingerprint, plan.changes.get(run.key))
-        usable = [path for path in directories if _has_same_metrics(run, path)]
-        if usable:
-            by_run[run] = tuple(usable)
-        elif directories:
-            shorter_runs.refused["the shorter runs have other metrics"] += 1
-    return by_run, shorter_runs.warnings()
+        directories, refusal = shorter_runs.of(run)
+        usable = tuple(path for path in directories if _has_same_metrics(run, path))
+        if directories and not usable:
+            refusal = "the shorter runs have other metrics"
+        continuations[run] = Continuation(usable, refusal)
+    return continuations
 
 
 def _read_other_lengths(

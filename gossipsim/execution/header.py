@@ -43,8 +43,6 @@ def print_header(
         print_plain(console, f"stage: {_describe_stage(experiment.plan.study)}")
     if not (existing or new) and (suggestion := experiment.suggest_experiment()) is not None:
         print_plain(console, suggestion)
-    if (changes := experiment.describe_changes(pending)) is not None:
-        print_plain(console, changes)
 
 
 def _describe_stage(study: Study) -> str:

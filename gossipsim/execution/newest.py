@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.config import Plan, RunSpec
+from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.reuse import find_matches
 from gossipsim.results import Results, find_experiments, read_json, run_to_experiment
 from gossipsim.results.existing import StoredRun, read_run_directories
@@ -35,28 +36,30 @@ def _read_order(directory: Path) -> tuple[int, bool]:
     return int((record.trained_after or origin).rpartition("_")[2]), record.trained_after is not None
 
 
-def find_newest(plan: Plan, runs: Sequence[RunSpec], experiments: Iterable[Path]) -> dict[RunSpec, StoredRun]:
+def find_newest(
+    plan: Plan, evidence: Evidence, runs: Sequence[RunSpec], experiments: Iterable[Path]
+) -> dict[RunSpec, StoredRun]:
     """The usable result of each run that was trained last. Among copies, that of the first experiment."""
     newest: dict[RunSpec, StoredRun] = {}
     for experiment in experiments:
-        for run, match in find_matches(plan, runs, experiment).items():
+        for run, match in find_matches(plan, evidence, runs, experiment).items():
             is_newer = run not in newest or _read_order(match.stored.directory) > _read_order(newest[run].directory)
             if is_newer and match.is_usable():
                 newest[run] = match.stored
     return newest
 
 
-def find_replaced(plan: Plan, results: Mapping[RunSpec, Path], experiment: Path) -> set[RunSpec]:
+def find_replaced(plan: Plan, evidence: Evidence, results: Mapping[RunSpec, Path], experiment: Path) -> set[RunSpec]:
     """The runs whose results, in these directories of an experiment, differ from those of a later training."""
-    conflicts = _list_conflicts(plan, results, experiment)
+    conflicts = _list_conflicts(plan, evidence, results, experiment)
     return {run for run, other in conflicts if _read_order(other) > _read_order(results[run])}
 
 
-def warn_about_conflicts(plan: Plan, results: Results) -> list[str]:
+def warn_about_conflicts(plan: Plan, evidence: Evidence, results: Results) -> list[str]:
     """A warning if equal inputs have given other parameters on the same machine, which proves an unseen change."""
     by_key = {run.key: run.directory for run in results.runs}
     directories = {run: by_key[run.key] for run in plan.runs if run.key in by_key}
-    for run, other in _list_conflicts(plan, directories, results.directory):
+    for run, other in _list_conflicts(plan, evidence, directories, results.directory):
         if _read_platform(other) == _read_platform(directories[run]):
             older, newer = map(run_to_experiment, sorted([other, directories[run]], key=_read_order))
             return [
@@ -66,7 +69,9 @@ def warn_about_conflicts(plan: Plan, results: Results) -> list[str]:
     return []
 
 
-def _list_conflicts(plan: Plan, results: Mapping[RunSpec, Path], experiment: Path) -> list[tuple[RunSpec, Path]]:
+def _list_conflicts(
+    plan: Plan, evidence: Evidence, results: Mapping[RunSpec, Path], experiment: Path
+) -> list[tuple[RunSpec, Path]]:
     """The usable results of other experiments whose parameters differ from these, newest experiment first."""
     others = [path for path in reversed(find_experiments(experiment.parent)) if path.name != experiment.name]
     if not others:
@@ -76,7 +81,7 @@ def _list_conflicts(plan: Plan, results: Mapping[RunSpec, Path], experiment: Pat
     for other in others:
         stored = read_run_directories(other)
         differing = [run for run in outcomes if run.key in stored and _read_outcome(stored[run.key]) != outcomes[run]]
-        matches = find_matches(plan, differing, other) if differing else {}
+        matches = find_matches(plan, evidence, differing, other) if differing else {}
         conflicts += [(run, match.stored.directory) for run, match in matches.items() if match.is_usable()]
     return conflicts
 

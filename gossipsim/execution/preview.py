@@ -19,6 +19,7 @@ from gossipsim.algorithm import Algorithm
 from gossipsim.builder.devices import choose_probe_device
 from gossipsim.builder.dry_run import build_nodes, start_dry_run
 from gossipsim.builder.facts import Facts
+from gossipsim.builder.fingerprints import warn_about_failed_trials
 from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.probe import RunObjects, probe
@@ -27,6 +28,8 @@ from gossipsim.config import Plan, RunSpec
 from gossipsim.config.names import format_phases, format_spec
 from gossipsim.config.runs import finalize_spec
 from gossipsim.data.columns import Pair
+from gossipsim.execution.decisions import Decision, decide, list_pending, warn_about_decisions
+from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.layout import choose_layout
 from gossipsim.execution.local import LocalExecutor
@@ -53,16 +56,19 @@ from gossipsim.world import read_synced_clock, select_gpu, single_thread_mode
 from gossipsim.world.limits import count_cores
 
 
-def find_pending_runs(plan: Plan, options: Options) -> tuple[Experiment, list[RunEntry]]:
-    """The experiment that would be continued or created, and the runs that would be executed."""
-    directory = Experiment.choose_directory(plan, exp_id=options.exp_id, new=options.new)
-    experiment = Experiment(plan, directory or Path(plan.workflow) / "exp_new")
-    return experiment, experiment.pending() if options.skip_existing else experiment.entries
+def preview_decisions(plan: Plan, options: Options) -> tuple[Experiment, list[Decision], list[str]]:
+    """The experiment that would be continued or created, the decisions on its runs, and the warnings."""
+    evidence = Evidence()
+    directory = Experiment.choose_directory(plan, evidence, exp_id=options.exp_id, new=options.new)
+    experiment = Experiment(plan, directory or Path(plan.workflow) / "exp_new", evidence)
+    decisions = decide(experiment, restart=not options.skip_existing)
+    failed_trials = warn_about_failed_trials(evidence.fingerprints.values())
+    return experiment, decisions, [*warn_about_decisions(decisions), *failed_trials, *experiment.warnings()]
 
 
-def survey_runs(experiment: Experiment, pending: list[RunEntry]) -> dict[str, Any]:
+def survey_runs(experiment: Experiment, decisions: list[Decision]) -> dict[str, Any]:
     """All runs as JSON values, with `to_do` for those that would be executed."""
-    to_do = set(pending)
+    to_do = set(list_pending(decisions))
     runs = [
         {
             **{name: entry.run.labels[name] for name in LABELS},
@@ -71,10 +77,12 @@ def survey_runs(experiment: Experiment, pending: list[RunEntry]) -> dict[str, An
             "key": entry.run.key,
             "status": entry.state(),
             "to_do": entry in to_do,
+            "action": decision.action,
+            "reason": decision.reason,
         }
-        for entry in experiment.entries
+        for entry, decision in zip(experiment.entries, decisions, strict=True)
     ]
-    return {"name": experiment.plan.name, "directory": str(experiment.directory), "to_do": len(pending), "runs": runs}
+    return {"name": experiment.plan.name, "directory": str(experiment.directory), "to_do": len(to_do), "runs": runs}
 
 
 def print_runs(console: Console, experiment: Experiment, pending: list[RunEntry]) -> None:

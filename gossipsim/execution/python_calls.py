@@ -7,10 +7,11 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, ParamSpec, SupportsIndex, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, SupportsIndex, TypeVar
 
 from gossipsim.execution.options import parse_track
-from gossipsim.execution.terminal import is_main_process
+from gossipsim.execution.terminal import is_main_process, is_under_torchrun
+from gossipsim.given import is_instance
 from gossipsim.spec.plain import to_plain
 from gossipsim.spec.user_frames import find_user_exception, format_user_frames, select_user_frames
 
@@ -30,6 +31,21 @@ def convert_containers(arguments: T) -> T:
     except ValueError as error:
         raise ConfigError([str(error)]) from None
     return converted
+
+
+def share_weights(argument: Any) -> None:
+    """Under torchrun, gives the modules and optimizers among Python objects the weights that they have on rank 0."""
+    if not is_under_torchrun():
+        return
+    from gossipsim.world import copy_from_first_rank
+
+    if isinstance(argument, Mapping | list | tuple):
+        for element in argument.values() if isinstance(argument, Mapping) else argument:
+            share_weights(element)
+    elif is_instance(argument, "torch.nn", "Module"):
+        copy_from_first_rank([*argument.parameters(), *argument.buffers()])
+    elif is_instance(argument, "torch.optim", "Optimizer"):
+        copy_from_first_rank([p for group in argument.param_groups for p in group["params"]])
 
 
 def choose_trackers(track: str | Sequence[str] | None) -> tuple[str, ...]:

@@ -8,12 +8,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from gossipsim.builder.fingerprints import Fingerprint, take_fingerprints
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.compat.keys import find_digest_form
-from gossipsim.compat.revisions import Changes, examine_stored_runs, explain_mismatch
 from gossipsim.config import Plan, RunSpec
-from gossipsim.execution.replay import explain_replay, get_verdicts
+from gossipsim.execution.evidence import Evidence
+from gossipsim.execution.replay import get_verdicts
 from gossipsim.results import RESULT_STATES, Results, find_changed_files, find_experiments
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
 from gossipsim.results.run_record import RunRecord
@@ -39,14 +38,7 @@ class Match:
         return self.mismatch is None and not find_changed_files(stored.directory, stored.key, stored.status)
 
 
-def explain_refusal(
-    run: RunSpec, fingerprint: Fingerprint | None, changes: Changes | None, stored: StoredRun
-) -> str | None:
-    """Why a stored run cannot stand for a current one; None if it can. The replay costs most, so it comes last."""
-    return explain_mismatch(run, fingerprint, changes, stored) or explain_replay(run, stored)
-
-
-def find_matches(plan: Plan, runs: Iterable[RunSpec], experiment: Path) -> dict[RunSpec, Match]:
+def find_matches(plan: Plan, evidence: Evidence, runs: Iterable[RunSpec], experiment: Path) -> dict[RunSpec, Match]:
     """The results that an experiment has for some runs of a plan. The files of its other runs are not read."""
     directories = read_run_directories(experiment)
     candidates = {}
@@ -56,32 +48,32 @@ def find_matches(plan: Plan, runs: Iterable[RunSpec], experiment: Path) -> dict[
         if stored is not None and stored.key == form.key and stored.status in RESULT_STATES:
             candidates[run] = form, stored
     met = replace(plan, runs=[form for form, _ in candidates.values()])
-    take_fingerprints(met)
-    examine_stored_runs(met, [stored for _, stored in candidates.values()])
-    return {
-        run: Match(stored, explain_refusal(form, plan.fingerprints.get(form.key), plan.changes.get(form.key), stored))
-        for run, (form, stored) in candidates.items()
-    }
+    evidence.examine(met, [stored for _, stored in candidates.values()])
+    return {run: Match(stored, evidence.explain_refusal(form, stored)) for run, (form, stored) in candidates.items()}
 
 
-def check_in_one_fork(plan: Plan) -> None:
-    """Takes the fingerprints of a plan and replays its results in the newest experiment, and keeps the outcomes.
+def gather_evidence(plan: Plan) -> Evidence:
+    """Takes the fingerprints of a plan and replays its results in the newest experiment, in one fork.
 
     Both would otherwise follow on demand. But a second fork would nearly double the time of repeating a small call.
     """
     experiments = find_experiments(Path(plan.workflow))
+    if not experiments or not any(has_user_code(run.deciding) for run in plan.runs):
+        return Evidence()
 
-    def run_checks() -> tuple[Any, Any]:
-        take_fingerprints(plan)
-        find_matches(plan, plan.runs, experiments[-1])
-        return plan.fingerprints, get_verdicts()
+    def run_trials() -> tuple[Any, Any]:
+        evidence = Evidence()
+        evidence.examine(plan)
+        find_matches(plan, evidence, plan.runs, experiments[-1])
+        return evidence.fingerprints, get_verdicts()
 
-    if experiments and any(has_user_code(run.deciding) for run in plan.runs):
-        with explain_wait("taking trial steps with your code, to recognize stored runs"):
-            outcome = call_in_one_fork(run_checks)
-        if outcome is not None:  # after a crash, the separate checks find the run that has caused it
-            plan.fingerprints.update(outcome[0])
-            get_verdicts().update(outcome[1])
+    with explain_wait("taking trial steps with your code, to recognize stored runs"):
+        outcome = call_in_one_fork(run_trials)
+    if outcome is None:  # after a crash, the separate trials find the run that has caused it
+        return Evidence()
+    fingerprints, verdicts = outcome
+    get_verdicts().update(verdicts)
+    return Evidence(fingerprints)
 
 
 def define_metrics(run: RunSpec) -> dict[str, Any]:

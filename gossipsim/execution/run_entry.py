@@ -15,9 +15,10 @@ from gossipsim.builder.fingerprints import Fingerprint, digest_platform
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.compat.revisions import REVISION, Changes
 from gossipsim.config import RunSpec
+from gossipsim.execution.evidence import explain_refusal
 from gossipsim.execution.newest import date_result
 from gossipsim.execution.replay import digest_source, trust_result
-from gossipsim.execution.reuse import define_metrics, explain_refusal
+from gossipsim.execution.reuse import define_metrics
 from gossipsim.results import (
     LABELS,
     MANIFEST,
@@ -59,7 +60,7 @@ class RunEntry:
 
     run: RunSpec
     directory: Path
-    shorter: tuple[Path, ...] = ()
+    shorter: tuple[Path, ...] = field(default=(), compare=False)
     fingerprint: Fingerprint | None = field(default=None, compare=False)
     changes: Changes | None = field(default=None, compare=False)
 
@@ -102,7 +103,7 @@ class RunEntry:
         """Why the result or the checkpoints do not belong to what the code builds now; None if they do."""
         is_checked = self.fingerprint is not None or self.changes is not None or (self.directory / INPUTS).exists()
         is_checked = is_checked or self._read_record().source not in (None, digest_source())
-        if not is_checked or not self._has_progress():
+        if not is_checked or not self.has_progress():
             return None
         stored = read_stored_run(self.directory)
         if stored is None:
@@ -112,9 +113,10 @@ class RunEntry:
     def is_unverified(self) -> bool:
         """Whether a result or a checkpoint of the user's code is used, although it has no record of its inputs."""
         unknown = self.fingerprint is not None and not (self.directory / INPUTS).exists()
-        return unknown and has_user_code(self.run.deciding) and self._has_progress() and not self.explain_mismatch()
+        return unknown and has_user_code(self.run.deciding) and self.has_progress() and not self.explain_mismatch()
 
-    def _has_progress(self) -> bool:
+    def has_progress(self) -> bool:
+        """Whether it has a result or a checkpoint, valid or not."""
         status = self.status()
         return status in RESULT_STATES or (status != "missing" and bool(self.checkpoints.names()))
 

@@ -24,15 +24,16 @@ from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 
+from gossipsim.builder.fingerprints import warn_about_failed_trials
 from gossipsim.builder.inputs import watch_inputs
-from gossipsim.caller import warn_caller
 from gossipsim.config import ConfigError
-from gossipsim.execution.display import Display
+from gossipsim.execution.decisions import describe_changes, list_pending, prepare_runs
+from gossipsim.execution.display import Display, print_warnings
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.header import print_shared_labels
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.run_entry import RunEntry
-from gossipsim.execution.terminal import open_tolerant_stdout
+from gossipsim.execution.terminal import make_console, open_tolerant_stdout, print_plain
 from gossipsim.introspection.own_code import OwnCode, iter_class_paths, list_own_folders
 from gossipsim.results import RESULT_STATES, lock_experiment, read_json, write_json
 from gossipsim.spec import allow_only, use_import_path
@@ -78,30 +79,33 @@ def check_cluster(executor: str) -> None:
 
 def submit_runs(
     experiment: Experiment,
-    executor: LocalExecutor,
     cluster: Cluster,
+    executor: LocalExecutor,
     *,
     job_count: int | None = None,
     runs_per_job: int | None = None,
 ) -> list[Job[dict[str, int]]]:
-    """Submits the runs without a result as jobs. Returns submitit's jobs.
+    """Submits the pending runs of an open experiment as jobs. Returns submitit's jobs.
 
     Raises:
-        ConfigError: if jobs of an earlier submission are queued or running, or another process uses the experiment.
+        ConfigError: if jobs of an earlier submission are queued or running.
     """
-    with experiment.hold_lock():
-        if active_jobs := cluster.list_active_jobs():
-            message = f"jobs {', '.join(active_jobs)} are still queued or running; wait for them, or add --new"
-            raise ConfigError([f"{experiment.directory}: {message}"])
-        warn_caller(experiment.set_aside_stale_results(replaced=False))
-        experiment.write_description()
-        pending = executor.together(experiment.select_unattempted(experiment.pending()))
-        directory = experiment.directory.resolve()
-        paths = [Path(path).resolve() for path in experiment.plan.search_paths]
-        parts = split_runs(pending, job_count=job_count, runs_per_job=runs_per_job)
-        resolved_parts = [[entry.resolved() for entry in part] for part in parts]
-        jobs = [SlurmJob(directory, part, paths, experiment.plan.allow, executor) for part in resolved_parts]
-        return cluster.submit(jobs) if jobs else []
+    if active_jobs := cluster.list_active_jobs():
+        message = f"jobs {', '.join(active_jobs)} are still queued or running; wait for them, or add --new"
+        raise ConfigError([f"{experiment.directory}: {message}"])
+    decisions, warnings = prepare_runs(experiment)
+    console = make_console()
+    print_warnings(console, warnings + warn_about_failed_trials(experiment.evidence.fingerprints.values()))
+    if changes := describe_changes(decisions):
+        print_plain(console, changes)
+
+    pending = executor.together(list_pending(decisions))
+    directory = experiment.directory.resolve()
+    paths = [Path(path).resolve() for path in experiment.plan.search_paths]
+    jobs = []
+    for part in split_runs(pending, job_count=job_count, runs_per_job=runs_per_job):
+        jobs.append(SlurmJob(directory, [entry.resolved() for entry in part], paths, experiment.plan.allow, executor))
+    return cluster.submit(jobs) if jobs else []
 
 
 def split_runs(entries: Sequence[RunEntry], *, job_count: int | None, runs_per_job: int | None) -> list[list[RunEntry]]:

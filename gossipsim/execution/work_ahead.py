@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from gossipsim.config import ConfigError, Issue, Plan
+from gossipsim.execution.decisions import Decision, list_pending
 from gossipsim.execution.display import Display
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.run_entry import RunEntry
@@ -19,15 +20,15 @@ class WorkAhead:
     """The plan of a stage, which grows while the stage runs.
 
     Args:
-        prepare: Writes the description of an experiment, and returns its runs to execute.
+        decide: Writes the description of an experiment, and returns the decisions on its runs.
         warn: Reports warnings.
     """
 
     def __init__(
-        self, plan: Plan, prepare: Callable[[Experiment], list[RunEntry]], warn: Callable[[Sequence[Issue]], None]
+        self, plan: Plan, decide: Callable[[Experiment], list[Decision]], warn: Callable[[Sequence[Issue]], None]
     ) -> None:
         self.plan = plan
-        self._prepare = prepare
+        self._decide = decide
         self._warn = warn
         self._unplanned: set[Method] = {run.method for run in plan.runs if run.tuned}
 
@@ -45,8 +46,8 @@ class WorkAhead:
             extended = {run.method for run in plan.runs if run.key not in plan.study.attempted}
             self._unplanned &= (busy | extended) - plan.study.settled
             self._warn(warnings)
-            grown = Experiment(plan, experiment.directory)
-            if pending := self._prepare(grown):
+            grown = Experiment(plan, experiment.directory, experiment.evidence)
+            if pending := list_pending(self._decide(grown)):
                 display.extend(grown.entries, pending)
                 return pending
         return []

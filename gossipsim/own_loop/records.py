@@ -11,20 +11,20 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from gossipsim.api.arguments import get_script_name
-from gossipsim.builder.fingerprints import Fingerprint
 from gossipsim.caller import preserve_process
 from gossipsim.compat.keys import find_digest_form
 from gossipsim.config import Origins, Plan, RunSpec
 from gossipsim.config.json_source import Source
 from gossipsim.config.origins import DICT_SOURCE, Anchor
 from gossipsim.config.runs import finalize_spec, hash_input_files
+from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import is_under_torchrun, print_error
@@ -125,14 +125,11 @@ class RunRecords:
             write_readme(self._experiment.finish({}))
 
 
-class _RecordedExperiment(Experiment):
-    """An experiment whose runs cannot be built, so they have no trial steps, and no detector can try them."""
+class _NoEvidence(Evidence):
+    """The runs of the user's loop cannot be built, so they have no trial steps, and no detector can try them."""
 
-    def _take_fingerprints(self) -> Mapping[str, Fingerprint]:
-        return {}
-
-    def _read_stored_runs(self) -> list[StoredRun]:
-        return read_stored_runs(self.directory)
+    def examine(self, plan: Plan, stored: Sequence[StoredRun] = ()) -> list[StoredRun]:
+        return list(stored)
 
 
 def _describe_as_plan(setup: Setup, parameters: int) -> Plan:
@@ -207,7 +204,7 @@ def _begin_run(plan: Plan, workflow: Path, resumed_from: int | None) -> tuple[Ex
         directory, reason = run_to_experiment(earlier.directory), ""
     else:
         directory, reason = _choose_experiment(run, workflow, stored)
-    experiment = _RecordedExperiment(plan, directory)
+    experiment = Experiment(plan, directory, _NoEvidence())
     experiment.write_description(_guess_command())
     (entry,) = experiment.entries
     if not in_place:

@@ -219,6 +219,15 @@ def mark_as_last_used(experiment: Path) -> None:
             marker.unlink(missing_ok=True)
 
 
+def read_experiment_number(directory: Path) -> int:
+    """The number that `--exp-id` takes.
+
+    >>> read_experiment_number(Path("workflow/exp_0012"))
+    12
+    """
+    return int(directory.name.removeprefix("exp_"))
+
+
 def create_next_experiment(workflow: Path) -> Path:
     """Creates the next ``exp_XXXX``. Two processes that call it at the same time get different ones."""
     workflow.mkdir(parents=True, exist_ok=True)

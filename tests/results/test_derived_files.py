@@ -4,6 +4,7 @@ import pytest
 
 import gossipsim as gs
 from gossipsim.config import plan
+from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.launch import launch
 from gossipsim.execution.options import Options
@@ -46,8 +47,8 @@ def test_repeated_call_keeps_the_report(changes, tmp_path):
 
 
 def test_end_of_a_run_removes_a_report_made_meanwhile(tmp_path):
-    experiment = Experiment.open(plan(config(workflow=str(tmp_path))))
-    experiment.write_description()
+    with Experiment.open(plan(config(workflow=str(tmp_path))), Evidence()) as experiment:
+        experiment.write_description()
     experiment.entries[0].begin()
     paths = add_report(experiment.directory)
     experiment.entries[0].mark("complete")

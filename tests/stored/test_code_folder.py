@@ -78,7 +78,7 @@ def read_code(experiment):
 
 def store():
     Path("exp").mkdir(exist_ok=True)
-    store_code(plan(config()), Path("exp"))
+    store_code(plan(config()), Path("exp"), {})
     return read_code("exp")
 
 

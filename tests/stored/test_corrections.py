@@ -14,6 +14,7 @@ from torch import Tensor, nn
 import gossipsim as gs
 from gossipsim.compat.corrections import list_corrections
 from gossipsim.config import plan
+from gossipsim.execution.decisions import decide
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.launch import launch
 from gossipsim.execution.options import Options
@@ -83,7 +84,7 @@ def test_affected_run_opens_but_is_not_reused() -> None:
     old = store_uncorrected(make_config())
     assert Experiment.find_finished(plan(make_config())) is None
     upcoming = Experiment(plan(make_config()), Path("workflow/exp_0002"))
-    assert REASON in str(upcoming.describe_changes(upcoming.entries))
+    assert REASON in str(decide(upcoming)[0].reason)
     new = run(make_config())
     assert new.runs[0].key == old.runs[0].key
     assert not np.allclose(new.runs[0].parameters(), gs.load(old.directory).runs[0].parameters())

@@ -17,7 +17,7 @@ from gossipsim.caller import ExperimentWarning
 from gossipsim.compat import corrections, detectors, revisions
 from gossipsim.compat.corrections import CORRECTIONS, Correction
 from gossipsim.config import plan
-from gossipsim.execution import run_entry
+from gossipsim.execution import evidence, run_entry, stage
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.launch import launch
 from gossipsim.execution.options import Options
@@ -152,7 +152,7 @@ def test_load_reports_a_cell_that_is_only_partly_trained_again(monkeypatch: pyte
     run(config)
     remove_revisions(FIRST)
     with monkeypatch.context() as patch:
-        patch.setattr(Experiment, "pending", lambda self: self.entries[:1])
+        patch.setattr(stage, "list_pending", lambda decisions: [decisions[0].entry])
         run(config, exp_id=1)
     with pytest.warns(ExperimentWarning, match="seed_1: it was stored before a correction .* averaged with corrected"):
         gs.load(FIRST)
@@ -165,9 +165,10 @@ def test_jobs_and_ranks_get_the_corrections_without_a_trial(monkeypatch: pytest.
     run(make_config(seeds=(0, 1)))
     remove_revisions(FIRST)
     planned = plan(make_config(seeds=(1,)))
-    Experiment.run_trials(planned, exp_id=1)  # torchrun's ranks do this before they connect
+    trials = evidence.Evidence()
+    Experiment.run_trials(planned, trials, exp_id=1)  # torchrun's ranks do this before they connect
     monkeypatch.setattr(corrections, "list_corrections", lambda *_: [])
-    (entry,) = pickle.loads(pickle.dumps(Experiment(planned, FIRST).entries))  # as for a job of Slurm
+    (entry,) = pickle.loads(pickle.dumps(Experiment(planned, FIRST, trials).entries))  # as for a job of Slurm
     assert entry.list_differences() == ["it was stored before a correction (DeFW and DeMuon mix the first gradient)"]
 
 
@@ -188,7 +189,7 @@ def test_next_revision_refuses_only_the_runs_of_its_condition(monkeypatch: pytes
     revision = revisions.REVISION + 1
     added = Correction("next", revision, "three nodes are right", lambda run: run.spec.network["nodes"] == 3)
     monkeypatch.setattr(corrections, "CORRECTIONS", (*CORRECTIONS, added))
-    for module in (revisions, run_entry):
+    for module in (revisions, evidence, run_entry):
         monkeypatch.setattr(module, "REVISION", revision)
     assert Experiment.find_finished(plan(make_config(nodes=2))) == FIRST
     assert Experiment.find_finished(plan(make_config(nodes=3))) is None

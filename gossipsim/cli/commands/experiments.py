@@ -33,7 +33,7 @@ from gossipsim.cli.commands.arguments import (
     exit_with_error,
     report_errors,
 )
-from gossipsim.execution.launch import launch, make_plan, refuse_own_loop
+from gossipsim.execution.launch import launch, make_plan
 from gossipsim.execution.options import (
     Options,
     collect_overrides,
@@ -44,6 +44,7 @@ from gossipsim.execution.options import (
     parse_seeds,
     parse_track,
 )
+from gossipsim.execution.planning import refuse_own_loop
 from gossipsim.execution.terminal import (
     FAILED,
     OK,
@@ -58,6 +59,7 @@ from gossipsim.execution.terminal import (
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
+    from gossipsim.config import Plan
     from gossipsim.execution.experiment import Experiment
     from gossipsim.execution.header import CountRanks
     from gossipsim.execution.progress import Snapshot
@@ -171,19 +173,20 @@ def preview_runs(options: Options, form: Literal["text", "json"]) -> int:
 
     try:
         plan, issues = make_plan(options)
+        from gossipsim.execution.decisions import list_pending
         from gossipsim.execution.display import print_warnings
-        from gossipsim.execution.preview import find_pending_runs, print_runs, survey_runs
+        from gossipsim.execution.preview import preview_decisions, print_runs, survey_runs
 
-        experiment, pending = find_pending_runs(plan, options)
+        experiment, decisions, about_stored = preview_decisions(plan, options)
     except ConfigError as error:
         return report_errors(str(error))
     console = make_console(quiet=not is_main_process())
-    warnings = [*map(str, issues), *experiment.warnings()]
+    warnings = [*map(str, issues), *about_stored]
     if form == "json":
-        console.print_json(data=survey_runs(experiment, pending) | {"warnings": warnings})
+        console.print_json(data=survey_runs(experiment, decisions) | {"warnings": warnings})
         return OK
     print_warnings(console, warnings)
-    print_runs(console, experiment, pending)
+    print_runs(console, experiment, list_pending(decisions))
     return OK
 
 
@@ -218,11 +221,12 @@ def plan(
             allow=parse_allow(allow or []),
         )
         planned, issues = make_plan(options)
-        from gossipsim.execution.preview import find_pending_runs, print_cells, survey_cells
+        from gossipsim.execution.decisions import list_pending
+        from gossipsim.execution.preview import preview_decisions, print_cells, survey_cells
 
-        experiment, pending = find_pending_runs(planned, options)
-        warnings = [*map(str, issues), *experiment.warnings()]
-    overview = survey_cells(experiment, pending, options, timed=not no_time)
+        experiment, decisions, about_stored = preview_decisions(planned, options)
+        warnings = [*map(str, issues), *about_stored]
+    overview = survey_cells(experiment, list_pending(decisions), options, timed=not no_time)
     if as_json:
         typer.echo(json.dumps(overview | {"warnings": warnings}, indent=2))
         return
@@ -357,7 +361,6 @@ def slurm(
     from gossipsim.builder.preflight import preflight
     from gossipsim.config import ConfigError, plan
     from gossipsim.execution.display import print_warnings
-    from gossipsim.execution.experiment import Experiment
     from gossipsim.execution.local import LocalExecutor, count_required_gpus
     from gossipsim.execution.slurm import Cluster, check_cluster, submit_runs
 
@@ -369,49 +372,60 @@ def slurm(
             raise ConfigError(["selection: seeds and widen add runs once others have ended, so they need --wait"])
         watch_inputs(planned.runs)
         planned, warnings = preflight(planned)
-        experiment = Experiment.open(planned, exp_id=exp_id, new=new)
-        print_warnings(make_console(), [*map(str, warnings), *experiment.warnings()])
+        print_warnings(make_console(), [*map(str, warnings)])
         if needed := gpus or max(count_required_gpus(run, ranks) for run in planned.runs):
             parameters["gpus_per_node"] = needed
-        cluster = Cluster(experiment.directory, executor, parameters)
+        connect = partial(Cluster, kind=executor, parameters=parameters)
         in_job = LocalExecutor(ranks, concurrent_runs, in_process=False)
-        submit = partial(submit_runs, executor=in_job, cluster=cluster, job_count=job_count, runs_per_job=runs_per_job)
-        raise typer.Exit(_submit_stages(experiment, submit, cluster, in_job.count, wait=wait))
+        submit = partial(submit_runs, executor=in_job, job_count=job_count, runs_per_job=runs_per_job)
+        raise typer.Exit(_submit_stages(planned, connect, submit, in_job.count, exp_id=exp_id, new=new, wait=wait))
 
 
 def _submit_stages(
-    experiment: Experiment,
-    submit: Callable[[Experiment], list[Any]],
-    cluster: Cluster,
+    planned: Plan,
+    connect: Callable[[Path], Cluster],
+    submit: Callable[[Experiment, Cluster], list[Any]],
     count_ranks: CountRanks,
     *,
+    exp_id: int | None,
+    new: bool,
     wait: bool,
 ) -> int:
     """Submits the runs of an experiment, and those of a study stage by stage. Returns the exit code."""
     from gossipsim.execution.display import print_warnings
+    from gossipsim.execution.evidence import Evidence
     from gossipsim.execution.experiment import Experiment
     from gossipsim.execution.header import describe_shared_draws, describe_training
     from gossipsim.execution.study import plan_next_stage
     from gossipsim.results import load
+    from gossipsim.results.files import read_experiment_number
     from gossipsim.results.states import FINAL_STATES
 
-    submitted = submit(experiment)
-    ids = ", ".join(job.job_id for job in submitted) or "none; every run has a result"
-    typer.echo(f"{experiment.plan.name}: jobs {ids} -> {experiment.directory}")
-    typer.echo(describe_training(experiment.plan, count_ranks))
-    if (shared_draws := describe_shared_draws(experiment.plan)) is not None:
-        typer.echo(shared_draws)
-    if not wait:
-        typer.echo(f"when all jobs have ended, run: gossipsim report {experiment.directory}")
-        return OK
-    for failure in cluster.wait_for_failures(submitted):
-        typer.echo(failure, err=True)
-    # The candidates of a cancelled job must not lose for that reason.
-    if experiment.plan.has_next_stage and all(entry.status() in FINAL_STATES for entry in experiment.entries):
+    evidence = Evidence()
+    while True:
+        with Experiment.open(planned, evidence, exp_id=exp_id, new=new) as experiment:
+            cluster = connect(experiment.directory)
+            submitted = submit(experiment, cluster)
+        exp_id = read_experiment_number(experiment.directory)
+        ids = ", ".join(job.job_id for job in submitted) or "none; every run has a result"
+        typer.echo(f"{planned.name}: jobs {ids} -> {experiment.directory}")
+        typer.echo(describe_training(experiment.plan, count_ranks))
+        if (shared_draws := describe_shared_draws(planned)) is not None:
+            typer.echo(shared_draws)
+        if not wait:
+            typer.echo(f"when all jobs have ended, run: gossipsim report {experiment.directory}")
+            return OK
+        for failure in cluster.wait_for_failures(submitted):
+            typer.echo(failure, err=True)
+        # The candidates of a cancelled job must not lose for that reason.
+        if not planned.has_next_stage or any(entry.status() not in FINAL_STATES for entry in experiment.entries):
+            break
         planned, warnings = plan_next_stage(experiment.plan, load(experiment.directory))
         print_warnings(make_console(), [*map(str, warnings)])
-        return _submit_stages(Experiment(planned, experiment.directory), submit, cluster, count_ranks, wait=True)
-    with experiment.hold_lock() if experiment.plan.study else nullcontext():  # marks a whole study as finished
+
+    if planned.study is None:
+        return _finish_experiment(experiment)
+    with Experiment.open(planned, evidence, exp_id=exp_id):  # marks the whole study as finished
         return _finish_experiment(experiment)
 
 

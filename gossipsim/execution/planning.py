@@ -1,0 +1,118 @@
+"""The first two steps of a launch, which write nothing: reading a plan, and checking it.
+
+Heavy modules are imported inside functions: a misspelled file name is reported without importing torch.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from gossipsim.execution.options import Options
+from gossipsim.execution.terminal import format_torchrun_command, is_under_torchrun
+from gossipsim.introspection.loaded_code import describe_edited_modules
+
+if TYPE_CHECKING:
+    from gossipsim.builder.preflight import CheckedPlan
+    from gossipsim.config import Issue, Plan
+
+
+def read_plan(options: Options) -> Plan:
+    """The runs of the configuration.
+
+    Raises:
+        ConfigError: listing every error in its keys and values.
+    """
+    from gossipsim.config import plan
+
+    refuse_own_loop(options.config)
+    return plan(options.config, overrides=options.overrides, seeds=options.seeds, allow=options.allow)
+
+
+def check_plan(plan: Plan, options: Options) -> CheckedPlan:
+    """Tries the parts of every run, and the number of processes.
+
+    Raises:
+        ConfigError: listing every error found.
+    """
+    from gossipsim.builder.inputs import watch_inputs
+    from gossipsim.builder.preflight import CheckedPlan, preflight
+    from gossipsim.config import ConfigError, Issue
+    from gossipsim.execution.local import find_fork_problem
+    from gossipsim.utils.torch_private import defer_compiler
+    from gossipsim.world.gpus import forget_successful_fork
+
+    if is_under_torchrun() and (problems := _check_process_count(plan, options)):
+        raise ConfigError(problems)  # before the ranks connect to load their data
+    watch_inputs(plan.runs)
+    try:
+        with defer_compiler():
+            plan, warnings = preflight(plan)
+    except ConfigError as error:
+        raise ConfigError(error.issues + _check_process_count(plan, options)) from error.__cause__
+    forget_successful_fork()  # the checks have run the user's code
+    if problems := _check_process_count(plan, options):
+        raise ConfigError(problems)
+    if is_under_torchrun() and options.jobs != 1:
+        warnings.append(Issue((), "jobs has no effect under torchrun, where all ranks take part in each run"))
+    elif not is_under_torchrun() and (options.processes, options.jobs) != (1, 1):
+        reasons = dict.fromkeys(filter(None, map(find_fork_problem, plan.runs)))
+        warnings += [Issue((), f"processes and jobs have no effect: {reason}") for reason in reasons]
+    warnings += [Issue((), message) for message in describe_edited_modules()]
+    return CheckedPlan(plan, warnings)
+
+
+def refuse_own_loop(config: str | Path | Mapping[str, Any]) -> None:
+    """Raises ConfigError for the configuration, experiment or workflow of records that `gs.Decentralized` wrote."""
+    from gossipsim.config import ConfigError
+    from gossipsim.results import read_json, resolve_experiment
+    from gossipsim.results.cells import OWN_LOOP_TRAINER
+
+    document: object = config
+    if isinstance(config, str | Path):
+        with suppress(OSError, ValueError):  # planning reports these
+            document = read_json(resolve_experiment(config) / "config.json" if Path(config).is_dir() else Path(config))
+    trainer = document.get("trainer") if isinstance(document, Mapping) else None
+    if isinstance(trainer, Mapping) and trainer.get("class") == OWN_LOOP_TRAINER:
+        raise ConfigError(["these runs come from your own training loop (gs.Decentralized): run your script again"])
+
+
+def _check_process_count(plan: Plan, options: Options) -> list[Issue]:
+    """Errors about the number of ranks: more than nodes, more than GPUs, or more than can be started."""
+    from gossipsim.config import Issue
+    from gossipsim.execution.local import LocalExecutor, find_fork_problem
+    from gossipsim.world import can_fork
+
+    largest = max(run.network["nodes"] for run in plan.runs)
+    nodes = f"{largest} node{'s' * (largest > 1)}"
+    if is_under_torchrun():
+        size = int(os.environ["WORLD_SIZE"])
+        remedy = f"set network.nodes to {size} or more, or lower --nproc_per_node"
+        return [Issue((), f"torchrun started {size} processes for {nodes}; {remedy}")] if size > largest else []
+    if isinstance(options.processes, int) and not 1 <= options.processes <= largest:
+        remedy = f"use at most {largest}, or raise network.nodes" if options.processes > largest else "use at least 1"
+        return [Issue((), f"--processes {options.processes} does not fit {nodes}; {remedy}")]
+    executor = LocalExecutor(options.processes, options.jobs)
+    problems = executor.device_problems(plan.runs)
+    requested = executor.count_requested([run for run in plan.runs if not find_fork_problem(run)])
+    if not problems and requested > 1 and not can_fork():
+        problems.append(Issue((), _explain_missing_forks(options, min(requested, largest))))
+    return problems
+
+
+def _explain_missing_forks(options: Options, processes: int) -> str:
+    from gossipsim.world.gpus import system_allows_forks, uses_cuda
+
+    remedy = "use --processes 1 and --jobs 1, or a new process that imports gossipsim first"
+    if not system_allows_forks():
+        cause = "macOS can abort forked processes"
+        remedy = "use --processes 1 and --jobs 1"
+    elif uses_cuda():
+        cause = "CUDA is already initialized in this process"
+    else:
+        cause = "a trial fork has failed, as it does after training with compiled code, or after a use of CUDA"
+    command = format_torchrun_command(options.config, processes)
+    return f"cannot start workers, because {cause}; {remedy}, or add your other arguments to: {command}"

@@ -1,0 +1,242 @@
+"""The last three steps of a launch: decide, execute and report. A study passes through them once per stage."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+
+from gossipsim.builder.fingerprints import warn_about_failed_trials
+from gossipsim.compat.revisions import REVISION
+from gossipsim.config import Plan
+from gossipsim.execution.code_folder import store_code
+from gossipsim.execution.decisions import (
+    Decision,
+    count_copies,
+    describe_changes,
+    describe_unextended,
+    list_pending,
+    prepare_runs,
+)
+from gossipsim.execution.display import Display, print_warnings
+from gossipsim.execution.evidence import Evidence
+from gossipsim.execution.executor import Executor, FailedTrialReporter, ObserverGroup, RunCollector, TotalStepsWriter
+from gossipsim.execution.experiment import Experiment
+from gossipsim.execution.header import print_header
+from gossipsim.execution.layout import choose_layout
+from gossipsim.execution.local import LocalExecutor
+from gossipsim.execution.newest import warn_about_conflicts
+from gossipsim.execution.options import Options
+from gossipsim.execution.replay import remove_incomplete_states, warn_about_unchecked_runs
+from gossipsim.execution.reuse import gather_evidence, warn_about_stored_metrics
+from gossipsim.execution.run_entry import RunEntry
+from gossipsim.execution.terminal import describe_restart, is_main_process, is_under_torchrun, make_console, print_plain
+from gossipsim.execution.torchrun import TorchrunExecutor
+from gossipsim.execution.trackers import Tracking
+from gossipsim.execution.warning_reporter import WarningReporter
+from gossipsim.execution.work_ahead import WorkAhead
+from gossipsim.results import CannotWrite, Results, load
+from gossipsim.results.cells import Run
+from gossipsim.results.files import INPUTS, mark_as_last_used
+from gossipsim.spec import explain_shadowing, format_error_line
+from gossipsim.utils.garbage import reduce_garbage_collection
+from gossipsim.world import Failure
+
+_FEW_RANKS = 4
+"""Up to this many ranks of a single run import sympy themselves, if their engine needs it."""
+
+
+@dataclass(frozen=True)
+class Execution:
+    """The outcome of executing the pending runs.
+
+    Attributes:
+        plan: That of the stage, with the further runs of a study that idle cores have taken.
+        failures: Failed runs by directory, including those whose run.json could not be written.
+    """
+
+    plan: Plan
+    failures: Mapping[Path, Failure]
+
+
+@dataclass(frozen=True)
+class Stage:
+    """The steps, with what they share.
+
+    Attributes:
+        ranks: Those of the torchrun job. None: the runs are executed by this process or its forks.
+    """
+
+    options: Options
+    console: Console
+    warnings: WarningReporter
+    evidence: Evidence
+    ranks: TorchrunExecutor | None = None
+
+    def with_options(self, **changes: Any) -> Stage:
+        return replace(self, options=replace(self.options, **changes))
+
+    def load_finished(self, plan: Plan) -> Results | None:
+        """The results of the newest experiment that has all runs, if they may be reused. It is not locked."""
+        if not self.options.reuse or Experiment.choose_directory(plan, self.evidence) is not None:
+            return None
+        directory = Experiment.find_finished(plan, self.evidence)
+        if directory is None:
+            return None
+        if not plan.has_next_stage:
+            _print_reuse({directory: len(plan.runs)}, len(plan.runs), plan, self.options)
+        try:
+            mark_as_last_used(directory)
+        except CannotWrite as error:
+            self.warnings.add([f"gs.load of {directory.parent} may not return {directory.name}: {error}"])
+
+        results = load(directory)
+        if any(map(self._may_be_unverified, results.runs)):
+            self.warnings.add(warn_about_failed_trials(self.evidence.fingerprints.values()))
+            self.warnings.add(Experiment(plan, directory, self.evidence).warnings())
+        has_winners = all((directory / "tables" / name).exists() for name in ("winners.md", "winners.tex"))
+        if self.options.report or (results.selections and not has_winners):
+            page = _make_report(results, self.console, full=self.options.report, plots=self.options.plots)
+            return replace(results, report=page)
+        return results
+
+    def _may_be_unverified(self, run: Run) -> bool:
+        lacks_record = run.key in self.evidence.fingerprints and not (run.directory / INPUTS).exists()
+        return lacks_record or run.revision < REVISION
+
+    def open_experiment(self, plan: Plan) -> AbstractContextManager[Experiment]:
+        return Experiment.open(plan, self.evidence, exp_id=self.options.exp_id, new=self.options.new)
+
+    def decide(self, experiment: Experiment) -> list[Decision]:
+        """Decides on each run, copies the results that can be reused, and says so."""
+        options = self.options
+        self.warnings.watch_report(experiment.directory)
+        decisions, warnings = prepare_runs(experiment, reuse=options.reuse, restart=not options.skip_existing)
+        copies = count_copies(decisions)
+        if copies and options.reuse:
+            _print_reuse(copies, copies.total() + len(list_pending(decisions)), experiment.plan, options)
+        self.warnings.add(warnings)
+        return decisions
+
+    def execute(self, plan: Plan, experiment: Experiment, decisions: Sequence[Decision]) -> Execution:
+        """Executes the pending runs. If that is cut short, the tables still get the results so far."""
+        pending = list_pending(decisions)
+        executor, layout = self._choose_executor(experiment.plan, pending)
+        self._print_start(experiment, decisions, executor, layout)
+        ahead = WorkAhead(plan, self.decide, self.warnings.add)
+        executed = RunCollector()
+        try:
+            with (
+                Display(self.console, experiment.entries, pending) as display,
+                Tracking(self.options.track, experiment, lambda text: print_warnings(self.console, [text])) as tracking,
+            ):
+                find_more = None
+                if experiment.plan.has_next_stage and self.options.skip_existing:
+                    find_more = partial(ahead.find_runs, experiment, display)
+                failed_trials = FailedTrialReporter(self.warnings.add)
+                observer = ObserverGroup(display, executed, failed_trials, TotalStepsWriter(), tracking)
+                executor.execute(pending, observer, find_more)
+            remove_incomplete_states(executed.directories)
+            if pending:  # with the modules that the runs have imported
+                store_code(experiment.plan, experiment.directory, self.evidence.module_texts)
+        except BaseException as error:
+            _make_report(experiment.finish(executed.failures), self.console, full=False, plots=False)
+            if isinstance(error, KeyboardInterrupt):
+                raise KeyboardInterrupt(self._describe_interruption(ahead.plan, experiment.directory)) from None
+            raise
+        return Execution(ahead.plan, executed.failures)
+
+    def _choose_executor(self, plan: Plan, pending: Sequence[RunEntry]) -> tuple[Executor, str | None]:
+        """Also returns the line about the layout, if one was chosen."""
+        if self.ranks is not None:
+            return self.ranks, None
+        jobs, layout, cores = choose_layout([entry.run for entry in pending], self.options)
+        executor = LocalExecutor(self.options.processes, jobs, raises=self.options.raises, cores=cores)
+        is_forked = not all(map(executor.runs_in_process, plan.runs))
+        if is_forked and (len(plan.runs) > 1 or executor.count(plan.runs[0]) > _FEW_RANKS):
+            # Some engines import it. Once here is faster than in every rank.
+            import_module("torch.fx.experimental.symbolic_shapes")
+        return executor, layout
+
+    def _print_start(
+        self, experiment: Experiment, decisions: Sequence[Decision], executor: Executor, layout: str | None
+    ) -> None:
+        pending = list_pending(decisions)
+        if pending or not experiment.plan.has_next_stage:
+            print_header(self.console, experiment, pending, executor.count, new=self.options.new or self.options.reuse)
+        if changes := describe_changes(decisions):
+            is_quiet_call = self.console.quiet and self.options.reuse  # it also prints the line about reuse
+            print_plain(make_console() if is_quiet_call else self.console, changes)
+        for line in describe_unextended(decisions, "shorter run elsewhere"):
+            print_plain(self.console, line)
+        if layout is not None:
+            print_plain(self.console, layout)
+
+    def _describe_interruption(self, plan: Plan, directory: Path) -> str:
+        experiment = Experiment(plan, directory, self.evidence)
+        total = len(experiment.entries)
+        restart = describe_restart(new=self.options.new, resumes=self.options.owns_process)
+        return f"{total - len(experiment.pending())} of {total} runs have a result; {restart}"
+
+    def report(self, experiment: Experiment, execution: Execution) -> Results:
+        """Reads the results, and writes their tables and the report."""
+        results = experiment.finish(execution.failures)
+        page = _make_report(results, self.console, full=self.options.report, plots=self.options.plots)
+        return replace(results, report=page)
+
+    def warn_about_results(self, plan: Plan, results: Results) -> None:
+        """Adds the warnings that need the results of all stages."""
+        self.warnings.add(warn_about_stored_metrics(plan, results))
+        if is_main_process():
+            self.warnings.add(warn_about_conflicts(plan, self.evidence, results))
+            if self.options.reuse or self.options.exp_id is not None:
+                self.warnings.add(warn_about_unchecked_runs(plan))
+        self.warnings.add_from_results(results, plan)
+
+
+def begin_launch(plan: Plan, options: Options, console: Console, warnings: WarningReporter) -> Stage:
+    """The first stage of a checked plan."""
+    if plan.runs[0].faults:  # they are not part of the key, and only occur in training
+        options = replace(options, reuse=False)
+    evidence = gather_evidence(plan) if options.reuse and not is_under_torchrun() else Evidence()
+    return Stage(options, console, warnings, evidence)
+
+
+def _print_reuse(counts: Mapping[Path, int], total: int, plan: Plan, options: Options) -> None:
+    """Says how many runs are not trained, even in a call that prints no progress."""
+    sources = ", ".join(map(str, counts))
+    untracked = ", which are not tracked" if options.track else ""
+    text = f"reusing {sum(counts.values())} of {total} runs: results of {sources}{untracked}"
+    if any(run.trainer["params"].get("callbacks") for run in plan.runs):
+        text += "; their callbacks were not called"
+    print_plain(make_console(), f"{text}; new=True trains again")
+
+
+@reduce_garbage_collection()
+def _make_report(results: Results, console: Console, *, full: bool, plots: bool) -> Path | None:
+    """Writes README.md, the tables of a tuned study and, if `full`, report.html, whose path is returned.
+
+    An error is printed and not raised: the results are complete, and `gossipsim report` can be run again.
+    """
+    try:
+        from gossipsim.report import build, write_readme
+
+        write_readme(results)
+        if full:
+            return build(results, figures=plots)
+        if results.selections:
+            from gossipsim.report.typesetting import write_paper_tables
+
+            write_paper_tables(results)
+        return None
+    except Exception as error:
+        reason = f"{type(error).__name__}: {format_error_line(error)}{explain_shadowing(error)}"
+        warning = f"warning: the report failed ({reason}); try again with `gossipsim report {results.directory}`"
+        print_plain(console, warning, "yellow")
+        return None

@@ -1,0 +1,77 @@
+"""Reports each warning of a launch once."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from rich.console import Console
+
+from gossipsim.caller import warn_caller
+from gossipsim.config import Issue, Plan
+from gossipsim.execution.convergence import warn_not_converged
+from gossipsim.execution.display import print_warnings, warn_undefined_metrics
+from gossipsim.execution.terminal import is_main_process
+from gossipsim.results import Results
+from gossipsim.results.selection import format_edge_warnings, warn_about_missing_winners
+from gossipsim.results.within_round import advise_on_targets
+
+
+class WarningReporter:
+    """Reports each warning of an experiment once: on the console, and as a Python warning if `to_python`."""
+
+    def __init__(self, console: Console, render: Callable[[Issue], Issue], *, to_python: bool) -> None:
+        self._console = console
+        self._render = render
+        self._to_python = to_python
+        self._seen: set[tuple[object, str]] = set()  # by setting and text, wherever the setting was written
+        self._pending: list[str] = []
+        self._outputs: set[Path] = set()
+
+    def watch_report(self, experiment: Path) -> None:
+        """Notes the report and plots of an experiment, to warn if they are removed and not made again."""
+        self._outputs.update(path for path in (experiment / "report.html", experiment / "plots") if path.exists())
+
+    def add(self, warnings: Sequence[Issue | str]) -> None:
+        """Prints new warnings."""
+        issues = [Issue((), warning) if isinstance(warning, str) else warning for warning in warnings]
+        unseen = [issue for issue in issues if (issue.path, issue.message) not in self._seen]
+        self._seen.update((issue.path, issue.message) for issue in unseen)
+        lines = list(dict.fromkeys(str(self._render(issue)) for issue in unseen))
+        self._pending += lines
+        print_warnings(self._console, lines)
+
+    def add_from_results(self, results: Results, plan: Plan) -> None:
+        """Prints the new warnings of runs, targets and selections."""
+        # Stored runs repeat the warnings of their plan, after the file and line of that time.
+        known = (*(message for _, message in self._seen), *plan.expected_warnings)
+        stored = [text for run in results.runs for text in run.summary.get("warnings", ())]
+        self.add([text for text in _merge_projection_warnings(stored) if not text.endswith(known)])
+        self.add(
+            warn_undefined_metrics(results) + format_edge_warnings(results.selections) + warn_not_converged(results)
+        )
+        self.add(warn_about_missing_winners(results.selections))
+        self.add(advise_on_targets(results.cells, results.targets))
+        if not all(path.exists() for path in self._outputs):
+            remedy = f"`gossipsim report {results.directory}` makes them again"
+            self.add([f"runs or names have changed, so outdated tables, plots and reports were removed; {remedy}"])
+        if self._to_python and results.failed:
+            reason = (results.failed[0].error or {}).get("message", "see run.json")
+            count = f"{len(results.failed)} of {len(results.runs)}"
+            self.add([f'{count} runs failed ({reason}); on_error="raise" raises the exception'])
+
+    def issue(self) -> None:
+        """Issues the Python warnings. Filters can turn them into errors, so no other rank may be waiting."""
+        messages, self._pending = self._pending, []
+        if self._to_python:
+            warn_caller(messages, show=self._console.quiet and is_main_process())
+
+
+def _merge_projection_warnings(warnings: list[str]) -> list[str]:
+    """Gives all warnings about a projected start the same text. Each seed has its own distance, so they differ."""
+    pattern = re.compile(r"(?<=was projected: its parameters moved by )\S+")
+    distances = {match[0] for match in map(pattern.search, warnings) if match}
+    if len(distances) < 2:
+        return warnings
+    return [pattern.sub(f"up to {max(distances, key=float)}", text) for text in warnings]

@@ -1,0 +1,61 @@
+"""One function decides what happens to each run, and gives the reason."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+import gossipsim as gs
+from gossipsim.config import plan
+from gossipsim.execution.decisions import decide, list_pending
+from gossipsim.execution.experiment import Experiment
+from gossipsim.trainers.checkpoints import CheckpointFolder
+from tests.helpers import config
+
+
+def build_config(steps=4, seeds=(0,), **trainer):
+    return config(trainer={"steps": steps, "engine": "loop", **trainer}, seeds=list(seeds), workflow="wf")
+
+
+def decide_in(number, document, **options):
+    return decide(Experiment(plan(document), Path(f"wf/exp_000{number}")), **options)
+
+
+@pytest.fixture
+def stored(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return gs.run(build_config()).runs[0]
+
+
+def test_decisions_follow_from_what_is_stored_and_write_nothing(stored):
+    before = {path: path.stat().st_mtime_ns for path in Path("wf").rglob("*")}
+    new = ("train", "it has no result")
+    for number, document, options, expected in [
+        (1, build_config(seeds=[0, 1]), {}, [("keep", "it has a result"), new]),
+        (1, build_config(), {"restart": True}, [("train", "all runs start again")]),
+        (1, build_config(steps=8), {}, [("extend", "wf/exp_0001 has a shorter run")]),
+        (2, build_config(), {}, [new]),
+        (2, build_config(seeds=[0, 1]), {"reuse": True}, [("copy", "wf/exp_0001 has its result"), new]),
+        (2, build_config(steps=8), {"reuse": True}, [("extend", "wf/exp_0001 has a shorter run")]),
+    ]:
+        decisions = decide_in(number, document, **options)
+        assert [(decision.action, decision.reason) for decision in decisions] == expected
+        assert len(list_pending(decisions)) == sum(action in ("train", "extend") for action, _ in expected)
+    assert {path: path.stat().st_mtime_ns for path in Path("wf").rglob("*")} == before
+
+
+def test_interrupted_run_resumes(stored):
+    last = CheckpointFolder.of_result(stored.directory, stored.key)
+    CheckpointFolder(stored.directory, stored.key).write(last.read(last.names()[0]))
+    record = stored.directory / "run.json"
+    record.write_text(json.dumps(json.loads(record.read_text()) | {"status": "interrupted"}))
+    assert [decision.action for decision in decide_in(1, build_config())] == ["resume"]
+
+
+def test_warning_has_the_reason_of_the_decision(stored):
+    (stored.directory / "history.jsonl").unlink()
+    (decision,) = decide_in(1, build_config())
+    assert (decision.action, decision.refused) == ("train", "result")
+    assert "history.jsonl" in decision.reason
+    with pytest.warns(gs.ExperimentWarning, match=decision.reason):
+        gs.run(build_config())
