@@ -40,7 +40,7 @@ class PowerSGD:
         self.local_steps = local_steps
         self._format = LowRank(rank)
         self.claims = Claims(
-            exact=None if local_steps == 1 else False,
+            exact=local_steps == 1,
             exact_lmo=None if local_steps == 1 else False,
             needs=frozenset({"reliable"}),
             over="complete",
@@ -73,7 +73,7 @@ class PowerSGD:
         messages = list(torch.split(D, sizes, dim=1))
         M = {}
         for index, shape in self._matrices.items():
-            M[index] = errors[index].add_(messages[index]).unflatten(1, shape)
+            M[index] = torch.unflatten(errors[index].add_(messages[index]), 1, shape)
             Q = nodes.server(f"Q {index}", shape[1] * self.rank).view(-1, self.rank)
             messages[index] = _multiply_each(M[index], orthonormalize_columns(Q))
         means = _all_reduce(mix, messages)
