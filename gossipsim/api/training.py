@@ -43,13 +43,14 @@ from gossipsim.config import ConfigError
 from gossipsim.config.choices import Sweep, Tune
 from gossipsim.config.models import DEFAULT_PARTITION, DEFAULT_STRATEGY, DEFAULT_TRAINER
 from gossipsim.config.names import format_spec
+from gossipsim.config.trainer_options import list_options
 from gossipsim.execution.python_calls import share_weights
 from gossipsim.given import constant_to_spec, is_instance
 from gossipsim.results import Results
 from gossipsim.spec import is_spec
 from gossipsim.spec.kinds import is_loader_task
 from gossipsim.spec.short_names import expand_short_name
-from gossipsim.spec.signature import Default, read_hints
+from gossipsim.spec.signature import Default
 
 _DATASET_TASK = "gossipsim.tasks.DatasetTask"
 
@@ -323,7 +324,7 @@ def _read_task_params(train: Any) -> Mapping[str, Any]:
 
 def _collect_trainer_params(arguments: Mapping[str, Any], grid: Grid) -> dict[str, Any]:
     """The params of the trainer that were passed. The others stay out of the keys of the runs."""
-    names = [name for name in read_hints(DEFAULT_TRAINER) if name in arguments]
+    names = [name for name in list_options() if name in arguments]
     values = {name: arguments[name] for name in (*_SWEEP_ORDER, *names)}
     if values["epochs"] is None and values["steps"] is None:
         values["epochs"] = 10

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from gossipsim.config.names import format_spec, format_swept_value
 from gossipsim.config.sweep import get_tuned_path
+from gossipsim.config.trainer_options import list_options
 from gossipsim.results.cells import Cell
 from gossipsim.results.columns import format_bytes
 from gossipsim.results.coordinates import TOPOLOGY
@@ -32,12 +33,8 @@ _CONDITIONS = {
 }
 """The parts of a run that are not the method -> the prefix of their names in a remark."""
 
-_IGNORED = {
-    *("steps", "epochs"),  # the records have the true length
-    *("log", "log_every", "eval_every", "eval_samples", "eval_batch_size", "local_eval", "monitor", "keep_nodes"),
-    *("device", "engine", "checkpoint_every", "on_divergence"),
-}
-"""Settings of the trainer that decide what is recorded or how fast it runs."""
+_IGNORED = {"steps", "epochs", *list_options("recording", "speed")}
+"""Settings of the trainer that are not compared. The records have the true length."""
 
 _COSTS = {"steps": "step", **{name: name for name in ("bytes_sent", "sample_gradients", "function_evals", "hvp_evals")}}
 _OBJECT = re.compile(r"gossipsim\.given\.\w+_([0-9a-f]{6})[0-9a-f]*")

@@ -22,7 +22,7 @@ from gossipsim.trainers.divergence import Diverged, DivergenceCheck
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.evaluation_plan import EvaluationPlan
 from gossipsim.trainers.loop import TrainingLoop
-from gossipsim.trainers.options import TrainerOptions
+from gossipsim.trainers.options import CheckedOptions
 from gossipsim.trainers.part_states import load_parts, save_parts
 from gossipsim.trainers.presence import Presence
 from gossipsim.trainers.real_traffic import RealTraffic
@@ -46,7 +46,7 @@ class ActiveRun:
     loop: TrainingLoop  # `train` starts the strategy, because that may read batches
 
     def __init__(
-        self, trainer: TrainerOptions, components: Components, world: World, recorder: Recorder, emit: Emit
+        self, trainer: CheckedOptions, components: Components, world: World, recorder: Recorder, emit: Emit
     ) -> None:
         self.trainer = trainer
         self.components = components

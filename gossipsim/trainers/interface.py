@@ -11,6 +11,8 @@ from typing import Any
 
 import torch
 
+from gossipsim.config.trainer_options import TrainerOptions
+
 
 @dataclass(frozen=True)
 class TrainerConfig:
@@ -21,16 +23,16 @@ class TrainerConfig:
         requested: Fields of steps.jsonl that the user has asked for.
     """
 
-    batch_size: int | None = 32
+    batch_size: int | None = TrainerOptions.batch_size
     dtype: torch.dtype = torch.float32
-    device: str = "cpu"
-    init: str = "same"
+    device: str = TrainerOptions.device
+    init: str = TrainerOptions.init
     engine: str = "loop"
-    precision: str = "full"
-    accumulate: int = 1
-    augment: Any = None
-    label_smoothing: float = 0.0
-    merge: bool = False
+    precision: str = TrainerOptions.precision
+    accumulate: int = TrainerOptions.accumulate
+    augment: Any = TrainerOptions.augment
+    label_smoothing: float = TrainerOptions.label_smoothing
+    merge: bool = TrainerOptions.merge
     mixes_state: bool = False
     requested: tuple[str, ...] = ()
 

@@ -1,53 +1,127 @@
-"""What a run reads from its trainer. :class:`~gossipsim.trainers.SupervisedTrainer` documents the options."""
+"""What a run reads from its trainer. :mod:`gossipsim.config.trainer_options` declares the options."""
 
 from __future__ import annotations
 
-from typing import Protocol
+import math
+from functools import wraps
+from typing import TYPE_CHECKING, Any
 
 import torch
 
+from gossipsim.config.trainer_options import TrainerOptions
+from gossipsim.data.augment import Augmentation
+from gossipsim.engines.privacy import Privacy
+from gossipsim.nodes.personal import read_patterns
+from gossipsim.spec.signature import Default
 from gossipsim.trainers.callbacks import UserCallback
-from gossipsim.trainers.record_schedule import Snapshots
+from gossipsim.trainers.checkpoints import CheckpointFrequency
+from gossipsim.trainers.record_schedule import (
+    LOG_SPACED,
+    SCALAR_FIELDS,
+    SNAPSHOTS_KEY,
+    Snapshots,
+    is_recording_off,
+    resolve_evaluation_interval,
+    resolve_log_frequencies,
+)
+from gossipsim.world import check_device, resolve_device
 
 
-class TrainerOptions(Protocol):
-    """The checked options of a trainer, and the numbers of steps that follow from them."""
+class CheckedOptions(TrainerOptions):
+    """The options in the form that a run uses, and the numbers of steps that follow from them."""
 
-    # Length
-    until: dict[str, float] | None
-    tol: float | None
-    patience: int | None
-    on_divergence: str
-
-    # Training
-    dtype: torch.dtype
-    personal: tuple[str, ...]
-    mixes_state: bool
-    merge: bool
-    callbacks: list[UserCallback]
-
-    # Records
-    requested: tuple[str, ...]
-    frequencies: dict[str, int]
-    is_light: bool
-    evaluation_rule: str | None
-    eval_samples: int | None
-    eval_batch_size: int | None
-    local_eval: bool | int
-    ema: float | None
-
-    # Files
+    dtype: torch.dtype  # type: ignore[assignment]
+    privacy: Privacy | None  # type: ignore[assignment]
+    personal: tuple[str, ...]  # type: ignore[assignment]
+    callbacks: list[UserCallback]  # type: ignore[assignment]
+    initial: str | torch.nn.Module | None
+    eval_every: int | None
     keep_best: bool
-    keep_nodes: bool
 
-    def waits_for_rounds(self, nodes: int) -> bool: ...
+    if not TYPE_CHECKING:  # type checkers keep the signature of the options
 
-    def shortens_last_round(self, nodes: int) -> bool: ...
+        @wraps(TrainerOptions.__init__)
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            super().__init__(*args, **kwargs)
+            self._check_options()
+            self._convert_options()
 
-    def total(self, epoch_length: int) -> int: ...
+    def _convert_options(self) -> None:
+        given = vars(self)
+        self.dtype = getattr(torch, given["dtype"])
+        self.device = resolve_device(self.device)
+        self.personal = read_patterns(given["personal"])
+        self.callbacks = [UserCallback(callback) for callback in given["callbacks"] or ()]
+        if not Augmentation.of(self.augment).steps:
+            self.augment = None
+        if given["privacy"] is not None:
+            self.privacy = Privacy.of(given["privacy"], self.until)
+        if given["keep_best"] is None:
+            self.keep_best = self.patience is not None
+        self.evaluation_rule = given["eval_every"] if isinstance(given["eval_every"], str) else None
+        self.eval_every = resolve_evaluation_interval(given["eval_every"], self.steps or self.epochs or 1)
 
-    def evaluation_length(self, epoch_length: int) -> int | None: ...
+        # These options do not stay attributes: a subclass may have a method such as `log`.
+        log = given.pop("log") or {}
+        self.requested: tuple[str, ...] = tuple(log)
+        self.frequencies = resolve_log_frequencies(given.pop("log_every"), log)
+        self.snapshots_every = self.frequencies.pop(SNAPSHOTS_KEY, None)
+        self.is_light: bool = given.pop("monitor") == "light"
+        self.mixes_state: bool = given.pop("optimizer_state") == "mixed"
 
-    def snapshots(self, nodes: int, epoch_length: int, *, parameters: int = 0, doubling: bool = True) -> Snapshots: ...
+    def _check_options(self) -> None:
+        dtype = vars(self)["dtype"]
+        if self.epochs is None and self.steps is None:
+            raise ValueError("epochs or steps must be given")
+        if self.precision != "full" and dtype != "float32":
+            raise ValueError(f'precision must be "full" with dtype "{dtype}", got {self.precision!r}')
+        if not isinstance(vars(self)["initial"], str | torch.nn.Module | None):
+            kind = type(self.initial).__name__
+            raise ValueError(f"initial must be the path of a file or a torch.nn.Module, got a {kind}")
+        if self.tol is not None and (self.merge or self.privacy is not None):
+            raise ValueError("tol cannot be combined with merge or privacy; remove one of them")
+        check_device(self.device)
+        if self.checkpoint_every is not None:
+            CheckpointFrequency.of(self.checkpoint_every)  # raises for an invalid interval
 
-    def list_evaluation_fields(self) -> frozenset[str]: ...
+    def epoch_length(self, samples: int, nodes: int) -> int:
+        """Steps per epoch."""
+        return 1 if self.batch_size is None else math.ceil(samples / (nodes * self.batch_size))
+
+    def evaluation_length(self, epoch_length: int) -> int | None:
+        """Steps between evaluations, or LOG_SPACED; None if only the first and the last state are evaluated."""
+        if self.evaluation_rule == "log":
+            return LOG_SPACED
+        unit = 1 if self.steps is not None else epoch_length
+        return None if self.eval_every is None else self.eval_every * unit
+
+    def waits_for_rounds(self, nodes: int) -> bool:
+        """Whether an evaluation is postponed to the end of its round. It is not if the user has placed it."""
+        is_placed = not isinstance(self.eval_every, Default) and self.evaluation_rule != "auto"
+        return self.shortens_last_round(nodes) and not is_placed
+
+    def shortens_last_round(self, nodes: int) -> bool:
+        """Whether the last step ends a round, with its exchange. With `steps`, that round is cut off instead."""
+        return self.steps is None and nodes > 1
+
+    def total(self, epoch_length: int) -> int:
+        """Steps of the run."""
+        return self.steps if self.steps is not None else (self.epochs or 0) * epoch_length
+
+    def snapshots(self, nodes: int, epoch_length: int, *, parameters: int = 0, doubling: bool = True) -> Snapshots:
+        """The steps with a snapshot in nodes.jsonl; for the options see :meth:`Snapshots.plan`."""
+        total, every = self.total(epoch_length), self.evaluation_length(epoch_length)
+        is_quiet = self.is_light or (doubling and is_recording_off(self.frequencies, every, total))
+        return Snapshots.plan(
+            nodes=nodes,
+            total=total,
+            evaluation=every,
+            requested=self.snapshots_every,
+            parameters=parameters,
+            doubling=doubling,
+            between_evaluations=not is_quiet,
+        )
+
+    def list_evaluation_fields(self) -> frozenset[str]:
+        """The fields of steps.jsonl that are written only at steps with an evaluation."""
+        return frozenset(self.frequencies.keys() - SCALAR_FIELDS - {*self.requested} if self.is_light else ())

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from gossipsim.config.trainer_options import TrainerOptions
 from gossipsim.trainers.model_metrics import parse_pruned_metric
 
 STEP_FIELDS = ("batch_loss", "consensus", "suboptimality", "distance")
@@ -31,8 +32,6 @@ EXTRA_STEP_FIELDS = (
 SCALAR_FIELDS = frozenset({"batch_loss", "learning_rate"})
 """The fields that do not need the nodes' rows."""
 
-DEFAULT_LOG_EVERY = 10
-"""Default number of steps between records in steps.jsonl."""
 
 SNAPSHOTS_KEY = "nodes"
 """The key of `log` for the snapshots in nodes.jsonl."""
@@ -147,7 +146,7 @@ def is_recording_off(frequencies: Mapping[str, int], evaluation: int | None, tot
     (True, False)
     """
     period = min(frequencies.values())
-    return period >= total and period > DEFAULT_LOG_EVERY and (evaluation is None or evaluation >= total)
+    return period >= total and period > TrainerOptions.log_every and (evaluation is None or evaluation >= total)
 
 
 @dataclass(frozen=True)

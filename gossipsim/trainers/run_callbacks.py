@@ -15,7 +15,7 @@ from gossipsim.trainers.components import Components, get_schedule_unit
 from gossipsim.trainers.early_stopping import MetricWatcher, TargetStopper, ToleranceStopper
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.merging import FinalMerge
-from gossipsim.trainers.options import TrainerOptions
+from gossipsim.trainers.options import CheckedOptions
 from gossipsim.utils.trees import Tree
 
 
@@ -29,7 +29,7 @@ class RunCallbacks:
         watcher: The callback of `patience`, `keep_best` and ReduceLROnPlateau; None without these.
     """
 
-    def __init__(self, trainer: TrainerOptions, components: Components, evaluator: Evaluator, mix: Mix) -> None:
+    def __init__(self, trainer: CheckedOptions, components: Components, evaluator: Evaluator, mix: Mix) -> None:
         assert components.epoch_length is not None
         self._mix = mix
         self._merges = trainer.merge
@@ -53,7 +53,7 @@ class RunCallbacks:
             )
         self._callbacks = self._list_callbacks(trainer, components, components.epoch_length)
 
-    def _list_callbacks(self, trainer: TrainerOptions, components: Components, epoch_length: int) -> list[Callback]:
+    def _list_callbacks(self, trainer: CheckedOptions, components: Components, epoch_length: int) -> list[Callback]:
         evaluator = self._training.evaluator
         callbacks: list[Callback] = []
         if trainer.ema is not None:
