@@ -207,6 +207,8 @@ def _traffic(claims: Any) -> str:
     to = {"graph": "each neighbor", "complete": "every node", "server": "a server"}[claims.over]
     if claims.over == "complete" and claims.messages is not None:
         return "1 row to each active neighbor and to a successor"
+    if claims.collective is not None and claims.compressor is not None:
+        return "low-rank factors, in 2 all-reduces"
     if claims.fragments or claims.sends_atoms:
         return f"{'part of a row' if claims.fragments else '1 atom'} to {to}"
     if claims.count_sends is not None:
