@@ -37,6 +37,7 @@ from gossipsim.strategies import (
 from gossipsim.strategies.error_feedback import default_gamma
 from gossipsim.strategies.fedavg import count_clients
 from gossipsim.strategies.named import COMPANIONS
+from gossipsim.utils.spelling import spell_entry, spell_setting
 
 VARIANT_WARNING = "variant of a published method"
 """The kind of the warning about a strategy without the optimizer or graph of its paper."""
@@ -74,7 +75,7 @@ def _find_network_problems(algorithm: Algorithm) -> tuple[list[Issue], list[Issu
         errors, warnings = algorithm.network.problems(algorithm.claims.needs - {"reliable"})
     issues = list(map(to_network_issue, errors))
     for k, issue in enumerate(issues):
-        if "is not doubly stochastic" in issue.message:
+        if issue.kind == "not doubly_stochastic":
             issues[k] = replace(issue, message="; ".join([issue.message, *_list_other_strategies(algorithm)]))
     remedy = "for nodes that train alone, use the strategy LocalOnly"
     if issues and algorithm.network.certificate()["edges"] == 0:
@@ -177,7 +178,9 @@ def _warn_ignored_settings(algorithm: Algorithm, *, has_given_weights: bool) -> 
     claims = algorithm.claims
     is_compressed = algorithm.compressor is not None
     if not is_compressed and claims.compresses_uplink and getattr(algorithm.strategy, "error_feedback", False):
-        yield Issue.at("strategy.params.error_feedback", "has no effect without network.compression")
+        yield Issue.at(
+            "strategy.params.error_feedback", f"has no effect without {spell_setting('network.compression')}"
+        )
     if is_compressed and claims.with_compression() is not claims:
         receiver = "a server" if claims.over == "server" else "all nodes"
         reason = f"compressed messages cannot be added, so each goes to {receiver}"
@@ -378,7 +381,7 @@ def warn_attacks_and_defenses(algorithm: Algorithm) -> Iterator[Issue]:
             yield Issue.at(
                 "network.byzantine",
                 "with compression the attack forges the update, and without it the model, so compression can look "
-                'like a defense; set "on": "model" or "update" for the same attack in both',
+                f'like a defense; set {spell_entry("on", "model")} or "update" for the same attack in both',
             )
         elif byzantine.on is not None and algorithm.flips_labels:
             yield Issue.at("network.byzantine.on", "has no effect: label_flip forges nothing")

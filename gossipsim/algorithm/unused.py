@@ -13,6 +13,8 @@ from gossipsim.algorithm.algorithm import Algorithm
 from gossipsim.algorithm.global_draws import is_built_in
 from gossipsim.algorithm.optimizers import OptimizerFacts, inspect_optimizer
 from gossipsim.algorithm.rounds import RoundRunner
+from gossipsim.config.models import NetworkConfig
+from gossipsim.utils.spelling import spell_setting
 
 
 def warn_unused_settings(algorithm: Algorithm, runner: RoundRunner, optimizer_spec: Mapping[str, Any]) -> list[str]:
@@ -31,29 +33,30 @@ def _warn_network(algorithm: Algorithm, runner: RoundRunner, used: Set[str]) -> 
     if is_built_in(runner.strategy) and algorithm.nodes > 1 and algorithm.claims.over != "none":
         return  # their claims are tested, and a run that ends before their first exchange has a warning
 
+    spelled = {key: spell_setting(f"network.{key}") for key in NetworkConfig.model_fields}
     if algorithm.byzantine is not None and not algorithm.flips_labels and not (uses_edges or "attack" in used):
         yield (
-            f"network.byzantine has no effect, because {name} sends no message that can be forged; for a server, call "
-            "mix.to_server(X, clients, combine=mix.combine_at_server(x))"
+            f"{spelled['byzantine']} has no effect, because {name} sends no message that can be forged; "
+            "for a server, call mix.to_server(X, clients, combine=mix.combine_at_server(x))"
         )
     if algorithm.compressor is not None and algorithm.nodes == 1:
-        yield "network.compression has no effect, because a single node sends nothing"
+        yield f"{spelled['compression']} has no effect, because a single node sends nothing"
     elif algorithm.compressor is not None and "compression" not in used:
         yield (
-            f"network.compression has no effect, because {name} only calls operations that do not compress; use "
+            f"{spelled['compression']} has no effect, because {name} only calls operations that do not compress; use "
             "mix(X) or mix.gather, or send mix.compress(X)"
         )
     if algorithm.uses_graph and "weights" not in used:
         if "edges" not in used:
             for setting in ("topology", "weights"):
                 if not algorithm.has_default(setting):
-                    yield f"network.{setting} has no effect, because {name} does not exchange over the graph"
+                    yield f"{spelled[setting]} has no effect, because {name} does not exchange over the graph"
         elif not algorithm.has_default("weights") and algorithm.byzantine is None:  # some attacks read the weights
-            yield f"network.weights has no effect, except for its zeros, because {name} never reads inbox.weights"
+            yield f"{spelled['weights']} has no effect, except for its zeros, because {name} never reads inbox.weights"
     if links is not None and links.drops and algorithm.claims.over == "graph" and not uses_edges:
-        yield f"network.links: drop has no effect, because {name} sends nothing along edges; use churn or absences"
+        yield f"{spelled['links']}: drop has no effect, because {name} sends nothing along edges; use churn or absences"
     if links is not None and links.times_messages and mix.traffic.messages == 0:
-        yield f"network.links: latency and bandwidth have no effect, because {name} has sent no message"
+        yield f"{spelled['links']}: latency and bandwidth have no effect, because {name} has sent no message"
 
 
 def _warn_local_update(

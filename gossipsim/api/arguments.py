@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from gossipsim.config import ConfigError, Issue, graphs
 from gossipsim.config.choices import Sweep, Tune, expand_inner_sweeps, find_choices, sweep_to_grid, unfold
 from gossipsim.config.models import ONLY_METHODS_ARE_TUNED
-from gossipsim.config.sweep import GRID_REMEDY, is_spec_path
+from gossipsim.config.sweep import advise_sweep, is_spec_path
 from gossipsim.given import constant_to_spec, find_object_paths, is_instance, object_to_spec
 from gossipsim.spec import is_spec
 from gossipsim.spec.plain import to_plain
@@ -74,7 +74,7 @@ def refuse_misplaced_choices(arguments: Mapping[str, object]) -> None:
     """Refuses lists of parts, candidates of a whole argument, and choices that an object has received as values."""
     for argument, passed in arguments.items():
         if isinstance(passed, list) and _is_list_of_parts(argument, passed):
-            remedies = _LIST_REMEDIES.get(argument, "") + GRID_REMEDY
+            remedies = _LIST_REMEDIES.get(argument, "") + advise_sweep()
             raise ConfigError([Issue((argument,), f"expected one {argument}, got a list{remedies}")])
         for value, _ in map(split_name, expand_sweep(passed)):
             if isinstance(value, Tune) and argument not in ("lr", "step_size"):

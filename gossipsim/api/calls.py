@@ -19,7 +19,7 @@ from gossipsim.api.arguments import (
     get_script_name,
     split_name,
 )
-from gossipsim.api.messages import Arguments, render_for_python
+from gossipsim.api.messages import CALL_SPELLING, Arguments, render_for_python
 from gossipsim.api.types import (
     Callbacks,
     CompressionLike,
@@ -51,6 +51,7 @@ from gossipsim.execution.terminal import is_main_process, make_console, print_er
 from gossipsim.given import is_instance
 from gossipsim.results import Results
 from gossipsim.spec import did_you_mean
+from gossipsim.utils.spelling import use_spelling
 
 P = ParamSpec("P")
 
@@ -265,7 +266,7 @@ def begin_call(options: SharedOptions, arguments: Arguments) -> Iterator[Call]:
     """The context of a call: errors name its `arguments`, and the process is afterwards as it was."""
     render = functools.partial(render_for_python, arguments=arguments)
     call = Call(options, render)
-    with preserve_process(), render_errors(render, call.options["on_error"]):
+    with preserve_process(), use_spelling(CALL_SPELLING), render_errors(render, call.options["on_error"]):
         check_execution_options(call.options["processes"], call.options["jobs"], call.options["on_error"])
         from gossipsim.utils.torch_private import defer_compiler
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import replace
 
+from gossipsim.config.models import DEFAULT_TRAINER
 from gossipsim.config.origins import DICT_SOURCE, Issue, Origin, parse_path
-from gossipsim.execution.python_calls import Phrases, render_in_python, replace_phrases
+from gossipsim.execution.python_calls import render_in_python
 from gossipsim.spec import Path, format_dotted_path
+from gossipsim.utils.spelling import PYTHON
 
 Arguments = Mapping[str, str]
 """Dotted path in a run -> the argument that sets it. "" stands for the argument that has the name of the next key."""
@@ -24,27 +27,28 @@ ARGUMENTS: Arguments = {
 }
 """The arguments of :func:`gossipsim.train`. Paths that are not listed, such as "strategy", have their own name."""
 
-_KEY_PHRASES: Phrases = {
-    r"gossipsim\.(tasks\.DatasetTask|tasks\.FunctionTask|trainers\.SupervisedTrainer): ": "",
-    r"gossipsim\.config\.graphs\.convert_weights\S*": "the matrix",
-    r'list them in "grid"': "pass gs.sweep(a, b, ...) instead of a list",
-    r'"every": ': "schedule_every=",
-    r'\b(add|set|write|or) "(\w+)": ': r"\1 \2=",
-    r"(?<![\w.])network\.weights\b": "mixing",
-    r"(?<![\w.])network\.(?=nodes|topology|links|compression|byzantine)": "",
-    r"(?<![\w.])trainer\.params\.(?=engine|device|batch_size|steps|epochs|eval_|tol)": "",
-}
-"""Classes and keys of the configuration that messages mention, but that the caller has not written."""
+_IMPLIED_CLASSES = ("gossipsim.tasks.DatasetTask", "gossipsim.tasks.FunctionTask", DEFAULT_TRAINER)
+_MATRIX = re.compile(r"gossipsim\.config\.graphs\.convert_weights\S*")
+"""Class paths that a call writes into its configuration, and that the caller does not know."""
+
+
+def _spell_argument(dotted: str) -> str:
+    return format_dotted_path(_name_argument(parse_path(dotted), ARGUMENTS))
+
+
+CALL_SPELLING = replace(PYTHON, name_argument=_spell_argument)
 
 
 def render_for_python(issue: Issue, arguments: Arguments = ARGUMENTS) -> Issue:
     """An issue in the terms of a Python call that has made the configuration from its `arguments`.
 
-    >>> print(render_for_python(Issue.at("trainer.params.batch_size", "expected an integer >= 1 or null, got 0")))
-    batch_size: expected an integer >= 1 or None, got 0
+    >>> print(render_for_python(Issue.at("trainer.params.batch_size", "expected an integer >= 1, got 0")))
+    batch_size: expected an integer >= 1, got 0
     """
     issue = render_in_python(issue)
-    message = replace_phrases(issue.message, _KEY_PHRASES)
+    message = _MATRIX.sub("the matrix", issue.message)
+    for class_path in _IMPLIED_CLASSES:
+        message = message.replace(f"{class_path}: ", "")
     if issue.origin is not None and issue.origin.source != DICT_SOURCE:  # an override, or a file that one names
         return replace(issue, message=message)
     path = _name_argument(_to_run_path(issue.path), arguments)

@@ -30,6 +30,7 @@ from gossipsim.tasks.outputs import IGNORE_INDEX, find_class_dims, get_logits
 from gossipsim.tasks.text import LanguageModeling
 from gossipsim.trainers.components import cast_samples
 from gossipsim.utils.sharing import has_adapters
+from gossipsim.utils.spelling import spell_entry
 from gossipsim.utils.torch_private import convert_tensors
 
 CPU = torch.device("cpu")
@@ -217,7 +218,7 @@ def _guess_class_dim(model: nn.Module, task: object, inputs: Tensor, output: Any
     if (detected_dim := _detect_class_dim(model, inputs, output)) == dims[1]:
         raise ValueError(
             f"the outputs {tuple(output.shape)} have their classes in dimension {detected_dim}: "
-            f'add "class_dim": {detected_dim} to the params of the task'
+            f"add {spell_entry('class_dim', detected_dim)} to the params of the task"
         )
     return None if detected_dim == dims[0] else dims[0]
 

@@ -24,6 +24,7 @@ from gossipsim.strategies import AllReduce, Claims, PowerSGD, convergence_rate, 
 from gossipsim.tasks.signatures import warn_vocabularies
 from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.trainers.evaluation_plan import select_evaluated_nodes
+from gossipsim.utils.spelling import spell_entry
 
 MAX_SPECTRUM_NODES = 500
 """Maximum number of nodes for computing all eigenvalues of W."""
@@ -224,7 +225,7 @@ def _warn_outputs(name: str, facts: Facts) -> Iterator[Issue]:
         yield Issue.at(
             "task",
             f"the outputs of {name} have as many positions as classes; dimension {dim} is taken for the classes: "
-            f'if that is right, add "class_dim": {dim} to the params of the task, else {-dim}',
+            f"if that is right, add {spell_entry('class_dim', dim)} to the params of the task, else {-dim}",
         )
 
 
@@ -294,7 +295,7 @@ def warn_schedule_length(trace: ScheduleTrace, steps: int, *, is_explicit: bool)
     """
     per_epoch = trace.steps < steps and trace.mode is None
     frequency = f"once an epoch, {trace.steps} times in all" if per_epoch else f"{trace.steps} times"
-    remedy = f'if it counts steps, of which the run has {steps}, set "every": "step"'
+    remedy = f"if it counts steps, of which the run has {steps}, set {spell_entry('optimizer.schedule.every', 'step')}"
     if trace.unreached_phases:  # the attributes of a known class name the argument to change
         yield (
             f"the schedule is stepped {frequency}, which is too few for {', '.join(trace.unreached_phases)}; "
@@ -307,8 +308,9 @@ def warn_schedule_length(trace: ScheduleTrace, steps: int, *, is_explicit: bool)
             yield f"the learning rate {trace.misfit}; make it as long as the run, {steps} steps per node"
     elif per_epoch and not is_explicit:
         yield (
-            f'the schedule is stepped {frequency}, but the run is {steps} steps long; set "every": "step" if it counts '
-            'steps, or "every": "epoch" to confirm'
+            f"the schedule is stepped {frequency}, but the run is {steps} steps long; "
+            f"set {spell_entry('optimizer.schedule.every', 'step')} if it counts "
+            f"steps, or {spell_entry('optimizer.schedule.every', 'epoch')} to confirm"
         )
     for length, phase in trace.rising_cosines:
         yield (

@@ -25,6 +25,7 @@ from gossipsim.spec import Path, describe_value
 from gossipsim.spec.built import AnnotatedPath
 from gossipsim.spec.plain import to_plain
 from gossipsim.spec.text import shorten_name
+from gossipsim.utils.spelling import get_spelling
 
 MAX_BYTES = 4 * 2**20
 MAX_DEPTH = 64
@@ -354,6 +355,8 @@ def _find_json_problem(value: Any) -> str | None:
         return None if abs(value) < _MAX_INTEGER else "too large; integers are below 2^63"
     if cls is float:
         return None if math.isfinite(value) else f"expected a finite number, got {value}"
+    if not get_spelling().has_flags:
+        return f"a {cls.__name__} is not supported here"
     return f"a {cls.__name__} is not JSON: use numbers, strings, true, false, null, lists and objects"
 
 

@@ -9,6 +9,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import Mapping
+from functools import partial
 from typing import Annotated, Any, Literal, get_args, get_origin
 
 from pydantic import (
@@ -31,7 +32,8 @@ from gossipsim.spec import Path, describe_value, is_text
 from gossipsim.spec.formulas import is_formula, is_single_formula
 from gossipsim.spec.kinds import KINDS
 from gossipsim.spec.signature import read_hints, suggest_key
-from gossipsim.spec.text import MAX_NAME_LENGTH
+from gossipsim.spec.text import MAX_NAME_LENGTH, Mismatch
+from gossipsim.utils.spelling import name_json_type
 
 DEFAULT_TRAINER = "gossipsim.trainers.SupervisedTrainer"
 DEFAULT_STRATEGY = "gossipsim.strategies.LocalThenGossip"
@@ -590,14 +592,14 @@ def find_shape_errors(adapter: TypeAdapter[Any], value: object) -> list[tuple[Pa
 
 
 _EXPECTED_TYPES = {
-    "string_type": "a string",
-    "int_type": "an integer",
-    "float_type": "a number",
-    "bool_type": "true or false",
-    "list_type": "a list",
-    "dict_type": "an object",
-    "model_type": "an object",
-    "model_attributes_type": "an object",
+    "string_type": "string",
+    "int_type": "integer",
+    "float_type": "number",
+    "bool_type": "boolean",
+    "list_type": "array",
+    "dict_type": "object",
+    "model_type": "object",
+    "model_attributes_type": "object",
 }
 
 
@@ -614,7 +616,8 @@ def _reword_error(adapter: TypeAdapter[Any], path: Path, details: Any) -> tuple[
             hint = suggest_full_path(str(path[0])) or hint
         return path, f"unknown key{hint}; allowed: {', '.join(keys)}"
     if error_type in _EXPECTED_TYPES:
-        return path, f"expected {_EXPECTED_TYPES[error_type]}, got {describe_value(value)}"
+        kind = _EXPECTED_TYPES[error_type]
+        return path, Mismatch.of(value, partial(name_json_type, kind), takes_container=kind in ("array", "object"))
     bounds = {"greater_than_equal": ("ge", ">="), "greater_than": ("gt", ">"), "less_than_equal": ("le", "<=")}
     if error_type in bounds:
         name, sign = bounds[error_type]
@@ -625,7 +628,7 @@ def _reword_error(adapter: TypeAdapter[Any], path: Path, details: Any) -> tuple[
     if error_type in ("string_too_short", "string_too_long"):
         return path, f"expected 1 to {context.get('max_length', 100)} characters, got {describe_value(value)}"
     if error_type == "literal_error":
-        return path, f"expected {context['expected']}, got {describe_value(value)}"
+        return path, Mismatch.of(value, lambda: context["expected"], takes_container=False)
     if error_type in ("zip", "seeds", "gate", "claim", "figure", "selection", "fault"):
         return path, details["msg"]
     return path, f"{details['msg']}, got {describe_value(value)}"

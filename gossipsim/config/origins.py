@@ -8,7 +8,9 @@ from dataclasses import dataclass, field, replace
 
 from gossipsim.config.json_source import Source
 from gossipsim.spec import Path, format_dotted_path, make_printable
+from gossipsim.spec.text import Mismatch
 from gossipsim.spec.user_frames import TracedMessage, join_frames
+from gossipsim.utils.spelling import get_spelling
 
 DICT_SOURCE = "<config>"
 """The source of a configuration that was given as a dict."""
@@ -34,11 +36,6 @@ class Origin:
     line: int | None = None
     path: Path = ()
     is_override: bool = False
-
-    @property
-    def is_json(self) -> bool:
-        """Whether the setting was written as JSON text in any case, even by a Python caller."""
-        return self.source != DICT_SOURCE and not self.is_override
 
     def __str__(self) -> str:
         location = self.source if self.line is None else f"{self.source}:{self.line}"
@@ -212,6 +209,8 @@ class ErrorCollector:
         path = anchor.path[:-1] if anchor.is_bare_spec() else anchor.path
         origin = Origin(anchor.source.label, anchor.find_line(), path, anchor.is_atomic)
         frames = message.frames if isinstance(message, TracedMessage) else ""
+        if isinstance(message, Mismatch) and origin.is_override and not get_spelling().has_flags:
+            message = message.in_python
         self._issues.append(Issue(path, str(message), origin, frames))
 
     def add_all(self, origins: Origins, prefix: Path, problems: Iterable[tuple[Path, str]]) -> None:

@@ -6,7 +6,6 @@ import copy
 import inspect
 import itertools
 import math
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -24,6 +23,8 @@ from gossipsim.config.models import (
 from gossipsim.spec import Path, describe_value, did_you_mean, locate
 from gossipsim.spec.short_names import expand_short_name
 from gossipsim.spec.signature import SPEC_KEYS
+from gossipsim.spec.text import Mismatch
+from gossipsim.utils.spelling import get_spelling
 
 OWN_WEIGHTS = "gossipsim.network.Own"
 
@@ -43,10 +44,6 @@ ATTACKS = {
 TUNED_STRATEGY = "strategy."
 """Prefix of a candidate's tuned values that belong to its strategy, and not to its optimizer."""
 
-GRID_REMEDY = '; to compare several values, list them in "grid"'
-
-_LIST_FOR_ONE = re.compile(r"expected (?!an object)((?!a list).)*, got \[.+,.+ \(a list\)")
-"""The message for a list of several values where neither a list nor a dict is allowed."""
 
 _SCHEDULE_KEYS = (*SPEC_KEYS, "every")
 _OPTIMIZER_KEYS = (*SPEC_KEYS, "schedule", "clip_grad_norm", "decay_only")
@@ -134,9 +131,17 @@ def find_path_problem(dotted: str, other_keys: tuple[str, ...] = ()) -> str | No
 
 def add_grid_remedy(problems: Iterable[tuple[Path, str]]) -> list[tuple[Path, str]]:
     """The errors of a section, with the remedy for each list that stands in place of a single value."""
-    return [
-        (path, message + GRID_REMEDY if _LIST_FOR_ONE.fullmatch(message) else message) for path, message in problems
-    ]
+    completed = []
+    for path, message in problems:
+        is_list_for_one = isinstance(message, Mismatch) and message.is_list_for_one
+        completed.append((path, message + advise_sweep() if is_list_for_one else message))
+    return completed
+
+
+def advise_sweep() -> str:
+    if get_spelling().name_argument is None:
+        return '; to compare several values, list them in "grid"'
+    return "; to compare several values, pass gs.sweep(a, b, ...) instead of a list"
 
 
 def _find_spec_key_problem(spec: str, rest: tuple[str, ...]) -> str | None:

@@ -16,6 +16,7 @@ from torch import Tensor
 from gossipsim.data.partition import Ints, sort_shards
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import NonNegativeInt
+from gossipsim.utils.spelling import spell_setting
 
 _UNOWNED = -1
 
@@ -114,8 +115,8 @@ def _lists_to_owners(lists: Sequence[Ints], samples: int, nodes: int) -> Ints:
     """The owner of each sample, from the samples of each node."""
     if len(lists) != nodes:
         raise ValueError(
-            f"the file assigns samples to {len(lists)} nodes, but network.nodes is {nodes}; "
-            f"set network.nodes to {len(lists)}"
+            f"the file assigns samples to {len(lists)} nodes, but {spell_setting('network.nodes')} is {nodes}; "
+            f"set {spell_setting('network.nodes')} to {len(lists)}"
         )
     owner = np.full(samples, _UNOWNED)
     for node, indices in enumerate(lists):
@@ -147,7 +148,7 @@ def _check_owners(owner: Ints, samples: int, nodes: int) -> None:
         sample = int(np.flatnonzero((owner < 0) | (owner >= nodes))[0])
         raise ValueError(
             f"sample {sample} belongs to node {owner[sample]}, there are {nodes} nodes (0 to {nodes - 1}): set "
-            f"network.nodes to {owner.max() + 1}"
+            f"{spell_setting('network.nodes')} to {owner.max() + 1}"
         )
 
 

@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.utils.data import TensorDataset
 
 from gossipsim.data.columns import Entries, Values
+from gossipsim.utils.spelling import spell_setting
 from gossipsim.utils.torch_private import disable_subclass_dispatch
 
 Batch = tuple[Any, Tensor]
@@ -195,7 +196,9 @@ def _flatten_rows(rows: SparseRows, start_dim: int = 0, end_dim: int = -1) -> Sp
 def _cast_rows(rows: SparseRows, *args: object, **kwargs: object) -> SparseRows:
     for value in (*args, *kwargs.values()):
         if isinstance(value, str | torch.device) and torch.device(value).type != "cpu":
-            raise ValueError(f'sparse tables need the CPU: set trainer.params.device to "cpu", not {value}')
+            raise ValueError(
+                f'sparse tables need the CPU: set {spell_setting("trainer.params.device")} to "cpu", not {value}'
+            )
     dtypes = [value for value in (*args, *kwargs.values()) if isinstance(value, torch.dtype)]
     if not dtypes or dtypes[0] == rows.dtype:
         return rows

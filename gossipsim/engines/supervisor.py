@@ -15,6 +15,7 @@ from gossipsim.engines.base import COMPILED_ENGINES, Engine, EngineContext
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.refusals import GLOBAL_HOOKS_REASON, UNEQUAL_BATCHES, Unstackable, format_refusal
 from gossipsim.introspection.python_code import CodeReport
+from gossipsim.utils.spelling import spell_setting
 from gossipsim.utils.torch_private import may_have_global_hooks, pytree
 from gossipsim.utils.trees import Tree
 from gossipsim.world import World
@@ -76,7 +77,9 @@ class EngineSupervisor:
             return
         except Unstackable as error:
             if self._requested != "auto":
-                error.args = (f"trainer.params.engine: {format_refusal(str(error), self._requested)}",)
+                error.args = (
+                    f"{spell_setting('trainer.params.engine')}: {format_refusal(str(error), self._requested)}",
+                )
                 raise
             reason, pending = str(error), rows[error.completed_nodes :]
         self._switch_to_loop(reason)
@@ -152,7 +155,7 @@ class EngineSupervisor:
             ValueError: Another engine was requested.
         """
         if self._requested != "auto":
-            raise ValueError(f"trainer.params.engine: {format_refusal(reason, self._requested)}")
+            raise ValueError(f"{spell_setting('trainer.params.engine')}: {format_refusal(reason, self._requested)}")
         X, previous = self._context.X, self.engine
         rows = X.clone()
         self._use_loop(f"{reason} (from step {self._context.finiteness.step})")

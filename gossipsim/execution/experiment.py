@@ -58,6 +58,7 @@ from gossipsim.results.existing import (
 )
 from gossipsim.results.files import mark_as_last_used, read_experiment_number, set_aside
 from gossipsim.trainers.checkpoints import keeps_nodes
+from gossipsim.utils.spelling import get_spelling, spell_option
 from gossipsim.utils.user_code import is_user_file
 from gossipsim.world import Failure
 
@@ -295,7 +296,7 @@ class Experiment:
         if unverified := sum(entry.is_unverified() for entry in self.entries):
             lines.append(
                 f"{unverified} stored runs with your own code come from an earlier version, and have no record of "
-                "their inputs: they are used unverified; --new trains them again"
+                f"their inputs: they are used unverified; {spell_option('new', True)} trains them again"
             )
         lines += warn_about_trials(self.evidence.fingerprints.values())
         return lines + warn_about_other_seeds(self.plan, self._assignment.others, self.evidence.changes)
@@ -385,7 +386,8 @@ def _as_config_error() -> Iterator[None]:
     except ExperimentLocked as error:
         raise ConfigError([str(error)]) from error
     except CannotWrite as error:
-        raise ConfigError([f"{error} (choose another directory with --workflow DIR)"]) from error
+        option = "--workflow DIR" if get_spelling().has_flags else 'overrides={"workflow": ...}'
+        raise ConfigError([f"{error} (choose another directory with {option})"]) from error
 
 
 def _serialize_listing(listing: Mapping[str, Any]) -> str:

@@ -39,6 +39,7 @@ from gossipsim.execution.terminal import (
     make_console,
 )
 from gossipsim.utils.garbage import reduce_garbage_collection
+from gossipsim.utils.spelling import PYTHON, PYTHON_WITH_FILE, use_spelling
 from gossipsim.utils.waiting import explain_wait
 
 if TYPE_CHECKING:
@@ -118,7 +119,8 @@ def run(
         raises=on_error == "raise",
         render=render_in_python,
     )
-    with render_errors(render_in_python, on_error):
+    spelling = PYTHON if isinstance(config, Mapping) else PYTHON_WITH_FILE
+    with use_spelling(spelling), render_errors(render_in_python, on_error):
         results = launch(options, make_console(quiet=not is_main_process()))
     if report and results.report is None:
         warn(f"the report could not be made; `gossipsim report {results.directory}` shows the reason", stacklevel=3)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from gossipsim.execution.options import Options
 from gossipsim.execution.terminal import format_torchrun_command, is_under_torchrun
 from gossipsim.introspection.loaded_code import describe_edited_modules
+from gossipsim.utils.spelling import spell_option, spell_setting
 
 if TYPE_CHECKING:
     from gossipsim.builder.preflight import CheckedPlan
@@ -90,11 +91,15 @@ def _check_process_count(plan: Plan, options: Options) -> list[Issue]:
     nodes = f"{largest} node{'s' * (largest > 1)}"
     if is_under_torchrun():
         size = int(os.environ["WORLD_SIZE"])
-        remedy = f"set network.nodes to {size} or more, or lower --nproc_per_node"
+        remedy = f"set {spell_setting('network.nodes')} to {size} or more, or lower --nproc_per_node"
         return [Issue((), f"torchrun started {size} processes for {nodes}; {remedy}")] if size > largest else []
     if isinstance(options.processes, int) and not 1 <= options.processes <= largest:
-        remedy = f"use at most {largest}, or raise network.nodes" if options.processes > largest else "use at least 1"
-        return [Issue((), f"--processes {options.processes} does not fit {nodes}; {remedy}")]
+        remedy = (
+            f"use at most {largest}, or raise {spell_setting('network.nodes')}"
+            if options.processes > largest
+            else "use at least 1"
+        )
+        return [Issue((), f"{spell_option('processes', options.processes)} does not fit {nodes}; {remedy}")]
     executor = LocalExecutor(options.processes, options.jobs)
     problems = executor.device_problems(plan.runs)
     requested = executor.count_requested([run for run in plan.runs if not find_fork_problem(run)])
@@ -106,10 +111,13 @@ def _check_process_count(plan: Plan, options: Options) -> list[Issue]:
 def _explain_missing_forks(options: Options, processes: int) -> str:
     from gossipsim.world.gpus import system_allows_forks, uses_cuda
 
-    remedy = "use --processes 1 and --jobs 1, or a new process that imports gossipsim first"
+    remedy = (
+        f"use {spell_option('processes', 1)} and {spell_option('jobs', 1)}, "
+        "or a new process that imports gossipsim first"
+    )
     if not system_allows_forks():
         cause = "macOS can abort forked processes"
-        remedy = "use --processes 1 and --jobs 1"
+        remedy = f"use {spell_option('processes', 1)} and {spell_option('jobs', 1)}"
     elif uses_cuda():
         cause = "CUDA is already initialized in this process"
     else:

@@ -14,6 +14,7 @@ from gossipsim.execution.terminal import is_main_process, is_under_torchrun
 from gossipsim.given import is_instance
 from gossipsim.spec.plain import to_plain
 from gossipsim.spec.user_frames import find_user_exception, format_user_frames, select_user_frames
+from gossipsim.utils.spelling import PYTHON, use_spelling
 
 if TYPE_CHECKING:
     from gossipsim.config import Issue
@@ -56,9 +57,10 @@ def choose_trackers(track: str | Sequence[str] | None) -> tuple[str, ...]:
     if not isinstance(names, list | tuple | None) or not all(isinstance(name, str) for name in names or ()):
         raise ConfigError([f'track: expected a name such as "tensorboard", or a list of names, got {track!r}'])
     try:
-        return parse_track(names or (), is_main=is_main_process())
+        with use_spelling(PYTHON):
+            return parse_track(names or (), is_main=is_main_process())
     except ValueError as error:
-        raise ConfigError([replace_phrases(str(error), _FLAG_PHRASES)]) from None
+        raise ConfigError([str(error)]) from None
 
 
 def check_execution_options(processes: object, jobs: object, on_error: object) -> None:
@@ -122,50 +124,18 @@ def hide_own_frames(function: Callable[P, T]) -> Callable[P, T]:
     return call
 
 
-# The vocabulary of messages. Single words are only replaced within gossipsim's own phrases, because a message may quote
-# the user's exception.
-
-Phrases = Mapping[str, str | Callable[[re.Match[str]], str]]
-"""Regular expression -> its replacement."""
-
-_LITERALS = {"null": "None", "true": "True", "false": "False"}
-
-_FLAG_PHRASES: Phrases = {
-    r"--(processes|jobs) (\d+)": r"\1=\2",
-    r"--device (\w+)": r'device="\1"',
-    r"--track ([^\s:]*)": r'track="\1"',
-    r"--new\b": "new=True",
-    r"--allow\b": "allow",
-    r"--workflow DIR": 'overrides={"workflow": ...}',
-}
-
-_VALUE_PHRASES: Phrases = {
-    r"\btrue or false\b": "True or False",
-    r"^expected an object(?=,| or null)": "expected a dict",
-    r" is not JSON: use .*": " is not supported here",
-    r'(\b(?:expected|or|got|accepts|set \w+ to|one of) |[,;"]:? |\[)(null|true|false)\b': lambda match: (
-        match[1] + _LITERALS[match[2]]
-    ),
-    r"gossipsim\.given\.\w+: ": "",
-    r"gossipsim\.given\.(\w+)_[0-9a-f]{12}": r"\1",
-}
+_OBJECT_AS_SUBJECT = re.compile(r"gossipsim\.given\.\w+: ")
+_OBJECT = re.compile(r"gossipsim\.given\.(\w+)_[0-9a-f]{12}")
+"""The class paths that stand for the caller's Python objects."""
 
 
 def render_in_python(issue: Issue) -> Issue:
-    """An issue about a configuration that was passed from Python: without flags, and with `None` unless in a file."""
+    """An issue with the caller's names for objects and overrides."""
     from gossipsim.config.origins import OVERRIDE_FLAG
 
+    message = _OBJECT.sub(r"\1", _OBJECT_AS_SUBJECT.sub("", issue.message))
     origin = issue.origin
-    message = replace_phrases(issue.message, _FLAG_PHRASES)
-    if origin is None or not origin.is_json:
-        message = replace_phrases(message, _VALUE_PHRASES)
     if origin is not None and origin.is_override:
         dotted = origin.source.removeprefix(OVERRIDE_FLAG)
         origin = replace(origin, source=dotted if dotted == "workflow" else f'overrides["{dotted}"]')
     return replace(issue, message=message, origin=origin)
-
-
-def replace_phrases(message: str, phrases: Phrases) -> str:
-    for pattern, replacement in phrases.items():
-        message = re.sub(pattern, replacement, message)
-    return message

@@ -50,6 +50,7 @@ from gossipsim.trainers.checkpoints import CheckpointFolder
 from gossipsim.trainers.part_states import explain_missing_state
 from gossipsim.trainers.recorder import Recorder
 from gossipsim.utils.containers import group_by
+from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.user_code import PACKAGE_FOLDER
 from gossipsim.world import SingleProcessTransport, World, deterministic_mode, resolve_device, single_thread_mode
 from gossipsim.world.isolation import call_isolated, can_isolate
@@ -120,7 +121,7 @@ def warn_about_unchecked_runs(plan: Plan) -> list[str]:
         return []
     return [
         f"{count} of these runs were stored by another version of gossipsim, and cannot be replayed here; "
-        "if you have edited gossipsim, --new trains them again"
+        f"if you have edited gossipsim, {spell_option('new', True)} trains them again"
     ]
 
 

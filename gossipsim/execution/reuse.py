@@ -17,6 +17,7 @@ from gossipsim.results import RESULT_STATES, Results, find_changed_files, find_e
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
 from gossipsim.results.run_record import RunRecord
 from gossipsim.trainers.model_metrics import select_model_metrics
+from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.waiting import explain_wait
 from gossipsim.world.isolation import call_in_one_fork
 
@@ -99,6 +100,7 @@ def warn_about_stored_metrics(plan: Plan, results: Results) -> list[str]:
             elif defined.get(name, definition) != definition:
                 problems[f"{name!r} has another definition"] += 1
     return [
-        f"metrics: {problem} in {count} of {len(finished)} runs, which were stored earlier; --new trains them again"
+        f"metrics: {problem} in {count} of {len(finished)} runs, which were stored earlier; "
+        f"{spell_option('new', True)} trains them again"
         for problem, count in problems.items()
     ]

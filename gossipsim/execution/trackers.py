@@ -22,6 +22,7 @@ from typing import IO, TYPE_CHECKING, Any, Protocol
 
 from gossipsim.results import LABELS, is_finite, safe_name
 from gossipsim.utils.installing import format_install_hint
+from gossipsim.utils.spelling import spell_option
 
 if TYPE_CHECKING:
     from gossipsim.execution.experiment import Experiment
@@ -40,9 +41,9 @@ def check_trackers(names: Sequence[str]) -> tuple[str, ...]:
     """
     for name in names:
         if name not in TRACKERS:
-            raise ValueError(f"--track {name}: expected {', '.join(TRACKERS)}")
+            raise ValueError(f"{spell_option('track', name)}: expected {', '.join(TRACKERS)}")
         if find_spec(name) is None:
-            raise ValueError(f"--track {name}: {name} is not installed; {format_install_hint(name)}")
+            raise ValueError(f"{spell_option('track', name)}: {name} is not installed; {format_install_hint(name)}")
     if "wandb" in names:
         _log_in_to_wandb()
     return tuple(dict.fromkeys(names))
@@ -58,7 +59,7 @@ def _log_in_to_wandb() -> None:
     except Exception as error:
         reason = " ".join(str(error).split())
         raise ValueError(
-            f"--track wandb: {reason} To upload later, set WANDB_MODE=offline and use `wandb sync`"
+            f"{spell_option('track', 'wandb')}: {reason} To upload later, set WANDB_MODE=offline and use `wandb sync`"
         ) from error
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from gossipsim.execution.terminal import is_main_process
 from gossipsim.results import Results
 from gossipsim.results.selection import format_edge_warnings, warn_about_missing_winners
 from gossipsim.results.within_round import advise_on_targets
+from gossipsim.trainers.evaluation import describe_projection
 
 
 class WarningReporter:
@@ -46,8 +46,7 @@ class WarningReporter:
         """Prints the new warnings of runs, targets and selections."""
         # Stored runs repeat the warnings of their plan, after the file and line of that time.
         known = (*(message for _, message in self._seen), *plan.expected_warnings)
-        stored = [text for run in results.runs for text in run.summary.get("warnings", ())]
-        self.add([text for text in _merge_projection_warnings(stored) if not text.endswith(known)])
+        self.add([text for text in _list_stored_warnings(results) if not text.endswith(known)])
         self.add(
             warn_undefined_metrics(results) + format_edge_warnings(results.selections) + warn_not_converged(results)
         )
@@ -68,10 +67,12 @@ class WarningReporter:
             warn_caller(messages, show=self._console.quiet and is_main_process())
 
 
-def _merge_projection_warnings(warnings: list[str]) -> list[str]:
-    """Gives all warnings about a projected start the same text. Each seed has its own distance, so they differ."""
-    pattern = re.compile(r"(?<=was projected: its parameters moved by )\S+")
-    distances = {match[0] for match in map(pattern.search, warnings) if match}
-    if len(distances) < 2:
-        return warnings
-    return [pattern.sub(f"up to {max(distances, key=float)}", text) for text in warnings]
+def _list_stored_warnings(results: Results) -> list[str]:
+    """The warnings of all runs. Each seed has its own about a projected start, so the largest stands for them."""
+    texts = [text for run in results.runs for text in run.summary.get("warnings", ())]
+    distances = [run.summary["start_moved"] for run in results.runs if run.summary.get("start_moved")]
+    projections = set(map(describe_projection, distances))
+    if len(projections) < 2:
+        return texts
+    largest = describe_projection(max(distances), is_maximum=True)
+    return [largest if text in projections else text for text in texts]

@@ -88,6 +88,10 @@ def read_tables(
     return tables
 
 
+class NeedsTableOption(FileError):
+    """The message advises an option of the table, such as `missing` or `leave_out`."""
+
+
 @contextmanager
 def _prefix_errors(role: str) -> Iterator[None]:
     """Prefixes errors with the parameter that names the file, unless they are about another one."""
@@ -96,7 +100,7 @@ def _prefix_errors(role: str) -> Iterator[None]:
     except FileError as error:
         if str(error).startswith(_PARAMETERS):
             raise
-        raise FileError(f"{role}: {error}") from error
+        raise type(error)(f"{role}: {error}") from error
 
 
 def _read_parquet(path: str, content: bytes) -> Columns:
@@ -416,7 +420,7 @@ class ColumnRoles:
             row = next(row for row, text in enumerate(values) if text)
             problem = f"{table.describe_column(column)} has texts, such as {values[row]!r}, and numbers are needed"
             remedy = "name it in leave_out, or write a column of 0 and 1 for each text, as pandas.get_dummies does"
-            raise FileError(f"{table.locate_row(row)}: {problem}; {remedy}")
+            raise NeedsTableOption(f"{table.locate_row(row)}: {problem}; {remedy}")
         return sorted(counts)
 
     def _mask_complete_rows(self, table: Columns, columns: dict[int, Column], required: set[int]) -> NDArray[np.bool_]:
@@ -437,7 +441,7 @@ class ColumnRoles:
                 remedy = "" if column in required else ' or "mean"'
                 location = table.locate_row(int(missing_rows[0]))
                 problem = f"{location}: {table.describe_column(column)} has no {noun} here{suffix}"
-                raise FileError(f'{problem}; fill it in, or set missing to "drop"{remedy}')
+                raise NeedsTableOption(f'{problem}; fill it in, or set missing to "drop"{remedy}')
             rows &= present
         if not rows.any():
             raise FileError(

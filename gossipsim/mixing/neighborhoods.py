@@ -14,6 +14,7 @@ import torch
 
 from gossipsim.mixing.plan import MixingPlan
 from gossipsim.network import Byzantine, Mask, Matrix, Neighborhood
+from gossipsim.utils.spelling import spell_setting
 from gossipsim.world import IncomingRows
 from gossipsim.world.collectives import Scaling, sum_in_order
 from gossipsim.world.columns import get_sum_dtype
@@ -142,6 +143,8 @@ def _forge_rows(
     d = len(own)
     shape = tuple(rows.shape) if isinstance(rows, torch.Tensor) else type(rows).__name__
     if shape not in ((d,), (count, d)):
-        raise ValueError(f"network.byzantine.attack must return a tensor ({d},) or ({count}, {d}), got {shape}")
+        raise ValueError(
+            f"{spell_setting('network.byzantine')}.attack must return a tensor ({d},) or ({count}, {d}), got {shape}"
+        )
     rows = rows.to(neighborhood.rows)
     neighborhood.rows[neighborhood.byzantine] = rows if shift is None else rows - shift

@@ -24,6 +24,7 @@ from gossipsim.spec import checked, did_you_mean, format_error_line
 from gossipsim.spec.trust import get_allowed_prefixes
 from gossipsim.utils.installing import format_install_hint
 from gossipsim.utils.sharing import copy_sharing
+from gossipsim.utils.spelling import spell_entry, spell_option
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.torch_private import get_forward_hooks, get_storage_address, get_version, is_batch_norm
 
@@ -89,11 +90,13 @@ class Pretrained(nn.Module):
     ) -> Any:
         arguments = {key: value for key, value in locals().items() if key != "cls"}
         if freeze_a and lora is None:
-            raise ValueError('freeze_a has no effect without adapters; add "lora": {"r": 8}')
+            raise ValueError(f"freeze_a has no effect without adapters; add {spell_entry('lora', {'r': 8})}")
         if freeze_base and lora is not None:
             raise ValueError("freeze_base has no effect with lora, which freezes the base; remove it")
         if trust_remote_code and get_allowed_prefixes():
-            raise ValueError("trust_remote_code runs code outside of what --allow names; remove one of them")
+            raise ValueError(
+                f"trust_remote_code runs code outside of what {spell_option('allow')} names; remove one of them"
+            )
         source = find_source(str(name), revision)
         if _is_timm_model(source):
             model, head, trained = _build_timm_model(source, head, num_classes, config, input_shape)
@@ -260,7 +263,7 @@ def _load_errors(source: Source) -> Iterator[None]:
         raise
     except Exception as error:  # downloads, damaged files and unknown architectures raise many kinds
         if "trust_remote_code" in str(error):
-            reason = 'it runs code of its authors; read that code, then add "trust_remote_code": true'
+            reason = f"it runs code of its authors; read that code, then add {spell_entry('trust_remote_code', True)}"
         else:
             reason = _explain_failure(error)
         raise ValueError(f"name {source.name!r} cannot be loaded: {reason}") from error

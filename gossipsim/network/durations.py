@@ -18,6 +18,7 @@ import numpy as np
 from gossipsim.network.clock import EdgeModel, Ids, Mask, NodeModel, Seconds
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegative, Positive, Probability
+from gossipsim.utils.spelling import spell_value
 from gossipsim.utils.streams import draws
 
 _Model = TypeVar("_Model", NodeModel, EdgeModel)
@@ -223,7 +224,7 @@ def to_bandwidth_model(name: str, value: float | EdgeModel | None) -> EdgeModel 
         ValueError: If `value` is neither, or 0.
     """
     if value == 0:
-        raise ValueError(f"{name} must be above 0, got 0; null means unlimited")
+        raise ValueError(f"{name} must be above 0, got 0; {spell_value(None)} means unlimited")
     return None if value is None else to_edge_model(name, value)
 
 

@@ -28,10 +28,9 @@ def adjacency(matrix: Any) -> Graph:
     [(0, 1)]
     """
     try:
-        A = as_matrix(matrix)
+        A = as_matrix(matrix, "an adjacency matrix")
     except ValueError as error:
-        problem = str(error).replace("a mixing matrix", "an adjacency matrix")
-        raise ValueError(f"{problem}; for a list of edges, write networkx.from_edgelist(edges)") from error
+        raise ValueError(f"{error}; for a list of edges, write networkx.from_edgelist(edges)") from error
     if (A.data < 0).any():
         raise ValueError("an adjacency matrix has no negative entries; for the edges alone, write matrix != 0")
     empty: Graph = nx.DiGraph() if (A - A.T).nnz else nx.Graph()

@@ -29,6 +29,7 @@ from gossipsim.network.spectrum import Matrix, as_matrix
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import ProperFraction
 from gossipsim.spec.signature import records_arguments
+from gossipsim.utils.spelling import spell_value
 from gossipsim.utils.streams import draw_by_key, draws
 
 Renormalise = Literal["receiver", "sender"]
@@ -291,7 +292,9 @@ def _check_drop(drop: float | PerEdge, *, symmetric: bool) -> float | PerEdge:
             raise ValueError(f"drop must lie in [0, 1), got {drop.matrix.max():g}")
         if symmetric and not np.array_equal(drop.matrix, drop.matrix.T):
             u, v = np.argwhere(drop.matrix != drop.matrix.T)[0]
-            raise ValueError(f"drop differs between the directions of edge {u}-{v}; set symmetric to false")
+            raise ValueError(
+                f"drop differs between the directions of edge {u}-{v}; set symmetric to {spell_value(False)}"
+            )
         return drop
     if not isinstance(drop, int | float):
         raise ValueError(f"drop must be a number or a PerEdge, got {drop!r}")

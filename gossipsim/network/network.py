@@ -49,6 +49,7 @@ from gossipsim.network.spectrum import (
 from gossipsim.network.topologies import Graph, build_directed, build_undirected, number_nodes
 from gossipsim.network.weights import EdgeWeights, Lazy, MetropolisHastings, Own, Weights, graph_to_adjacency
 from gossipsim.spec.topologies import PACKAGE, find_topology_family
+from gossipsim.utils.spelling import spell_setting
 from gossipsim.utils.streams import seeded
 
 NEEDS = frozenset(
@@ -69,10 +70,15 @@ _T = TypeVar("_T")
 
 
 class FieldMessage(str):
-    """An error or a warning about a field of the network. It reads "network.<field>: <text>"."""
+    """An error or a warning about a field of the network. It reads "network.<field>: <text>".
+
+    Attributes:
+        kind: As for an `Issue`.
+    """
 
     field: str
     text: str
+    kind = ""
 
     def __new__(cls, field: str, text: str) -> FieldMessage:
         message = super().__new__(cls, f"network.{field}: {text}")
@@ -452,10 +458,12 @@ class Network:
                 f"use an undirected topology, or one with equal in- and out-degrees ({PACKAGE}exponential), with "
                 f"{PACKAGE}MetropolisHastings"
             )
-        return (
+        message = (
             self._describe_field("weights") + f" is not {required.replace('_', ' ')} ({', '.join(details)}), "
             f"so gossip does not preserve the mean of the nodes; {remedy}"
         )
+        message.kind = f"not {required}"
+        return message
 
     def _describe_not_contracting(self) -> list[str]:
         # With W >= 0 and a positive diagonal, long products contract even if one period does not.
@@ -522,10 +530,15 @@ class Network:
         count = graph.number_of_nodes()
         generator = self.name.rpartition(".")[2]
         suggested = None if self.name.startswith(PACKAGE) else _suggest_topology(generator, graph, self.nodes)
-        message = FieldMessage("topology", f"{self.name} has {count} nodes but network.nodes is {self.nodes}")
+        message = FieldMessage(
+            "topology", f"{self.name} has {count} nodes but {spell_setting('network.nodes')} is {self.nodes}"
+        )
         message += _format_header_hint(graph)
         if suggested is None:
-            return message + f"; set network.nodes to {count}, or use a topology that takes the number of nodes"
+            return (
+                message
+                + f"; set {spell_setting('network.nodes')} to {count}, or use a topology that takes the number of nodes"
+            )
         return message + f"; use {PACKAGE}{suggested}, which takes the number of nodes"
 
     def _build_matrix(self, round: int) -> Matrix:  # noqa: A002

@@ -29,6 +29,7 @@ from gossipsim.spec.formulas import ByRound, eval_formula, eval_fraction, is_for
 from gossipsim.spec.kinds import NODE_COUNT_PARAMS
 from gossipsim.spec.ranges import Formula, Probability
 from gossipsim.spec.topologies import PACKAGE, get_topology_path
+from gossipsim.utils.spelling import spell_value
 from gossipsim.utils.streams import stream_key
 
 SILENT_PHASE_NAME = "no communication"
@@ -69,7 +70,9 @@ class Schedule:
             and phases
             and all(isinstance(phase, list | tuple) and len(phase) in (2, 3) for phase in phases)
         ):
-            raise ValueError('phases must be a list of [first round, topology], such as [[0, "ring"], [500, null]]')
+            raise ValueError(
+                f'phases must be a list of [first round, topology], such as [[0, "ring"], [500, {spell_value(None)}]]'
+            )
         self.phases, self.gamma, self.n, self.seed = phases, gamma, n, seed
 
     def graph(self, round: int) -> Graph:  # noqa: A002  the protocol's name

@@ -175,7 +175,7 @@ def compute_bandwidth(W: Matrix) -> int:
     return int(np.abs(position[coordinates.row] - position[coordinates.col]).max())
 
 
-def as_matrix(W: Any) -> Matrix:
+def as_matrix(W: Any, noun: str = "a mixing matrix") -> Matrix:
     """W as a float64 CSR array with sorted indices and without stored zeros.
 
     Raises:
@@ -186,15 +186,15 @@ def as_matrix(W: Any) -> Matrix:
     if not sparse.issparse(W):
         W = np.asarray(W)
         if W.ndim != 2:
-            raise ValueError(f"a mixing matrix has two dimensions, got shape {W.shape}")
+            raise ValueError(f"{noun} has two dimensions, got shape {W.shape}")
     matrix: Matrix = sparse.csr_array(W, dtype=np.float64, copy=True)
     if matrix.shape[0] != matrix.shape[1] or matrix.shape[0] == 0:
-        raise ValueError(f"a mixing matrix is square, got shape {matrix.shape}")
+        raise ValueError(f"{noun} is square, got shape {matrix.shape}")
     matrix.sum_duplicates()
     matrix.eliminate_zeros()
     matrix.sort_indices()
     if not np.isfinite(matrix.data).all():
-        raise ValueError("a mixing matrix holds finite numbers, got NaN or infinity")
+        raise ValueError(f"{noun} holds finite numbers, got NaN or infinity")
     return matrix
 
 

@@ -13,6 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Fraction, NonNegativeInt, Positive, Probability
+from gossipsim.utils.spelling import spell_entry
 
 
 @checked
@@ -54,7 +55,10 @@ class _Warmup(LRScheduler):
         if length is None:
             raise ValueError('length is required unless this class is the schedule of a run; use a number or "=steps"')
         if length == 0:
-            raise ValueError('the run is shorter than an epoch; add "every": "step" to the schedule')
+            raise ValueError(
+                "the run is shorter than an epoch; "
+                f"add {spell_entry('optimizer.schedule.every', 'step')} to the schedule"
+            )
         self.length, self.warmup_steps = length, min(round(warmup * length), length - 1)
         super().__init__(optimizer)
 

@@ -36,6 +36,7 @@ from gossipsim.optim.constraints import ConstraintSet
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.optim.step_sizes import OpenLoop, Rule, dot
 from gossipsim.spec.ranges import NonNegative
+from gossipsim.utils.spelling import spell_value
 
 
 class FrankWolfe(RuledOptimizer):
@@ -91,7 +92,9 @@ class FrankWolfe(RuledOptimizer):
         group, rule = self.param_groups[-1], self._rules[-1]
         check_ranges(FrankWolfe, group)
         if rule is None:
-            raise ValueError("step_size is required; only StochasticFrankWolfe accepts null, and uses lr instead")
+            raise ValueError(
+                f"step_size is required; only StochasticFrankWolfe accepts {spell_value(None)}, and uses lr instead"
+            )
         if self.needs_closure and len(self.param_groups) > 1:
             raise ValueError(
                 f"step_size: {', '.join(map(repr, self._rules))}: a rule that evaluates the objective supports "

@@ -39,6 +39,7 @@ from gossipsim.optim.orthogonalize import Method, check_method, orthogonalize_al
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.optim.roles import Roles, choose_by_role
 from gossipsim.spec.ranges import Momentum, NonNegative
+from gossipsim.utils.spelling import name_json_type
 
 _DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
 
@@ -286,7 +287,8 @@ def _split_group(group: dict[str, Any]) -> list[dict[str, Any]]:
     for part, names, description in ((matrices, muon_names, "matrix"), (rest, adam_names, "parameter for Adam")):
         if names and not part:
             raise ValueError(
-                f"{', '.join(names)}: the parameter group has no {description}; set use_muon to true or false"
+                f"{', '.join(names)}: the parameter group has no {description}; "
+                f"set use_muon to {name_json_type('boolean')}"
             )
     groups = [
         {"params": matrices, "use_muon": True, **{name: group[name] for name in muon_names}},

@@ -34,7 +34,7 @@ from gossipsim.algorithm.requirements import (
     list_optimizer_settings,
 )
 from gossipsim.api.arguments import RING, convert_topology, convert_weights
-from gossipsim.api.messages import render_for_python
+from gossipsim.api.messages import CALL_SPELLING, render_for_python
 from gossipsim.caller import preserve_process
 from gossipsim.compat.keys import name_by_digest
 from gossipsim.config import ConfigError, Issue, plan_algorithm
@@ -58,6 +58,7 @@ from gossipsim.own_loop.engine import MISSING_ORACLES
 from gossipsim.own_loop.optimizers import join_optimizers, list_members
 from gossipsim.own_loop.parameters import UserParameters
 from gossipsim.spec.build import Spec
+from gossipsim.utils.spelling import use_spelling
 from gossipsim.utils.streams import seeded
 
 MAX_ASYMMETRY = 1e-12
@@ -116,7 +117,7 @@ def build_setup(parameters: UserParameters, optimizers: list[Any], settings: Set
     parameters.unused -= left_out  # a gradient does not train them
     settings = settings._replace(seed=int(settings.seed), max_age=int(settings.max_age))
     try:
-        with preserve_process(), seeded(settings.seed, 0, "init"):
+        with preserve_process(), use_spelling(CALL_SPELLING), seeded(settings.seed, 0, "init"):
             algorithm = _build_algorithm(settings, nodes)
             with config_errors_at(PERSONAL.path):
                 personal = select_personal(model, read_patterns(settings.personal))
@@ -221,7 +222,9 @@ def _find_argument_problems(settings: Settings) -> Iterator[str]:
         yield 'trace: failures and restarts of ranks are not recorded; use on_failure="raise"'
     if not isinstance(settings.seed, Sweep) and not isinstance(settings.name, Sweep):
         recorded = {"name": settings.name or "script", "seeds": [to_json(settings.seed, (), [])]}
-        for path, message in find_shape_errors(EXPERIMENT_ADAPTER, recorded):
+        with use_spelling(CALL_SPELLING):
+            errors = find_shape_errors(EXPERIMENT_ADAPTER, recorded)
+        for path, message in errors:
             yield str(render_for_python(Issue(("name" if path[0] == "name" else "seed",), message)))
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import IO
 
 from gossipsim.utils.processes import Process
+from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.write_errors import wrap_write_errors
 
 LOCK_FILE = ".lock"
@@ -105,7 +106,7 @@ def _format_lock_error(directory: Path, holders: list[LockHolder]) -> str:
     if len(holders) > _MAX_NAMED_HOLDERS:
         names += "; ..."
     reason = f"another launcher is using this experiment ({names})" if holders else "an unknown process holds its lock"
-    return f"{directory}: {reason}; wait for it, or start a new experiment with --new"
+    return f"{directory}: {reason}; wait for it, or start a new experiment with {spell_option('new', True)}"
 
 
 def _release_lock(file: IO[bytes]) -> None:

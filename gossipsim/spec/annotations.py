@@ -19,11 +19,13 @@ import types
 import typing
 from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapping, MutableSequence, Sequence
 from enum import IntEnum
+from functools import partial
 from numbers import Real
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from gossipsim.spec.ranges import Formula
-from gossipsim.spec.text import describe_value, did_you_mean
+from gossipsim.spec.text import Mismatch, describe_value, did_you_mean
+from gossipsim.utils.spelling import name_json_type, spell_value
 
 Schema = dict[str, Any]
 
@@ -35,14 +37,14 @@ _SCALAR_TYPES: Mapping[Any, str] = {
     str: "string",
     types.NoneType: "null",
 }
-_JSON_TYPES: Mapping[str, tuple[str, Callable[[Any], bool]]] = {
-    "boolean": ("true or false", lambda value: isinstance(value, bool)),
-    "integer": ("an integer", lambda value: isinstance(value, int) and not isinstance(value, bool)),
-    "number": ("a number", lambda value: isinstance(value, int | float) and not isinstance(value, bool)),
-    "string": ("a string", lambda value: isinstance(value, str)),
-    "null": ("null", lambda value: value is None),
-    "array": ("a list", lambda value: isinstance(value, list | tuple)),
-    "object": ("an object", lambda value: isinstance(value, Mapping)),
+_JSON_TYPES: Mapping[str, Callable[[Any], bool]] = {
+    "boolean": lambda value: isinstance(value, bool),
+    "integer": lambda value: isinstance(value, int) and not isinstance(value, bool),
+    "number": lambda value: isinstance(value, int | float) and not isinstance(value, bool),
+    "string": lambda value: isinstance(value, str),
+    "null": lambda value: value is None,
+    "array": lambda value: isinstance(value, list | tuple),
+    "object": lambda value: isinstance(value, Mapping),
 }
 _LIST_TYPES = (list, tuple, set, frozenset)
 _ABSTRACT_LIST_TYPES = (Sequence, Iterable, Collection, MutableSequence)
@@ -123,7 +125,7 @@ def _add_bounds(schema: Schema, bounds: Schema) -> Schema:
     return schema | bounds if schema.get("type") in ("integer", "number") else schema
 
 
-def describe_mismatch(value: object, annotation: object) -> str | None:
+def describe_mismatch(value: object, annotation: object) -> Mismatch | None:
     """An error message for a JSON value; None if it fits, or if only building the object can show that.
 
     >>> describe_mismatch("8", int)
@@ -265,7 +267,7 @@ def _match_instance(value: Any, annotation: object) -> _Fit:
 def _match_json_type(value: Any, schema: Schema) -> _Fit:
     if "text" in schema and isinstance(value, str):
         return _Fit.UNKNOWN
-    _, has_type = _JSON_TYPES[schema["type"]]
+    has_type = _JSON_TYPES[schema["type"]]
     if not has_type(value) or _is_out_of_range(value, schema):
         return _Fit.NO
     if "pattern" in schema and not value.startswith("="):  # only formulas have a pattern
@@ -289,7 +291,7 @@ def _match_items(value: Any, schema: Schema) -> list[_Fit]:
 def _is_out_of_range(value: Any, schema: Schema) -> bool:
     """Whether a value is a number of the right type outside of the range. No range holds infinity or NaN."""
     bounds = {keyword: schema[keyword] for keyword in _BOUND_KEYWORDS.values() if keyword in schema}
-    if not bounds or not _JSON_TYPES[schema["type"]][1](value):
+    if not bounds or not _JSON_TYPES[schema["type"]](value):
         return False
     return not (
         abs(value) < math.inf
@@ -309,13 +311,14 @@ def _is_rule(annotation: object) -> bool:
     return isinstance(call, types.FunctionType) and call.__code__.co_varnames[:2] == ("self", "round")
 
 
-def _format_mismatch(value: object, schema: Schema) -> str:
+def _format_mismatch(value: object, schema: Schema) -> Mismatch:
     members = schema.get("anyOf", [schema])
     choices = [choice for member in members for choice in member.get("enum", []) if isinstance(choice, str)]
     hint = did_you_mean(value, choices) if isinstance(value, str) and choices else ""
     if isinstance(value, list | tuple) and any(_is_rule(member.get("instance")) for member in members):
         hint = "; all nodes have the same value, and for one per round, write lambda round: values[round % len(values)]"
-    return f"expected {_describe_schema(schema)}, got {describe_value(value)}{hint}"
+    takes_container = any(member.get("type") in ("array", "object") for member in members)
+    return Mismatch.of(value, partial(_describe_schema, schema), takes_container=takes_container, hint=hint)
 
 
 def _describe_schema(schema: Schema) -> str:
@@ -323,14 +326,14 @@ def _describe_schema(schema: Schema) -> str:
         members = [member for member in schema["anyOf"] if not _is_tensor(member.get("instance"))]
         return " or ".join(dict.fromkeys(map(_describe_schema, members)))
     if "enum" in schema:
-        return f"one of {', '.join(describe_value(choice).removesuffix(' (a string)') for choice in schema['enum'])}"
+        return f"one of {', '.join(map(_describe_choice, schema['enum']))}"
     if "instance" in schema:
         return typing.cast(str, getattr(schema["instance"], "__name__", str(schema["instance"])))
     if "pattern" in schema:
         return "a formula"
     if schema.get("format") == "path":
         return "a path (a string)"
-    noun = _JSON_TYPES[schema["type"]][0] if schema else "anything"
+    noun = name_json_type(schema["type"]) if schema else "anything"
     if "prefixItems" in schema:
         return f"{noun} of {len(schema['prefixItems'])}: {', '.join(map(_describe_schema, schema['prefixItems']))}"
     if "items" in schema:
@@ -338,6 +341,10 @@ def _describe_schema(schema: Schema) -> str:
     if "additionalProperties" in schema:
         return f"{noun}, each value {_describe_schema(schema['additionalProperties'])}"
     return f"{noun}{format_range(schema)}"
+
+
+def _describe_choice(choice: object) -> str:
+    return spell_value(choice) if isinstance(choice, str) else describe_value(choice)
 
 
 def format_range(schema: Schema) -> str:

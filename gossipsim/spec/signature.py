@@ -27,6 +27,7 @@ from gossipsim.spec.short_names import describe_unknown_name, expand_param_name,
 from gossipsim.spec.text import Path, describe_value, did_you_mean
 from gossipsim.spec.trust import has_prefix, iter_defining_paths
 from gossipsim.spec.user_frames import TracedMessage
+from gossipsim.utils.spelling import name_json_type
 
 Problem = tuple[Path, str]
 
@@ -295,7 +296,7 @@ def _find_call_problems(
 
 def _describe_expected(hint: object) -> str:
     message = describe_mismatch({}, hint) or describe_mismatch("", hint)
-    return f" ({message.removeprefix('expected ').rpartition(', got ')[0]})" if message else ""
+    return f" ({message.expected})" if message else ""
 
 
 def _find_nested_problems(value: object, path: Path, inside: Collection[str]) -> list[Problem]:
@@ -338,7 +339,7 @@ def find_shape_problems(value: Mapping[str, Any], keys: Collection[str] = SPEC_K
     if not isinstance(value["class"], str):
         problems.append((("class",), f"expected a dotted path (a string), got {describe_value(value['class'])}"))
     if not isinstance(value.get("params", {}), Mapping):
-        problems.append((("params",), f"expected an object, got {describe_value(value['params'])}"))
+        problems.append((("params",), f"expected {name_json_type('object')}, got {describe_value(value['params'])}"))
     if not isinstance(value.get("name"), str | None):
         problems.append((("name",), f"expected a string, got {describe_value(value['name'])}"))
     return problems

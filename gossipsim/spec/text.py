@@ -7,7 +7,9 @@ import json
 import re
 import textwrap
 import unicodedata
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+
+from gossipsim.utils.spelling import PYTHON, spell_value, use_spelling
 
 Path = tuple[str | int, ...]
 
@@ -100,16 +102,40 @@ def describe_value(value: object) -> str:
     >>> describe_value("8")
     '"8" (a string)'
     """
-    if value is None:
-        return "null"
     try:
-        text = json.dumps(value)
+        text = spell_value(value)
     except (TypeError, ValueError):
         return f"a Python {type(value).__name__}"
     if len(text) > _MAX_VALUE_LENGTH:
         text = f"{text[:_MAX_VALUE_LENGTH]}..."
     type_noun = next((noun for cls, noun in _TYPE_NOUNS.items() if isinstance(value, cls)), None)
     return f"{text} ({type_noun})" if type_noun else text
+
+
+class Mismatch(str):
+    """The message "expected ..., got ...", with its values.
+
+    Attributes:
+        expected: The description of what fits.
+        is_list_for_one: Whether several values were given where no list or object fits.
+        in_python: The text for a value that was passed from Python, although the configuration is a file.
+    """
+
+    expected: str
+    is_list_for_one: bool
+    in_python: str
+
+    @classmethod
+    def of(cls, value: object, describe: Callable[[], str], *, takes_container: bool, hint: str = "") -> Mismatch:
+        def format_text() -> str:
+            return f"expected {describe()}, got {describe_value(value)}{hint}"
+
+        message = cls(format_text())
+        message.expected = describe()
+        message.is_list_for_one = isinstance(value, list) and len(value) > 1 and not (takes_container or hint)
+        with use_spelling(PYTHON):
+            message.in_python = format_text()
+        return message
 
 
 def did_you_mean(word: str, candidates: Iterable[str], *, similarity: float = 0.6) -> str:

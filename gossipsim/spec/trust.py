@@ -19,6 +19,7 @@ from contextvars import ContextVar
 from types import ModuleType
 
 from gossipsim.spec.kinds import PACKAGES
+from gossipsim.utils.spelling import spell_option
 
 _ALLOWED_BUILTINS = (
     "bool",
@@ -161,7 +162,7 @@ def _explain_refusal(path: str, defining_path: str) -> str | None:
         return f"{subject} is refused: {reason}; if you need it, call it in a function of your own"
     if not get_allowed_prefixes() or has_prefix(defining_path, get_allowed_prefixes()):
         return None
-    return f"{subject} is outside of what --allow names: {', '.join(get_allowed_prefixes())}"
+    return f"{subject} is outside of what {spell_option('allow')} names: {', '.join(get_allowed_prefixes())}"
 
 
 def has_prefix(path: str, prefixes: Sequence[str]) -> bool:

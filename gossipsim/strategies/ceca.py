@@ -19,6 +19,7 @@ from gossipsim import network
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.strategies.strategy import Claims
+from gossipsim.utils.spelling import spell_entry
 
 
 class CECA:
@@ -41,7 +42,8 @@ class CECA:
             return
         if not isinstance(graphs.topology, network.CECA):
             raise ValueError(
-                f'CECA needs its own topology, not {graphs.name}; write "topology": "gossipsim.network.CECA"'
+                f"CECA needs its own topology, not {graphs.name}; "
+                f"write {spell_entry('network.topology', 'gossipsim.network.CECA')}"
             )
         if not (np.unique(graphs.matrix(0).data) == 0.5).all():
             raise ValueError("CECA needs weights of 1/2; use gossipsim.network.MetropolisHastings")

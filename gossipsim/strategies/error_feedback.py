@@ -7,6 +7,7 @@ from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec.formulas import ByRound, eval_fraction
 from gossipsim.spec.ranges import Formula, Fraction
+from gossipsim.utils.spelling import spell_value
 
 Gamma = Fraction | Formula | ByRound | None
 
@@ -35,7 +36,7 @@ class ErrorFeedback:
         if delta <= 0:
             raise ValueError(
                 f"compressor: {type(self.compressor).__name__} is not a contraction for d={nodes.X.shape[1]}, so "
-                f"{method} would diverge; set unbiased to false, or send more entries"
+                f"{method} would diverge; set unbiased to {spell_value(False)}, or send more entries"
             )
         self._default = default_gamma(delta)
 

@@ -45,6 +45,7 @@ from gossipsim.strategies.local_steps import Steps, choose_local_steps, steps_of
 from gossipsim.strategies.server_buffers import average_buffers, init_buffers, send_buffers
 from gossipsim.strategies.strategy import Claims
 from gossipsim.strategies.uplink import compress_uplink
+from gossipsim.utils.spelling import spell_value
 
 ClientWeights = Literal["equal", "samples"]
 
@@ -168,7 +169,9 @@ class FedAvg:
         if is_robust and client_weights != "equal":
             raise ValueError(f'client_weights must be "equal" with a robust rule or nnm, got "{client_weights}"')
         if is_robust and collective is not None:
-            raise ValueError("collective must be null with a robust rule or nnm, which need all rows at a server")
+            raise ValueError(
+                f"collective must be {spell_value(None)} with a robust rule or nnm, which need all rows at a server"
+            )
         if not is_robust and tolerated != 1:
             raise ValueError('tolerated has no effect with the rule "mean"; choose a robust rule, or set nnm')
         self.local_steps, self.participation, self.client_weights = local_steps, participation, client_weights

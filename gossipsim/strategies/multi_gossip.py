@@ -21,6 +21,7 @@ from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import PositiveInt
 from gossipsim.strategies.strategy import Claims
+from gossipsim.utils.spelling import spell_value
 
 _STATIC = "Chebyshev gossip requires one symmetric W that does not change"
 
@@ -54,7 +55,7 @@ class MultiGossip:
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
         if self.chebyshev and mix.network.period != 1:
-            raise ValueError(f"chebyshev: {_STATIC}; set it to false, or use a static topology")
+            raise ValueError(f"chebyshev: {_STATIC}; set it to {spell_value(False)}, or use a static topology")
         self._rho = spectrum(mix.network.matrix(0)).slem if self.chebyshev and mix.nodes > 1 else 0.0
 
     def round(self, nodes: Nodes, mix: Mix) -> None:

@@ -22,6 +22,7 @@ from gossipsim.nodes import MakeOptimizer, Nodes
 from gossipsim.strategies.local_steps import Steps
 from gossipsim.utils.aliases import forward_members, forward_names, translate_keywords
 from gossipsim.utils.hooks import get_hook
+from gossipsim.utils.spelling import spell_value
 
 if TYPE_CHECKING:
     from gossipsim.optim.constraints import ConstraintSet
@@ -183,7 +184,9 @@ class Claims:
         if self.over != "server":
             raise ValueError('collective needs over="server"; a graph has no mean of all nodes')
         if self.compressor is not None:
-            raise ValueError("collective must be null with a compressor, since compressed messages cannot be added")
+            raise ValueError(
+                f"collective must be {spell_value(None)} with a compressor, since compressed messages cannot be added"
+            )
         return replace(self, collective=collective)
 
     @property

@@ -42,6 +42,7 @@ from gossipsim.strategies.local_steps import Steps, steps_of
 from gossipsim.strategies.outer import LR, MOMENTUM, NESTEROV, OptimizerLike, build_outer_optimizer
 from gossipsim.strategies.server_buffers import average_buffers
 from gossipsim.strategies.strategy import Claims, Fragments
+from gossipsim.utils.spelling import spell_value
 
 
 @keeps_arguments
@@ -91,7 +92,7 @@ class StreamingDiLoCo:
         if compressor is not None and not isinstance(compressor, Compressor):
             raise ValueError(f"compressor must be one of gossipsim.compression, got {compressor!r}")
         if compressor is not None and over == "graph":
-            raise ValueError('compressor must be null over a graph, or over "server"')
+            raise ValueError(f'compressor must be {spell_value(None)} over a graph, or over "server"')
         self.local_steps, self.client_weights, self.over = local_steps, client_weights, over
         self.fragments, self.compressor = Fragments(fragments, delay, alpha), compressor
         self._outer = build_outer_optimizer(local_steps, outer_lr, outer_momentum, nesterov, outer_optimizer)

@@ -18,6 +18,7 @@ from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegative, PositiveInt
 from gossipsim.tasks.least_squares import LeastSquares
+from gossipsim.utils.spelling import spell_setting
 from gossipsim.utils.streams import generator
 
 _CHUNK_ENTRIES = 1 << 20
@@ -163,6 +164,7 @@ def _read_quadratics(path: str, nodes: int | None) -> tuple[Tensor, Tensor]:
         raise ValueError(f"path: {file} contains non-finite values")
     if nodes is not None and nodes != len(A):
         raise ValueError(
-            f"nodes: {file} has {len(A)} functions, but network.nodes is {nodes}; set network.nodes to {len(A)}"
+            f"nodes: {file} has {len(A)} functions, but {spell_setting('network.nodes')} is {nodes}; "
+            f"set {spell_setting('network.nodes')} to {len(A)}"
         )
     return torch.from_numpy(A), torch.from_numpy(b)

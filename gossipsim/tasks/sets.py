@@ -20,6 +20,7 @@ from gossipsim.data.problem import ROLES, Problem
 from gossipsim.data.sources import Collate, LoaderOrder, RemoteSource, Source
 from gossipsim.data.untouched import reading
 from gossipsim.files.paths import FileError
+from gossipsim.files.tables import NeedsTableOption
 from gossipsim.tasks.batches import Key, is_nested
 from gossipsim.tasks.node_files import is_per_node_path, list_node_paths
 from gossipsim.tasks.table import TableTask, read_pairs
@@ -323,10 +324,8 @@ def _read_files(named: dict[str, Any], count: int, target: Key, hosting: Hosting
         raise ValueError(f"{next(iter(files))} is a path, but other data is not; use files for all sets, or for none")
     try:
         return read_pairs(files, count, target, hosting) if files else named
-    except FileError as error:
-        if "set missing" in str(error) or "leave_out" in str(error):
-            raise FileError(f"{error}; for that option, {_ONE_TABLE_TASK}") from error
-        raise
+    except NeedsTableOption as error:
+        raise FileError(f"{error}; for that option, {_ONE_TABLE_TASK}") from error
 
 
 def _read_first_sample(source: Source) -> object:

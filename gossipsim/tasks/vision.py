@@ -16,6 +16,7 @@ from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegativeInt, PositiveInt
 from gossipsim.tasks.images import MIN_CLASSES, Arrays, ImageTask, MissingDataError, ValidationSource, ensure_dataset
+from gossipsim.utils.spelling import spell_value
 
 
 @notes_state
@@ -185,8 +186,8 @@ def _check_integrity(name: str, files: dict[str, Path], contents: dict[str, byte
         damaged := [files[part] for part, matches in published.items() if matches is False]
     ):
         raise FileError(
-            f"{damaged[0]} is damaged: its MD5 sum does not match {name}; restore it, or set verify to false for "
-            "custom data"
+            f"{damaged[0]} is damaged: its MD5 sum does not match {name}; restore it, "
+            f"or set verify to {spell_value(False)} for custom data"
         )
 
 

@@ -314,9 +314,7 @@ def resume(config: Config, after: int | None = None, hosted: Sequence[Hosting] |
                 for directory in (whole_dir, cut_dir)
             )
             assert_law(actual == expected, f"resume: {name} differs if the run is interrupted after step {middle}")
-    return next(
-        (int(message["note"].split()[-1]) for message in messages if "resuming from" in message.get("note", "")), 0
-    )
+    return next((int(message["resumed_at"]) for message in messages if "resumed_at" in message), 0)
 
 
 def _choose_engines(parts: Parts) -> tuple[str, str]:

@@ -107,7 +107,7 @@ class Checkpointing:
         self._step = run.nodes.step
         if self._frequency is not None:
             self._frequency.record_save(run.nodes.step, 0.0)
-        self._notify(run, note=f"resuming from step {run.nodes.step}")
+        self._notify(run, note=f"resuming from step {run.nodes.step}", resumed_at=run.nodes.step)
         return True
 
     def _load_newest(self, recorder: Recorder, processes: int) -> Checkpoint | None:

@@ -29,6 +29,7 @@ from gossipsim.results import (
     wrap_write_errors,
     write_json,
 )
+from gossipsim.utils.spelling import spell_value
 from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable, flatten_tree, unflatten_tree, view_bytes
 from gossipsim.world import World
 from gossipsim.world.pieces import PIECE_BYTES, Bytes, collect_bytes, distribute_bytes
@@ -282,8 +283,8 @@ class CheckpointFrequency:
         match = re.fullmatch(r"\s*(\d+\.?\d*|\.\d+)\s*([smh])\s*", every) if isinstance(every, str) else None
         if match is None or float(match[1]) == 0:
             raise ValueError(
-                'checkpoint_every must be a number of steps >= 1, a time such as "60s", "5m" or "1h", or null for '
-                f"none, got {every!r}"
+                'checkpoint_every must be a number of steps >= 1, a time such as "60s", "5m" or "1h", '
+                f"or {spell_value(None)} for none, got {every!r}"
             )
         return cls(seconds=float(match[1]) * SECONDS_PER_UNIT[match[2]])
 

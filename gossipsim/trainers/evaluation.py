@@ -66,8 +66,8 @@ class Evaluator:
         self.plan = plan
         self._oracles = nodes.oracles
 
-        self._start_moved = float(getattr(nodes.template_optimizer, "start_moved", 0.0))
-        self._start_collapsed = _has_collapsed(nodes.template, self._start_moved)
+        self.start_moved = float(getattr(nodes.template_optimizer, "start_moved", 0.0))
+        self._start_collapsed = _has_collapsed(nodes.template, self.start_moved)
         self.reported = ReportedModel(nodes, plan)
 
         self.task = Problem(nodes.task).bind_task(nodes.template)
@@ -238,10 +238,8 @@ class Evaluator:
     def warnings(self) -> list[str]:
         """Warnings about the initial model and the evaluations."""
         warnings = []
-        if moved := self._start_moved:
-            warnings.append(
-                f"the initial model was infeasible and was projected: its parameters moved by {moved:.3g} (L2 norm)"
-            )
+        if moved := self.start_moved:
+            warnings.append(describe_projection(moved))
         if self._start_collapsed:
             warnings.append(
                 "the projection removed most of the initial model, so the feasible set may be too small to learn in; "
@@ -276,6 +274,11 @@ class Evaluator:
         if 0 < evaluated < honest:
             description["evaluated_nodes"] = {"local": evaluated, "own": honest}
         return description
+
+
+def describe_projection(distance: float, *, is_maximum: bool = False) -> str:
+    amount = f"up to {distance:.3g}" if is_maximum else f"{distance:.3g}"
+    return f"the initial model was infeasible and was projected: its parameters moved by {amount} (L2 norm)"
 
 
 def _has_collapsed(model: nn.Module, moved: float) -> bool:

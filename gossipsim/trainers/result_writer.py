@@ -154,6 +154,8 @@ class ResultWriter:
         description.update(run.evaluator.describe_models())
         if run.nodes.world.nodes > 1 and UNCOUNTED_MEAN in (run.loop.runner.list_used_operations() or ()):
             description["uncounted_means"] = True
+        if run.evaluator.start_moved:
+            description["start_moved"] = run.evaluator.start_moved
         warnings = [*description["warnings"], *run.evaluator.warnings, *strategy_warnings]
         if self._status == "complete":  # a diverged run may have ended before a setting could take effect
             warnings += warn_unused_settings(components.algorithm, run.loop.runner, components.run.optimizer)

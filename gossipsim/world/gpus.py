@@ -19,6 +19,7 @@ from typing import Any
 
 import torch
 
+from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.torch_private import is_bad_cuda_fork
 from gossipsim.world.attention import (
     make_attention_strict,
@@ -145,14 +146,14 @@ def require_gpus(device: str, processes: int) -> None:
         return
     available, requested = count_gpus(), list_gpus(device)
     if available == 0:
-        raise ValueError("device: no GPU found on this machine; use --device cpu")
+        raise ValueError(f"device: no GPU found on this machine; use {spell_option('device', 'cpu')}")
     if max(requested) >= available:
         raise ValueError(f"device: there is no {device} on this machine; the last GPU is cuda:{available - 1}")
     if len(requested) < processes:
         supply = f"this machine has {available}" if device == "cuda" else f"{device} is one"
         raise ValueError(
             f"device: cuda with {processes} processes needs {processes} GPUs, {supply}; "
-            "use --processes 1 to host all nodes on one GPU, or --device cpu"
+            f"use {spell_option('processes', 1)} to host all nodes on one GPU, or {spell_option('device', 'cpu')}"
         )
 
 

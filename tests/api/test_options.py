@@ -14,9 +14,19 @@ import torch
 from torch import nn
 
 import gossipsim as gs
-from gossipsim.api.messages import render_for_python
+from gossipsim.api.messages import CALL_SPELLING, render_for_python
 from gossipsim.config import Issue
 from gossipsim.results import read_lock_holders
+from gossipsim.utils.spelling import (
+    COMMAND,
+    PYTHON,
+    PYTHON_WITH_FILE,
+    spell_entry,
+    spell_option,
+    spell_setting,
+    spell_value,
+    use_spelling,
+)
 from tests.api.small import X, Y, net
 
 FUNCTIONS = [lambda x, c=c: (x - c).square().sum() for c in range(3)]
@@ -131,14 +141,27 @@ def test_errors_in_a_file_keep_its_line_and_its_words():
 @pytest.mark.parametrize(
     ("path", "message", "expected"),
     [
-        ("optimizer.schedule", 'set "every": "step"', 'schedule: set schedule_every="step"'),
-        ("task.params.loss", "TypeError: null is not true", "loss: TypeError: null is not true"),
-        ("trainer.params.device", "use --processes 1, or --device cpu", 'device: use processes=1, or device="cpu"'),
+        ("task.params.loss", "TypeError: expected null, got --new", "loss: TypeError: expected null, got --new"),
         ("trainer.params.watch", "watch needs a metric", "watch needs a metric"),
     ],
 )
-def test_remedies_are_translated_but_not_the_users_words(path, message, expected):
+def test_issues_name_the_argument_and_keep_the_users_words(path, message, expected):
     assert str(render_for_python(Issue.at(path, message))) == expected
+
+
+@pytest.mark.parametrize(
+    ("spelling", "words"),
+    [
+        (COMMAND, ["--jobs 2", "network.weights", '[null, "a"]', '"every": "step"']),
+        (PYTHON_WITH_FILE, ["jobs=2", "network.weights", '[null, "a"]', '"every": "step"']),
+        (PYTHON, ["jobs=2", "network.weights", '[None, "a"]', '"every": "step"']),
+        (CALL_SPELLING, ["jobs=2", "mixing", '[None, "a"]', 'schedule_every="step"']),
+    ],
+)
+def test_each_entrance_spells_its_own_words(spelling, words):
+    with use_spelling(spelling):
+        entry = spell_entry("optimizer.schedule.every", "step")
+        assert [spell_option("jobs", 2), spell_setting("network.weights"), spell_value([None, "a"]), entry] == words
 
 
 class Overflow(Exception):

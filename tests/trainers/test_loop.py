@@ -144,5 +144,5 @@ def test_an_interrupted_run_resumes_with_the_state_of_its_callbacks(tmp_path, mo
     assert stopped.status == "interrupted"
     assert {"stopping": True} in stopped.messages
     resumed = fit(tmp_path, options, strategy=LOCAL)
-    assert resumed.messages[0] == {"note": "resuming from step 3"}
+    assert resumed.messages[0] == {"note": "resuming from step 3", "resumed_at": 3}
     assert (resumed.history, resumed.nodes, resumed.summary) == (whole.history, whole.nodes, whole.summary)

@@ -44,6 +44,7 @@ from gossipsim.engines.stacked.tensor import NodeStreamContext, Stacked, stack_e
 from gossipsim.introspection.structure import describe_structure, describe_value
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.optim.stacking import stack_parameters
+from gossipsim.utils.spelling import spell_setting
 from gossipsim.utils.stacked_state import SHARED_COUNTERS
 from gossipsim.utils.streams import generator, global_stream
 from gossipsim.utils.torch_private import get_buffer_slots, get_parameter_slots
@@ -116,7 +117,10 @@ class StackedEngine(Engine):
         return LoopEngine(replace(self._context, X=allocate_padded(self._context.X.shape, self._context.X)))
 
     def __iter__(self) -> Iterator[Node]:
-        raise TypeError("stacked nodes have no individual models; set trainer.params.engine to loop to access them")
+        raise TypeError(
+            "stacked nodes have no individual models; "
+            f"set {spell_setting('trainer.params.engine')} to loop to access them"
+        )
 
     def forget_batches(self, rows: Sequence[int]) -> None:
         for block in self.blocks:
@@ -368,7 +372,8 @@ class StackedEngine(Engine):
         if len(rows) != len(self._context.ids):
             raise ValueError(
                 "this strategy excludes nodes from a step, which stacked nodes do not support; set "
-                'trainer.params.engine to "loop", or "full_participation": false in the claims of the strategy'
+                f'{spell_setting("trainer.params.engine")} to "loop", '
+                "or full_participation=False in the claims of the strategy"
             )
 
     def _forget_batch(self, block: Block) -> None:

@@ -13,10 +13,10 @@ from gossipsim.files.columns import normalize_integer
 from gossipsim.files.paths import FileError
 from gossipsim.files.text_table import Lines
 from gossipsim.network.topologies import Graph
+from gossipsim.utils.spelling import spell_setting
 
 ATTRIBUTES = r"\{[^{}\n]*\}[ \t]*$"  # what networkx.write_edgelist adds
 FORMAT_ADVICE = 'pass format="matrix", "adjacency_list" or "edges" to gossipsim.network.edge_list'
-IGNORED_WEIGHTS = "the weights in the file are ignored; set network.weights, for example to gossipsim.network.FromFile"
 
 
 @dataclass(frozen=True)
@@ -105,4 +105,9 @@ def is_edge(attributes: Mapping[str, Any]) -> bool:
 def note_weights(weights: Iterable[str]) -> list[str]:
     """A note if the weights of the edges differ."""
     distinct = [weight for weight in set(weights) if parse_value(weight) != 0]
-    return [IGNORED_WEIGHTS] if len(distinct) > 1 else []
+    return [describe_ignored_weights()] if len(distinct) > 1 else []
+
+
+def describe_ignored_weights() -> str:
+    setting = spell_setting("network.weights")
+    return f"the weights in the file are ignored; set {setting}, for example to gossipsim.network.FromFile"

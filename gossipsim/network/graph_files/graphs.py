@@ -9,7 +9,7 @@ from typing import Any
 import networkx as nx
 
 from gossipsim.caller import ExperimentWarning
-from gossipsim.network.graph_files.contents import IGNORED_WEIGHTS, Edges, is_edge, normalize_name, parse_value
+from gossipsim.network.graph_files.contents import Edges, describe_ignored_weights, is_edge, normalize_name, parse_value
 from gossipsim.network.topologies import Graph, build_directed, build_undirected
 
 
@@ -34,7 +34,7 @@ def _list_ignored(edges: Edges, directed: bool) -> list[str]:
     entries = (entry for *_, data in edges.links if is_edge(data) for entry in data.items())
     names = {name for name, value in entries if isinstance(value, int | float) and value != 1}
     names.discard("id")
-    if IGNORED_WEIGHTS in edges.notes:
+    if describe_ignored_weights() in edges.notes:
         names.discard("weight")
     if names:
         ignored.append(f"the edge attributes {sorted(names, key=str)}")
@@ -46,7 +46,7 @@ def _list_ignored(edges: Edges, directed: bool) -> list[str]:
 def build_full_graph(path: str, edges: Edges, *, directed: bool | None) -> Graph:
     """The graph with all attributes. `directed` None: as the file declares."""
     edges = _convert_weights(path, edges)
-    notes = [note for note in edges.notes if note != IGNORED_WEIGHTS]
+    notes = [note for note in edges.notes if note != describe_ignored_weights()]
     if directed is None:
         directed = bool(edges.directed)
         if edges.directed is None and _has_mixed_directions(edges):

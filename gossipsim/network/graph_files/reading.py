@@ -12,6 +12,7 @@ from gossipsim.network.graph_files.contents import FORMAT_ADVICE, Cells, Edges
 from gossipsim.network.graph_files.edge_lists import read_edge_list
 from gossipsim.network.graph_files.libraries import detect_format, read_graph
 from gossipsim.network.graph_files.matrices import check_width, find_square, read_matrix, read_square
+from gossipsim.utils.spelling import spell_setting
 
 MAX_BYTES = 128 << 20
 _PREVIEW_BYTES = 1 << 20
@@ -29,8 +30,9 @@ def check_node_count(path: str, nodes: int) -> None:
             count = _count_first_nodes(path)
     if count > nodes:
         raise ValueError(
-            f"{path} has {count} nodes in its first {_PREVIEW_BYTES >> 10} kB alone but network.nodes is {nodes}; set "
-            "network.nodes to their number, or give another file"
+            f"{path} has {count} nodes in its first {_PREVIEW_BYTES >> 10} kB alone but "
+            f"{spell_setting('network.nodes')} is {nodes}; set "
+            f"{spell_setting('network.nodes')} to their number, or give another file"
         )
 
 

@@ -1,0 +1,115 @@
+"""How messages spell options, settings and values. The entrance that the user has taken decides.
+
+    entrance          option         setting          value
+    command           --jobs 2       network.nodes    null
+    gs.run(file)      jobs=2         network.nodes    null
+    gs.run(dict)      jobs=2         network.nodes    None
+    gs.train          jobs=2         nodes            None
+
+A message asks for these words when it is made, so no finished text is searched or rewritten.
+Forked processes inherit the entrance.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Spelling:
+    """The terms of an entrance. The default is a command with a JSON file.
+
+    Attributes:
+        name_argument: The argument for a dotted path. None: settings are not arguments.
+    """
+
+    has_flags: bool = True
+    has_json: bool = True
+    name_argument: Callable[[str], str] | None = None
+
+
+COMMAND = Spelling()
+PYTHON_WITH_FILE = Spelling(has_flags=False)
+PYTHON = Spelling(has_flags=False, has_json=False)
+
+_current = ContextVar("spelling", default=COMMAND)
+
+
+def get_spelling() -> Spelling:
+    return _current.get()
+
+
+@contextmanager
+def use_spelling(spelling: Spelling) -> Iterator[None]:
+    token = _current.set(spelling)
+    try:
+        yield
+    finally:
+        _current.reset(token)
+
+
+def spell_option(name: str, value: object = None) -> str:
+    """An option of a launch, with or without a value.
+
+    >>> spell_option("new", True), spell_option("device", "cpu")
+    ('--new', '--device cpu')
+    >>> with use_spelling(PYTHON):
+    ...     spell_option("new", True), spell_option("device", "cpu")
+    ('new=True', 'device="cpu"')
+    """
+    if get_spelling().has_flags:
+        return f"--{name}" if value is None or value is True else f"--{name} {value}"
+    return name if value is None else f"{name}={_format_in_python(value)}"
+
+
+def spell_setting(path: str) -> str:
+    """The setting at a dotted path of a run."""
+    name_argument = get_spelling().name_argument
+    if name_argument is None:
+        return path
+    return name_argument(path)
+
+
+def spell_value(value: object) -> str:
+    """A JSON value. Raises TypeError for any other."""
+    text = json.dumps(value)
+    return text if get_spelling().has_json else _format_in_python(value)
+
+
+def spell_entry(path: str, value: object) -> str:
+    """A setting with its value, as it is written within its part: `"every": "step"`, or `schedule_every="step"`."""
+    key = path.rpartition(".")[2]
+    name_argument = get_spelling().name_argument
+    if name_argument is None:
+        return f'"{key}": {spell_value(value)}'
+    return f"{name_argument(path)}={spell_value(value)}"
+
+
+def name_json_type(kind: str) -> str:
+    """What a message expects for a type of JSON Schema."""
+    match kind:
+        case "boolean":
+            return f"{spell_value(True)} or {spell_value(False)}"
+        case "null":
+            return spell_value(None)
+        case "array":
+            return "a list"
+        case "object":
+            return "an object" if get_spelling().has_json else "a dict"
+        case "integer":
+            return "an integer"
+    return f"a {kind}"
+
+
+def _format_in_python(value: object) -> str:
+    """Like `repr`, but with the double quotes that all messages have."""
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(_format_in_python, value))}]"
+    if isinstance(value, dict):
+        entries = [f"{_format_in_python(key)}: {_format_in_python(item)}" for key, item in value.items()]
+        return f"{{{', '.join(entries)}}}"
+    return repr(value) if isinstance(value, bool | None) else json.dumps(value)
