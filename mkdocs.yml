@@ -124,6 +124,7 @@ nav:
       - reproducibility.md
       - engines.md
   - Evidence:
+      - which_graph.md
       - strategies.md
       - optimizers.md
       - papers.md

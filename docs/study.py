@@ -96,7 +96,8 @@ def tabulate_networks(study: Results) -> dict[str, str]:
     networks: dict[tuple[str, ...], list[Cell]] = {}
     for cell in study.selected_cells:
         labels = cell.runs[0].labeled_values
-        network = (str(labels["network.nodes"]), labels["network.topology"], labels["strategy"])
+        graph = cell.runs[0].graph_replacement or labels["network.topology"]
+        network = (str(labels["network.nodes"]), graph, labels["strategy"])
         networks.setdefault(network, []).append(cell)
 
     def describe_cells(describe: Callable[[Cell], str]) -> str:
@@ -110,16 +111,10 @@ def tabulate_networks(study: Results) -> dict[str, str]:
         rows = [[*map(str, network), *format_differences(group).values()] for network, group in groups]
         return format_rows([*heads, *frame["optimizer"].unique()], rows, len(heads))
 
-    costs = []
-    for network, cells in networks.items():
-        run = cells[0].runs[0]  # all optimizers send the same
-        megabytes = run.last["bytes_sent"] / run.summary["nodes"] / 1e6
-        costs.append([*network, f"{megabytes:.0f}", f"{run.last['sim_time']:.0f}"])
     return {
         "networks": describe_cells(format_mean),
         "networks_winners": describe_cells(format_winner),
         "networks_to_sgd": compare({"optimizer": "SGD"}),
-        "costs": format_rows([*heads, "MB sent per node", "simulated seconds"], costs, len(heads)),
     }
 
 

@@ -1,0 +1,82 @@
+"""The study of graphs: its stored results, its page, and the script that times it on other links."""
+
+import runpy
+from pathlib import Path
+
+import numpy as np
+import pytest
+from scipy import stats
+
+import gossipsim as gs
+from docs import graph_study as page
+from gossipsim.config import plan
+from tests.helpers import config, spec
+
+EXAMPLE = runpy.run_path(str(Path(__file__).parents[2] / "examples/which_graph.py"))
+
+
+@pytest.fixture(scope="module")
+def stored():
+    return gs.load("builtin:which_graph")
+
+
+@pytest.mark.parametrize(
+    ("strategy", "topology", "collective"),
+    [
+        (spec("LocalThenGossip", local_steps=4), "OnePeerExponential", None),
+        (spec("KGT", local_steps=4), "exponential", None),
+        (spec("LocalSGD", local_steps=4, collective="tree"), "ring", "tree"),
+    ],
+)
+def test_script_predicts_the_clock_of_a_run(strategy, topology, collective, tmp_path):
+    links = {"latency": 0.02, "uplink": 1000.0, "compute": 0.01}
+    network = {"nodes": 8, "topology": topology, "links": spec("Links", **links)}
+    experiment = config(trainer={"steps": 12, "dtype": "float32", "engine": "loop"}, strategy=strategy, network=network)
+    (run,) = gs.run(experiment, workflow=tmp_path).runs
+    predicted = 3 * EXAMPLE["simulate_round"](run, gs.network.Links(**links), collective)
+    assert predicted == pytest.approx(run.last["sim_time"])
+
+
+@pytest.mark.slow
+def test_archive_is_the_whole_experiment_and_fills_the_page(stored):
+    assert stored.config() == plan("which_graph").document
+    assert [[run.seed for run in cell.complete] for cell in stored.selected_cells] == [list(range(5))] * 102
+    assert {selection.metric for selection in stored.selections} == {"local_val_accuracy_mean"}
+    assert not any(selection.at_edge for selection in stored.selections)
+    assert page.fill_page(stored) == page.PAGE.read_text()
+
+
+@pytest.mark.slow
+def test_findings_follow_from_the_runs(stored):
+    def read(nodes=32, optimizer="SGD", topology="exponential", strategy="gossip, 1 step"):
+        labels = {"topology": topology} if strategy.startswith("gossip") else {}
+        (cell,) = stored.winners.where(nodes=nodes, optimizer=optimizer, strategy=strategy, **labels).cells
+        return np.array([100 * run.last["local_test_accuracy_mean"] for run in cell.runs])
+
+    frank_wolfe, ring = {"optimizer": "Frank-Wolfe"}, {"topology": "ring"}
+    for base, change, points in [
+        (frank_wolfe, {"strategy": "all-reduce, 1 step"}, 0.7),
+        ({}, ring, -1.0),
+        ({"strategy": "gossip, 12 steps"}, ring, -9.1),
+        ({"nodes": 128}, ring, -3.6),
+        ({}, {"strategy": "gossip, 4 steps"}, -1.3),
+        (frank_wolfe, {"strategy": "gossip, 4 steps"}, -1.3),
+        ({"strategy": "all-reduce, 1 step"}, frank_wolfe, 0.9),
+        ({}, frank_wolfe, 0.5),
+        ({"nodes": 128, **ring}, frank_wolfe, -1.0),
+    ]:
+        before, after = read(**base), read(**base | change)
+        assert round((after - before).mean(), 1) == points
+        assert stats.ttest_rel(after, before).pvalue < 0.05
+
+
+@pytest.mark.slow
+def test_script_prints_what_the_page_shows(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("sys.argv", ["which_graph.py"])
+    EXAMPLE["main"]()
+    printed = capsys.readouterr().out
+    assert printed in page.PAGE.read_text()
+    model_seconds = 4 * (785 * 32 + 33 * 10) / 12.5e6
+    assert f"in {324 * (0.01 + 0.02 + 5 * model_seconds):.1f} s" in printed  # five neighbors
+    assert Path("which_graph.png").exists()
