@@ -25,6 +25,7 @@ from gossipsim.models.precision import find_frozen_bfloat16, register_casts
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.spec import BuildError, build_optimizer, format_error_line, locate
 from gossipsim.spec.build import Spec
+from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.model_loss import has_logits
 from gossipsim.tasks.outputs import IGNORE_INDEX, find_class_dims, get_logits
 from gossipsim.tasks.text import LanguageModeling
@@ -178,7 +179,8 @@ def try_model(
             with torch.no_grad():
                 output = (model if name == "train" else model.eval())(inputs[samples])
                 loss = task.loss_fn(output, targets[samples])
-                if name == "train" and Problem(task).has_gradient:
+                # A DatasetTask has a trial of its own, which names its argument `loss`.
+                if name == "train" and Problem(task).has_gradient and not isinstance(task, DatasetTask):
                     _check_loss_value(loss)
                 if name == "train":
                     is_normalized = _is_normalized(task, output, targets[samples], loss)
