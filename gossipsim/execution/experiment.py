@@ -109,17 +109,16 @@ class Experiment:
         Raises:
             ConfigError: if `exp_id` does not exist, another process uses the directory, or it cannot be written.
         """
-        evidence.examine(plan)  # first, so that a stop during the trials leaves no empty experiment
         with ExitStack() as stack:
             with _as_config_error(), wrap_write_errors(Path(plan.workflow)):
                 directory = cls.choose_directory(plan, evidence, exp_id=exp_id, new=new)
                 predecessor = None
-                if directory is None and new:
+                if directory is None:
+                    evidence.examine(plan)  # first, so that a stop during the trials leaves no empty experiment
+                    predecessor = None if new else cls._find_with_other_code(plan)
                     directory = create_next_experiment(Path(plan.workflow))
-                    (directory / FRESH).touch()
-                elif directory is None:
-                    predecessor = cls._find_with_other_code(plan)
-                    directory = create_next_experiment(Path(plan.workflow))
+                    if new:
+                        (directory / FRESH).touch()
             with _as_config_error():
                 stack.enter_context(lock_experiment(directory))
                 with wrap_write_errors(directory):
