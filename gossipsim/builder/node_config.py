@@ -18,6 +18,7 @@ from gossipsim.data.problem import Problem
 from gossipsim.engines.node import RANDOM_TRANSFORMS_REASON, NodeConfig
 from gossipsim.tasks.classification import SoftCrossEntropy
 from gossipsim.trainers import SupervisedTrainer
+from gossipsim.utils.spelling import spell_setting
 
 
 def build_node_config(objects: RunObjects, facts: Facts) -> NodeConfig:
@@ -68,7 +69,8 @@ def _find_single_node_reason(objects: RunObjects, facts: Facts) -> str | None:
     specs = filter(None, (objects.run.optimizer, objects.run.optimizer.get("schedule")))
     reasons = {
         f"with {algorithm.name} nodes miss steps": not algorithm.claims.full_participation,
-        "network.links lose messages or nodes, which then miss steps": LOSSY_LINKS in facts.settings,
+        f"{spell_setting('network.links')} lose messages or nodes, which then miss steps": LOSSY_LINKS
+        in facts.settings,
         'optimizer_state is "mixed"': facts.config.mixes_state,
         "each node has a copy of the optimizer": any(get_class_attribute(spec, "is_copied") for spec in specs),
     }

@@ -38,6 +38,7 @@ from gossipsim.execution.run_entry import RunEntry
 from gossipsim.results import MANIFEST, RESULT_FILES, CannotWrite, Results, load, wrap_write_errors
 from gossipsim.results.files import INPUTS, RUN_RECORD
 from gossipsim.spec.user_frames import select_user_frames
+from gossipsim.utils.spelling import spell_setting
 from gossipsim.world import (
     Failure,
     PeerLost,
@@ -266,7 +267,7 @@ def _compare_values(path: tuple[str, ...], expected: Any, actual: Any) -> Iterat
         remedy = "; for data that differs by machine, use gossipsim.per_node(function)" if path[-1] == "train" else ""
         yield f"{'.'.join(path)}: this Python object must have the same code and values on all ranks{remedy}"
     else:
-        yield f"{'.'.join(path)}: {_format_value(actual)} instead of {_format_value(expected)}"
+        yield f"{spell_setting('.'.join(path))}: {_format_value(actual)} instead of {_format_value(expected)}"
 
 
 def _format_value(value: Any) -> str:

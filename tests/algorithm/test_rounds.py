@@ -122,7 +122,7 @@ def test_write_of_equal_values_is_a_step():
     run = _minimize(Delayed())
     np.testing.assert_allclose(run.parameters(), _recur(_descend, 4), atol=1e-14)
     unused = [warning.partition(" has no effect")[0] for warning in run.summary["warnings"]]
-    assert unused == ["network.topology", "network.weights", "lr of the optimizer"]
+    assert unused == ["topology", "mixing", "lr of the optimizer"]
 
 
 @pytest.mark.slow
