@@ -71,7 +71,9 @@ def _list_numbers(results: Results, metrics: Sequence[str], lead: Lead) -> list[
     for metric in metrics:
         best = [_find_best_cell(rivals, metric) for rivals in group_rivals(cells).values()]
         styles = ["bold green" if any(cell is winner for winner in best) else "" for cell in cells]
-        title = lead.name_column(metric, results.runs).replace("_", " ").replace(" (", "\n(")
+        title = lead.name_column(metric, results.runs).replace("_", " ")
+        if lead.averaged is not None:  # the name of the model gets a line of its own
+            title = title.replace(" (", "\n(")
         texts = format_metric_column(cells, metric)
         columns.append(Column(title, texts, is_optional=metric not in lead.extend(metrics[:1]), styles=styles))
     counts = [f"{len(cell.complete)}{f' (+{cell.diverged} diverged)' if cell.diverged else ''}" for cell in cells]
