@@ -40,8 +40,10 @@ def share_weights(argument: Any) -> None:
         return
     from gossipsim.world import copy_from_first_rank
 
-    if isinstance(argument, Mapping | list | tuple):
-        for element in argument.values() if isinstance(argument, Mapping) else argument:
+    if isinstance(argument, Mapping):
+        share_weights(list(argument.values()))
+    elif isinstance(argument, list | tuple):
+        for element in argument:
             share_weights(element)
     elif is_instance(argument, "torch.nn", "Module"):
         copy_from_first_rank([*argument.parameters(), *argument.buffers()])
