@@ -131,9 +131,6 @@ def _find_changes(experiment: Experiment, entries: list[RunEntry]) -> dict[RunEn
     }
 
 
-# Acting on the decisions
-
-
 def prepare_runs(
     experiment: Experiment, *, reuse: bool = False, restart: bool = False
 ) -> tuple[list[Decision], list[str]]:
@@ -153,20 +150,17 @@ def list_pending(decisions: Sequence[Decision]) -> list[RunEntry]:
     return [decision.entry for decision in decisions if decision.action not in ("keep", "copy")]
 
 
-# The reasons, as messages
-
-
 def warn_about_decisions(decisions: Sequence[Decision]) -> list[str]:
     """Warnings about work in the experiment itself that is lost, or that resumes without a part of its state."""
     results = _select_refusals(decisions, "result")
     consequence = f"the run will be repeated, and its files moved to {SET_ASIDE_FOLDER}"
-    lines = [f"{each.entry.directory}: {each.reason}; {consequence}" for each in results[:MAX_LISTED]]
+    lines = [f"{decision.entry.directory}: {decision.reason}; {consequence}" for decision in results[:MAX_LISTED]]
     if len(results) > MAX_LISTED:
         lines.append(f"{len(results) - MAX_LISTED} more results have changed files")
-    for each in _select_refusals(decisions, "checkpoint")[:MAX_LISTED]:
-        lines.append(f"{each.entry.directory}: {each.reason}; it starts from step 0")
+    for decision in _select_refusals(decisions, "checkpoint")[:MAX_LISTED]:
+        lines.append(f"{decision.entry.directory}: {decision.reason}; it starts from step 0")
 
-    resumed = [each.entry.directory for each in decisions if each.action == "resume"]
+    resumed = [decision.entry.directory for decision in decisions if decision.action == "resume"]
     if changed := sorted({name for directory in resumed for name in list_changed_values(directory)}):
         lines.append(
             f"training has changed {', '.join(changed[:MAX_LISTED])}, which checkpoints omit; if the result "
@@ -178,7 +172,7 @@ def warn_about_decisions(decisions: Sequence[Decision]) -> list[str]:
 def describe_unextended(decisions: Sequence[Decision], refused: Refused) -> list[str]:
     """A line for each reason why shorter runs are passed over."""
     lines = []
-    for reason, count in Counter(each.reason for each in _select_refusals(decisions, refused)).items():
+    for reason, count in Counter(decision.reason for decision in _select_refusals(decisions, refused)).items():
         subject = "1 run starts" if count == 1 else f"{count} runs start"
         lines.append(f"{subject} from step 0 instead of continuing shorter ones: {reason}")
     return lines
@@ -186,12 +180,12 @@ def describe_unextended(decisions: Sequence[Decision], refused: Refused) -> list
 
 def describe_changes(decisions: Sequence[Decision]) -> str | None:
     """What has changed for the first run that was trained before. One edit usually explains them all."""
-    return next((each.reason for each in _select_refusals(decisions, "earlier training")), None)
+    return next((decision.reason for decision in _select_refusals(decisions, "earlier training")), None)
 
 
 def count_copies(decisions: Sequence[Decision]) -> Counter[Path]:
     """The number of copied results, by their experiment."""
-    return Counter(run_to_experiment(each.source.directory) for each in decisions if each.source)
+    return Counter(run_to_experiment(decision.source.directory) for decision in decisions if decision.source)
 
 
 def _select_refusals(decisions: Sequence[Decision], refused: Refused) -> list[Decision]:

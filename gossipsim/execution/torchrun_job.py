@@ -41,7 +41,9 @@ def announce_runs(executor: TorchrunExecutor | None) -> Iterator[list[Decision]]
         yield decisions
         if executor is not None:
             indices = {decision.entry: index for index, decision in enumerate(decisions)}
-            answer = [[indices[each], each.run.key, str(each.directory.resolve())] for each in list_pending(decisions)]
+            answer = [
+                [indices[entry], entry.run.key, str(entry.directory.resolve())] for entry in list_pending(decisions)
+            ]
     finally:
         if executor is not None:
             executor.agree(answer)

@@ -360,7 +360,7 @@ def _build_legend(
             parts = [facets.name_line(cell)]
         else:
             title = optimizer
-            parts = [_format_filter_value(each.title, each.read(cell.coordinates)) for each in differing]
+            parts = [_format_filter_value(filter_.title, filter_.read(cell.coordinates)) for filter_ in differing]
         item = LegendItem(
             index,
             " · ".join(parts) or (label if len(cells) > len(optimizers) else ""),
