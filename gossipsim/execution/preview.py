@@ -28,12 +28,13 @@ from gossipsim.config import Plan, RunSpec
 from gossipsim.config.names import format_phases, format_spec
 from gossipsim.config.runs import finalize_spec
 from gossipsim.data.columns import Pair
-from gossipsim.execution.decisions import Decision, decide, list_pending, warn_about_decisions
+from gossipsim.execution.decisions import Decision, decide, list_pending
 from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.layout import choose_layout
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.options import Options
+from gossipsim.execution.preparation import warn_about_decisions
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.summary import list_label_columns
 from gossipsim.execution.terminal import print_plain, print_table

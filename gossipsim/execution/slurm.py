@@ -27,11 +27,12 @@ from rich.console import Console
 from gossipsim.builder.fingerprints import warn_about_failed_trials
 from gossipsim.builder.inputs import watch_inputs
 from gossipsim.config import ConfigError
-from gossipsim.execution.decisions import describe_changes, list_pending, prepare_runs
+from gossipsim.execution.decisions import list_pending
 from gossipsim.execution.display import Display, print_warnings
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.header import print_shared_labels
 from gossipsim.execution.local import LocalExecutor
+from gossipsim.execution.preparation import describe_changes, prepare_runs
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import make_console, open_tolerant_stdout, print_plain
 from gossipsim.introspection.own_code import OwnCode, iter_class_paths, list_own_folders

@@ -16,14 +16,7 @@ from gossipsim.builder.fingerprints import warn_about_failed_trials
 from gossipsim.compat.revisions import REVISION
 from gossipsim.config import Plan
 from gossipsim.execution.code_folder import store_code
-from gossipsim.execution.decisions import (
-    Decision,
-    count_copies,
-    describe_changes,
-    describe_unextended,
-    list_pending,
-    prepare_runs,
-)
+from gossipsim.execution.decisions import Decision, list_pending
 from gossipsim.execution.display import Display, print_warnings
 from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.executor import Executor, FailedTrialReporter, ObserverGroup, RunCollector, TotalStepsWriter
@@ -33,6 +26,7 @@ from gossipsim.execution.layout import choose_layout
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.newest import warn_about_conflicts
 from gossipsim.execution.options import Options
+from gossipsim.execution.preparation import count_copies, describe_changes, describe_unextended, prepare_runs
 from gossipsim.execution.replay import remove_incomplete_states, warn_about_unchecked_runs
 from gossipsim.execution.reuse import gather_evidence, warn_about_stored_metrics
 from gossipsim.execution.run_entry import RunEntry
