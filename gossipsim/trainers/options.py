@@ -42,9 +42,12 @@ class CheckedOptions(TrainerOptions):
 
         @wraps(TrainerOptions.__init__)
         def __init__(self, *args: Any, **kwargs: Any) -> None:
+            of_subclass = dict(vars(self))
             super().__init__(*args, **kwargs)
             self._check_options()
             self._convert_options()
+            for name, value in of_subclass.items():  # such as a `log` of its own
+                vars(self).setdefault(name, value)
 
     def _convert_options(self) -> None:
         given = vars(self)

@@ -24,6 +24,7 @@ def test_subclass_keeps_its_fields_and_methods():
     @dataclass
     class Mine(SupervisedTrainer):
         length: int
+        monitor: str = ""
 
         def __post_init__(self):
             super().__init__(steps=self.length)
@@ -32,3 +33,4 @@ def test_subclass_keeps_its_fields_and_methods():
             return self.total(epoch_length=1)
 
     assert Mine(7).log() == 7
+    assert Mine(7, monitor="val_loss").monitor == "val_loss"
