@@ -139,9 +139,8 @@ class Experiment:
         for directory in experiments:
             find_matches(plan, evidence, plan.runs, directory)
             recorded = use_recorded_keys(plan, directory)
-            if read_experiment_number(directory) == exp_id or _compute_plan_key(recorded) in read_configurations(
-                directory
-            ):
+            is_chosen = read_experiment_number(directory) == exp_id
+            if is_chosen or _compute_plan_key(recorded) in read_configurations(directory):
                 evidence.examine(recorded, read_stored_runs(directory))
 
     @classmethod
