@@ -6,8 +6,7 @@
     gs.run(dict)      jobs=2         network.nodes    None
     gs.train          jobs=2         nodes            None
 
-A message asks for these words when it is made, so no finished text is searched or rewritten.
-Forked processes inherit the entrance.
+A message asks for these words when it is made. Forked processes inherit the entrance.
 """
 
 from __future__ import annotations
