@@ -9,7 +9,7 @@ from pathlib import Path
 from gossipsim.builder.fingerprints import Fingerprint, take_fingerprints
 from gossipsim.compat.revisions import REVISION, Changes, explain_mismatch, find_changes, mark_missing_corrections
 from gossipsim.config import Plan, RunSpec
-from gossipsim.execution.replay import explain_replay
+from gossipsim.execution.replay import Replays
 from gossipsim.results.existing import StoredRun
 
 
@@ -26,6 +26,7 @@ class Evidence:
     fingerprints: dict[str, Fingerprint] = field(default_factory=dict)
     changes: dict[str, Changes] = field(default_factory=dict)
     module_texts: dict[Path, bytes] = field(default_factory=dict)
+    replays: Replays = field(default_factory=Replays)
 
     def examine(self, plan: Plan, stored: Sequence[StoredRun] = ()) -> list[StoredRun]:
         """Makes the trials that compare a plan with stored runs. Returns these with the corrections that they lack."""
@@ -37,12 +38,6 @@ class Evidence:
         return mark_missing_corrections(plan, stored, self.changes)
 
     def explain_refusal(self, run: RunSpec, stored: StoredRun) -> str | None:
-        """:func:`explain_refusal` for runs that have been examined."""
-        return explain_refusal(run, self.fingerprints.get(run.key), self.changes.get(run.key), stored)
-
-
-def explain_refusal(
-    run: RunSpec, fingerprint: Fingerprint | None, changes: Changes | None, stored: StoredRun
-) -> str | None:
-    """Why a stored run cannot stand for a current one; None if it can. The replay costs most, so it comes last."""
-    return explain_mismatch(run, fingerprint, changes, stored) or explain_replay(run, stored)
+        """Why a stored run cannot stand for an examined one, or None. The replay costs most, so it comes last."""
+        mismatch = explain_mismatch(run, self.fingerprints.get(run.key), self.changes.get(run.key), stored)
+        return mismatch or self.replays.refute(run, stored)

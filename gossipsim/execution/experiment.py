@@ -21,7 +21,7 @@ from gossipsim.execution.copies import copy_result, read_origin
 from gossipsim.execution.environment import describe_commit, describe_environment, find_script
 from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.newest import find_replaced
-from gossipsim.execution.replay import REFUTATIONS, explain_replay, trust_result
+from gossipsim.execution.replay import REFUTATIONS
 from gossipsim.execution.reuse import find_matches
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.results import (
@@ -95,7 +95,8 @@ class Experiment:
         self.entries = []
         for run, place in zip(self._assignment.runs, self._assignment.places, strict=True):
             fingerprint = self.evidence.fingerprints.get(run.key)
-            self.entries.append(RunEntry(run, place, (), fingerprint, self.evidence.changes.get(run.key)))
+            changes = self.evidence.changes.get(run.key)
+            self.entries.append(RunEntry(run, place, (), fingerprint, changes, self.evidence.replays))
 
     @classmethod
     @contextmanager
@@ -168,7 +169,7 @@ class Experiment:
             origin = read_origin(run_to_experiment(stored.directory))
             with _as_config_error(), wrap_write_errors(entry.directory):
                 copy_result(stored, entry.directory, entry.description, entry.fingerprint, origin)
-            trust_result(entry.directory)
+            self.evidence.replays.trust_result(entry.directory)
 
     def list_replaced(self) -> list[RunEntry]:
         """The runs whose results differ from those of a later training in another experiment."""
@@ -193,7 +194,7 @@ class Experiment:
         for stored in others:
             if (run := by_cell.get(stored.cell)) is None:
                 continue
-            if reason := explain_changed_inputs(run, stored.directory) or explain_replay(run, stored):
+            if reason := explain_changed_inputs(run, stored.directory) or self.evidence.replays.refute(run, stored):
                 stale[stored.directory] = reason
         for entry in self.entries:
             if (reason := entry.explain_mismatch()) and reason in REFUTATIONS:

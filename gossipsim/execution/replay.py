@@ -21,7 +21,7 @@ import math
 import os
 from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -32,7 +32,7 @@ import torch
 from torch import Tensor
 
 from gossipsim.builder import build_components
-from gossipsim.builder.cache import cache_key, cached
+from gossipsim.builder.cache import cache_key
 from gossipsim.builder.fingerprints import ROUNDING_TOLERANCE, describe_user_parts, digest_platform
 from gossipsim.builder.inputs import list_changed_values
 from gossipsim.builder.inspection import has_user_code, link_run_objects
@@ -84,72 +84,94 @@ def digest_source() -> str:
     return digest.hexdigest()[:16]
 
 
-def get_verdicts() -> dict[str, str | None]:
-    """The outcomes of this call's replays, by the directory of a result, by witness, and by method."""
-    return cached("replays", None, dict)
+@dataclass
+class Replays:
+    """The replays of one call, each of which is made once.
 
+    Attributes:
+        verdicts: A refutation or None, by the directory of a result, by witness, and by method.
+        unchecked: Keys of the runs whose start could not be repeated after an edit of gossipsim.
+    """
 
-def trust_result(directory: Path) -> None:
-    """Exempts a result that this call has trained, or has checked and copied."""
-    get_verdicts()[os.path.realpath(directory)] = None
+    verdicts: dict[str, str | None] = field(default_factory=dict)
+    unchecked: set[str] = field(default_factory=set)
 
+    def trust_result(self, directory: Path) -> None:
+        """Exempts a result that this call has trained, or has checked and copied."""
+        self.verdicts[os.path.realpath(directory)] = None
 
-def explain_replay(run: RunSpec, stored: StoredRun) -> str | None:
-    """Why a stored run of any seed and length cannot stand for a current one; None if no replay speaks against it."""
-    is_edited = stored.source != digest_source()
-    is_built_in = not has_user_code(run.deciding)
-    if stored.source is None or (is_built_in and not is_edited):
+    def refute(self, run: RunSpec, stored: StoredRun) -> str | None:
+        """Why a stored run of any seed and length cannot stand for a current one; None if no replay speaks against it."""
+        is_edited = stored.source != digest_source()
+        is_built_in = not has_user_code(run.deciding)
+        if stored.source is None or (is_built_in and not is_edited):
+            return None
+        if os.path.realpath(stored.directory) in self.verdicts:
+            return None
+        if is_built_in:
+            try:
+                if reason := self._ask_witness(_judge_start, run, stored):
+                    return reason
+            except _NoWitness:
+                self.unchecked.add(stored.key)
+        if stored.status == "complete":
+            with suppress(_NoWitness):
+                return self._ask_witness(self._judge_last_round, run, stored)
         return None
-    if os.path.realpath(stored.directory) in get_verdicts():
-        return None
-    if is_built_in:
-        try:
-            if reason := _ask_witness(_judge_start, run, stored):
-                return reason
-        except _NoWitness:
-            _get_unchecked().add(stored.key)
-    if stored.status == "complete":
-        with suppress(_NoWitness):
-            return _ask_witness(_judge_last_round, run, stored)
-    return None
 
+    def warn_about_unchecked_runs(self, plan: Plan) -> list[str]:
+        """A warning if runs with only built-in parts were stored by other code, and their start could not be repeated."""
+        count = sum(run.key in self.unchecked for run in plan.runs)
+        if not count:
+            return []
+        return [
+            f"{count} of these runs were stored by another version of gossipsim, and cannot be replayed here; "
+            f"if you have edited gossipsim, {spell_option('new', True)} trains them again"
+        ]
 
-def warn_about_unchecked_runs(plan: Plan) -> list[str]:
-    """A warning if runs with only built-in parts were stored by other code, and their start could not be repeated."""
-    count = sum(run.key in _get_unchecked() for run in plan.runs)
-    if not count:
-        return []
-    return [
-        f"{count} of these runs were stored by another version of gossipsim, and cannot be replayed here; "
-        f"if you have edited gossipsim, {spell_option('new', True)} trains them again"
-    ]
+    def remove_incomplete_states(self, trained: Mapping[RunSpec, Path]) -> None:
+        """Replays one new run of each method with the user's code. If that fails, removes the method's last states."""
+        of_user = [run for run in trained if has_user_code(run.deciding)]
+        for runs in group_by(of_user, describe_user_parts).values():
+            if self._has_incomplete_state({run: trained[run] for run in runs}):
+                for run in runs:
+                    CheckpointFolder.of_result(trained[run], run.key).clear()
 
+    def _has_incomplete_state(self, trained: Mapping[RunSpec, Path]) -> bool:
+        for run, directory in trained.items():
+            stored = read_stored_run(directory)
+            if stored is None or stored.status != "complete":
+                continue
+            with suppress(_NoWitness, *_FILE_ERRORS):
+                _find_last_state(run, stored)
+                if self.verdicts.get(_name_witness(stored)):  # it has the same bits as a run that this call has refuted
+                    return True
+                # Without a fork, the replay would reset the logs that the user is about to read.
+                return _may_hide_state(run) and can_isolate() and self._judge_last_round(run, stored) is not None
+        return False
 
-def _get_unchecked() -> set[str]:
-    return cached("unchecked runs", None, set)
+    def _ask_witness(
+        self, judge: Callable[[RunSpec, StoredRun], str | None], run: RunSpec, stored: StoredRun
+    ) -> str | None:
+        """The verdict on a method. The first of its runs that can be judged decides."""
+        built_in_parts = []
+        if stored.source != digest_source():
+            built_in_parts = sorted(iter_class_paths(run.deciding))
+        experiment = os.path.realpath(run_to_experiment(stored.directory))
+        method = cache_key([judge.__name__, experiment, describe_user_parts(run), stored.source, built_in_parts])
+        if method not in self.verdicts:
+            try:
+                self.verdicts[method] = judge(run, stored)
+            except _FILE_ERRORS as error:
+                raise _NoWitness from error
+        return self.verdicts[method]
 
-
-def remove_incomplete_states(trained: Mapping[RunSpec, Path]) -> None:
-    """Replays one new run of each method with the user's code. If that fails, removes the method's last states."""
-    of_user = [run for run in trained if has_user_code(run.deciding)]
-    for runs in group_by(of_user, describe_user_parts).values():
-        if _has_incomplete_state({run: trained[run] for run in runs}):
-            for run in runs:
-                CheckpointFolder.of_result(trained[run], run.key).clear()
-
-
-def _has_incomplete_state(trained: Mapping[RunSpec, Path]) -> bool:
-    for run, directory in trained.items():
-        stored = read_stored_run(directory)
-        if stored is None or stored.status != "complete":
-            continue
-        with suppress(_NoWitness, *_FILE_ERRORS):
-            _find_last_state(run, stored)
-            if get_verdicts().get(_name_witness(stored)):  # it has the same bits as a run that this call has refuted
-                return True
-            # Without a fork, the replay would reset the logs that the user is about to read.
-            return _may_hide_state(run) and can_isolate() and _judge_last_round(run, stored) is not None
-    return False
+    def _judge_last_round(self, run: RunSpec, stored: StoredRun) -> str | None:
+        folder = _find_last_state(run, stored)
+        witness = _name_witness(stored)
+        if witness not in self.verdicts:
+            self.verdicts[witness] = _repeat_last_round(run, stored, folder)
+        return self.verdicts[witness]
 
 
 def _may_hide_state(run: RunSpec) -> bool:
@@ -181,22 +203,6 @@ class _NoWitness(Exception):
 
 _FILE_ERRORS = (OSError, ValueError, LookupError)
 """Raised for files that are missing or damaged."""
-
-
-def _ask_witness(judge: Callable[[RunSpec, StoredRun], str | None], run: RunSpec, stored: StoredRun) -> str | None:
-    """The verdict on a method. The first of its runs that can be judged decides."""
-    built_in_parts = []
-    if stored.source != digest_source():
-        built_in_parts = sorted(iter_class_paths(run.deciding))
-    experiment = os.path.realpath(run_to_experiment(stored.directory))
-    method = cache_key([judge.__name__, experiment, describe_user_parts(run), stored.source, built_in_parts])
-    verdicts = get_verdicts()
-    if method not in verdicts:
-        try:
-            verdicts[method] = judge(run, stored)
-        except _FILE_ERRORS as error:
-            raise _NoWitness from error
-    return verdicts[method]
 
 
 def _can_replay(run: RunSpec) -> bool:
@@ -265,15 +271,6 @@ def _find_last_state(run: RunSpec, stored: StoredRun) -> CheckpointFolder:
     if not folder.names() or not _can_replay(run) or omits_state(stored):
         raise _NoWitness
     return folder
-
-
-def _judge_last_round(run: RunSpec, stored: StoredRun) -> str | None:
-    folder = _find_last_state(run, stored)
-    verdicts = get_verdicts()
-    witness = _name_witness(stored)
-    if witness not in verdicts:
-        verdicts[witness] = _repeat_last_round(run, stored, folder)
-    return verdicts[witness]
 
 
 def _repeat_last_round(run: RunSpec, stored: StoredRun, folder: CheckpointFolder) -> str | None:

@@ -12,7 +12,7 @@ from gossipsim.builder.inspection import has_user_code
 from gossipsim.compat.keys import find_digest_form
 from gossipsim.config import Plan, RunSpec
 from gossipsim.execution.evidence import Evidence
-from gossipsim.execution.replay import get_verdicts
+from gossipsim.execution.replay import Replays
 from gossipsim.results import RESULT_STATES, Results, find_changed_files, find_experiments
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
 from gossipsim.results.run_record import RunRecord
@@ -66,15 +66,14 @@ def gather_evidence(plan: Plan) -> Evidence:
         evidence = Evidence()
         evidence.examine(plan)
         find_matches(plan, evidence, plan.runs, experiments[-1])
-        return evidence.fingerprints, get_verdicts()
+        return evidence.fingerprints, evidence.replays.verdicts
 
     with explain_wait("taking trial steps with your code, to recognize stored runs"):
         outcome = call_in_one_fork(run_trials)
     if outcome is None:  # after a crash, the separate trials find the run that has caused it
         return Evidence()
     fingerprints, verdicts = outcome
-    get_verdicts().update(verdicts)
-    return Evidence(fingerprints)
+    return Evidence(fingerprints, replays=Replays(verdicts))
 
 
 def define_metrics(run: RunSpec) -> dict[str, Any]:

@@ -13,11 +13,10 @@ from typing import Any
 
 from gossipsim.builder.fingerprints import Fingerprint, digest_platform
 from gossipsim.builder.inspection import has_user_code
-from gossipsim.compat.revisions import REVISION, Changes
+from gossipsim.compat.revisions import REVISION, Changes, explain_mismatch
 from gossipsim.config import RunSpec
-from gossipsim.execution.evidence import explain_refusal
 from gossipsim.execution.newest import date_result
-from gossipsim.execution.replay import digest_source, trust_result
+from gossipsim.execution.replay import Replays, digest_source
 from gossipsim.execution.reuse import define_metrics
 from gossipsim.results import (
     LABELS,
@@ -56,6 +55,7 @@ class RunEntry:
         shorter: Directories of shorter runs that it can continue from, longest first.
         fingerprint: What the user's code builds now; None if the run has no such code.
         changes: What has changed since an earlier revision; None unless a stored run has one.
+        replays: Those of the call, which all its entries share.
     """
 
     run: RunSpec
@@ -63,6 +63,7 @@ class RunEntry:
     shorter: tuple[Path, ...] = field(default=(), compare=False)
     fingerprint: Fingerprint | None = field(default=None, compare=False)
     changes: Changes | None = field(default=None, compare=False)
+    replays: Replays = field(default_factory=Replays, compare=False)
 
     @property
     def title(self) -> str:
@@ -108,7 +109,9 @@ class RunEntry:
         stored = read_stored_run(self.directory)
         if stored is None:
             return "its run.json is damaged"
-        return explain_refusal(self.run, self.fingerprint, self.changes, stored)
+        return explain_mismatch(self.run, self.fingerprint, self.changes, stored) or self.replays.refute(
+            self.run, stored
+        )
 
     def is_unverified(self) -> bool:
         """Whether a result or a checkpoint of the user's code is used, although it has no record of its inputs."""
@@ -184,7 +187,7 @@ class RunEntry:
         elif status in RESULT_STATES:
             durable = not is_brief(self.directory)
             write_manifest(self.directory, self.run.key, status, durable=durable)
-            trust_result(self.directory)
+            self.replays.trust_result(self.directory)
             record = record.update(**date_result(self.directory))
         elif failure is not None:
             record = record.update(

@@ -27,7 +27,6 @@ from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.newest import warn_about_conflicts
 from gossipsim.execution.options import Options
 from gossipsim.execution.preparation import count_copies, describe_changes, describe_unextended, prepare_runs
-from gossipsim.execution.replay import remove_incomplete_states, warn_about_unchecked_runs
 from gossipsim.execution.reuse import gather_evidence, warn_about_stored_metrics
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import describe_restart, is_main_process, is_under_torchrun, make_console, print_plain
@@ -136,7 +135,7 @@ class Stage:
                 failed_trials = FailedTrialReporter(self.warnings.add)
                 observer = ObserverGroup(display, executed, failed_trials, TotalStepsWriter(), tracking)
                 executor.execute(pending, observer, find_more)
-            remove_incomplete_states(executed.directories)
+            self.evidence.replays.remove_incomplete_states(executed.directories)
             if pending:  # with the modules that the runs have imported
                 store_code(experiment.plan, experiment.directory, self.evidence.module_texts)
         except BaseException as error:
@@ -190,7 +189,7 @@ class Stage:
         if is_main_process():
             self.warnings.add(warn_about_conflicts(plan, self.evidence, results))
             if self.options.reuse or self.options.exp_id is not None:
-                self.warnings.add(warn_about_unchecked_runs(plan))
+                self.warnings.add(self.evidence.replays.warn_about_unchecked_runs(plan))
         self.warnings.add_from_results(results, plan)
 
 
