@@ -15,7 +15,6 @@ from gossipsim.data.untouched import release_datasets
 from gossipsim.objects.groups import release_objects
 from gossipsim.spec.formulas import uses_seed
 from gossipsim.world.gpus import fork_trials
-from gossipsim.world.isolation import fork_problems
 
 T = TypeVar("T")
 
@@ -92,5 +91,4 @@ def clear_caches(*kinds: str) -> None:
     if not kinds:
         release_datasets()
         release_objects()
-        fork_problems.clear()
         fork_trials.clear()

@@ -16,7 +16,7 @@ from gossipsim.engines.node import BUILT_IN_PACKAGES
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.utils.torch_private import has_native_bf16, has_onednn_kernels, run_uncompiled
 from gossipsim.world import can_fork
-from gossipsim.world.isolation import call_isolated, fork_problems
+from gossipsim.world.isolation import call_isolated
 
 _PRODUCTS = frozenset(
     {"matmul", "rmatmul", "mm", "bmm", "addmm", "baddbmm", "einsum", "linear", "conv1d", "conv2d", "conv3d"}
@@ -71,7 +71,7 @@ def watch_products(*, is_enabled: bool) -> Iterator[list[str]]:
 def find_emulated_step_type(optimizer: Optimizer) -> str | None:
     """The emulated type in which an optimizer multiplies, or None. Its model must be one that is thrown away."""
     if type(optimizer).__module__.partition(".")[0] not in BUILT_IN_PACKAGES:
-        if not list_emulated_types() or fork_problems or not can_fork():
+        if not list_emulated_types() or not can_fork():
             return None
         return call_isolated([partial(_try_step, optimizer)])[0]  # only in a fork, since the step may log or count
     is_of_torch = type(optimizer) is getattr(torch.optim, "Muon", None)  # it has no setting for the type

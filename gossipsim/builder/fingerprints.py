@@ -151,7 +151,8 @@ def try_runs(
     Args:
         choose_start: Gives the facts with which the strategy is started.
     """
-    outcomes = call_isolated([partial(_take_fingerprint, run, choose_start) for run in runs])
+    may_fork = not any(run.fork_problem for run in runs)
+    outcomes = call_isolated([partial(_take_fingerprint, run, choose_start) for run in runs], may_fork=may_fork)
     crashed = {"error": "the trial steps crashed or did not end"}
     return {run: outcome or crashed for run, outcome in zip(runs, outcomes, strict=True)}
 

@@ -51,6 +51,7 @@ def build_node_config(objects: RunObjects, facts: Facts) -> NodeConfig:
         loss=choose_training_loss(objects, facts),
         privacy=objects.trainer.privacy if isinstance(objects.trainer, SupervisedTrainer) else None,
         names_step_size="step_size" in run.optimizer["params"],
+        fork_problem=run.fork_problem,
     )
 
 

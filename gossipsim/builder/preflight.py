@@ -25,7 +25,7 @@ from gossipsim.builder.model_source import find_model_source
 from gossipsim.builder.optimum import explain_unused_optimum
 from gossipsim.builder.probe import RunObjects, build_trainer, depends_on_length, probe, probe_seed
 from gossipsim.builder.shared_draws import list_shared_draws
-from gossipsim.builder.trials import run_seed_trials, run_trials
+from gossipsim.builder.trials import run_seed_trials, run_trials, try_reading_in_fork
 from gossipsim.builder.warnings import warn_mean_metrics, warn_seed
 from gossipsim.config import NETWORK, ConfigError, Figure, Issue, Plan, RunSpec
 from gossipsim.config.build_errors import BuildErrors, config_error, config_errors_at, locate_errors
@@ -96,7 +96,7 @@ def preflight(plan: Plan, *, is_addition: bool = False) -> CheckedPlan:
                 outcome = errors.attempt(checker.check, run)
             checked.append(outcome or _CheckedRun(run, ()))
             warnings += checked[-1].warnings
-        plan = _complete_plan(plan, checked)
+        plan = _complete_plan(plan, checked, checker.fork_problem)
         if plan.figures:
             errors.extend(errors.attempt(find_figure_errors, plan) or ())
     if errors:
@@ -109,10 +109,13 @@ def preflight(plan: Plan, *, is_addition: bool = False) -> CheckedPlan:
     return CheckedPlan(plan, list(distinct.values()))
 
 
-def _complete_plan(plan: Plan, checked: Sequence[_CheckedRun]) -> Plan:
+def _complete_plan(plan: Plan, checked: Sequence[_CheckedRun], fork_problem: str | None) -> Plan:
+    runs = [each.run for each in checked]
+    if fork_problem is not None:
+        runs = [replace(run, fork_problem=fork_problem) for run in runs]
     return replace(
         plan,
-        runs=[each.run for each in checked],
+        runs=runs,
         notes=plan.notes.union(*(each.notes for each in checked)),
         shared_draws=plan.shared_draws.union(*(each.shared_draws for each in checked)),
         graph_users=plan.graph_users.union(each.run.communication for each in checked if each.uses_graph),
@@ -143,9 +146,14 @@ def _warn_about_selection(plan: Plan) -> Iterator[Issue]:
 
 
 class _RunChecker:
-    """Checks runs in order. The further seeds of a cell only get the checks that depend on the seed."""
+    """Checks runs in order. The further seeds of a cell only get the checks that depend on the seed.
+
+    Attributes:
+        fork_problem: The first reason why forks cannot read the data. It counts for all runs, which may share it.
+    """
 
     def __init__(self, plan: Plan) -> None:
+        self.fork_problem: str | None = None
         self._plan = plan
         self._cell: list[object] = []
         self._probed: tuple[RunObjects, Facts] | None = None
@@ -162,6 +170,8 @@ class _RunChecker:
                 return _CheckedRun(run, list(map(run.origins.locate, about_seed)))
         self._probed = None  # it holds the data of the last cell
         objects, facts = probe(run)
+        if self.fork_problem is None:
+            self.fork_problem = cached("fork problem", select_specs(run, "model"), lambda: try_reading_in_fork(objects))
         warnings = _check_run(self._plan, objects, facts)
         notes = list(list_link_notes(objects, facts))
         if facts.task.job is not None:

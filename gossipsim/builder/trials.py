@@ -38,7 +38,7 @@ from gossipsim.trainers.metrics import flatten_metrics
 from gossipsim.utils.streams import seeded
 from gossipsim.world import hide_process_group, is_gpu
 from gossipsim.world.gpus import system_allows_forks
-from gossipsim.world.isolation import fork_problems, try_fork
+from gossipsim.world.isolation import try_fork
 
 
 def run_trials(objects: RunObjects, facts: Facts) -> None:
@@ -48,7 +48,6 @@ def run_trials(objects: RunObjects, facts: Facts) -> None:
         ConfigError: listing all errors.
     """
     trials: list[tuple[Callable[[RunObjects, Facts], None], tuple[str, ...]]] = [
-        (_try_reading_in_fork, ("model",)),
         (_try_training_batch, ("model", "trainer")),
         (_try_outer_optimizer, ("model", "strategy")),
         (_try_engine, CELL),
@@ -62,8 +61,8 @@ def run_trials(objects: RunObjects, facts: Facts) -> None:
     errors.raise_if_any()
 
 
-def _try_reading_in_fork(objects: RunObjects, _: Facts) -> None:
-    """Notes it if a forked process cannot read the samples that are not held."""
+def try_reading_in_fork(objects: RunObjects) -> str | None:
+    """Why a forked process cannot read the samples that are not held; None if it can."""
     task: Any = objects.data.task
     reads: list[Callable[[], object]] = []
     if Problem(task).loads_batches:
@@ -74,15 +73,16 @@ def _try_reading_in_fork(objects: RunObjects, _: Facts) -> None:
         is_drawn = role == "train" and Problem(task).randomness is not None
         if isinstance(data, Held) and (is_drawn or any(map(is_read_on_demand, data.tensors))):
             reads.append(partial(data.samples.read, [0, len(data) - 1]))
-    if not reads or fork_problems or not system_allows_forks():
-        return
+    if not reads or not system_allows_forks():
+        return None
     with allow_children():
         problem = try_fork(reads)
-    if problem is not None:
-        fork_problems.append(
-            f"the data set {problem}, so one process reads all samples; to use several, let the data set open its "
-            "connections and threads at the first access and keep them in its attributes"
-        )
+    if problem is None:
+        return None
+    return (
+        f"the data set {problem}, so one process reads all samples; to use several, let the data set open its "
+        "connections and threads at the first access and keep them in its attributes"
+    )
 
 
 def run_seed_trials(objects: RunObjects, facts: Facts) -> None:

@@ -122,7 +122,8 @@ def find_changes(plan: Plan, earlier: Sequence[StoredRun], known: Mapping[str, C
 
     # The user's code runs in a fork, so that the trials leave no trace in its objects.
     of_users = [run for run in pending if has_user_code(run.deciding)]
-    outcomes = call_isolated([partial(_try_corrections, run, pending[run]) for run in of_users])
+    may_fork = not any(run.fork_problem for run in of_users)
+    outcomes = call_isolated([partial(_try_corrections, run, pending[run]) for run in of_users], may_fork=may_fork)
     outcomes_of_users = dict(zip(of_users, outcomes, strict=True))
     first_fingerprints = {}
     if of_revision_0 := [run for run in of_users if pending[run] == 0]:

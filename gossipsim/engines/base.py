@@ -291,7 +291,8 @@ class EngineContext:
     @cached_property
     def reader(self) -> BatchReader:
         """Reads the batches of :meth:`load_next_batch`."""
-        return BatchReader(self.task, self.train, self.batches, self.streams, self.recipe.accumulate)
+        recipe = self.recipe
+        return BatchReader(self.task, self.train, self.batches, self.streams, recipe.accumulate, recipe.fork_problem)
 
     def count_samples(self, k: int, inputs: torch.Tensor | None) -> int:
         """The samples of a batch of the k-th node. An augmentation may change their number, which does not count."""

@@ -109,6 +109,7 @@ class NodeConfig:
         order: Creates the data order, with the arguments of :class:`~gossipsim.data.Batches`.
         shard_gradients: Why the run needs gradients on whole shards, or None.
         names_step_size: Whether the optimizer was given a `step_size`.
+        fork_problem: Why forked workers cannot read the data; None if they can.
     """
 
     model: Callable[[], nn.Module]
@@ -135,6 +136,7 @@ class NodeConfig:
     order: Callable[[Sequence[Tensor], int | None, int, Sequence[int]], Batches] = Batches
     shard_gradients: str | None = None
     names_step_size: bool = False
+    fork_problem: str | None = None
 
     @property
     def has_loaders(self) -> bool:

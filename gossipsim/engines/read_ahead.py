@@ -33,7 +33,6 @@ from gossipsim.introspection.identity import identify_object
 from gossipsim.introspection.reads import ReadWatch, get_watch
 from gossipsim.spec import format_error_line
 from gossipsim.world.forks import prepare_child
-from gossipsim.world.isolation import fork_problems
 from gossipsim.world.processes import die_with_parent
 from gossipsim.world.stopping import block_scheduler_signals, ignore_scheduler_signals
 
@@ -68,11 +67,18 @@ class ReadAhead:
 
     Args:
         get_stream: The random stream of a node's samples.
+        fork_problem: Why forked workers cannot read the data; None if they can.
     """
 
     def __init__(
-        self, read: Read, skip: Skip, batches: LoaderBatches, get_stream: Callable[[int], torch.Generator]
+        self,
+        read: Read,
+        skip: Skip,
+        batches: LoaderBatches,
+        get_stream: Callable[[int], torch.Generator],
+        fork_problem: str | None,
     ) -> None:
+        self._fork_problem = fork_problem
         self._read, self._skip, self._batches, self._get_stream = read, skip, batches, get_stream
         assert batches.loader is not None
         self._loader = batches.loader
@@ -134,8 +140,8 @@ class ReadAhead:
     def _start(self, first: _Request) -> bool:
         """Starts the workers. They serve only if reading changes no state, such as a generator of a collator."""
         method = (self._loader.multiprocessing_context or multiprocessing.get_context()).get_start_method()
-        if method == "fork" and fork_problems:
-            warn_caller([f"num_workers has no effect: {fork_problems[0]}"])
+        if method == "fork" and self._fork_problem:
+            warn_caller([f"num_workers has no effect: {self._fork_problem}"])
             return False
         if method == "forkserver" and multiprocessing.parent_process():  # a rank cannot use the server of its parent
             method = "spawn"

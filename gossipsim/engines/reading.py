@@ -31,9 +31,12 @@ class BatchReader:
             loaded them. Each serves one gradient, because a `training_step` may change it.
     """
 
-    def __init__(self, task: Any, train: Split, batches: Batches, streams: Streams, parts: int) -> None:
+    def __init__(
+        self, task: Any, train: Split, batches: Batches, streams: Streams, parts: int, fork_problem: str | None
+    ) -> None:
         self._task, self._train, self._batches, self._parts = task, train, batches, parts
         self._get_stream = partial(streams.of, "samples")
+        self._fork_problem = fork_problem
         self._workers: ReadAhead | None = None
         self.loaded: dict[int, Any] = {}
 
@@ -87,15 +90,19 @@ class BatchReader:
             if all(source.held is not None for source in task.sources["train"] if not source.is_remote):
                 return None
             load = partial(_load_micro_batches, task.for_workers(), self._parts)
-            return ReadAhead(load, draw_seeds, batches, self._get_stream)
+            return ReadAhead(load, draw_seeds, batches, self._get_stream, self._fork_problem)
         if isinstance(train, RandomSplit):
-            return ReadAhead(partial(_draw_samples, task.train.samples), _skip_seed, batches, self._get_stream)
+            return ReadAhead(
+                partial(_draw_samples, task.train.samples), _skip_seed, batches, self._get_stream, self._fork_problem
+            )
         if isinstance(task.train.tensors[0], OnDemand):
             columns = [
                 values.to("cpu") if isinstance(values, OnDemand) else None for values in (train.inputs, train.labels)
             ]
             unused = torch.Generator()
-            return ReadAhead(partial(_read_columns, columns), _skip_nothing, batches, lambda _: unused)
+            return ReadAhead(
+                partial(_read_columns, columns), _skip_nothing, batches, lambda _: unused, self._fork_problem
+            )
         return None
 
 

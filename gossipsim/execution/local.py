@@ -47,7 +47,6 @@ from gossipsim.world import (
     stop_on_interrupt,
     wait_for_ranks,
 )
-from gossipsim.world.isolation import fork_problems
 from gossipsim.world.launcher import Emit
 from gossipsim.world.limits import count_cores
 from gossipsim.world.transport import Transport
@@ -180,7 +179,7 @@ def find_fork_problem(run: RunSpec) -> str | None:
     """Why a run must stay in this process; None if forked ones can execute it."""
     if handle := link_run_objects(run).local_handle:
         return f"a callback holds a {handle}, which only works in this process"
-    return next(iter(fork_problems), None)
+    return run.fork_problem
 
 
 def _choose_device(run: RunSpec) -> str:

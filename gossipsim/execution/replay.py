@@ -53,7 +53,8 @@ from gossipsim.utils.containers import group_by
 from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.user_code import PACKAGE_FOLDER
 from gossipsim.world import SingleProcessTransport, World, deterministic_mode, resolve_device, single_thread_mode
-from gossipsim.world.isolation import call_isolated, can_isolate
+from gossipsim.world.gpus import can_fork
+from gossipsim.world.isolation import call_isolated
 
 OTHER_OUTCOME = "its last round now gives other parameters"
 OTHER_START = "gossipsim has changed, and the first steps now give other records"
@@ -101,7 +102,7 @@ class Replays:
         self.verdicts[os.path.realpath(directory)] = None
 
     def refute(self, run: RunSpec, stored: StoredRun) -> str | None:
-        """Why a stored run of any seed and length cannot stand for a current one; None if no replay speaks against it."""
+        """Why a stored run of any seed and length cannot stand for a current one; None if no replay refutes it."""
         is_edited = stored.source != digest_source()
         is_built_in = not has_user_code(run.deciding)
         if stored.source is None or (is_built_in and not is_edited):
@@ -120,7 +121,7 @@ class Replays:
         return None
 
     def warn_about_unchecked_runs(self, plan: Plan) -> list[str]:
-        """A warning if runs with only built-in parts were stored by other code, and their start could not be repeated."""
+        """A warning about runs of built-in parts that other code has stored, if their start cannot be repeated."""
         count = sum(run.key in self.unchecked for run in plan.runs)
         if not count:
             return []
@@ -146,8 +147,11 @@ class Replays:
                 _find_last_state(run, stored)
                 if self.verdicts.get(_name_witness(stored)):  # it has the same bits as a run that this call has refuted
                     return True
-                # Without a fork, the replay would reset the logs that the user is about to read.
-                return _may_hide_state(run) and can_isolate() and self._judge_last_round(run, stored) is not None
+                if not _may_hide_state(run):
+                    return False
+                if run.fork_problem or not can_fork():  # the replay would reset logs that the user is about to read
+                    return False
+                return self._judge_last_round(run, stored) is not None
         return False
 
     def _ask_witness(
@@ -311,7 +315,7 @@ def _judge(run: RunSpec, stored: StoredRun, agrees: Callable[[ActiveRun, Path], 
             return False
 
     with TemporaryDirectory(prefix="gossipsim-replay-") as folder:
-        (outcome,) = call_isolated([partial(try_run, Path(folder))])
+        (outcome,) = call_isolated([partial(try_run, Path(folder))], may_fork=not run.fork_problem)
     if outcome is None:
         return NO_OUTCOME
     return None if outcome else refutation

@@ -62,6 +62,9 @@ def gather_evidence(plan: Plan) -> Evidence:
     if not experiments or not any(has_user_code(run.deciding) for run in plan.runs):
         return Evidence()
 
+    if any(run.fork_problem for run in plan.runs):
+        return Evidence()
+
     def run_trials() -> tuple[Any, Any]:
         evidence = Evidence()
         evidence.examine(plan)

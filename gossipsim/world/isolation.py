@@ -36,30 +36,25 @@ NOTICE_SECONDS = 20
 MAX_IDLE_SECONDS = 5.0
 """Time for which a fork may sleep in one read of :func:`try_fork`. It is well above the latency of a remote server."""
 
-fork_problems: list[str] = []
-"""Why forks cannot read the data of the current experiment. If there is a reason, it does without them."""
-
 _shares_fork = ContextVar("shares_fork", default=False)
 
 
-def call_isolated(functions: Sequence[Callable[[], T]]) -> list[T | None]:
+def call_isolated(functions: Sequence[Callable[[], T]], *, may_fork: bool = True) -> list[T | None]:
     """The results of the functions, which are JSON values; None for one that kills its process or does not end.
 
-    A process that cannot fork, see :mod:`gossipsim.world.gpus` and :data:`fork_problems`, calls them itself.
+    A process that cannot fork, see :mod:`gossipsim.world.gpus`, calls them itself.
+
+    Args:
+        may_fork: False if they read data that only this process can read; see :func:`try_fork`.
     """
     if _shares_fork.get():
         return [_call_sharing(function, shares=False) for function in functions]
-    if functions and not can_isolate():
+    if functions and not (may_fork and can_fork()):
         return [function() for function in functions]
     results: list[T | None] = []
     while len(results) < len(functions):
         results += _call_until_failure(functions[len(results) :])
     return results
-
-
-def can_isolate() -> bool:
-    """Whether :func:`call_isolated` would fork."""
-    return not fork_problems and can_fork()
 
 
 def call_in_one_fork(function: Callable[[], T]) -> T | None:

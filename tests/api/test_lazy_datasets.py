@@ -100,7 +100,6 @@ def test_global_handles_are_used_by_one_process(kind, cause, layout, port, monke
     assert "no effect" in told
     assert cause in told
     assert os.listdir("readers") == ["MainProcess"]
-    assert not isolation.fork_problems
     assert_equals_plain(runs, **arguments)
 
 
