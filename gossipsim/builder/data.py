@@ -32,9 +32,6 @@ from gossipsim.trainers.components import Samples
 from gossipsim.utils.streams import generator
 from gossipsim.world.hosting import Hosting
 
-HOSTINGS: dict[str, Hosting] = {}
-"""What the ranks have exchanged about each task, by its key. Results of earlier experiments still need it."""
-
 # The task
 
 
@@ -50,10 +47,10 @@ def tasks_in_memory() -> frozenset[str]:
 
 def get_hosting(run: RunSpec) -> Hosting:
     """The nodes of this rank, and what the ranks have exchanged about the task."""
-    key = task_key(run)
-    if key not in HOSTINGS:
-        HOSTINGS[key] = Hosting(run.network["nodes"])
-    return HOSTINGS[key]
+    if isinstance(run.hosting, Hosting):
+        return run.hosting
+    # Loading the task fills it, so it must stay in the cache for at least as long.
+    return cached("hosting", select_specs(run), lambda: Hosting(run.network["nodes"]), nbytes=lambda _: 0)
 
 
 def load_task(run: RunSpec) -> Task:

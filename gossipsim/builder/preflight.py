@@ -16,7 +16,7 @@ from gossipsim.algorithm.checks import VARIANT_WARNING, check_algorithm
 from gossipsim.builder.build import CELL, collect_warnings
 from gossipsim.builder.cache import cached, clear_caches, select_specs
 from gossipsim.builder.checks import find_errors, find_target_error
-from gossipsim.builder.data import HOSTINGS, get_hosting, get_loader_order, load_task, split_task, task_key
+from gossipsim.builder.data import get_hosting, get_loader_order, load_task, split_task, task_key
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.fingerprints import digest_sets
 from gossipsim.builder.inspection import find_label_unit, has_user_code, link_run_objects
@@ -70,31 +70,31 @@ class _CheckedRun:
     is_as_published: bool = False
 
 
-def preflight(plan: Plan, *, is_addition: bool = False) -> CheckedPlan:
+def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
     """Probes and checks every run. The given plan is unchanged.
 
     Args:
-        is_addition: Whether the runs join those of the last check. They then use the data that it has loaded.
+        earlier: The runs of the last check, if these join them. The data that it has loaded is then used again.
 
     Raises:
         ConfigError: listing the errors of all cells.
     """
     warnings: list[Issue] = []
-    if not is_addition:
+    if not earlier:
         clear_caches()
         warnings += map(plan.runs[0].origins.locate, _warn_about_selection(plan))
     for run in plan.runs:  # runs share their task, so its objects are copied for all of them at once
         link_run_objects(run)
     checked = []
     errors = BuildErrors()
-    loader = TaskLoader(plan.runs)
+    loader = TaskLoader(plan.runs, earlier)
     with single_thread_mode(), limit_memory():
         checker = _RunChecker(plan)
         for run in plan.runs:
             outcome = None
-            if errors.attempt(loader.load_task, run):
-                outcome = errors.attempt(checker.check, run)
-            checked.append(outcome or _CheckedRun(run, ()))
+            if loaded := errors.attempt(loader.load_task, run):
+                outcome = errors.attempt(checker.check, loaded)
+            checked.append(outcome or _CheckedRun(loaded or run, ()))
             warnings += checked[-1].warnings
         plan = _complete_plan(plan, checked, checker.fork_problem)
         if plan.figures:
@@ -336,27 +336,30 @@ def _format_conditions(where: Mapping[str, Any]) -> str:
 class TaskLoader:
     """Builds each task of a plan on all ranks together. Without torchrun, tasks are built on demand."""
 
-    def __init__(self, runs: Sequence[RunSpec]) -> None:
+    def __init__(self, runs: Sequence[RunSpec], earlier: Sequence[RunSpec]) -> None:
         self._count = len(set(map(task_key, runs)))
-        self._loaded: set[str] = set()
+        self._loaded = {task_key(run): run.hosting for run in earlier if run.hosting is not None}
         self._is_connected = True
 
-    def load_task(self, run: RunSpec) -> bool:
-        """Builds the task of a run. Returns False after an earlier task has failed. Collective.
+    def load_task(self, run: RunSpec) -> RunSpec | None:
+        """Builds the task, and returns the run with its `hosting`; None after another task has failed. Collective.
 
         Raises:
             ConfigError: on all ranks, if one cannot load its data, or if data differs that must be equal.
         """
+        hosting = Hosting.of_torchrun(run.network["nodes"])
+        if hosting.size == 1:
+            return run
         key = task_key(run)
-        if key not in self._loaded and self._is_connected:
-            hosting = HOSTINGS[key] = Hosting.of_torchrun(run.network["nodes"])
-            if hosting.size > 1:
-                self._is_connected = False  # after an error, the ranks may be at different tasks
-                with locate_errors(run.origins):
-                    self._load_together(run, hosting)
-            self._loaded.add(key)
+        if key not in self._loaded:
+            if not self._is_connected:
+                return None
+            self._is_connected = False  # after an error, the ranks may be at different tasks
+            with locate_errors(run.origins):
+                self._load_together(replace(run, hosting=hosting), hosting)
             self._is_connected = True
-        return key in self._loaded
+            self._loaded[key] = hosting
+        return replace(run, hosting=self._loaded[key])
 
     def _load_together(self, run: RunSpec, hosting: Hosting) -> None:
         try:

@@ -56,6 +56,7 @@ class RunSpec:
     swept_labels: dict[str, str] = field(default_factory=dict)  # swept path -> label, if the value does not carry it
     seed_formulas: dict[Path, str] = field(default_factory=dict)  # the specs have their values for this seed
     fork_problem: str | None = None  # from the checks: why forked processes cannot read the experiment's data
+    hosting: Any = None  # from the checks under torchrun: the `Hosting` with which the ranks have loaded the task
 
     def __post_init__(self) -> None:
         """Gives each part with a formula such as "seed": "=seed" its number. A topology evaluates its own."""

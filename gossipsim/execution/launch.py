@@ -213,6 +213,7 @@ def _run_on_all_ranks(stage: Stage, plan: Plan, *, everywhere: bool) -> tuple[Pl
     """Runs a stage. Under torchrun, rank 0 does that, and the other ranks only execute."""
     if not is_under_torchrun():
         return _run_stage(stage, plan)
+    from gossipsim.builder.trained import keep_hostings
     from gossipsim.execution.experiment import Experiment
     from gossipsim.execution.torchrun import share_results
     from gossipsim.execution.torchrun_job import follow_rank_0, join_ranks
@@ -228,6 +229,7 @@ def _run_on_all_ranks(stage: Stage, plan: Plan, *, everywhere: bool) -> tuple[Pl
             plan, results = _run_stage(replace(stage, ranks=ranks), plan)
         else:
             follow_rank_0(plan, ranks)
+        keep_hostings(plan.runs)
         if everywhere:
             results = share_results(ranks.world, results)
         return plan, results

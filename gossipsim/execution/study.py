@@ -108,7 +108,7 @@ def _move_to_seed(winner: RunSpec, seed: int, position: int) -> RunSpec:
 
 def _check_runs(plan: Plan, runs: Sequence[RunSpec]) -> tuple[list[RunSpec], list[Issue]]:
     """The runs as the checks complete them, and their warnings."""
-    part, warnings = preflight(replace(plan, runs=list(runs), figures=[]), is_addition=True)
+    part, warnings = preflight(replace(plan, runs=list(runs), figures=[]), earlier=plan.runs)
     return part.runs, warnings
 
 

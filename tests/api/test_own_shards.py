@@ -80,6 +80,10 @@ train("paths", linear, gs.per_node(lambda node: f"t{node}.csv"), test="test.csv"
 train("loaders", linear, gs.per_node(loader), training_step=step)
 train("table", linear, partial(TableTask, path="t{node}.csv", test="test.csv", standardize=True, missing="mean"))
 train("text", tokens, partial(TextTask, path="t{node}.txt", test="test.txt", context=4, tokens="characters"))
+train("tuned", linear, "t{node}.csv", lr=gs.tune(0.1, 0.2), selection={"seeds": [7], "metric": "train_loss"})
+lazy = train("lazy", lambda: nn.LazyLinear(3), gs.per_node(arrays))
+if os.environ.get("RANK") == "0":  # without the other rank
+    assert lazy.runs[0].model().weight.shape == (3, 2)
 """
 
 REFUSALS = """
@@ -182,7 +186,7 @@ def compare_records(folder: Path, count: int) -> None:
 @pytest.mark.takes_turns
 def test_ranks_with_their_own_files_write_the_records_of_one_process(tmp_path):
     run_script(tmp_path, TRAINS)
-    compare_records(tmp_path, 9)
+    compare_records(tmp_path, 13)
 
 
 @pytest.mark.slow
@@ -238,3 +242,13 @@ def test_the_key_of_a_run_covers_the_file_of_each_node(tmp_path, monkeypatch):
         make_table(1, rows).to_csv("t1.csv", index=False)
         results = gs.train("gossipsim.models.Vector", "t{node}.csv", nodes=2, steps=1, name="a")
         assert results.runs[0].summary["shard_sizes"] == [20, rows]
+
+
+def test_later_stages_of_a_study_have_the_files_of_the_nodes_in_their_keys(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for node in range(2):
+        make_table(node, 20).to_csv(f"t{node}.csv", index=False)
+    options = {"lr": gs.tune(0.1, 0.2), "selection": {"seeds": [7], "metric": "train_loss"}}
+    results = gs.train("gossipsim.models.Vector", "t{node}.csv", nodes=2, steps=1, name="a", **options)
+    files = [json.loads((run.directory / "run.json").read_text()).get("files", {}) for run in results.runs]
+    assert list(map(sorted, files)) == [["t0.csv", "t1.csv"]] * 3
