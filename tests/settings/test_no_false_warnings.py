@@ -16,7 +16,6 @@ WITH_OWN_DATA = [
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=8)
 @pytest.mark.parametrize("name", WITH_OWN_DATA)
 def test_shipped_experiment_uses_its_settings(name):
     runs = plan(name).runs
