@@ -116,7 +116,7 @@ class Experiment:
                 predecessor = None
                 if directory is None:
                     evidence.examine(plan)  # first, so that a stop during the trials leaves no empty experiment
-                    predecessor = None if new else cls._find_with_other_code(plan)
+                    predecessor = None if new else cls.find_with_other_code(plan)
                     directory = create_next_experiment(Path(plan.workflow))
                     if new:
                         (directory / FRESH).touch()
@@ -145,7 +145,7 @@ class Experiment:
                 evidence.examine(recorded, read_stored_runs(directory))
 
     @classmethod
-    def _find_with_other_code(cls, plan: Plan) -> Path | None:
+    def find_with_other_code(cls, plan: Plan) -> Path | None:
         """The newest experiment, if it is unfinished and differs from the plan only in the user's own code."""
         newest = next(reversed(find_experiments(Path(plan.workflow))), None)
         user_runs = [run for run in plan.runs if run.code]

@@ -1,6 +1,7 @@
 """One function decides what happens to each run, and gives the reason."""
 
 import json
+import sys
 from pathlib import Path
 
 import pytest
@@ -8,7 +9,9 @@ import pytest
 import gossipsim as gs
 from gossipsim.config import plan
 from gossipsim.execution.decisions import decide, list_pending
-from gossipsim.execution.experiment import Experiment
+from gossipsim.execution.experiment import UNFINISHED, Experiment
+from gossipsim.execution.options import Options
+from gossipsim.execution.preview import preview_decisions
 from gossipsim.trainers.checkpoints import CheckpointFolder
 from tests.helpers import config
 
@@ -59,3 +62,17 @@ def test_warning_has_the_reason_of_the_decision(stored):
     assert "history.jsonl" in decision.reason
     with pytest.warns(gs.ExperimentWarning, match=decision.reason):
         gs.run(build_config())
+
+
+def test_dry_run_knows_what_is_copied_from_an_unfinished_experiment_with_other_code(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    source = "import torch\ndef build(params):\n    return torch.optim.SGD(params, lr={})\n"
+    Path("edited_rule.py").write_text(source.format(0.1))
+    document = build_config()
+    document["tasks"][0]["optimizers"].append("edited_rule.build")
+    Path("study.json").write_text(json.dumps(document))
+    (gs.run("study.json").directory / UNFINISHED).touch()
+    Path("edited_rule.py").write_text(source.format(0.25))
+    sys.modules.pop("edited_rule", None)
+    _, decisions, _ = preview_decisions(plan("study.json"), Options("study.json"))
+    assert [decision.action for decision in decisions] == ["copy", "train"]
