@@ -8,7 +8,6 @@ from typing import Any, Literal
 
 from gossipsim.caller import ExperimentWarning
 from gossipsim.report.provenance import format_count
-from gossipsim.report.request_errors import RequestError
 from gossipsim.report.tables import (
     Row,
     Table,
@@ -34,6 +33,7 @@ from gossipsim.results.matching import select_runs
 from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.tables import format_csv
 from gossipsim.utils.containers import group_by
+from gossipsim.utils.spelling import spell_option
 
 Names = str | Sequence[str] | None
 """A list of names, or names separated by commas."""
@@ -118,11 +118,12 @@ def _build_table(
     cells = filter_results(results, where).cells
     if columns:
         if texts or len(metrics) > 1:
-            raise RequestError("{metrics} {names}: with {columns}, give a single metric", names=",".join(names))
+            given = spell_option("metrics", ",".join(names))
+            raise ValueError(f"{given}: with {spell_option('columns')}, give a single metric")
         metric = metrics[0] if metrics else None
         return build_pivot_table(cells, rows or ["optimizer"], ",".join(columns), metric)
     if rows:
-        raise RequestError("{rows} requires {columns}")
+        raise ValueError(f"{spell_option('rows')} requires {spell_option('columns')}")
     table = build_cell_table(cells, metrics or None)
     for name in texts:
         if name not in table.heads:

@@ -16,7 +16,6 @@ from gossipsim.report import metrics as report_metrics
 from gossipsim.report.facets import Setting, add_dependent, count_values, is_crossed
 from gossipsim.report.labels import format_range, join_labels, split_shared_labels
 from gossipsim.report.remarks import explain_disparities
-from gossipsim.report.request_errors import RequestError
 from gossipsim.results import (
     LABELS,
     Cell,
@@ -40,6 +39,7 @@ from gossipsim.results.methods import METHODS, group_rivals
 from gossipsim.results.metrics import GRAPH_PROPERTIES, HELD
 from gossipsim.results.run_metrics import Metric, find_metric
 from gossipsim.utils.containers import group_by
+from gossipsim.utils.spelling import get_spelling, spell_option
 
 TRAIN_SECONDS = "train_seconds"
 
@@ -125,7 +125,7 @@ class Table:
         )
         if not percent:
             names = ", ".join(dict.fromkeys(self.metrics))
-            raise RequestError("{percent}: none of {names} is a score from 0 to 1", names=names)
+            raise ValueError(f"{spell_option('percent')}: none of {names} is a score from 0 to 1")
         rows = []
         for row in self.rows:
             pairs = zip(row.numbers, self.metrics, strict=True)
@@ -332,7 +332,7 @@ def build_pivot_table(cells: Sequence[Cell], rows: Sequence[str], columns: str, 
     """
     metric = metric or report_metrics.select_ranking_metric(cells)
     if metric is None:
-        raise RequestError("no complete run has recorded a metric to rank by; give {metrics}")
+        raise ValueError(f"no complete run has recorded a metric to rank by; give {spell_option('metrics')}")
     (metric,) = _resolve_metrics([metric], cells)
     grid = Grid(cell.coordinates.replace_labels(**cell.runs[0].method_labels) for cell in cells)
     row_axes = list(map(grid.resolve, rows))
@@ -372,12 +372,12 @@ def _check_one_cell_per_entry(grid: Grid, axes: Sequence[str]) -> None:
             path for path in (*COMPONENTS, *grid.paths) if grid.label(first, path) != grid.label(others[0], path)
         ]
         missing = missing or ["cell"]
-        raise RequestError(
-            "several cells in one place of the table: they differ in {paths}; add it to {rows}, "
-            "or take one value: {where}",
-            paths=", ".join(missing),
-            name=grid.shorten(missing[0]),
-            value=grid.label(first, missing[0]),
+        name = grid.shorten(missing[0])
+        value = grid.label(first, missing[0])
+        where = f"--where '{name}={value}'" if get_spelling().has_flags else f"results.where({name}={value!r})"
+        raise ValueError(
+            f"several cells in one place of the table: they differ in {', '.join(missing)}; "
+            f"add it to {spell_option('rows')}, or take one value: {where}"
         )
 
 

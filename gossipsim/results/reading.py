@@ -69,6 +69,7 @@ from gossipsim.results.versions import describe_version_differences
 from gossipsim.results.within_round import infer_marks
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.hooks import get_hook
+from gossipsim.utils.spelling import PYTHON, use_spelling
 from gossipsim.utils.text_table import Column, fit_table
 
 
@@ -330,6 +331,7 @@ class Results:
         rows = get_hook("Results.compare")(self, metric, baseline)
         return import_module("pandas").DataFrame(rows).astype(dict.fromkeys(REAL_COLUMNS, float))
 
+    @use_spelling(PYTHON)
     def to_latex(
         self,
         metrics: str | Sequence[str] | None = None,
@@ -358,6 +360,7 @@ class Results:
             format_table(self, "latex", metrics, rows, columns, percent=percent, spread=spread, baseline=baseline)
         )
 
+    @use_spelling(PYTHON)
     def to_markdown(
         self,
         metrics: str | Sequence[str] | None = None,

@@ -52,7 +52,7 @@ def use_spelling(spelling: Spelling) -> Iterator[None]:
 
 
 def spell_option(name: str, value: object = None) -> str:
-    """An option of a launch, with or without a value.
+    """An option of a launch or a table, with or without a value.
 
     >>> spell_option("new", True), spell_option("device", "cpu")
     ('--new', '--device cpu')

@@ -116,7 +116,6 @@ def table(
     cell or a swept parameter. Values are mean ± spread over seeds. The best is bold, with an asterisk if it is
     significantly better than the others.
     """
-    from gossipsim.report.request_errors import COMMAND_OPTIONS, RequestError
     from gossipsim.report.requested import format_table
     from gossipsim.results import load
 
@@ -128,20 +127,17 @@ def table(
         labels[name] = value
     with exit_on_error(FileNotFoundError, ValueError):
         results = load(directory, *(others or ()), assume_equal=assume_equal)
-        try:
-            text = format_table(
-                results,
-                format_ or ("text" if sys.stdout.isatty() else "markdown"),
-                metrics,
-                rows,
-                columns,
-                percent=percent,
-                spread=spread,
-                baseline=labels or None,
-                where=where or (),
-            )
-        except RequestError as error:
-            exit_with_error(error.spell(COMMAND_OPTIONS))
+        text = format_table(
+            results,
+            format_ or ("text" if sys.stdout.isatty() else "markdown"),
+            metrics,
+            rows,
+            columns,
+            percent=percent,
+            spread=spread,
+            baseline=labels or None,
+            where=where or (),
+        )
     typer.echo(text, nl=False)
 
 
