@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossipsim.files.cells import is_missing, parse_number
-from gossipsim.files.paths import FileError
+from gossipsim.files.paths import ParameterError
 from gossipsim.spec import did_you_mean
 
 Column = Any
@@ -78,14 +78,14 @@ class Columns:
         if isinstance(column, int):
             if -count <= column < count:
                 return column % count
-            raise FileError(f"{param}: {self.path} has {count} columns, from 0 to {count - 1}, got {column}")
+            raise ParameterError(f"{param}: {self.path} has {count} columns, from 0 to {count - 1}, got {column}")
         for normalize in (str, _fold_name):
             matches = [index for index, name in enumerate(self.names) if name and normalize(name) == normalize(column)]
             if len(matches) == 1:
                 return matches[0]
         problem = "is the name of several columns of" if matches else "is not a column of"
         hint = "" if matches else did_you_mean(column, self.names)
-        raise FileError(f"{param}: {column!r} {problem} {self.path}{hint}; {self.describe_columns()}")
+        raise ParameterError(f"{param}: {column!r} {problem} {self.path}{hint}; {self.describe_columns()}")
 
     def find_target(self) -> int:
         """The index of the column called target, label, y or class.
@@ -98,7 +98,7 @@ class Columns:
             return matches[0]
         candidates = ", ".join(self.names[index] for index in matches)
         problem = f"{candidates} may all be the target" if matches else "no column is called target, label, y or class"
-        raise FileError(
+        raise ParameterError(
             f"target: {problem} in {self.path}; give the name or the number of one; {self.describe_columns()}"
         )
 

@@ -20,6 +20,10 @@ class FileError(ValueError):
     """A file that does not exist or cannot be read; the message names it."""
 
 
+class ParameterError(FileError):
+    """A parameter such as `target` or `encoding` does not fit a file. The message begins with its name."""
+
+
 def resolve_spelling(path: str) -> str:
     """`path` as spelled on disk, with ``~`` expanded. A path that does not exist keeps its spelling.
 

@@ -17,14 +17,12 @@ from scipy.sparse import csr_array
 from gossipsim.files.cells import decode_text, detect_encoding, parse_number
 from gossipsim.files.columns import Column, Columns, infer_column_type, is_text, mask_present, to_column, to_text_column
 from gossipsim.files.numbers import load_numpy
-from gossipsim.files.paths import FileError, read_decompressed, require_file
+from gossipsim.files.paths import FileError, ParameterError, read_decompressed, require_file
 from gossipsim.files.text_table import read_text_table
 from gossipsim.utils.installing import format_install_hint
 
 QUERY_ID = "qid"
 """Name of the groups in an SVMlight file."""
-
-_PARAMETERS = ("target", "groups", "encoding", "delimiter", "leave_out", "missing")
 
 _HEAD_BYTES = 1 << 16
 """Number of bytes used to detect the format."""
@@ -67,7 +65,7 @@ def read_tables(
             other = list(files)[sparse.index(not sparse[0])]
             raise FileError(f"{other}: {files[other]} is in another format than {first}")
         if columns.get("leave_out"):
-            raise FileError(f"leave_out: {first} is in SVMlight's format, without names of columns")
+            raise ParameterError(f"leave_out: {first} is in SVMlight's format, without names of columns")
         return _read_svmlight_tables(files, contents, target, groups)
     tables, roles = {}, ColumnRoles(target, groups, **columns)
     for role, path in files.items():
@@ -97,9 +95,9 @@ def _prefix_errors(role: str) -> Iterator[None]:
     """Prefixes errors with the parameter that names the file, unless they are about another one."""
     try:
         yield
+    except ParameterError:
+        raise
     except FileError as error:
-        if str(error).startswith(_PARAMETERS):
-            raise
         raise type(error)(f"{role}: {error}") from error
 
 
@@ -162,14 +160,14 @@ def _read_svmlight_tables(
 ) -> dict[str, Table]:
     path = next(iter(files.values()))
     if target is not None:
-        raise FileError(f"target: each line of {path} begins with its label; leave target out")
+        raise ParameterError(f"target: each line of {path} begins with its label; leave target out")
     if groups not in (None, QUERY_ID):
         raise FileError(f'groups must be "{QUERY_ID}" for {path}, which is in SVMlight\'s format, got {groups!r}')
     tables: dict[str, Table] = {}
     datasets = read_svmlight([(files[role], contents[role]) for role in files])
     for role, (features, targets, queries) in zip(files, datasets, strict=True):
         if groups and not tables and not len(queries):
-            raise FileError(f"groups: {path} has no {QUERY_ID}: in its lines; leave groups out")
+            raise ParameterError(f"groups: {path} has no {QUERY_ID}: in its lines; leave groups out")
         members = to_text_column(queries.astype(np.float64)) if groups and len(queries) else None
         tables[role] = Table(
             features, targets, targets, members, [""] * features.shape[1], _build_row_locator(files[role])
@@ -334,7 +332,7 @@ class ColumnRoles:
         target_column = train.find_target() if self.target is None else train.find(self.target, "target")
         group_column = None if self.groups is None else train.find(self.groups, "groups")
         if target_column == group_column:
-            raise FileError(
+            raise ParameterError(
                 f"groups: {train.describe_column(target_column)} is the target already; name another column"
             )
         if table is not train:
@@ -389,7 +387,7 @@ class ColumnRoles:
         target_column, *group_columns = self.find_text_columns(table)
         index = None if self.leave_out is not None and not len(self.leave_out) else table.index
         if index == target_column:
-            raise FileError(
+            raise ParameterError(
                 f"target: {table.describe_column(target_column)} of {table.path} only numbers the rows; "
                 f"{table.describe_columns()}"
             )
@@ -444,7 +442,7 @@ class ColumnRoles:
                 raise NeedsTableOption(f'{problem}; fill it in, or set missing to "drop"{remedy}')
             rows &= present
         if not rows.any():
-            raise FileError(
+            raise ParameterError(
                 f"missing: each row of {table.path} lacks a value; name columns that are mostly empty in leave_out"
             )
         return rows

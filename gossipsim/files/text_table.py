@@ -27,7 +27,7 @@ from gossipsim.files.columns import (
     mask_present,
     to_column,
 )
-from gossipsim.files.paths import FileError
+from gossipsim.files.paths import FileError, ParameterError
 
 Row = Sequence[str]
 ClassifyColumns = Callable[[Columns], tuple[Collection[int], Collection[int]]]
@@ -96,7 +96,7 @@ def read_text_table(
     except FileError:
         raise
     except LookupError:
-        raise FileError(f"encoding: there is no {encoding!r}; write utf-8, utf-16, cp1252, ...") from None
+        raise ParameterError(f"encoding: there is no {encoding!r}; write utf-8, utf-16, cp1252, ...") from None
     except (ValueError, csv.Error) as error:
         raise FileError(f"{path}: {error}") from None
 
@@ -107,7 +107,7 @@ def _check_encoding(table: Columns) -> None:
         row = next((i for i, text in enumerate(values) if not text.isascii()), None) if is_text(values) else None
         if row is not None:
             problem = f"{table.locate_row(row)}: {values[row]!r} may be misread, as the file is not UTF-8"
-            raise FileError(f"encoding: {problem}; say what it is, such as cp1252 or gbk")
+            raise ParameterError(f"encoding: {problem}; say what it is, such as cp1252 or gbk")
 
 
 class Lines:
@@ -141,7 +141,9 @@ class Lines:
             raise FileError(f"{path}: is in the format ARFF; save it as CSV")
         self.delimiter = _NAMED_DELIMITERS.get(delimiter or "", delimiter) or declared or _detect_delimiter(table)
         if len(self.delimiter.strip(" ")) > 1:
-            raise FileError(f"delimiter must be one character, or {', '.join(_NAMED_DELIMITERS)}, got {delimiter!r}")
+            raise ParameterError(
+                f"delimiter must be one character, or {', '.join(_NAMED_DELIMITERS)}, got {delimiter!r}"
+            )
         self.head = [(row, line) for row, line in _split_rows(self.first_lines, self.delimiter) if any(row)]
         self.width = self._find_width(has_comments=len(table) != len(nonempty))
 
