@@ -27,8 +27,9 @@ def check_ranges(cls: type, group: dict[str, Any], prefix: str = "", **hints: st
             else:
                 group[name] = checked_argument(value, schema)
         except ValueError as error:
-            rule = str(error).replace("expected a number in", "lie in", 1).replace("expected", "be", 1)
-            raise ValueError(f"{prefix}{name} must {rule}" + (f": {hints[name]}" if name in hints else "")) from None
+            (mismatch,) = error.args
+            hint = f": {hints[name]}" if name in hints else ""
+            raise ValueError(f"{prefix}{name} must be {mismatch.expected}, got {mismatch.got}{hint}") from None
 
 
 @cache

@@ -146,7 +146,7 @@ def checked_argument(value: Any, schema: Schema) -> Any:
     Numbers count by their value, and are converted if only their type is wrong. Infinity is a count without limit.
 
     Raises:
-        ValueError: if it does not fit, with the message of :func:`describe_mismatch`.
+        ValueError: if it does not fit, with the :class:`Mismatch` as its argument.
 
     >>> [checked_argument(value, {"type": "integer", "minimum": 0}) for value in (1e3, False, math.inf)]
     [1000, 0, inf]

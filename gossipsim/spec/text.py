@@ -117,11 +117,13 @@ class Mismatch(str):
 
     Attributes:
         expected: The description of what fits.
+        got: The description of the value, with any hint.
         is_list_for_one: Whether several values were given where no list or object fits.
         in_python: The text for a value that was passed from Python, although the configuration is a file.
     """
 
     expected: str
+    got: str
     is_list_for_one: bool
     in_python: str
 
@@ -132,6 +134,7 @@ class Mismatch(str):
 
         message = cls(format_text())
         message.expected = describe()
+        message.got = describe_value(value) + hint
         message.is_list_for_one = isinstance(value, list) and len(value) > 1 and not (takes_container or hint)
         with use_spelling(PYTHON):
             message.in_python = format_text()

@@ -277,7 +277,7 @@ def test_local_steps_then_averages_end_at_the_median_and_tracked_ones_at_the_mea
     [
         ({"lr": -1.0}, r"^lr must be a number >= 0, got -1"),
         ({"lr": math.nan}, r"^lr must"),
-        ({"momentum": 1.0}, r"^momentum must lie in \[0, 1\), got 1"),
+        ({"momentum": 1.0}, r"^momentum must be a number in \[0, 1\), got 1"),
         ({"weight_decay": -0.1}, r"^weight_decay must"),
         ({"orthogonalization": "qr"}, r'^orthogonalization must be one of .*got "qr"'),
         ({"ns_steps": 0}, r"from 1 to 99, got 0"),
