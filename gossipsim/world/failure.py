@@ -9,7 +9,7 @@ import time
 import traceback
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from torch.distributed.distributed_c10d import Store
 
@@ -50,6 +50,7 @@ class Failure:
         excerpt: For an exception, the further lines of its message and the user's frames.
         secondary: Whether the failure is the loss of a peer, which is the consequence of another failure.
         peer: The lost rank, if known.
+        symptom: What is known about its loss.
     """
 
     message: str
@@ -59,6 +60,7 @@ class Failure:
     secondary: bool = False
     peer: int | None = None
     excerpt: str | None = None
+    symptom: str | None = None
 
     @classmethod
     def of(cls, error: BaseException, rank: int | None = None) -> Failure:
@@ -76,6 +78,7 @@ class Failure:
             traceback=None if is_disk_error else "".join(traceback.format_exception(error)),
             secondary=isinstance(error, PeerLost),
             peer=getattr(error, "peer", None),
+            symptom=error.symptom if isinstance(error, PeerLost) else None,
             excerpt=None if is_disk_error else join_frames(further_lines, format_user_frames(error)).strip("\n"),
         )
 
@@ -85,6 +88,10 @@ class Failure:
         if self.secondary:
             return ""
         return (self.traceback or "").rstrip() if self.excerpt is None else self.excerpt
+
+    def with_peer(self, peer: int) -> Failure:
+        """The loss of a peer, once its rank is known."""
+        return replace(self, peer=peer, message=f"{PeerLost.__name__}: rank {peer} {self.symptom}")
 
     def repeats(self, other: Failure) -> bool:
         """Whether it is the same error, on any node."""

@@ -179,8 +179,7 @@ class Ranks:
         reported = {failure.rank for failure in self._failures}
         silent = [rank for rank in range(self.size) if rank not in reported]
         if len(silent) == 1 and self._failures[0].peer is None:  # nccl does not name the missing rank
-            message = self._failures[0].message.replace("a peer", f"rank {silent[0]}")
-            self._failures[0] = replace(self._failures[0], peer=silent[0], message=message)
+            self._failures[0] = self._failures[0].with_peer(silent[0])
         first = next((f for f in self._failures if f.peer is not None and f.peer not in reported), self._failures[0])
         if first.peer is None or first.peer in reported:
             return first

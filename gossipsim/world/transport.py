@@ -137,6 +137,7 @@ class PeerLost(RuntimeError):
         peer: The rank that is gone, if known.
         process: Its process ID if it is on this machine, otherwise 0.
         hopeless: Whether that rank will not report its failure itself.
+        symptom: What the message says about that rank.
     """
 
     def __init__(
@@ -150,7 +151,8 @@ class PeerLost(RuntimeError):
     ) -> None:
         name = "a peer" if peer is None else f"rank {peer}"
         remedy = "; if it only needs more time, raise GOSSIPSIM_TIMEOUT" if has_timed_out else ""
-        super().__init__(f"{name} is gone or stuck ({reason}){remedy}")
+        self.symptom = f"is gone or stuck ({reason}){remedy}"
+        super().__init__(f"{name} {self.symptom}")
         self.peer = peer
         self.process = process
         self.hopeless = hopeless or has_timed_out or process != 0
