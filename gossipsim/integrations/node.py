@@ -6,6 +6,7 @@ import inspect
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from typing import Any
 
 import fsspec
@@ -21,6 +22,7 @@ from gossipsim.integrations.averages import FoundAverages, name_by_class
 from gossipsim.own_loop import Decentralized
 from gossipsim.own_loop.model_hooks import list_held_models, warn_own_weights
 from gossipsim.utils.installing import format_install_hint
+from gossipsim.utils.spelling import get_spelling, use_spelling
 
 State = dict[str, Any]
 
@@ -156,11 +158,8 @@ class FrameworkNode:
         """
         with ExitStack() as contexts:
             if self.gossip is not None and self.is_training:
-                try:
+                with use_spelling(replace(get_spelling(), calls={"mean_model": call})):
                     contexts.enter_context(self.gossip.mean_model())
-                except RuntimeError as error:
-                    error.args = (str(error).replace("mean_model()", f"{call}()"),)
-                    raise
             yield
 
     def check_saved(self, values: Iterable[object]) -> None:

@@ -28,6 +28,7 @@ from gossipsim.own_loop.model_hooks import install_model_hooks, list_held_models
 from gossipsim.own_loop.placement import Placement
 from gossipsim.own_loop.settings import Setup
 from gossipsim.own_loop.steps import StepHooks
+from gossipsim.utils.spelling import spell_call
 from gossipsim.utils.torch_private import get_active_ddp, pytree
 from gossipsim.utils.trees import Tree
 from gossipsim.world.loader_workers import count_unprotected_workers, protect_loader_workers
@@ -186,7 +187,7 @@ class Driver:
 
     def join(self, call: Call) -> MeanModel | None:
         """See :meth:`Member.join`."""
-        action = f"{call.name.lower()}()"
+        action = spell_call(call.name.lower())
         self.require_between_steps(action)
         self.require_training(action)
         self._forget_request()

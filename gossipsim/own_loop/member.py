@@ -31,6 +31,7 @@ from gossipsim.own_loop.transfers import (
     hide_optimizer_state,
     load_optimizer,
 )
+from gossipsim.utils.spelling import spell_call
 from gossipsim.utils.trees import Tree
 from gossipsim.world import PeerLost, World
 from gossipsim.world.elastic_team import ElasticTeam, JobFinished, StoreLost
@@ -431,9 +432,10 @@ class Member:
             raise StoreLost("the ranks have taken different numbers of steps, and the job's store does not answer")
         stranded = [call == Call.MEAN_MODEL and idled and not is_closing for _, call, idled, is_closing in gathered]
         if any(stranded) and any(is_closing for *_, is_closing in gathered):
+            waiting = spell_call("mean_model")
             raise RuntimeError(
-                f"rank {self.team.members[stranded.index(True)]} has waited in mean_model() without training, "
-                "while other ranks went on to close(); call mean_model() on every rank, and put `if rank == 0:` inside"
+                f"rank {self.team.members[stranded.index(True)]} has waited in {waiting} without training, "
+                f"while other ranks went on to close(); call {waiting} on every rank, and put `if rank == 0:` inside"
             )
         return [call for _, call, *_ in gathered]
 
@@ -460,7 +462,7 @@ class Member:
             time.sleep(min(MAX_POLL_SECONDS, 0.0002 + waited / 10))
 
     def _describe_timeout(self, late: int) -> PeerLost:
-        call = f"{self._call.name.lower()}()"
+        call = spell_call(self._call.name.lower())
         error = PeerLost(f"it has not continued for {self.team.timeout:g} s while {call} waits", late, hopeless=True)
         if self._call in (Call.JOIN, Call.MEAN_MODEL) and not self.is_closing:
             # The other rank may be healthy, and wait for this one in a collective of the script.

@@ -12,10 +12,10 @@ A message asks for these words when it is made. Forked processes inherit the ent
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True)
@@ -24,11 +24,13 @@ class Spelling:
 
     Attributes:
         name_argument: The argument for a dotted path. None: settings are not arguments.
+        calls: For methods of `Decentralized`, the method of a framework that the user has called instead.
     """
 
     has_flags: bool = True
     has_json: bool = True
     name_argument: Callable[[str], str] | None = None
+    calls: Mapping[str, str] = field(default_factory=dict)
 
 
 COMMAND = Spelling()
@@ -63,6 +65,16 @@ def spell_option(name: str, value: object = None) -> str:
     if get_spelling().has_flags:
         return f"--{name}" if value is None or value is True else f"--{name} {value}"
     return name if value is None else f"{name}={_format_in_python(value)}"
+
+
+def spell_call(method: str) -> str:
+    """A call of a method of `Decentralized`.
+
+    >>> with use_spelling(Spelling(calls={"mean_model": "save_model"})):
+    ...     spell_call("mean_model"), spell_call("close")
+    ('save_model()', 'close()')
+    """
+    return f"{get_spelling().calls.get(method, method)}()"
 
 
 def spell_setting(path: str) -> str:
