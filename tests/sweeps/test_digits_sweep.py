@@ -151,8 +151,9 @@ def test_report_and_paper_tables_show_the_best_cell(experiment: Path) -> None:
     page = (experiment / "report.html").read_bytes()
     assert len(page) <= 8_000_000
     raw = of_cells(experiment)
-    best = max(raw, key=lambda cell: statistics.fmean(seed["test_accuracy"] for seed in raw[cell]))
-    mean = statistics.fmean(seed["test_accuracy"] for seed in raw[best])
+    means = {cell: statistics.fmean(seed["local_test_accuracy_mean"] for seed in raw[cell]) for cell in raw}
+    best = max(means, key=means.get)
+    mean = means[best]
     assert f"{mean:.4f}".encode() in page
     markdown = (experiment / "tables" / "digits" / "MLP.md").read_text()
     assert best[0] in markdown
