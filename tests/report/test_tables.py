@@ -138,6 +138,8 @@ def test_a_pivot_compares_within_columns_and_blocks(results: Results) -> None:
 def test_pivot_rejects_ambiguous_entries_with_a_hint(results: Results) -> None:
     with pytest.raises(ValueError, match=r"they differ in network\.nodes; add it to --rows, or .*--where 'nodes=4'"):
         build_pivot_table(results.selected_cells, ["optimizer"], "topology", None)
+    with pytest.raises(ValueError, match=r"add it to rows, or .*results\.where\(nodes='4'\)"):
+        results.to_latex(columns="topology")
     with pytest.raises(ValueError, match=r"'colour' is not an axis.*topology"):
         build_pivot_table(results.selected_cells, ["optimizer"], "colour", None)
     with pytest.raises(ValueError, match="recorded 'f1'; there are epoch"):
