@@ -68,10 +68,10 @@ def _find_single_node_reason(objects: RunObjects, facts: Facts) -> str | None:
     """Why every node needs an optimizer state of its own, or None: `Feature.SINGLE_NODES`."""
     algorithm = objects.algorithm
     specs = filter(None, (objects.run.optimizer, objects.run.optimizer.get("schedule")))
+    links = spell_setting("network.links")
     reasons = {
         f"with {algorithm.name} nodes miss steps": not algorithm.claims.full_participation,
-        f"{spell_setting('network.links')} lose messages or nodes, which then miss steps": LOSSY_LINKS
-        in facts.settings,
+        f"{links} lose messages or nodes, which then miss steps": LOSSY_LINKS in facts.settings,
         'optimizer_state is "mixed"': facts.config.mixes_state,
         "each node has a copy of the optimizer": any(get_class_attribute(spec, "is_copied") for spec in specs),
     }

@@ -139,13 +139,13 @@ def _draw_frontier(axes: Axes, cells: Sequence[Cell], metric: str, x: str) -> No
 def _group_methods(cells: Sequence[Cell], facets: Facets) -> dict[str, list[Cell]]:
     """The cells that differ only in their budget or their panel, by name."""
     rows = {id(cell): _list_settings(cell, facets) for cell in cells}
-    shown = _list_naming_settings(list(rows.values())) or ["strategy"]
+    naming = _list_naming_settings(list(rows.values())) or ["strategy"]
     usual, count = Counter(cell.labels["optimizer"] for cell in cells).most_common(1)[0]
-    if "strategy" in shown and count > len(cells) / 2:  # only the exceptions name their optimizer
+    if "strategy" in naming and count > len(cells) / 2:  # only the exceptions name their optimizer
         for row in rows.values():
             if row.get("optimizer") == usual:
                 del row["optimizer"]
-    return group_by(cells, lambda cell: ", ".join(filter(None, map(rows[id(cell)].get, shown))))
+    return group_by(cells, lambda cell: ", ".join(filter(None, map(rows[id(cell)].get, naming))))
 
 
 def _list_naming_settings(rows: list[dict[str, str]]) -> list[str]:
