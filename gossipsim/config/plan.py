@@ -595,6 +595,7 @@ class _Planner(_SectionPlanner):
                         stage=stage,
                         swept_labels=cell.labels,
                         seed_formulas={},
+                        fork_problem=None,
                     )
                     runs.append(run)
         return runs
