@@ -228,3 +228,10 @@ def test_broken_svmlight_lines_are_reported(line, message, tmp_path):
 def test_svmlight_has_no_named_columns(options, message, tmp_path):
     with pytest.raises(FileError, match=message):
         read(tmp_path / "mushrooms", SVMLIGHT, **({"target": None} | options))
+
+
+def test_error_names_the_parameter_of_a_file_whose_name_is_that_of_another_parameter(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "targets.csv").write_text("")
+    with pytest.raises(ValueError, match=r"^test: targets\.csv"):
+        read_tables({"test": "targets.csv"})
