@@ -290,7 +290,7 @@ def test_scion_is_built_from_a_configuration():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"lr": 1.5}, r"^lr must be a number in \[0, 1.0\], got 1.5"),
+        ({"lr": 1.5}, r"^lr must lie in \[0, 1.0\], got 1.5"),
         ({"lr": math.nan}, r"^lr must"),
         ({"momentum": 1.0}, r"^momentum must be a number in \[0, 1\), got 1.0: it is the weight of the old value"),
         ({"recipe": "rnn"}, r"^recipe must be one of 'auto', 'mlp', 'cnn', 'transformer', got 'rnn'"),
