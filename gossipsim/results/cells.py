@@ -460,7 +460,11 @@ def describe_node_sample(metric: str, runs: Iterable[Run]) -> str:
     if not samples:
         return ""
     _, count, honest = samples[0]
-    return f"{count} of {honest} nodes" if len(counts) == 1 else f"as few as {count} of {honest} nodes"
+    if len(counts) == 1:
+        return f"{count} of {honest} nodes"
+    if all(other == count for other, _ in counts):
+        return f"{count} of the nodes"
+    return f"as few as {count} of {honest} nodes"
 
 
 def _describe_reported_model(runs: Iterable[Run]) -> str:

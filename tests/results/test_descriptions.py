@@ -88,7 +88,8 @@ def test_only_an_own_loop_is_plotted_before_it_is_complete():
         ([52], True, " (32 of 50 nodes)"),
         ([34], True, ""),
         ([52], False, ""),
-        ([12, 52], 4, " (as few as 4 of 50 nodes)"),
+        ([12, 52], 4, " (4 of the nodes)"),
+        ([12, 52], True, " (as few as 32 of 50 nodes)"),
     ],
 )
 def test_metric_names_its_sample_of_the_honest_nodes(sizes, local_eval, sample):
