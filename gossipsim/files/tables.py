@@ -493,7 +493,12 @@ def _check_column_count(table: Columns, train: Columns) -> None:
 def _find_matching_column(table: Columns, train: Columns, column: int) -> int:
     """The index in another table of a column of the first."""
     name = train.names[column]
-    return table.find(name, "columns") if table.names != train.names and name and any(table.names) else column
+    if table.names == train.names or not name or not any(table.names):
+        return column
+    try:
+        return table.find(name, "columns")
+    except ParameterError as error:  # no parameter has asked for it, so the file is at fault
+        raise FileError(str(error)) from None
 
 
 def _build_stray_text_error(table: Columns, column: int) -> FileError:
