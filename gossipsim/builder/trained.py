@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 from gossipsim.builder.cache import clear_caches
-from gossipsim.builder.data import load_task, task_key
+from gossipsim.builder.data import load_task
 from gossipsim.builder.fingerprints import find_model_change
 from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer
 from gossipsim.builder.model_source import find_model_source
@@ -71,12 +71,12 @@ LABELS_FILE = "labels.json"
 """The names of the classes, in the order of the outputs."""
 
 _hostings: dict[str, Hosting] = {}
-"""What the ranks of this torchrun job have exchanged about each task, by its key."""
+"""What the ranks of this torchrun job have exchanged about the task of each run, by the run's key."""
 
 
 def keep_hostings(runs: Iterable[RunSpec]) -> None:
     """Lets one rank load the tasks of finished runs again by itself, as a lazy model needs for its shapes."""
-    _hostings.update({task_key(run): run.hosting for run in runs})
+    _hostings.update({run.key: run.hosting for run in runs})
 
 
 def load_trained_model(run: Run, node: int | None, best: bool = False) -> nn.Module:
@@ -244,8 +244,9 @@ def _rebuild_recipe(run: Run, without: tuple[str, ...]) -> tuple[NodeConfig, Any
         params = {name: value for name, value in sections["trainer"]["params"].items() if name not in without}
         sections["trainer"] = {**sections["trainer"], "params": params}
     sections["model"] = _pin_revisions(sections["model"], run.summary.get("pretrained", []))
-    spec = RunSpec(**sections, cell=run.swept, labels=run.labels, origins=_find_origins(run))
-    spec = replace(spec, hosting=_hostings.get(task_key(spec)))
+    spec = RunSpec(
+        **sections, cell=run.swept, labels=run.labels, origins=_find_origins(run), hosting=_hostings.get(run.key)
+    )
     trainer = build_trainer(spec)
     models = _rebuild_factory(spec, trainer, run.summary)
     config = TrainerConfig.of(trainer)
