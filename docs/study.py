@@ -19,6 +19,7 @@ PAGE = Path(__file__).with_name("optimizers.md")
 BENCHMARK_PAGE = PAGE.with_name("strategies.md")
 ASSETS = PAGE.with_name("assets")
 METRIC = "test_accuracy"
+IMAGE_METRIC = "local_test_accuracy_mean"
 TEXT_METRIC = "test_loss"
 TABLE = re.compile(r"(?<=<!-- table: )(\w+) -->\n.*?(?=<!-- end -->)", re.DOTALL)
 
@@ -31,7 +32,7 @@ def format_rows(heads: Sequence[str], rows: Iterable[Sequence[str]], names: int 
 
 def format_mean(cell: Cell, metric: str = METRIC) -> str:
     mean, std = cell.statistics(metric)
-    return f"{100 * mean:.2f} ± {100 * std:.2f}" if metric == METRIC else f"{mean:.3f} ± {std:.3f}"
+    return f"{100 * mean:.2f} ± {100 * std:.2f}" if metric != TEXT_METRIC else f"{mean:.3f} ± {std:.3f}"
 
 
 def format_differences(frame: pd.DataFrame) -> dict[str, str]:
@@ -141,7 +142,7 @@ def fill_tables(page: Path, tables: Mapping[str, str]) -> str:
 
 def fill_benchmark_page(images: Results, text: Results) -> str:
     tables = {
-        "images": tabulate_leaderboard(images, METRIC, "test accuracy (%)"),
+        "images": tabulate_leaderboard(images, IMAGE_METRIC, "test accuracy (%)"),
         "text": tabulate_leaderboard(text, TEXT_METRIC, "test loss"),
     }
     return fill_tables(BENCHMARK_PAGE, tables)
@@ -162,8 +163,8 @@ def draw_figure(study: Results) -> Figure:
 
 
 def draw_images(benchmark: Results) -> Figure:
-    axes = benchmark.plot(METRIC, x="bytes_sent", final=True)
-    axes.set_ylim(0.865, 0.98)
+    axes = benchmark.plot(IMAGE_METRIC, x="bytes_sent", final=True)
+    axes.set_ylim(0.84, 0.98)
     return axes.figure
 
 

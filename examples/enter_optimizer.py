@@ -30,5 +30,5 @@ study["zip"] = {
 mine = gs.run(study, jobs="auto")
 
 results = gs.load(benchmark, mine.directory)
-print(results.to_markdown("test_accuracy", baseline="frontier", percent=True))
-results.plot("test_accuracy", x="bytes_sent", final=True).figure.savefig("my_optimizer.png")
+print(results.to_markdown("local_test_accuracy_mean", baseline="frontier", percent=True))
+results.plot("local_test_accuracy_mean", x="bytes_sent", final=True).figure.savefig("my_optimizer.png")

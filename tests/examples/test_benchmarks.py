@@ -5,6 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from scipy import stats
 
 import gossipsim as gs
 from docs import study as page
@@ -13,6 +14,7 @@ from gossipsim.utils.containers import group_by
 from tests.docs.blocks import blocks
 
 ROOT = Path(__file__).parents[2]
+ACCURACY = "local_test_accuracy_mean"
 ROW_BYTES = 4 * (785 * 64 + 65 * 10)
 
 pytestmark = pytest.mark.slow
@@ -33,7 +35,7 @@ def read_runs(results, strategy, optimizer="SGD"):
 
 
 @pytest.mark.parametrize(
-    ("name", "methods", "starts", "seeds"), [("strategies_mnist", 23, 12 * 4, 10), ("strategies_shakespeare", 14, 3, 5)]
+    ("name", "methods", "starts", "seeds"), [("strategies_mnist", 32, 12 * 4, 10), ("strategies_shakespeare", 14, 3, 5)]
 )
 def test_archive_is_the_whole_experiment_with_equal_starts(name, methods, starts, seeds):
     planned, results = plan(name), gs.load(f"builtin:{name}")
@@ -48,20 +50,39 @@ def test_page_has_the_leaderboards_of_the_archives(stored, stored_text):
     assert page.fill_benchmark_page(stored, stored_text) == text
 
     runs = read_runs(stored, "DiLoCo, 108 steps")
-    accuracies = [100 * run.last["test_accuracy"] for run in runs]
+    accuracies = [100 * run.last[ACCURACY] for run in runs]
     assert {run.last["bytes_sent"] for run in runs} == {3 * 8 * 2 * ROW_BYTES}  # three rounds, up and down
-    row = next(line for line in text.splitlines() if line.startswith("| **DiLoCo, 108 steps**"))
+    row = next(line for line in text.splitlines() if line.startswith("| DiLoCo, 108 steps"))
     assert row.endswith(f"| {1 / 108:.2g} | {np.mean(accuracies):.2f} ± {np.std(accuracies, ddof=1):.2f} |")
 
     losses = [run.last["test_loss"] for run in read_runs(stored_text, "DiLoCo, 30 steps", "Muon")]
     assert f"| {1 / 30:.2g} | {np.mean(losses):.3f} ± {np.std(losses, ddof=1):.3f} |" in text
 
 
+def test_findings_on_images_follow_from_the_runs(stored):
+    assert {selection.metric for selection in stored.selections} == {"local_val_accuracy_mean"}
+    for method, baseline, points in [
+        (["PowerSGD, rank 4"], ["all-reduce"], -0.4),
+        (["PowerSGD, rank 7, 12 steps"], ["local SGD, 12 steps"], -0.6),
+        (["CHOCO, top 5%"], ["gossip"], -0.9),
+        (["gossip, 12 steps"], ["local SGD, 12 steps"], -2.3),
+        (["gossip, 108 steps"], ["local SGD, 108 steps"], -16.9),
+        (["gossip, 12 steps", "Frank-Wolfe"], ["gossip, 12 steps"], 0.6),
+        (["local SGD, 108 steps", "Frank-Wolfe"], ["local SGD, 108 steps"], -0.9),
+        (["all-reduce", "Frank-Wolfe"], ["all-reduce"], 0.7),
+    ]:
+        ours = [100 * run.last[ACCURACY] for run in read_runs(stored, *method)]
+        theirs = [100 * run.last[ACCURACY] for run in read_runs(stored, *baseline)]
+        assert round(np.mean(ours) - np.mean(theirs), 1) == points
+        assert stats.ttest_rel(ours, theirs).pvalue < 0.03
+
+
 @pytest.mark.usefixtures("data_root")
 @pytest.mark.filterwarnings("ignore:.*different versions")
-@pytest.mark.parametrize(("kind", "rival"), [("strategy", "DiLoCo, 12 steps"), ("optimizer", "CHOCO, top 5%")])
-def test_script_compares_an_entry_with_its_rival(kind, rival, stored, tmp_path, monkeypatch, capsys):
+@pytest.mark.parametrize("kind", ["strategy", "optimizer"])
+def test_script_compares_an_entry_with_its_rival(kind, stored, tmp_path, monkeypatch, capsys):
     """With one candidate and two seeds."""
+    rival = "PowerSGD, rank 4"
     monkeypatch.chdir(tmp_path)
     shortcut = """
 for spec in (*study["zip"]["strategy"], *study["zip"]["optimizer"]):
@@ -75,7 +96,7 @@ mine = gs.run("""
     assert [run.seed for run in mine.runs] == [100, 101, 102, 103, 0, 1]
     pairs = list(zip(mine.winners.runs, read_runs(stored, rival)[:2], strict=True))
     assert all(ours.summary["class_histogram"] == theirs.summary["class_histogram"] for ours, theirs in pairs)
-    difference = 100 * np.mean([ours.last["test_accuracy"] - theirs.last["test_accuracy"] for ours, theirs in pairs])
+    difference = 100 * np.mean([ours.last[ACCURACY] - theirs.last[ACCURACY] for ours, theirs in pairs])
     _, _, baseline, entry = [line for line in capsys.readouterr().out.splitlines() if line.startswith("|")]
     assert rival in baseline
     assert f"| {difference:+.3g} (" in entry
