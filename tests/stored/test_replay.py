@@ -65,6 +65,7 @@ def note_step(run):
 @pytest.mark.parametrize("forks", [True, False])
 def test_replay_leaves_no_trace(forks, capsys, monkeypatch):
     monkeypatch.setattr("gossipsim.world.isolation.can_fork", lambda: forks)
+    monkeypatch.setattr(replay, "can_fork", lambda: forks)
     first = train(callbacks=[note_step])
     files = read_files(first.directory), Path("calls").read_text()
     assert train(callbacks=[note_step]).directory == first.directory
@@ -122,6 +123,7 @@ class Shrinking:
 @pytest.mark.parametrize(("forks", "trainings"), [(True, 1), (False, 2)])
 def test_state_that_cannot_be_replayed_is_not_kept(forks, trainings, monkeypatch, capsys):
     monkeypatch.setattr("gossipsim.world.isolation.can_fork", lambda: forks)
+    monkeypatch.setattr(replay, "can_fork", lambda: forks)
     assert len({train(callbacks=[Shrinking]).directory for _ in range(trainings + 1)}) == trainings
     longer = train(callbacks=[Shrinking], steps=6)
     assert "from step 0 instead of continuing" in capsys.readouterr().out
