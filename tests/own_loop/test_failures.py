@@ -26,7 +26,7 @@ from torch import nn
 import gossipsim as gs
 from gossipsim.config import ConfigError
 from gossipsim.world.group_transport import GroupTransport
-from tests.subjects import SOME, STRATEGIES
+from tests.subjects import STRATEGIES
 
 ROOT = Path(__file__).parents[2]
 TARGETS = np.array([[11.0, 8.0], [9.0, 13.0], [14.0, 10.0], [6.0, 7.0]])
@@ -213,11 +213,30 @@ def test_without_a_failure_the_bits_are_those_of_raise(job: Job) -> None:
 
 
 REFUSALS = {
+    "MoTEF": "requires reliable links",
     "RelaySGD": "requires reliable links",
     "Teleportation": "requires reliable links",
     "GT-SARAH": "needs gradients on whole shards",
 }
-SURVIVORS = sorted({*SOME, "AllReduce", "DiLoCo", "FedAvg", "push-sum"} - set(REFUSALS))
+SURVIVORS = [
+    "3 exchanges",
+    "AllReduce",
+    "ClippedGossip",
+    "DeFW",
+    "DeMuon",
+    "DecentLaM",
+    "DiLoCo",
+    "DiLoCo, growing rounds",
+    "FedAvg",
+    "GT-atc",
+    "GossipThenLocal",
+    "LocalThenGossip",
+    "RobustGossip",
+    "SCAFFOLD",
+    "Scaffnew",
+    "exact diffusion",
+    "push-sum",
+]
 
 
 @pytest.mark.parametrize("name", REFUSALS)
