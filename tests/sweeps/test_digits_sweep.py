@@ -41,7 +41,7 @@ def start(folder: Path) -> subprocess.Popen[str]:
 
 def statuses(folder: Path) -> dict[Path, str]:
     found = {}
-    for path in sorted((folder / "wf").glob("exp_*/runs/**/run.json")):
+    for path in sorted((folder / "wf").glob("exp_*/runs/*/*/*/*/seed_*/run.json")):  # ** races with checkpoints
         found[path.parent] = json.loads(path.read_text())["status"]
     return found
 
