@@ -254,7 +254,7 @@ class Experiment:
         for directory in reversed(find_experiments(Path(plan.workflow))):
             if not keys.isdisjoint(read_configurations(directory)):
                 experiment = cls(plan, directory, evidence)
-                if not experiment.pending() and not experiment.list_replaced():
+                if not (experiment._assignment.outdated or experiment.pending() or experiment.list_replaced()):
                     return directory
         return None
 

@@ -178,7 +178,7 @@ class RunAssignment:
         places: the directory of each of them.
         others: runs of other configurations, labeled likewise.
         swept: paths in which cells differ.
-        outdated: runs of an earlier version of the plan's own code, which leave the experiment, with the reason.
+        outdated: runs with earlier code of the user or with unknown data, which leave the experiment, with the reason.
     """
 
     runs: list[RunSpec]
@@ -192,7 +192,7 @@ def assign_runs(plan: Plan, experiment: Path, stored: Sequence[StoredRun]) -> Ru
     """Finds or assigns a directory for each run of a plan."""
     keys = {run.key for run in plan.runs} if stored else set()
     others = [run for run in stored if run.key not in keys and (run.listed or run.status in RESULT_STATES)]
-    outdated = _find_outdated_runs(plan, others)
+    outdated = _find_outdated_runs(plan, others) | _find_runs_without_node_files(plan, others)
     if outdated:  # a cell that has not begun may have the same code, and must not keep the name
         others = [run for run in others if run.deciding and run not in outdated]
     runs, swept = plan.runs, plan.swept
@@ -213,6 +213,23 @@ def _find_outdated_runs(plan: Plan, others: Sequence[StoredRun]) -> dict[StoredR
             name for name, digest in run.deciding.get("code", {}).items() if code.get(name, digest) != digest
         ]:
             outdated[run] = f"the module {changed[0]} has changed"
+    return outdated
+
+
+def _find_runs_without_node_files(plan: Plan, others: Sequence[StoredRun]) -> dict[StoredRun, str]:
+    """The runs of a study whose keys lack the files of a path with `{node}`.
+
+    Earlier releases stored them after the first stage, and reused them even if those files had changed.
+    """
+    if plan.study is None or not others:
+        return {}
+    planned_files = {name for run in plan.study.candidates for name in run.files}
+    node_files = {name for run in plan.runs for name in run.files} - planned_files  # the checks add them
+    tasks = [run.deciding["task"] for run in plan.runs if not node_files.isdisjoint(run.files)]
+    outdated = {}
+    for stored in others:
+        if stored.deciding.get("task") in tasks and node_files.isdisjoint(stored.deciding.get("files", {})):
+            outdated[stored] = "an earlier version has not recorded the files of its nodes"
     return outdated
 
 
