@@ -89,7 +89,7 @@ def _describe_search(results: Results, *, is_brief: bool) -> str:
     tried = [grid for part in METHODS for grid in _list_grids(results, part, as_ranges=is_brief)]
     scope = "Over all settings, we" if is_brief else "We"
     (seeds, _), *exceptions = _group_methods(results, lambda each: list(each.tuning_seeds))
-    others = "".join(f"; {methods}: {_list_seeds(own)}" for own, methods in exceptions)
+    others = "".join(f"; {methods}: {_list_seeds(own)}" for own, methods in exceptions if own)
     text = (
         f"Each tuned method had {budget} with {format_count(len(seeds), 'seed')} each "
         f"({_list_seeds(seeds)}{others}). {scope} tried {'; '.join(tried)}."

@@ -124,6 +124,12 @@ def test_protocol_names_the_methods_with_other_rules():
     assert "with seeds 0, 1 and 2 (SGD with mine: seeds 0 and 1)," in text
 
 
+def test_protocol_accepts_a_method_without_its_tuning_runs():
+    final_runs = [run for run in build_method("mine") if run.stage == "final"]
+    text = make_results(*build_method("gossip"), *final_runs, swept=["strategy"]).protocol()
+    assert "with 1 seed each (seed 100)." in text
+
+
 @pytest.mark.parametrize(("torch", "expected"), [("2.1+cpu", []), ("2.2", ["the version of torch: 2.1 and 2.2"])])
 def test_versions_count_without_their_build(tmp_path, torch, expected):
     for name, version in {"ours": "2.1", "theirs": torch}.items():
