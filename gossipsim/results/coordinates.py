@@ -7,6 +7,7 @@ The texts that name cells in tables, legends and the terminal are made from thes
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -35,10 +36,11 @@ def format_setting(value: Any) -> str:
 def is_name(label: str) -> bool:
     """Whether a swept value can be understood without its path.
 
-    >>> [is_name(label) for label in ("ring", "0.1", "null", "none")]
-    [True, False, False, False]
+    >>> [is_name(label) for label in ("ring", "8-bit gossip", "0.1", "1e-05", "10 ms", "null", "none")]
+    [True, True, False, False, False, False, False]
     """
-    return label[:1].isalpha() and label.lower() not in ("null", "none", "true", "false")
+    begins_with_word = re.sub(r"^\d+-", "", label)[:1].isalpha()
+    return begins_with_word and label.lower() not in ("null", "none", "true", "false")
 
 
 @dataclass(frozen=True)
