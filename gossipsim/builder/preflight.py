@@ -109,26 +109,26 @@ def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
     return CheckedPlan(plan, list(distinct.values()))
 
 
-def _complete_plan(plan: Plan, checked: Sequence[_CheckedRun], fork_problem: str | None) -> Plan:
-    runs = [each.run for each in checked]
+def _complete_plan(plan: Plan, outcomes: Sequence[_CheckedRun], fork_problem: str | None) -> Plan:
+    runs = [outcome.run for outcome in outcomes]
     if fork_problem is not None:
         runs = [replace(run, fork_problem=fork_problem) for run in runs]
     return replace(
         plan,
         runs=runs,
-        notes=plan.notes.union(*(each.notes for each in checked)),
-        shared_draws=plan.shared_draws.union(*(each.shared_draws for each in checked)),
-        graph_users=plan.graph_users.union(each.run.communication for each in checked if each.uses_graph),
-        expected_warnings=plan.expected_warnings.union(_list_expected_warnings(checked)),
+        notes=plan.notes.union(*(outcome.notes for outcome in outcomes)),
+        shared_draws=plan.shared_draws.union(*(outcome.shared_draws for outcome in outcomes)),
+        graph_users=plan.graph_users.union(outcome.run.communication for outcome in outcomes if outcome.uses_graph),
+        expected_warnings=plan.expected_warnings.union(_list_expected_warnings(outcomes)),
     )
 
 
-def _list_expected_warnings(checked: Sequence[_CheckedRun]) -> Iterator[str]:
+def _list_expected_warnings(outcomes: Sequence[_CheckedRun]) -> Iterator[str]:
     """Next to the published method, a variant of it is a deliberate control."""
-    published = {each.run.strategy["class"] for each in checked if each.is_as_published}
-    for each in checked:
-        if each.run.strategy["class"] in published:
-            yield from (warning.message for warning in each.warnings if warning.kind == VARIANT_WARNING)
+    published = {outcome.run.strategy["class"] for outcome in outcomes if outcome.is_as_published}
+    for outcome in outcomes:
+        if outcome.run.strategy["class"] in published:
+            yield from (warning.message for warning in outcome.warnings if warning.kind == VARIANT_WARNING)
 
 
 def _warn_about_selection(plan: Plan) -> Iterator[Issue]:

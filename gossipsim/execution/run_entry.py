@@ -109,9 +109,8 @@ class RunEntry:
         stored = read_stored_run(self.directory)
         if stored is None:
             return "its run.json is damaged"
-        return explain_mismatch(self.run, self.fingerprint, self.changes, stored) or self.replays.refute(
-            self.run, stored
-        )
+        mismatch = explain_mismatch(self.run, self.fingerprint, self.changes, stored)
+        return mismatch or self.replays.refute(self.run, stored)
 
     def is_unverified(self) -> bool:
         """Whether a result or a checkpoint of the user's code is used, although it has no record of its inputs."""
