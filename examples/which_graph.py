@@ -9,6 +9,19 @@ import gossipsim as gs
 from gossipsim.spec import build
 
 LINE_STYLES = {1: "-", 4: "--", 12: ":"}  # by local steps
+RECURSIVE = ("recursive doubling", "halving and doubling")
+
+
+def reduce_recursively(clock, nodes, model_bytes, collective):
+    """All-reduce in pairs along the dimensions of a hypercube (Thakur, Rabenseifner and Gropp, 2005)."""
+    ranks = np.arange(nodes)
+    distances = [2**k for k in range(nodes.bit_length() - 1)]
+    if collective == "recursive doubling":
+        for distance in distances:
+            clock.deliver(ranks, ranks ^ distance, model_bytes)
+    else:
+        for distance in [*distances, *reversed(distances)]:
+            clock.deliver(ranks, ranks ^ distance, model_bytes // (2 * distance))
 
 
 def simulate_round(run, links, collective=None):
@@ -19,6 +32,9 @@ def simulate_round(run, links, collective=None):
     clock = links.clock(nodes, seed=0)
     for _ in range(run.last["step"] // run.last["round"]):
         clock.work(everyone)
+    if collective in RECURSIVE:
+        reduce_recursively(clock, nodes, model_bytes, collective)
+        return clock.now
     if run.graph_replacement is not None:
         clock.meet(everyone, model_bytes, collective)
         return clock.now
@@ -33,7 +49,7 @@ def time_network(run, links):
     if run.graph_replacement is None:
         method = run.labeled_values["strategy"].partition(",")[0]
         return f"{method}, {run.labeled_values['network.topology']}", simulate_round(run, links)
-    seconds = {name: simulate_round(run, links, name) for name in ("ring", "tree", "server", None)}
+    seconds = {name: simulate_round(run, links, name) for name in ("ring", "tree", "server", None, *RECURSIVE)}
     fastest = min(seconds, key=seconds.get)
     return f"all-reduce, {fastest or 'all to all'}", seconds[fastest]
 

@@ -37,6 +37,15 @@ def test_script_predicts_the_clock_of_a_run(strategy, topology, collective, tmp_
     assert predicted == pytest.approx(run.last["sim_time"])
 
 
+@pytest.mark.parametrize(
+    ("collective", "latencies", "models"), [("recursive doubling", 5, 5), ("halving and doubling", 10, 2 * 31 / 32)]
+)
+def test_recursive_all_reduce_has_its_published_cost(collective, latencies, models):
+    clock = gs.network.Links(latency=0.02, uplink=1000.0).clock(32, seed=0)
+    EXAMPLE["reduce_recursively"](clock, 32, 6400, collective)
+    assert clock.now == pytest.approx(latencies * 0.02 + models * 6.4)
+
+
 @pytest.mark.slow
 def test_archive_is_the_whole_experiment_and_fills_the_page(stored):
     assert stored.config() == plan("which_graph").document
