@@ -1,4 +1,4 @@
-"""Enters an optimizer into the benchmark of docs/strategies.md. It takes about two minutes on two cores."""
+"""Enters an optimizer into the benchmark of docs/strategies.md. It takes about three minutes on two cores."""
 
 import torch
 
