@@ -104,6 +104,21 @@ def test_figure_over_cost_has_the_nodes_values_and_room_for_a_free_control(tmp_p
     ]
 
 
+def test_setting_that_follows_from_the_panel_is_not_in_the_legend(tmp_path, monkeypatch):
+    runs = []
+    for nodes in (8, 32):
+        for graph, sent in (("ring", 10), ("complete", 9000)):
+            swept = {"network.nodes": nodes, "trainer.params.batch_size": 512 // nodes, "network.topology": graph}
+            runs.append(make_run({"test_accuracy": 0.9, "bytes_sent": sent}, cell=str(swept), swept=swept))
+    results = make_results(*runs)
+    saved = []
+    monkeypatch.setattr("gossipsim.report.figures.frontier.save_plot", lambda figure, *_: saved.append(figure))
+    looks = Styles.from_results(results), Composition.from_results(results)
+    list(draw_trade_off(tmp_path, results.cells, *looks, None, choose_lead(results.cells)))
+    texts = {text.get_text() for text in saved[0].texts}
+    assert {"ring", "complete", "nodes=8, batch_size=64", "nodes=32, batch_size=16"} <= texts
+
+
 @pytest.mark.slow
 def test_report_takes_a_metric(tmp_path):
     directory = fake_experiment.experiment(tmp_path / "exp_0001", models=("M",))

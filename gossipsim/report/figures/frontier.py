@@ -16,7 +16,7 @@ from matplotlib.lines import Line2D
 
 from gossipsim.config.names import format_spec, shorten_paths
 from gossipsim.report.curves import Curve
-from gossipsim.report.facets import MAX_LINES, MAX_PANELS, Facets, count_values, list_settings
+from gossipsim.report.facets import MAX_LINES, MAX_PANELS, Facets, add_dependent, count_values, list_settings
 from gossipsim.report.figures.axes import scale_horizontally, scale_vertically
 from gossipsim.report.figures.frame import build_frame
 from gossipsim.report.figures.names import fit_names
@@ -50,7 +50,8 @@ def draw_trade_off(
     if metric is None or x is None:
         return
     cells = select_priced_cells(cells, metric, x)
-    conditions = {path: key for path, key in list_settings(cells, styles, parts).items() if is_condition(path)}
+    settings = list_settings(cells, styles, parts, without=METHODS)
+    conditions = add_dependent(cells, settings, list(filter(is_condition, settings)))
     facets = Facets.split(styles, parts, conditions)
     if not cells or count_values(cells, facets.keys) > MAX_PANELS or len(_group_methods(cells, facets)) > MAX_LINES:
         return
