@@ -7,6 +7,8 @@ import sys
 from collections.abc import Iterator
 from time import monotonic
 
+from gossipsim.utils.progress import note_progress
+
 SILENT_SECONDS = 3.0
 """Seconds of reading before the first line."""
 
@@ -24,4 +26,5 @@ def iter_with_progress(length: int, batch_size: int, subject: str) -> Iterator[r
             left = seconds * (length - start) / start
             sys.stderr.write(f"reading {subject}: {start:,} of {length:,}, about {left:.0f} s left\n")
             next_line = seconds + min(seconds, MAX_PAUSE_SECONDS)
+        note_progress()
         yield range(start, min(start + batch_size, length))

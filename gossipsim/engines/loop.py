@@ -49,6 +49,7 @@ from gossipsim.engines.node import (
 )
 from gossipsim.engines.queries import Query, copy_buffers, differentiate_losses, use_evaluation_mode
 from gossipsim.objects.optimizers import list_parameters
+from gossipsim.utils.progress import note_progress
 from gossipsim.utils.streams import NonTorchRngs, draw_seed, global_stream, redirect_all_rngs
 from gossipsim.utils.torch_private import get_step_hooks, may_have_global_hooks
 from gossipsim.utils.trees import Tree
@@ -69,6 +70,7 @@ class LoopEngine(Engine):
         for k, node_id in enumerate(context.ids):
             with AttachNodeId(node_id):
                 self._nodes.append(self._build_node(k, node_id))
+            note_progress()
         self.optimizers = [node.optimizer for node in self._nodes]
         schedulers = {id(node.scheduler): node.scheduler for node in self._nodes if node.scheduler is not None}
         self.schedulers = list(schedulers.values())  # the nodes of a subclass can share one
@@ -274,6 +276,7 @@ class LoopEngine(Engine):
                 return function(*arguments)
 
     def _count_gradient(self, k: int) -> None:
+        note_progress()
         self.gradient_evals += 1
         self.sample_gradients += self._count_samples(k)
 

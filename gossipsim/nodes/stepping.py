@@ -19,6 +19,7 @@ from gossipsim.nodes.objective import ObjectiveOracles
 from gossipsim.nodes.sample import StepSample
 from gossipsim.nodes.step_clock import Phase, StepClock
 from gossipsim.nodes.work import WorkMeter
+from gossipsim.utils.progress import note_progress
 
 SET_ORACLES = ("lmo", "prox")
 """The oracles of the feasible set and the regularizer, in the order of the columns of `oracle_calls`."""
@@ -68,6 +69,7 @@ class StepLedger:
 
     def open_step(self) -> None:
         """Runs before each oracle of a step. The trainer may record here, or end the run."""
+        note_progress()
         self.clock.begin_gradient()
         self._supervisor.check_next_gradient()
 
@@ -78,6 +80,7 @@ class StepLedger:
 
     def end_update(self) -> None:
         """Runs after each update of the rows."""
+        note_progress()
         clock = self.clock
         acting = self.acting
         clock.end_update(len(acting) if acting is self._all_acting else int(np.count_nonzero(acting)))

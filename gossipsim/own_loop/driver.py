@@ -28,6 +28,7 @@ from gossipsim.own_loop.model_hooks import install_model_hooks, list_held_models
 from gossipsim.own_loop.placement import Placement
 from gossipsim.own_loop.settings import Setup
 from gossipsim.own_loop.steps import StepHooks
+from gossipsim.utils.progress import note_progress
 from gossipsim.utils.spelling import spell_call
 from gossipsim.utils.torch_private import get_active_ddp, pytree
 from gossipsim.utils.trees import Tree
@@ -226,6 +227,7 @@ class Driver:
     # The hooks of the model
 
     def _before_forward(self, module: nn.Module) -> None:
+        note_progress()  # other ranks may be waiting for an evaluation
         model = self._parameters.model
         is_first_held = not self._is_prepared and module in list_held_models(model)
         if not (module is model or is_first_held) or self.holds_mean or self.is_running:

@@ -12,6 +12,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import IO, Any
 
+from gossipsim.utils.progress import note_progress
 from gossipsim.utils.write_errors import wrap_write_errors
 
 LABELS = ("task", "model", "optimizer", "cell")
@@ -99,6 +100,7 @@ def replace_atomically(path: Path, *, durable: bool = True) -> Iterator[IO[bytes
                     file.flush()
                     os.fsync(file.fileno())
             os.replace(temporary, path)
+            note_progress()  # other ranks wait while rank 0 works on the files
         except BaseException:
             with suppress(OSError):
                 Path(temporary).unlink()
@@ -151,6 +153,7 @@ def read_json(path: Path) -> Any:
     Raises:
         ValueError: naming the file if it is not valid JSON.
     """
+    note_progress()
     try:
         return json.loads(path.read_bytes())
     except (ValueError, RecursionError) as error:

@@ -33,6 +33,7 @@ from gossipsim.tasks.signatures import choose_eval_batch_size
 from gossipsim.tasks.stacked_metrics import StackedMetrics
 from gossipsim.tasks.task import Task
 from gossipsim.trainers.buffers import compute_first_and_mean, flatten_buffers, read_hosted_attributes, restore_mean
+from gossipsim.utils.progress import note_progress
 from gossipsim.utils.streams import NonTorchRngs, generator, stream_key
 from gossipsim.utils.torch_private import get_buffer_slots, pytree
 from gossipsim.world import World, hide_process_group, release_freed_memory
@@ -481,6 +482,7 @@ class EvaluationModel:
     @contextmanager
     def drawing(self, piece: int) -> Iterator[None]:
         """A context in which random numbers depend only on the piece of data, not on the evaluation or the process."""
+        note_progress()  # every batch of an evaluation passes here
         if piece not in self._streams:
             stream = generator(self.nodes.recipe.seed, None, f"evaluation {piece}", self.world.device)
             self._streams[piece] = stream, stream.get_state()

@@ -16,6 +16,7 @@ from matplotlib.ft2font import FT2Font
 
 from gossipsim.report.provenance import Provenance
 from gossipsim.results.files import write_bytes
+from gossipsim.utils.progress import note_progress
 
 FONT = "gossipsim sans"
 FONT_SIZE = 8
@@ -167,3 +168,4 @@ def save_plot(figure: Figure, plot: Plot, provenance: Provenance) -> None:
     plot.png.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(plot.png, dpi=_DPI, metadata=png, pil_kwargs={"compress_level": 4})
     figure.savefig(plot.png.with_suffix(".pdf"), dpi=2 * _DPI, metadata={**pdf, "CreationDate": None})
+    note_progress()  # other ranks wait for the report
