@@ -52,7 +52,7 @@ from gossipsim.world import (
     single_thread_mode,
 )
 from gossipsim.world.process_group import shares_torchrun_agent
-from gossipsim.world.rendezvous import TorchrunJob
+from gossipsim.world.rendezvous import NETWORK_FIRST_SECONDS, TorchrunJob
 from gossipsim.world.stopping import list_stop_signals
 
 MAX_LISTED = 5
@@ -195,6 +195,8 @@ class TorchrunExecutor:
         request.wait(0 if lost.hopeless or is_remote else self.SECONDS_FOR_FIRST_REPORT)
         time.sleep(0.1 * min(self.rank, 10))  # not all ranks at the same time
         patience = 0 if lost.process else self.SECONDS_FOR_OTHER_REPORTS
+        if lost.has_timed_out and self.transport.uses_network:
+            patience += NETWORK_FIRST_SECONDS
         cause = self._locate_cause(self._failures.find_cause(Failure.of(lost, self.rank), patience), entry)
         # A peer may have reported its error itself before it died.
         is_unreported = lost.peer is not None and not (lost.process and has_reported_to_torchrun(lost.peer))

@@ -456,19 +456,18 @@ class Member:
                 changed_at = time.monotonic()
                 continue
             waited = time.monotonic() - changed_at
-            if waited > team.timeout:
+            if team.watch.is_stuck(changed_at):
                 late = team.members[list(map(self._has_arrived, seen)).index(False)]
                 raise self._describe_timeout(late)
             time.sleep(min(MAX_POLL_SECONDS, 0.0002 + waited / 10))
 
     def _describe_timeout(self, late: int) -> PeerLost:
         call = spell_call(self._call.name.lower())
-        error = PeerLost(f"it has not continued for {self.team.timeout:g} s while {call} waits", late, hopeless=True)
+        timeout = self.team.watch.timeout
+        error = PeerLost(f"it has not continued for {timeout:g} s while {call} waits", late, hopeless=True)
         if self._call in (Call.JOIN, Call.MEAN_MODEL) and not self.is_closing:
             # The other rank may be healthy, and wait for this one in a collective of the script.
-            problem = (
-                f"rank {self.team.rank} has waited {self.team.timeout:g} s in {call}, which rank {late} has not called"
-            )
+            problem = f"rank {self.team.rank} has waited {timeout:g} s in {call}, which rank {late} has not called"
             error.args = (f"{problem}; call it on every rank, or raise GOSSIPSIM_TIMEOUT if that rank is only slow",)
         return error
 

@@ -7,6 +7,7 @@ The team lives in generations, each with its members and a gloo group of its own
     GENERATION/here/RANK  set by each rank that has left the previous generation
     GENERATION/members    set by the first rank that sees no further rank to wait for
     GENERATION/ready/RANK set by each member that has read that list
+    GENERATION/advances   the counter of the members' ProgressWatch
     finished              set by the ranks that close
 
 A rank that sees a call closes its connections, which ends its own waits and those of its peers. Exchanges never use
@@ -32,18 +33,18 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
 from gossipsim.utils.torch_private import get_group_store
-from gossipsim.world.group_transport import GroupTransport
-from gossipsim.world.job_store import choose_startup_timeout
+from gossipsim.world.group_transport import GroupTransport, connect_gloo
+from gossipsim.world.job_store import choose_startup_timeout, connect_again, watch_progress
 from gossipsim.world.team import (
     Group,
     Progress,
     choose_timeout,
-    connect_gloo,
     get_group,
     locate_rank,
     store_errors,
 )
 from gossipsim.world.transport import PeerLost, SingleProcessTransport, Transport
+from gossipsim.world.watch import ProgressWatch
 
 HEARTBEAT_SECONDS = 0.2
 
@@ -84,6 +85,8 @@ class ElasticTeam:
         prefix = f"gossipsim/team/{next(_teams_created)}"
         with store_errors():
             self._store: Store = dist.PrefixStore(prefix, _open_store(group, self.timeout))  # type: ignore[attr-defined]
+            self._watch_store = connect_again(self._store)
+        self.watch = ProgressWatch(self.timeout)
         self.generation, self.members, self.has_changed = -1, [self.rank], False
         self.transport: Transport = SingleProcessTransport(device)
         self.control: Transport = self.transport
@@ -120,6 +123,7 @@ class ElasticTeam:
         """
         self._heartbeats.watch(None)
         self._disconnect()
+        self._end_threads()
         outcome: list[tuple[int, list[int], object] | Exception] = []
 
         def connect() -> None:
@@ -140,8 +144,11 @@ class ElasticTeam:
             raise result
 
         generation, members, gloo = result
-        timeout = timedelta(seconds=self.timeout)
-        transport = GroupTransport(gloo, members.index(self.rank), len(members), self._device, timeout, names=members)
+        store = dist.PrefixStore(str(generation), self._watch_store)  # type: ignore[attr-defined]
+        self.watch = watch_progress(store, self.timeout)
+        transport = GroupTransport(
+            gloo, members.index(self.rank), len(members), self._device, self.watch, names=members
+        )
         self.transport, self.control = transport, transport.open_control_channel()
         transport.before_messages = self._heartbeats.hurry
         transport.start_receiving_ahead()
@@ -158,6 +165,7 @@ class ElasticTeam:
         return self._heartbeats.read_progress(self.generation, self.members)
 
     def close(self) -> None:
+        self.watch.close()
         if self._heartbeats.stop():
             with suppress(RuntimeError):
                 self._store.set("finished", "")
@@ -169,6 +177,7 @@ class ElasticTeam:
     def leave(self) -> None:
         self._heartbeats.stop()
         self._disconnect()
+        self._end_threads()
 
     def _connect(self, *, has_timed_out: bool) -> tuple[int, list[int], object]:
         """Takes part in forming generations, until this rank is in one. Returns its number, members and gloo group."""
@@ -225,6 +234,10 @@ class ElasticTeam:
         self.has_changed = True
         if isinstance(self.transport, GroupTransport):
             self.transport.disconnect()
+
+    def _end_threads(self) -> None:
+        if isinstance(self.transport, GroupTransport):
+            self.transport.end_threads()
 
 
 def _open_store(group: Group | None, timeout: float) -> Store:
@@ -285,11 +298,7 @@ class _Heartbeats:
         self._watch: _Watch | None = None
         self._watch_lock, self._wake, self._is_stopped = threading.Lock(), threading.Event(), False
         with store_errors():
-            self._store = store
-            if hasattr(store, "clone"):  # not in older versions of torch
-                # A second connection, which outlasts a frozen store. The first one is busy while gloo waits for a rank.
-                self._store = store.clone()
-                self._store.set_timeout(timedelta(days=7))
+            self._store = connect_again(store)  # the first connection is busy while gloo waits for a rank
             for key in self._keys:
                 store.compare_set(key, "", json.dumps(_Heartbeat()))
         self._thread = threading.Thread(target=self._run, name="gossipsim-heartbeat", daemon=True)

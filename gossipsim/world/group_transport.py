@@ -1,9 +1,25 @@
-"""The transport over torch.distributed: gloo for tensors on the CPU, NCCL for those on GPUs."""
+"""The transport over torch.distributed: gloo for tensors on the CPU, NCCL for those on GPUs.
+
+gloo matches the messages of each tag in order, independently of other tags. So one group carries several channels:
+
+    channel  tag  thread               owner               must be drained
+    main     0    training             World               before a checkpoint or a result: `finish_background`
+    side     1    one per collective   World               likewise, and before the next `begin_collective`
+    control  2    training             Team, in own loops  never: each call waits for its messages
+    -        3    any                  `disconnect`        never: nothing is sent
+    mail     4    one per peer         ThreadedMailbox     at every pause, by an empty letter
+    records  5    one per batch        BackgroundRecords   before an evaluation, a checkpoint or a stop: `flush`
+    polls    6    training             Polls               at the next poll, and at the end of a run: `finish`
+
+A channel is a shallow copy of the transport. Records and polls receive ahead if they are opened after
+`start_receiving_ahead`. Control and mail never do, and all others must be drained before `stop_receiving_ahead`.
+Receives that are posted ahead have the channel's tag plus 16. NCCL has no tags, so only the training thread uses it.
+"""
 
 from __future__ import annotations
 
 import copy
-import re
+import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -12,27 +28,30 @@ from typing import Any, Literal, TypeVar
 
 import torch
 import torch.distributed as dist
+from torch.distributed.distributed_c10d import Store
 
-from gossipsim.world.receive_ahead import ReceivesAhead
-from gossipsim.world.transport import Begin, Messages, Meter, PeerLost, Transfer
+from gossipsim.world.gloo_waits import GlooWaits, Works, to_peer_lost
+from gossipsim.world.receive_ahead import HEAD_BYTES, ReceivesAhead
+from gossipsim.world.transport import Begin, Messages, Meter, Transfer
+from gossipsim.world.watch import ProgressWatch
 
 T = TypeVar("T")
 
 _MAIN_TAG, _SIDE_TAG, _CONTROL_TAG, _UNUSED_TAG, _MAIL_TAG = range(5)
-"""gloo matches the messages of each tag in order, independently of other tags."""
+_CHANNEL_TAGS = {"records": 5, "polls": 6}
 
-_CHANNEL_TAGS = {"records": 5, "polls": 6, "turns": 7}
-
-_NO_TIMEOUT = timedelta(days=3650)
+MIN_PIECE_BYTES = 1 << 19
+MAX_PIECES = 16
+"""A long message travels in pieces, whose arrival shows that a narrow link works. Each piece costs some time."""
 
 
 class GroupTransport:
     """Moves tensors between the ranks of a group that has been connected.
 
     Args:
-        gloo: A process group, or a backend, that sends tensors on the CPU.
+        gloo: A process group, or a backend, that sends tensors on the CPU. No other code may use it.
         device: Device of the rows.
-        timeout: The longest wait for a message on the CPU.
+        watch: Ends the waits for messages on the CPU if the job is stuck. It is closed with the transport.
         nccl: A process group of the same ranks for tensors on GPUs. Without one, they are copied through the CPU.
         names: The numbers by which errors call the ranks. Default: their ranks in the group.
 
@@ -47,13 +66,17 @@ class GroupTransport:
         rank: int,
         size: int,
         device: torch.device,
-        timeout: timedelta,
+        watch: ProgressWatch,
         *,
         nccl: dist.ProcessGroup | None = None,
         names: Sequence[int] | None = None,
     ) -> None:
         self.rank, self.size, self.device, self.meter, self.uses_network = rank, size, device, Meter(), size > 1
-        self._gloo, self._nccl, self._timeout, self._names = gloo, nccl, timeout, names or range(size)
+        self.watch = watch
+        self._gloo = gloo
+        self._nccl = nccl
+        self._names = names or range(size)
+        self._waits = GlooWaits()
         self._tag = _MAIN_TAG
         self._ahead: ReceivesAhead | None = None
         self.before_messages: Callable[[], None] = lambda: None
@@ -71,10 +94,10 @@ class GroupTransport:
     def stop_receiving_ahead(self) -> None:
         if self._ahead is not None:
             works = run_collective(self._ahead.close)
-            _PendingTransfer([(work, self._names[peer]) for work, peer in works], self._timeout).wait()
+            self._wait([(work, self._names[peer]) for work, peer in works])
             self._ahead = None
 
-    def open_channel(self, purpose: Literal["records", "polls", "turns"]) -> GroupTransport:
+    def open_channel(self, purpose: Literal["records", "polls"]) -> GroupTransport:
         channel = copy.copy(self)
         channel._tag = _CHANNEL_TAGS[purpose]
         channel.device = torch.device("cpu")
@@ -91,7 +114,7 @@ class GroupTransport:
         """Like :meth:`open_control_channel`, but only :meth:`disconnect` or a lost peer ends its waits."""
         channel = self.open_control_channel()
         channel._tag = _MAIL_TAG
-        channel._timeout = _NO_TIMEOUT
+        channel.watch = ProgressWatch(math.inf)
         return channel
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
@@ -118,7 +141,7 @@ class GroupTransport:
         ]
         with torch.cuda.device(self.device):  # NCCL can hang otherwise, and a script for DDP need not have set it
             works = run_collective(lambda: dist.batch_isend_irecv(operations))
-        transfer = _PendingTransfer([(work, None) for work in works])
+        transfer = _NcclTransfer(works)
         if not self.overlaps_on_gpu:
             transfer.wait()
         return transfer
@@ -134,15 +157,23 @@ class GroupTransport:
         return self._post_messages(sends, receives, _SIDE_TAG)
 
     def _post_messages(self, sends: Messages, receives: Messages, tag: int) -> Transfer:
-        works: list[tuple[dist.Work, int | None]] = []
-        gloo: Any = self._ahead or self._gloo
-        for post, messages in ((gloo.recv, receives), (gloo.send, sends)):
+        works: list[tuple[Any, int]] = []
+        gloo = self._gloo
+        ahead = self._ahead or gloo
+        for post_head, post_piece, messages in ((ahead.recv, gloo.recv, receives), (ahead.send, gloo.send, sends)):
             for peer, tensor in messages:
+                name = self._names[peer]
+                head, *pieces = _split_into_pieces(tensor)
                 try:
-                    works.append((post([tensor], peer, tag), self._names[peer]))
+                    works.append((post_head([head], peer, tag), name))
+                    for piece in pieces:
+                        works.append((post_piece([piece], peer, tag), name))
                 except RuntimeError as error:
-                    raise _to_peer_lost(error, self._names[peer]) from error
-        return _PendingTransfer(works, self._timeout)
+                    raise to_peer_lost(error, name) from error
+        return _PendingTransfer(works, self._wait)
+
+    def _wait(self, works: Works) -> None:
+        self._waits.wait(works, self.watch, self.disconnect)
 
     def lend(self, sends: Messages, announced: Sequence[tuple[int, int]]) -> None:
         return None
@@ -176,33 +207,53 @@ class GroupTransport:
 
     def close(self) -> None:
         self.gather(torch.zeros(1))
+        self.end_threads()
+
+    def end_threads(self) -> None:
+        """Ends the threads that serve the waits of this rank."""
+        self._waits.end_threads()
+        self.watch.close()
 
     def disconnect(self) -> None:
         """Closes the connections of gloo, which ends the waits of this rank and of its peers. Any thread may call it.
 
         gloo's `abort` does not end a wait, but a timeout closes all connections of the group.
         """
+        self._waits.is_disconnected = True
         for peer in set(range(self.size)) - {self.rank}:
             with suppress(RuntimeError):
                 self._gloo.recv([torch.empty(1)], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))
 
 
+def _split_into_pieces(tensor: torch.Tensor) -> list[torch.Tensor]:
+    """Views of a message. The first one fits into a receive that was posted ahead."""
+    if tensor.nbytes <= HEAD_BYTES:
+        return [tensor]
+    content = tensor.detach().view(-1).view(torch.uint8)
+    piece_bytes = max(MIN_PIECE_BYTES, tensor.nbytes // MAX_PIECES)
+    return [content[:HEAD_BYTES], *torch.split(content[HEAD_BYTES:], piece_bytes)]
+
+
 @dataclass
 class _PendingTransfer:
-    """Pending operations of a process group, each with its peer.
+    """Pending operations of gloo."""
 
-    With NCCL, only the GPU's stream waits, and the process runs ahead. torch's watchdog ends it after a timeout.
-    """
-
-    works: list[tuple[dist.Work, int | None]]
-    timeout: timedelta | None = None
+    works: Works
+    wait_for: Callable[[Works], None]
 
     def wait(self) -> None:
-        for work, peer in self.works:
-            try:
-                work.wait() if self.timeout is None else work.wait(self.timeout)
-            except RuntimeError as error:
-                raise _to_peer_lost(error, peer) from error
+        self.wait_for(self.works)
+
+
+@dataclass
+class _NcclTransfer:
+    """Pending operations of NCCL. Only the GPU's stream waits for them, and the process runs ahead."""
+
+    works: list[dist.Work]
+
+    def wait(self) -> None:
+        for work in self.works:
+            run_collective(work.wait)
 
 
 @dataclass
@@ -224,11 +275,10 @@ def run_collective(communicate: Callable[[], T]) -> T:
     try:
         return communicate()
     except RuntimeError as error:
-        raise _to_peer_lost(error) from error
+        raise to_peer_lost(error) from error
 
 
-def _to_peer_lost(error: RuntimeError, peer: int | None = None) -> PeerLost:
-    """Converts torch's RuntimeError, which means that a peer is gone or unreachable."""
-    reason = re.sub(r"^\[\S+\] ", "", str(error).splitlines()[0])  # gloo prepends its source line
-    has_timed_out = bool(re.search("im(ed|ing) out", reason))
-    return PeerLost(reason.partition(". ")[0], peer, has_timed_out=has_timed_out)
+def connect_gloo(store: Store, rank: int, size: int, patience: timedelta) -> object:
+    """A gloo group that torch.distributed does not register, so ranks outside of it need not take part. Collective."""
+    prefixed = dist.PrefixStore("gloo", store)  # type: ignore[attr-defined]
+    return run_collective(lambda: dist.ProcessGroupGloo(prefixed, rank, size, patience))

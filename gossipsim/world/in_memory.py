@@ -35,6 +35,7 @@ from gossipsim.world.group_transport import GroupTransport
 from gossipsim.world.mailbox import Letter, Mailbox, receive_letter, send_letter
 from gossipsim.world.team import AsynchronousTeam, Progress
 from gossipsim.world.transport import Transfer, Transport
+from gossipsim.world.watch import ProgressWatch
 
 
 class ProcessState:
@@ -254,14 +255,13 @@ class InMemoryTeam(AsynchronousTeam):
         number: The teams that this rank has joined before.
     """
 
-    timeout = math.inf
-
     def __init__(self, wires: Wires, number: int, device: torch.device) -> None:
         dist.init_process_group()  # that of `replace_distributed`; real processes do so for a script without a group
         self.rank = wires.turns.rank
         self.size = wires.size
         self.members = list(range(self.size))
-        self._transport = _Transport(_Group(wires, number), self.rank, self.size, device, timedelta())
+        self.watch = ProgressWatch(math.inf)
+        self._transport = _Transport(_Group(wires, number), self.rank, self.size, device, self.watch)
         self.transport: Transport = self._transport
         self.control: Transport = self._transport.open_control_channel()
         self._turns = wires.turns

@@ -12,7 +12,7 @@ import os
 import secrets
 import time
 from datetime import timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 import torch.distributed as dist
@@ -21,6 +21,7 @@ from torch.distributed.rendezvous import rendezvous
 
 from gossipsim.world.processes import supervised_by_parent
 from gossipsim.world.transport import read_timeout
+from gossipsim.world.watch import ProgressWatch
 
 STARTUP_SECONDS = 1800.0
 """Minimum timeout for all ranks to start, as in torch. A machine may first have to download its data."""
@@ -35,6 +36,20 @@ POLL_SECONDS = 0.005
 def choose_startup_timeout(timeout: float) -> timedelta:
     """The longest wait for ranks that are still starting."""
     return timedelta(seconds=max(timeout, STARTUP_SECONDS))
+
+
+def watch_progress(store: Store, timeout: float) -> ProgressWatch:
+    """A watch over the ranks that share this part of a store."""
+    return ProgressWatch(timeout, partial(store.add, "advances"))
+
+
+def connect_again(store: Store) -> Store:
+    """A second connection for a thread, since each serves one request at a time. It outlasts a frozen store."""
+    if not hasattr(store, "clone"):  # older versions of torch
+        return store
+    second: Store = store.clone()
+    second.set_timeout(timedelta(days=7))
+    return second
 
 
 class JobStore:

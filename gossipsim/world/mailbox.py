@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import atexit
 import threading
+import time
 from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
@@ -17,6 +18,7 @@ from torch import Tensor
 
 from gossipsim.world.group_transport import GroupTransport
 from gossipsim.world.transport import PeerLost, Transfer, Transport
+from gossipsim.world.watch import TICK_SECONDS, ProgressWatch
 
 
 class Letter(NamedTuple):
@@ -80,13 +82,13 @@ class ThreadedMailbox:
 
     Args:
         channel: Its waits must not time out, because a peer that has nothing to send is not late.
-        timeout: The longest wait in :meth:`read`, in seconds.
+        watch: Ends the wait in :meth:`read` if the job is stuck.
     """
 
-    def __init__(self, channel: GroupTransport, header_length: int, timeout: float) -> None:
+    def __init__(self, channel: GroupTransport, header_length: int, watch: ProgressWatch) -> None:
         self._channel = channel
         self._header_length = header_length
-        self._timeout = timeout
+        self._watch = watch
         self._unread: dict[int, deque[Letter]] = {}
         self._errors: dict[int, Exception] = {}
         self._threads: dict[int, threading.Thread] = {}
@@ -110,9 +112,11 @@ class ThreadedMailbox:
         return len(self._unread[peer])
 
     def read(self, peer: int) -> Letter:
+        since = time.monotonic()
         with self._change:
-            if not self._change.wait_for(lambda: self.count_unread(peer), self._timeout):
-                raise PeerLost(f"it has not answered for {self._timeout:g} s", peer, hopeless=True)
+            while not self._change.wait_for(lambda: self.count_unread(peer), TICK_SECONDS):
+                if self._watch.is_stuck(since):
+                    raise PeerLost(self._watch.describe_stall(), peer, has_timed_out=True)
             return self._unread[peer].popleft()
 
     def close(self) -> None:
@@ -120,7 +124,7 @@ class ThreadedMailbox:
         if self._listened:
             self._channel.disconnect()
         for thread in self._threads.values():
-            thread.join(self._timeout)
+            thread.join(self._watch.timeout)
 
     def _receive_letters(self, peer: int) -> None:
         is_last = False

@@ -1,27 +1,22 @@
 """Bytes of all ranks on their way to or from rank 0, a piece at a time.
 
 Only rank 0 has the files of a run. It writes each piece before it takes the next one, so its memory does not grow with
-the number of nodes elsewhere. Pieces travel on the CPU.
-
-On a network, several pieces are in transit at once, and the whole may take longer than the timeout. A rank that waits
-for its turn, or for the end, therefore gets a sign of life from rank 0 as long as pieces move.
+the number of nodes elsewhere. Pieces travel on the CPU. On a network, several are in transit at once.
 """
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import groupby
-from operator import itemgetter
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gossipsim.world.transport import Transfer, Transport, read_remote_timeout
+from gossipsim.utils.progress import note_progress
+from gossipsim.world.transport import Transfer, Transport
 
 Bytes = NDArray[np.uint8]
 
@@ -30,8 +25,6 @@ PIECE_BYTES = 1 << 19
 
 PIECES_IN_TRANSIT = 4
 """On a network. They keep a link with 300 Mbit/s and a round trip of 50 ms busy."""
-
-SIGNS_PER_TIMEOUT = 8
 
 
 def collect_bytes(transport: Transport, parts: Iterable[Bytes], sizes: Sequence[int]) -> Iterator[Bytes]:
@@ -44,17 +37,14 @@ def collect_bytes(transport: Transport, parts: Iterable[Bytes], sizes: Sequence[
         sizes: The number of bytes of each rank.
     """
     pieces = regroup_bytes(parts, PIECE_BYTES)
-    turns = _Turns(transport, sizes)
-    if transport.rank != 0:
-        turns.take_turn(map(torch.from_numpy, pieces), sends=True)
-        return
-
-    for piece in pieces:
-        yield piece
-        turns.show_progress()
-    buffers = ((rank, torch.empty(size, dtype=torch.uint8)) for rank, size in _list_remote_pieces(sizes))
-    for received in turns.serve(buffers, sends=False):
-        yield received.numpy()
+    if transport.rank == 0:
+        yield from pieces
+        buffers = ((rank, torch.empty(size, dtype=torch.uint8)) for rank, size in _list_remote_pieces(sizes))
+        for received in _move_pieces(transport, buffers, sends=False):
+            yield received.numpy()
+    else:
+        deque(_move_pieces(transport, ((0, torch.from_numpy(piece)) for piece in pieces), sends=True), maxlen=0)
+    _hold_gpus_back(transport, sizes)
 
 
 def distribute_bytes(transport: Transport, parts: Iterable[Bytes], sizes: Sequence[int]) -> torch.Tensor:
@@ -66,17 +56,15 @@ def distribute_bytes(transport: Transport, parts: Iterable[Bytes], sizes: Sequen
     """
     share = torch.empty(sizes[transport.rank], dtype=torch.uint8)
     own_pieces = [share[start : start + PIECE_BYTES] for start in range(0, len(share), PIECE_BYTES)]
-    turns = _Turns(transport, sizes)
-    if transport.rank != 0:
-        turns.take_turn(own_pieces, sends=False)
-        return share
-
-    reader = _Reader(parts)
-    for piece in own_pieces:
-        piece.copy_(torch.from_numpy(reader.read(len(piece))))
-        turns.show_progress()
-    pieces = ((rank, torch.from_numpy(reader.read(size))) for rank, size in _list_remote_pieces(sizes))
-    deque(turns.serve(pieces, sends=True), maxlen=0)
+    if transport.rank == 0:
+        reader = _Reader(parts)
+        for piece in own_pieces:
+            piece.copy_(torch.from_numpy(reader.read(len(piece))))
+        pieces = ((rank, torch.from_numpy(reader.read(size))) for rank, size in _list_remote_pieces(sizes))
+    else:
+        pieces = ((0, piece) for piece in own_pieces)
+    deque(_move_pieces(transport, pieces, sends=transport.rank == 0), maxlen=0)
+    _hold_gpus_back(transport, sizes)
     return share
 
 
@@ -87,72 +75,31 @@ def _list_remote_pieces(sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
             yield rank, min(PIECE_BYTES, sizes[rank] - start)
 
 
-class _Turns:
-    """Rank 0 serves one rank after the other. Its signs either let a rank proceed, or keep it waiting."""
+def _move_pieces(transport: Transport, pieces: Iterable[tuple[int, Tensor]], *, sends: bool) -> Iterator[Tensor]:
+    """Sends or receives (peer, piece) pairs, and yields each piece that is through."""
+    limit = PIECES_IN_TRANSIT if transport.uses_network else 1
+    in_transit: deque[tuple[Transfer, Tensor]] = deque()
 
-    def __init__(self, transport: Transport, sizes: Sequence[int]) -> None:
-        self._transport = transport
-        self._sizes = sizes
-        self._channel = None
-        if transport.group is not None and sum(sizes) > PIECE_BYTES:  # less is over before anyone could time out
-            self._channel = transport.group.open_channel("turns")
-        self._signs: list[Transfer] = []
-        self._signed_at = time.monotonic()
-        self._sign_seconds = read_remote_timeout() / SIGNS_PER_TIMEOUT
+    def finish_oldest() -> Tensor:
+        transfer, piece = in_transit.popleft()
+        transfer.wait()
+        return piece
 
-    def take_turn(self, pieces: Iterable[Tensor], *, sends: bool) -> None:
-        """On other ranks: waits for this rank's turn, moves its pieces, and waits for the end of all turns."""
-        if self._sizes[self._transport.rank]:
-            self._wait_for_sign()
-        deque(self._move(((0, piece) for piece in pieces), sends=sends), maxlen=0)
-        self._wait_for_sign()
-
-    def serve(self, pieces: Iterable[tuple[int, Tensor]], *, sends: bool) -> Iterator[Tensor]:
-        """On rank 0: moves the pieces of all other ranks, and yields each one that is through."""
-        for piece in self._move(self._call_ranks(pieces), sends=sends):
-            self.show_progress()
-            yield piece
-        self._send_sign(range(1, self._transport.size), proceeds=True)
-        for sign in self._signs:
-            sign.wait()
-
-    def show_progress(self) -> None:
-        if time.monotonic() > self._signed_at + self._sign_seconds:
-            self._signed_at = time.monotonic()
-            self._send_sign(range(1, self._transport.size), proceeds=False)
-
-    def _call_ranks(self, pieces: Iterable[tuple[int, Tensor]]) -> Iterator[tuple[int, Tensor]]:
-        for rank, of_rank in groupby(pieces, itemgetter(0)):
-            self._send_sign([rank], proceeds=True)
-            yield from of_rank
-
-    def _move(self, pieces: Iterable[tuple[int, Tensor]], *, sends: bool) -> Iterator[Tensor]:
-        limit = PIECES_IN_TRANSIT if self._transport.uses_network else 1
-        in_transit: deque[tuple[Transfer, Tensor]] = deque()
-
-        def finish_oldest() -> Tensor:
-            transfer, piece = in_transit.popleft()
-            transfer.wait()
-            return piece
-
-        for peer, piece in pieces:
-            if sends:
-                in_transit.append((self._transport.begin([(peer, piece)], []), piece))
-            else:
-                in_transit.append((self._transport.begin([], [(peer, piece)]), piece))
-            if len(in_transit) == limit:
-                yield finish_oldest()
-        while in_transit:
+    for peer, piece in pieces:
+        if sends:
+            in_transit.append((transport.begin([(peer, piece)], []), piece))
+        else:
+            in_transit.append((transport.begin([], [(peer, piece)]), piece))
+        if len(in_transit) == limit:
             yield finish_oldest()
+    while in_transit:
+        yield finish_oldest()
 
-    def _send_sign(self, ranks: Iterable[int], *, proceeds: bool) -> None:
-        if self._channel is not None:
-            self._signs.append(self._channel.begin([(rank, torch.tensor([proceeds])) for rank in ranks], []))
 
-    def _wait_for_sign(self) -> None:
-        proceeds = torch.tensor([False])
-        while self._channel is not None and not proceeds:
-            self._channel.begin([], [(0, proceeds)]).wait()
+def _hold_gpus_back(transport: Transport, sizes: Sequence[int]) -> None:
+    """Lets ranks with a GPU wait for the last piece here. In their next exchange, NCCL's own deadline would run."""
+    if transport.device.type == "cuda" and sum(sizes) > PIECE_BYTES:
+        transport.broadcast(torch.zeros(1), 0)
 
 
 @contextmanager
@@ -186,6 +133,7 @@ class _Reader:
 
     def read(self, size: int) -> Bytes:
         """A copy of the next `size` bytes; fewer at the end."""
+        note_progress()
         taken = []
         part = self._unread
         while len(part) < size and (following := next(self._parts, None)) is not None:

@@ -18,9 +18,9 @@ from torch.distributed.rendezvous import rendezvous
 
 from gossipsim.world.failure import FailureBoard
 from gossipsim.world.gpus import select_gpu
-from gossipsim.world.group_transport import GroupTransport, run_collective
-from gossipsim.world.job_store import choose_startup_timeout, open_job_store
-from gossipsim.world.transport import PeerLost, Transport, read_remote_timeout, read_timeout
+from gossipsim.world.group_transport import GroupTransport, connect_gloo, run_collective
+from gossipsim.world.job_store import choose_startup_timeout, open_job_store, watch_progress
+from gossipsim.world.transport import PeerLost, Transport, read_timeout
 
 
 @contextmanager
@@ -40,11 +40,33 @@ def _has_gpu_per_rank(store: Store, rank: int, size: int, gpu: torch.device) -> 
     return len({store.get(f"gpu/{other}") for other in range(size)}) == size
 
 
+def create_torch_group(
+    store: Store, rank: int, size: int, device: torch.device, *, as_default: bool
+) -> tuple[TorchGroup, bool]:
+    """A new group of all ranks in torch.distributed, and whether it has NCCL besides gloo. Collective."""
+    patience = timedelta(seconds=read_timeout())
+    uses_nccl = device.type == "cuda" and _has_gpu_per_rank(store, rank, size, device)
+    backend, gpu = ("cpu:gloo,cuda:nccl", device) if uses_nccl else ("gloo", None)
+    group: object
+    if as_default:
+        excepthook = sys.excepthook  # torch wraps it for every new default group
+        dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=patience, device_id=gpu)
+        sys.excepthook = excepthook
+        group = dist.group.WORLD
+    else:
+        if (dist.get_rank(), dist.get_world_size()) != (rank, size):
+            raise ValueError("the script's process group must have the ranks of torchrun: RANK and WORLD_SIZE")
+        group = dist.new_group(backend=backend, timeout=patience, device_id=gpu)
+    assert isinstance(group, TorchGroup)
+    return group, uses_nccl
+
+
 class ProcessGroup(GroupTransport):
     """A torch.distributed process group: gloo for CPU tensors, nccl for rows on GPUs unless ranks share one.
 
     If a script under torchrun has initialized the default group, this is a subgroup of it with all ranks, so the
-    script's backend, timeout and pending messages do not matter. Otherwise it is the default group until it is closed.
+    script's backend, timeout and pending messages do not matter. Otherwise it provides the default group until it is
+    closed. Callbacks may use that, so its own messages on the CPU take separate connections.
 
     Args:
         rank: Rank of this process.
@@ -60,35 +82,29 @@ class ProcessGroup(GroupTransport):
 
     def __init__(self, rank: int, size: int, init_method: str, *, device: str = "cpu", local_rank: int = 0) -> None:
         selected = select_gpu(device, local_rank)
-        patience = timedelta(seconds=read_remote_timeout())
+        timeout = read_timeout()
         if init_method == "env://":
             job = open_job_store(rank, size)
             store = job.meet()
             self.attempt = job.attempt
         else:
-            store, _, _ = next(rendezvous(init_method, rank, size, timeout=choose_startup_timeout(read_timeout())))
+            store, _, _ = next(rendezvous(init_method, rank, size, timeout=choose_startup_timeout(timeout)))
             self.attempt = 1
         self.failures = FailureBoard(store, size)
-        uses_nccl = selected.type == "cuda" and _has_gpu_per_rank(store, rank, size, selected)
-        backend, gpu = ("cpu:gloo,cuda:nccl", selected) if uses_nccl else ("gloo", None)
-        if init_method == "env://" and dist.is_initialized():
-            if (dist.get_rank(), dist.get_world_size()) != (rank, size):
-                raise ValueError("the script's process group must have the ranks of torchrun: RANK and WORLD_SIZE")
-            group: object = dist.new_group(backend=backend, timeout=patience, device_id=gpu)
-        else:
-            excepthook = sys.excepthook  # torch wraps it for every new default group
-            dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=patience, device_id=gpu)
-            group, sys.excepthook = dist.group.WORLD, excepthook
-        assert isinstance(group, TorchGroup)
-        self._group = group
-        super().__init__(group, rank, size, selected, patience, nccl=None if gpu is None else group)
+        is_default = init_method != "env://" or not dist.is_initialized()
+        self._group, uses_nccl = create_torch_group(store, rank, size, selected, as_default=is_default)
+        gloo = connect_gloo(store, rank, size, timedelta(seconds=timeout)) if is_default else self._group
+        nccl = self._group if uses_nccl else None
+        super().__init__(gloo, rank, size, selected, watch_progress(store, timeout), nccl=nccl)
 
     def close(self) -> None:
+        super().close()  # unlike the barrier, it waits for as long as rank 0 works on the report
         run_collective(lambda: dist.barrier(self._group))  # without it, 1 in 8 runs aborted at exit
         self.leave()
 
     def leave(self) -> None:
         """Destroys the group without waiting for the other ranks."""
+        self.end_threads()
         dist.destroy_process_group(self._group)
 
 

@@ -37,9 +37,9 @@ class _Buffer(NamedTuple):
 
 
 class ReceivesAhead:
-    """Has `send` and `recv` like the process group that it wraps. All ranks must use one for the same messages.
+    """Has `send` and `recv` like the process group that it wraps, for the heads of messages.
 
-    Each tag may be used by another thread.
+    All ranks must use one for the same messages. Each tag may be used by another thread.
     """
 
     def __init__(self, gloo: Any) -> None:
@@ -49,25 +49,19 @@ class ReceivesAhead:
         self._free: list[Tensor] = []
 
     def send(self, tensors: list[Tensor], peer: int, tag: int) -> Any:
-        (tensor,) = tensors
         self._sent_to.add((peer, tag))
-        if tensor.nbytes <= HEAD_BYTES:
-            return self._gloo.send(tensors, peer, tag + _TAG_OFFSET)
-        head, rest = _split_head(tensor)
-        return _Works([self._gloo.send([head], peer, tag + _TAG_OFFSET), self._gloo.send([rest], peer, tag)])
+        return self._gloo.send(tensors, peer, tag + _TAG_OFFSET)
 
-    def recv(self, tensors: list[Tensor], peer: int, tag: int) -> _Arrival | _Works:
+    def recv(self, tensors: list[Tensor], peer: int, tag: int) -> _Arrival:
         (tensor,) = tensors
         assert tensor.is_contiguous()
+        assert tensor.nbytes <= HEAD_BYTES
         posted = self._posted.setdefault((peer, tag), deque())
         buffer = posted.popleft() if posted else self._post_buffer(peer, tag)
         with suppress(RuntimeError):  # the peer may have ended after its last message, which is in the buffer
             while len(posted) < OPEN_RECEIVES:
                 posted.append(self._post_buffer(peer, tag))
-        if tensor.nbytes <= HEAD_BYTES:
-            return _Arrival(buffer, tensor, self._free)
-        head, rest = _split_head(tensor)
-        return _Works([_Arrival(buffer, head, self._free), self._gloo.recv([rest], peer, tag)])
+        return _Arrival(buffer, tensor, self._free)
 
     def _post_buffer(self, peer: int, tag: int) -> _Buffer:
         try:
@@ -83,12 +77,6 @@ class ReceivesAhead:
         for peer, tag in self._sent_to:
             works += [(self._gloo.send([filler], peer, tag + _TAG_OFFSET), peer) for _ in range(OPEN_RECEIVES)]
         return works
-
-
-def _split_head(tensor: Tensor) -> tuple[Tensor, Tensor]:
-    flat = tensor.view(-1)
-    count = HEAD_BYTES // tensor.element_size()
-    return flat[:count], flat[count:]
 
 
 class _Arrival(NamedTuple):
@@ -107,11 +95,3 @@ class _Arrival(NamedTuple):
         ctypes.memmove(self.target.data_ptr(), address, nbytes)
         ctypes.memset(address, 0, nbytes)
         self.free.append(self.buffer.tensor)
-
-
-class _Works(NamedTuple):
-    parts: list[Any]
-
-    def wait(self, timeout: timedelta) -> None:
-        for part in self.parts:
-            part.wait(timeout)

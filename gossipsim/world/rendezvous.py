@@ -35,7 +35,12 @@ from gossipsim.world.transport import (
     Transfer,
     Transport,
     read_requested_transport,
+    read_timeout,
 )
+from gossipsim.world.watch import ProgressWatch
+
+NETWORK_FIRST_SECONDS = 3.0
+"""In a stuck job, a rank that waits for another machine gives up earlier than its neighbors, which would blame it."""
 
 _open = os.open
 
@@ -174,10 +179,12 @@ class HybridTransport:
     def __init__(self, group: ProcessGroup, memory: SharedMemory, local: Sequence[int]) -> None:
         self.rank, self.size, self.device = group.rank, group.size, group.device
         self.memory = memory
-        self._group, self._shared = group, SharedMemoryTransport(memory, local.index(group.rank), local)
+        self.uses_network = len(local) < group.size
+        delay = NETWORK_FIRST_SECONDS if self.uses_network else 0.0
+        self._group = group
+        self._shared = SharedMemoryTransport(memory, local.index(group.rank), local, watch=group.watch, delay=delay)
         self._local_indices = {rank: index for index, rank in enumerate(local)}
         self.meter = self._shared.meter = group.meter
-        self.uses_network = len(local) < group.size
         self._collective: Transport = group if self.uses_network else self._shared
         self.group = self._collective.group
         self.side_channel = self._collective.side_channel
@@ -252,7 +259,8 @@ class Rendezvous:
     def transport(self, rank: int) -> Transport:
         """Connects a rank to the others."""
         if self._memory is not None:
-            return SharedMemoryTransport(self._memory, rank)
+            watch = ProgressWatch(read_timeout(), self._memory.count_progress)
+            return SharedMemoryTransport(self._memory, rank, watch=watch)
         if self._size == 1:
             return SingleProcessTransport(select_gpu(self._device, self._gpus[rank]))
         if Path("/sys/class/net/lo").exists():

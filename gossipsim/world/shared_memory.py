@@ -11,7 +11,6 @@ which bounds the size of the outbox. Direct delivery would wait at least as long
 from __future__ import annotations
 
 import ctypes
-import errno
 import os
 import sys
 import time
@@ -21,8 +20,10 @@ from dataclasses import dataclass, field
 
 import torch
 
+from gossipsim.utils.progress import note_progress
 from gossipsim.world.processes import StoppedProcesses, has_ended
 from gossipsim.world.transport import STOPPED_MESSAGE, Loan, Messages, Meter, PeerLost, Transfer, read_timeout
+from gossipsim.world.watch import ProgressWatch
 
 PAGE_BYTES = 1 << 16
 """Alignment of mapped memory: a multiple of every page size in use."""
@@ -45,7 +46,7 @@ SEMAPHORE_BYTES = 32
 SENT, COPIED = 0, SEMAPHORE_BYTES
 """Offsets of the two semaphores of a directed pair."""
 
-WAIT_SLICE_SECONDS = 0.2
+WAIT_SLICE_SECONDS = 0.1
 """Maximum seconds per system call in a wait: its deadline uses the wall clock, which can change, and peers can die."""
 
 
@@ -53,7 +54,7 @@ class SharedMemory:
     """The shared file.
 
     It contains, in this order: its mark, the semaphores and the positions of messages for each pair of processes, the
-    process IDs, whom each process is waiting for, and the outboxes.
+    process IDs, whom each process is waiting for, the counter of progress, and the outboxes.
 
     Args:
         size: Number of processes.
@@ -70,7 +71,8 @@ class SharedMemory:
         self._words_start = CACHE_LINE_BYTES + 2 * SEMAPHORE_BYTES * pairs
         self._pids_start = 2 * MAX_IN_FLIGHT * pairs
         self._waits_start = self._pids_start + size
-        words = self._waits_start + size
+        self._progress_index = self._waits_start + size
+        words = self._progress_index + 1
         self._length = self._words_start + 8 * words
         self._outboxes = -(-self._length // PAGE_BYTES) * PAGE_BYTES
         if file is not None and os.fstat(file).st_size != self._outboxes + size * OUTBOX_BYTES:
@@ -144,6 +146,12 @@ class SharedMemory:
             seen.add(rank)
             rank = awaited - 1
         return rank
+
+    def count_progress(self, amount: int) -> int:
+        """A :data:`~gossipsim.world.watch.SharedCounter`. It needs no lock, since only its changes matter."""
+        if amount:
+            self._words[self._progress_index] += amount
+        return self._words[self._progress_index]
 
     def open_outbox(self, rank: int) -> OutboxWindow:
         """A view of the outbox of a process."""
@@ -243,18 +251,30 @@ class SharedMemoryTransport:
     Args:
         index: Index of this process.
         names: Ranks of the processes in error messages. Default: their indices.
+        watch: Ends the waits if the job is stuck. Default: one that sees only this process.
+        delay: Seconds by which the waits outlast its timeout.
     """
 
     uses_network = False
     group = None
     side_channel = None
 
-    def __init__(self, memory: SharedMemory, index: int, names: Sequence[int] | None = None) -> None:
+    def __init__(
+        self,
+        memory: SharedMemory,
+        index: int,
+        names: Sequence[int] | None = None,
+        *,
+        watch: ProgressWatch | None = None,
+        delay: float = 0.0,
+    ) -> None:
         self.rank, self.size = index, memory.size
         self.device, self.meter = torch.device("cpu"), Meter()
         self._memory, self._semaphores = memory, memory.semaphores
         self._names = range(memory.size) if names is None else names
-        self._patience, self._stopped = read_timeout(), StoppedProcesses()
+        self.watch = watch or ProgressWatch(read_timeout())
+        self._delay = delay
+        self._stopped = StoppedProcesses()
         self._outboxes = [memory.open_outbox(rank) for rank in range(memory.size)]
         self._sent, self._copied, self._waiting = ([0] * memory.size for _ in range(3))
         self._messages: deque[_OutboxMessage] = deque()
@@ -314,6 +334,7 @@ class SharedMemoryTransport:
                 self._await(self._memory.locate_semaphore(self.rank, peer, COPIED), peer)
                 self._waiting[peer] -= 1
         self._bound = earliest.last
+        note_progress()
 
     def broadcast(self, tensor: torch.Tensor, source: int) -> None:
         if self.rank == source:
@@ -377,9 +398,15 @@ class SharedMemoryTransport:
         if self._semaphores.take(semaphore):
             return
         self._memory.set_awaited_peer(self.rank, peer)
-        if not self._semaphores.wait(semaphore, self._patience, lambda: self._explain_loss(peer) is not None):
+        since = time.monotonic()
+
+        def should_give_up() -> bool:
+            is_stuck = self.watch.measure_stall(since) > self.watch.timeout + self._delay
+            return is_stuck or self._explain_loss(peer) is not None
+
+        if not self._semaphores.wait(semaphore, should_give_up):
             loss = self._explain_loss(peer)
-            reason = loss or f"no answer for {self._patience:g} s"
+            reason = loss or self.watch.describe_stall()
             culprit = self._memory.find_culprit(peer)
             raise PeerLost(reason, self._names[culprit], self._memory.get_pid(culprit), has_timed_out=loss is None)
         self._memory.set_awaited_peer(self.rank, None)
@@ -431,22 +458,19 @@ class Semaphores:
         """Decrements a semaphore if it is positive. Returns whether it was."""
         return bool(self._try(address) == 0)
 
-    def wait(self, address: int, seconds: float, should_give_up: Callable[[], bool]) -> bool:
-        """Waits to decrement a semaphore. Returns False after a timeout. Python's signal handlers run meanwhile.
+    def wait(self, address: int, should_give_up: Callable[[], bool]) -> bool:
+        """Waits to decrement a semaphore. Returns False if it gives up. Python's signal handlers run meanwhile.
 
         Args:
-            seconds: Timeout.
-            should_give_up: Called from time to time. True ends the wait early.
+            should_give_up: Called from time to time. True ends the wait.
         """
-        deadline = time.monotonic() + seconds
-        while (remaining := deadline - time.monotonic()) > 0:
-            nanoseconds = time.time_ns() + int(min(remaining, WAIT_SLICE_SECONDS) * 1e9)
+        while True:
+            nanoseconds = time.time_ns() + int(WAIT_SLICE_SECONDS * 1e9)
             until = _Timespec(*divmod(nanoseconds, 10**9))
             if self._wait(address, ctypes.byref(until)) == 0:
                 return True
-            if ctypes.get_errno() == errno.ETIMEDOUT and should_give_up():
-                break
-        return self.take(address)
+            if should_give_up():
+                return self.take(address)
 
 
 def map_file(file: int, start: int, length: int) -> int:

@@ -21,20 +21,27 @@ from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
-from torch.distributed.distributed_c10d import Store
 
 from gossipsim.utils.torch_private import get_group_store, read_group_timeout
-from gossipsim.world.group_transport import GroupTransport, run_collective
-from gossipsim.world.job_store import choose_startup_timeout, join_attempt
+from gossipsim.world.gpus import select_gpu
+from gossipsim.world.group_transport import GroupTransport, connect_gloo
+from gossipsim.world.job_store import (
+    choose_startup_timeout,
+    connect_again,
+    join_attempt,
+    open_job_store,
+    watch_progress,
+)
 from gossipsim.world.mailbox import Mailbox, ThreadedMailbox
-from gossipsim.world.process_group import ProcessGroup
+from gossipsim.world.process_group import create_torch_group
 from gossipsim.world.transport import DEFAULT_TIMEOUT, PeerLost, SingleProcessTransport, Transport, read_timeout
+from gossipsim.world.watch import ProgressWatch
 from gossipsim.world.world import World
 
 Group = dist.ProcessGroup
 
 MAX_POST_DELAY = 1.0
-"""Seconds after which a rank posts its progress even without communicating, so that waiting ranks do not time out."""
+"""Seconds after which a rank posts its progress even without communicating, so that waiting ranks can follow it."""
 
 
 class Progress(NamedTuple):
@@ -55,7 +62,7 @@ class Team(Protocol):
     Attributes:
         rank: Rank of this process in the job.
         size: Number of ranks of the job.
-        timeout: The longest wait for another rank, in seconds.
+        watch: Tells whether the members still advance.
         members: The ranks that take part at present, in ascending order. Transports number them from 0.
         transport: Carries the messages of the strategy.
         control: Carries messages between rounds or within one, which never mix with those of the strategy.
@@ -63,7 +70,7 @@ class Team(Protocol):
 
     rank: int
     size: int
-    timeout: float
+    watch: ProgressWatch
     members: list[int]
     transport: Transport
     control: Transport
@@ -104,10 +111,12 @@ class AsynchronousTeam(Team, Protocol):
 class SingleRank(Team):
     """The team of a script that runs as one process."""
 
-    rank, size, timeout = 0, 1, DEFAULT_TIMEOUT
+    rank = 0
+    size = 1
 
     def __init__(self, device: torch.device) -> None:
         self.members, self._progress = [0], Progress()
+        self.watch = ProgressWatch(DEFAULT_TIMEOUT)
         self.transport: Transport = SingleProcessTransport(device)
         self.control: Transport = self.transport
 
@@ -135,16 +144,17 @@ class FixedTeam(AsynchronousTeam):
     """
 
     def __init__(self, group: Group | None, device: torch.device) -> None:
-        self.timeout = choose_timeout(group)
+        timeout = choose_timeout(group)
         if group is None and not dist.is_initialized():
-            ProcessGroup(*locate_rank(None), "env://", device=str(device))
+            rank, size = locate_rank(None)
+            create_torch_group(open_job_store(rank, size).meet(), rank, size, select_gpu(str(device)), as_default=True)
             atexit.register(_destroy_default_group)  # until then, the script may use it
         parent = get_group(group)
         assert parent is not None
         self.rank, self.size = locate_rank(parent)
         self.members = list(range(self.size))
-        patience = timedelta(seconds=self.timeout)
-        startup = choose_startup_timeout(self.timeout)
+        patience = timedelta(seconds=timeout)
+        startup = choose_startup_timeout(timeout)
         with store_errors():
             self.store, _ = join_attempt(get_group_store(parent), self.rank, self.size, startup)
             self.store.set(f"progress/{self.rank}", json.dumps(Progress()))
@@ -155,7 +165,9 @@ class FixedTeam(AsynchronousTeam):
             if self.size == dist.get_world_size():  # all ranks of the job must take part in creating a group
                 self._own_nccl = cast(Group, dist.new_group(backend="nccl", timeout=patience, device_id=device))
         gloo = connect_gloo(self.store, self.rank, self.size, patience)
-        self._transport = GroupTransport(gloo, self.rank, self.size, device, patience, nccl=self._own_nccl or nccl)
+        with store_errors():
+            self.watch = watch_progress(connect_again(self.store), timeout)
+        self._transport = GroupTransport(gloo, self.rank, self.size, device, self.watch, nccl=self._own_nccl or nccl)
         # Otherwise DDP or FSDP use another group of NCCL in every step, and two at once can deadlock.
         self._transport.overlaps_on_gpu = self._own_nccl is not None
         self.transport: Transport = self._transport
@@ -180,13 +192,14 @@ class FixedTeam(AsynchronousTeam):
         return [Progress(*json.loads(entry)) for entry in entries]
 
     def open_mailbox(self, header_length: int) -> Mailbox:
-        return ThreadedMailbox(self._transport.open_mail_channel(), header_length, self.timeout)
+        return ThreadedMailbox(self._transport.open_mail_channel(), header_length, self.watch)
 
     def count(self, name: str) -> int:
         with store_errors():
             return self.store.add(f"count/{name}", 1)
 
     def close(self) -> None:
+        self.watch.close()  # first, since the store may end with rank 0
         self._transport.stop_receiving_ahead()
         self.control.close()
         if self._own_nccl is not None and dist.is_initialized():
@@ -194,6 +207,7 @@ class FixedTeam(AsynchronousTeam):
 
     def leave(self) -> None:
         self._transport.disconnect()
+        self._transport.end_threads()
         with suppress(RuntimeError):  # the store has gone with the rank that failed
             self.store.compare_set("left", "", str(self.rank))
 
@@ -237,14 +251,8 @@ def list_job_ranks(group: Group | None) -> list[int]:
 
 
 def choose_timeout(group: Group | None) -> float:
-    """The longest wait for another rank in seconds: GOSSIPSIM_TIMEOUT, or that of the script's process group."""
+    """The seconds without progress after which a job is stuck: GOSSIPSIM_TIMEOUT, or those of the script's group."""
     return read_timeout(read_group_timeout(get_group(group)) or DEFAULT_TIMEOUT)
-
-
-def connect_gloo(store: Store, rank: int, size: int, patience: timedelta) -> object:
-    """A gloo group that torch.distributed does not register, so ranks outside of it need not take part. Collective."""
-    prefixed = dist.PrefixStore("gloo", store)  # type: ignore[attr-defined]
-    return run_collective(lambda: dist.ProcessGroupGloo(prefixed, rank, size, patience))
 
 
 @contextmanager

@@ -23,10 +23,7 @@ from gossipsim.utils.aliases import forward_names
 from gossipsim.world.gpus import select_gpu
 
 DEFAULT_TIMEOUT = 120.0
-"""Timeout of an exchange in seconds (torch's default: 30 minutes). GOSSIPSIM_TIMEOUT overrides it."""
-
-SHUTDOWN_SECONDS = 10.0
-"""Seconds that a job on several machines may need to end after a peer has become unreachable."""
+"""Seconds without progress after which a job is stuck. GOSSIPSIM_TIMEOUT overrides it; see watch.py."""
 
 Messages = Sequence[tuple[int, torch.Tensor]]
 """(peer, contiguous tensor) pairs."""
@@ -91,7 +88,7 @@ class Transport(Protocol):
 class NetworkGroup(Protocol):
     """What a process group offers to hide the latency of a network."""
 
-    def open_channel(self, purpose: Literal["records", "polls", "turns"]) -> Transport:
+    def open_channel(self, purpose: Literal["records", "polls"]) -> Transport:
         """A transport on the CPU over the same connections. Its messages never mix with those of another purpose."""
 
     def start_receiving_ahead(self) -> None:
@@ -137,6 +134,7 @@ class PeerLost(RuntimeError):
         peer: The rank that is gone, if known.
         process: Its process ID if it is on this machine, otherwise 0.
         hopeless: Whether that rank will not report its failure itself.
+        has_timed_out: Whether the whole job has stopped advancing.
         symptom: What the message says about that rank.
     """
 
@@ -154,6 +152,7 @@ class PeerLost(RuntimeError):
         self.symptom = f"is gone or stuck ({reason}){remedy}"
         super().__init__(f"{name} {self.symptom}")
         self.peer = peer
+        self.has_timed_out = has_timed_out
         self.process = process
         self.hopeless = hopeless or has_timed_out or process != 0
 
@@ -245,7 +244,7 @@ class JointTransfer:
 
 
 def read_timeout(default: float = DEFAULT_TIMEOUT) -> float:
-    """The timeout of an exchange in seconds.
+    """The seconds without progress after which a job is stuck.
 
     Raises:
         ValueError: GOSSIPSIM_TIMEOUT is not a positive number.
@@ -260,13 +259,6 @@ def read_timeout(default: float = DEFAULT_TIMEOUT) -> float:
             f"environment variable GOSSIPSIM_TIMEOUT is {setting!r}; it must be a number of seconds above 0"
         )
     return seconds
-
-
-def read_remote_timeout() -> float:
-    """:func:`read_timeout` for an exchange with another machine. It is shorter, so the whole job ends in that time."""
-    timeout = read_timeout()
-    reserve = min(SHUTDOWN_SECONDS, timeout / 2)  # a short timeout keeps at least half for the exchange
-    return timeout - reserve
 
 
 def read_requested_transport() -> str | None:

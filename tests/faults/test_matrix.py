@@ -21,7 +21,7 @@ DEATH, STALL = 2.0, 10.0
 """Seconds from a fault to the end of the command: where a process dies, and where it neither dies nor goes on."""
 
 SILENCE = "4"
-"""GOSSIPSIM_TIMEOUT, where nothing else tells. Ranks over gloo have half of it to connect when they start."""
+"""GOSSIPSIM_TIMEOUT, where nothing else tells. Ranks over gloo must also connect within it when they start."""
 
 AT = {"node": 1, "step": 30}
 
@@ -90,7 +90,7 @@ CASES = {
     "kill, by gloo": Case([{"fault": "kill", **AT}], {"forked": KILLED}, environment={"GOSSIPSIM_TRANSPORT": "gloo"}),
     "hang, by gloo": Case(
         [{"fault": "hang", **AT}],
-        {"forked": "rank {rank} is gone or stuck (Timed out"},
+        {"forked": f"rank {{rank}} is gone or stuck (no answer for {SILENCE} s)"},
         within=STALL,
         environment={"GOSSIPSIM_TRANSPORT": "gloo", "GOSSIPSIM_TIMEOUT": SILENCE},
     ),

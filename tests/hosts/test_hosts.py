@@ -105,7 +105,7 @@ def test_lost_packets_and_a_slow_line_only_take_longer(hosts: Hosts, tmp_path: P
 
 
 def test_cut_link_ends_both_sides_in_time_and_names_the_lost_rank(hosts: Hosts, alone: Run, tmp_path: Path) -> None:
-    timeout = 20.0  # of which 10 s are for the way down, as of the 120 s that are usual
+    timeout = 10.0
     (tmp_path / "c.json").write_text(json.dumps(PACED))
     with hosts.running(tmp_path, timeout=timeout) as jobs:
         wait_for_lines(tmp_path, "wf/exp_0001/runs/**/steps.jsonl", 5, START)
@@ -115,7 +115,7 @@ def test_cut_link_ends_both_sides_in_time_and_names_the_lost_rank(hosts: Hosts, 
         took = time.monotonic() - cut
     assert [job.returncode for job in jobs] == [1, 1], said
     print(f"both sides down {took:.1f} s after the cut, with a timeout of {timeout:g} s")
-    assert took < timeout
+    assert timeout - 1 < took < timeout + 10  # the ranks compare their reports, and torchrun ends them
     ours, theirs = said
     assert any(f"rank {rank} is gone or stuck" in ours for rank in range(RANKS, 2 * RANKS)), ours
     assert any(f"rank {rank} is gone or stuck" in theirs for rank in range(RANKS)), theirs

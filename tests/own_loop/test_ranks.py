@@ -271,6 +271,23 @@ def test_nothing_waits_beyond_the_timeout(fault: str, waits_in: str, monkeypatch
     assert run_on_ranks(2, script)[0] < (4.5 if fault == "hangs" else 2.5)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("waits_in", ["step", "close"])
+def test_evaluation_on_one_rank_may_outlast_the_timeout(waits_in: str, monkeypatch) -> None:
+    def script(rank):
+        monkeypatch.setenv("GOSSIPSIM_TIMEOUT", "3")
+        model, optimizer, gossip = _wrap()
+        with gossip:
+            with torch.no_grad():
+                for inputs, _ in batches(rank, 8 * rank):
+                    time.sleep(0.5)
+                    model(inputs)
+            take_steps(model, optimizer, batches(rank, waits_in == "step"))
+        return gossip.step
+
+    assert run_on_ranks(2, script) == [int(waits_in == "step")] * 2
+
+
 SCRIPT = """
 import torch
 import gossipsim as gs

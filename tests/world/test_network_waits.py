@@ -18,9 +18,9 @@ import gossipsim as gs
 from gossipsim.trainers import polls
 from gossipsim.world import PeerLost, World, group_transport, pieces
 from gossipsim.world.collectives import BackgroundExchange
-from gossipsim.world.group_transport import GroupTransport
+from gossipsim.world.group_transport import GroupTransport, connect_gloo
+from gossipsim.world.job_store import watch_progress
 from gossipsim.world.receive_ahead import HEAD_BYTES
-from gossipsim.world.team import connect_gloo
 from tests.helpers import DIGITS, config, spec
 
 
@@ -37,11 +37,15 @@ def on_gloo(size, function, seconds=20):
 
     def connect(rank):
         gloo = connect_gloo(store, rank, size, timedelta(seconds=20))
-        return GroupTransport(gloo, rank, size, torch.device("cpu"), timedelta(seconds=seconds))
+        return GroupTransport(gloo, rank, size, torch.device("cpu"), watch_progress(store, seconds))
 
     with ThreadPoolExecutor(size) as pool:
         transports = list(pool.map(connect, range(size)))
-        return list(pool.map(function, transports))
+        try:
+            return list(pool.map(function, transports))
+        finally:
+            for transport in transports:
+                transport.end_threads()
 
 
 def train(processes, trainer=(), overrides=None, **sections):
@@ -155,7 +159,6 @@ def test_message_leaves_before_its_receiver_asks():
 
 @pytest.mark.slow
 def test_slow_collection_outlasts_the_timeout(monkeypatch):
-    monkeypatch.setenv("GOSSIPSIM_TIMEOUT", "4")
     monkeypatch.setattr(pieces, "PIECE_BYTES", 2)
 
     def collect(transport):

@@ -1,0 +1,137 @@
+"""A job is stuck only if none of its ranks advances."""
+
+import os
+import signal
+import threading
+import time
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from gossipsim.utils.progress import note_progress
+from gossipsim.world import PeerLost, gloo_waits, group_transport, watch
+from tests.world.test_network_waits import on_gloo
+from tests.world.test_world import on_ranks
+
+
+def set_timeout(transport, seconds):
+    """Unlike GOSSIPSIM_TIMEOUT, it leaves a busy machine time to connect."""
+    transport.gather(torch.zeros(1))
+    transport.watch.timeout = seconds
+
+
+def test_only_work_raises_the_counter_and_only_its_growth_ends_a_stall(monkeypatch):
+    monkeypatch.setattr(watch, "TICK_SECONDS", 0.001)
+    amounts = []
+
+    def count(amount):
+        amounts.append(amount)
+        return sum(amounts)
+
+    def find_last_progress():
+        calls = len(amounts)
+        while len(amounts) < calls + 3:
+            watched.measure_stall(0.0)
+            time.sleep(0.001)
+        return time.monotonic() - watched.measure_stall(0.0)
+
+    note_progress()
+    watched = watch.ProgressWatch(60, count)
+    find_last_progress()
+    idle_since = time.monotonic()
+    assert find_last_progress() < idle_since
+    assert sum(amounts) == 1
+    amounts.append(1)  # another rank
+    assert find_last_progress() > idle_since
+    watched.close()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("way")
+@pytest.mark.parametrize("works", [True, False])
+def test_wait_lasts_while_any_rank_works(works):
+    def wait_in_a_chain(transport):
+        set_timeout(transport, 1.5)
+        message = torch.tensor([transport.rank])
+        if transport.rank == 2:
+            for _ in range(30):
+                time.sleep(0.1)
+                if works:
+                    note_progress()
+        try:
+            if transport.rank < 2:
+                transport.begin([], [(transport.rank + 1, message)]).wait()
+            if transport.rank > 0:
+                transport.begin([(transport.rank - 1, message)], []).wait()
+        except PeerLost as error:
+            return str(error)
+        return int(message)
+
+    outcomes = on_ranks(3, wait_in_a_chain)
+    if works:
+        assert outcomes == [2, 2, 2]
+    else:
+        assert outcomes[1].startswith("rank 2 is gone or stuck (no answer for 1.5 s)")
+
+
+@pytest.mark.slow
+def test_peer_that_freezes_within_a_message_is_found(monkeypatch):
+    """Closing the connections does not end gloo's wait for such a message."""
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+    monkeypatch.setattr(group_transport, "MAX_PIECES", 1)
+
+    def freeze_sender(transport):
+        sender = int(transport.gather(torch.tensor(os.getpid()))[1])
+        message = torch.full((1 << 26,), float(transport.rank))
+        set_timeout(transport, 1.0)
+        if transport.rank == 1:
+            with pytest.raises(PeerLost):
+                transport.begin([(0, message)], []).wait()
+            return None
+        transfer = transport.begin([], [(1, message)])
+        while not message[1 << 18]:
+            pass
+        os.kill(sender, signal.SIGSTOP)
+        with pytest.raises(PeerLost) as caught:
+            transfer.wait()
+        os.kill(sender, signal.SIGCONT)
+        return caught.value.peer
+
+    assert on_ranks(2, freeze_sender)[0] == 1
+
+
+def test_pieces_of_a_long_message_count_as_progress(monkeypatch):
+    notes = []
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setattr(gloo_waits, "note_progress", lambda: notes.append(threading.current_thread()))
+    row = torch.rand(500_000)
+
+    def broadcast(transport):
+        own = row * transport.rank
+        transport.broadcast(own, 1)
+        return torch.equal(own, row)
+
+    assert on_gloo(2, broadcast) == [True, True]
+    assert len(notes) == 2 * 5  # on both ranks: a head of 256 KiB, and four pieces of up to 512 KiB
+    for thread in notes:
+        thread.join(10)
+        assert not thread.is_alive()
+
+
+def test_open_receives_leave_the_default_group_to_the_script(monkeypatch):
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+    monkeypatch.setenv("GOSSIPSIM_TIMEOUT", "10")
+
+    def exchange(transport):
+        transport.start_receiving_ahead()
+        transport.gather(torch.zeros(1))
+        received = torch.zeros(24, 1)
+        for tag, buffer in enumerate(received):
+            departure = dist.isend(torch.tensor([float(tag)]), 1 - transport.rank, tag=tag)
+            dist.recv(buffer, 1 - transport.rank, tag=tag)
+            departure.wait()
+        transport.stop_receiving_ahead()
+        return received.flatten().tolist()
+
+    assert on_ranks(2, exchange) == [list(range(24))] * 2
