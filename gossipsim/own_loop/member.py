@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -35,6 +36,7 @@ from gossipsim.utils.spelling import spell_call
 from gossipsim.utils.trees import Tree
 from gossipsim.world import PeerLost, World
 from gossipsim.world.elastic_team import ElasticTeam, JobFinished, StoreLost
+from gossipsim.world.job_store import NOTICE_SECONDS
 from gossipsim.world.stop_vote import Reason, StopVote
 from gossipsim.world.team import Progress, Team
 from gossipsim.world.trace import Trace, compute_checksum
@@ -167,6 +169,7 @@ class Member:
         self._loaded_row: Tensor | None = None  # while this rank waits to start again
         self._vote: StopVote | None = None  # until the script asks for it
         self._has_signal = False
+        self._has_announced_wait = False
         self._voted_step = 0
         self.is_closing = False
         self.loads = LoadWatch()
@@ -456,17 +459,29 @@ class Member:
                 changed_at = time.monotonic()
                 continue
             waited = time.monotonic() - changed_at
+            late = team.members[list(map(self._has_arrived, seen)).index(False)]
             if team.watch.is_stuck(changed_at):
-                late = team.members[list(map(self._has_arrived, seen)).index(False)]
                 raise self._describe_timeout(late)
+            if team.watch.measure_stall(changed_at) > NOTICE_SECONDS:
+                self._announce_wait(late)
             time.sleep(min(MAX_POLL_SECONDS, 0.0002 + waited / 10))
+
+    @property
+    def _may_be_only_caller(self) -> bool:
+        """Whether the other ranks may be healthy, and wait for this one in a collective of the script."""
+        return self._call in (Call.JOIN, Call.MEAN_MODEL) and not self.is_closing
+
+    def _announce_wait(self, late: int) -> None:
+        if self._may_be_only_caller and not self._has_announced_wait:
+            self._has_announced_wait = True
+            call = spell_call(self._call.name.lower())
+            sys.stderr.write(f"rank {self.team.rank} is waiting for rank {late} in {call}; every rank must call it\n")
 
     def _describe_timeout(self, late: int) -> PeerLost:
         call = spell_call(self._call.name.lower())
         timeout = self.team.watch.timeout
         error = PeerLost(f"it has not continued for {timeout:g} s while {call} waits", late, hopeless=True)
-        if self._call in (Call.JOIN, Call.MEAN_MODEL) and not self.is_closing:
-            # The other rank may be healthy, and wait for this one in a collective of the script.
+        if self._may_be_only_caller:
             problem = f"rank {self.team.rank} has waited {timeout:g} s in {call}, which rank {late} has not called"
             error.args = (f"{problem}; call it on every rank, or raise GOSSIPSIM_TIMEOUT if that rank is only slow",)
         return error

@@ -6,11 +6,16 @@ the store, which also waits longer for a rank that is still loading its data.
 
 from __future__ import annotations
 
+import atexit
 import itertools
 import json
 import os
 import secrets
+import sys
+import threading
 import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import lru_cache, partial
 from typing import Any
@@ -20,7 +25,7 @@ from torch.distributed.distributed_c10d import Store
 from torch.distributed.rendezvous import rendezvous
 
 from gossipsim.world.processes import supervised_by_parent
-from gossipsim.world.transport import read_timeout
+from gossipsim.world.transport import PeerLost, read_timeout
 from gossipsim.world.watch import ProgressWatch
 
 STARTUP_SECONDS = 1800.0
@@ -29,8 +34,16 @@ STARTUP_SECONDS = 1800.0
 MAX_VALUE_BYTES = 1 << 22
 """The store refuses requests of twice this size."""
 
-POLL_SECONDS = 0.005
-"""Seconds between checks for new ranks."""
+MIN_POLL_SECONDS = 0.001
+MAX_POLL_SECONDS = 0.2
+"""Seconds between two looks at the store. They grow with the wait."""
+
+NOTICE_SECONDS = 10.0
+"""After this time, a waiting rank says whom it waits for. The script may make a collective call on some ranks only."""
+
+MAX_NAMED_RANKS = 8
+
+_CALL_ON_ALL_RANKS = "every rank must make the same calls of gossipsim, even to train a single node"
 
 
 def choose_startup_timeout(timeout: float) -> timedelta:
@@ -63,9 +76,11 @@ class JobStore:
         self._rank = rank
         self._size = size
         self._patience = choose_startup_timeout(read_timeout())
-        store, _, _ = next(rendezvous("env://", rank, size, timeout=self._patience))
+        with _announce_long_wait(rank, lambda: "the job's store, or for other ranks to connect to it"):
+            store, _, _ = next(rendezvous("env://", rank, size, timeout=self._patience))
         self._store, self.attempt = join_attempt(store, rank, size, self._patience)
         self._meetings = itertools.count()
+        atexit.register(self._post_exit, os.getpid())
 
     def meet(self) -> Store:
         """Waits for all ranks, and returns a new, empty part of the store."""
@@ -90,8 +105,33 @@ class JobStore:
         return dist.PrefixStore(f"meeting/{next(self._meetings)}", self._store)  # type: ignore[attr-defined]
 
     def _wait_for_all(self, store: Store, event: str) -> None:
-        store.set(f"{event}/{self._rank}", "")
-        _wait_for_keys(store, [f"{event}/{rank}" for rank in range(self._size)], self._patience)
+        """Posts an event, and waits until all ranks have.
+
+        Raises:
+            PeerLost: A rank has ended without it.
+            TimeoutError: A rank is too late.
+        """
+        keys = [f"{event}/{rank}" for rank in range(self._size)]
+        store.set(keys[self._rank], "")
+
+        def name_missing() -> str:
+            return _name_ranks([rank for rank, key in enumerate(keys) if not store.check([key])])
+
+        with _announce_long_wait(self._rank, name_missing):
+            for waited in _poll(self._patience):
+                if store.check(keys):
+                    return
+                # Most waits are over within a second, and need not pay for a further round trip.
+                if waited > 1 and self._store.check(["ended"]):
+                    ended = int(self._store.get("ended"))
+                    if not store.check([keys[ended]]):
+                        raise PeerLost(f"it has ended without this call; {_CALL_ON_ALL_RANKS}", ended)
+        raise _describe_late_start(name_missing(), self._patience)
+
+    def _post_exit(self, process: int) -> None:
+        if os.getpid() == process:  # forks inherit this handler
+            with suppress(RuntimeError):  # the store has ended first
+                self._store.set("ended", str(self._rank))
 
 
 def open_job_store(rank: int, size: int) -> JobStore:
@@ -110,12 +150,54 @@ def gather_from_job(value: object) -> list[Any]:
         return open_job_store(int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])).gather_json(value)
 
 
-def _wait_for_keys(store: Store, keys: list[str], patience: timedelta) -> None:
+def _poll(patience: timedelta) -> Iterator[float]:
+    """Yields the seconds since its start, with growing pauses, until the patience is used up."""
+    start = time.monotonic()
+    waited = 0.0
+    while waited <= patience.total_seconds():
+        yield waited
+        time.sleep(min(MAX_POLL_SECONDS, MIN_POLL_SECONDS + waited / 50))
+        waited = time.monotonic() - start
+
+
+@contextmanager
+def _announce_long_wait(rank: int, name_awaited: Callable[[], str]) -> Iterator[None]:
+    """A context that prints a line once it has lasted :data:`NOTICE_SECONDS`."""
+
+    def announce() -> None:
+        sys.stderr.write(f"rank {rank} is waiting for {name_awaited()}; {_CALL_ON_ALL_RANKS}\n")
+
+    timer = threading.Timer(NOTICE_SECONDS, announce)
+    timer.daemon = True
+    timer.start()
     try:
-        store.wait(keys, patience)
+        yield
+    finally:
+        timer.cancel()
+        timer.join()
+
+
+def _name_ranks(ranks: Collection[int]) -> str:
+    """Names some ranks in a message.
+
+    >>> _name_ranks([3]), _name_ranks(range(1, 11))
+    ('rank 3', 'ranks 1, 2, 3, 4, 5, 6, 7, 8 and 2 more')
+    """
+    numbers = ", ".join(map(str, sorted(ranks)[:MAX_NAMED_RANKS]))
+    if len(ranks) > MAX_NAMED_RANKS:
+        numbers += f" and {len(ranks) - MAX_NAMED_RANKS} more"
+    return f"rank {numbers}" if len(ranks) == 1 else f"ranks {numbers}"
+
+
+def _describe_late_start(ranks: str, patience: timedelta) -> TimeoutError:
+    return TimeoutError(f"{ranks} did not start within {patience.total_seconds():g} s; see GOSSIPSIM_TIMEOUT")
+
+
+def _wait_for_key(store: Store, key: str, patience: timedelta) -> None:
+    try:
+        store.wait([key], patience)
     except dist.DistStoreError as error:
-        seconds = patience.total_seconds()
-        raise TimeoutError(f"not all ranks were ready within {seconds:g} s; see GOSSIPSIM_TIMEOUT") from error
+        raise _describe_late_start("some ranks", patience) from error
 
 
 def join_attempt(store: Store, rank: int, size: int, patience: timedelta) -> tuple[Store, int]:
@@ -136,23 +218,23 @@ def join_attempt(store: Store, rank: int, size: int, patience: timedelta) -> tup
     else:
         token = secrets.token_hex(16)
         store.set(f"gossipsim/hello/{rank}", token)
-        _wait_for_keys(store, [f"gossipsim/welcome/{token}"], patience)
+        with _announce_long_wait(rank, lambda: "rank 0"):  # which names any further missing ranks
+            _wait_for_key(store, f"gossipsim/welcome/{token}", patience)
         attempt = int(store.get(f"gossipsim/welcome/{token}"))
         store.set(f"gossipsim/{attempt}/there/{rank}", "")
-        _wait_for_keys(store, [f"gossipsim/{attempt}/complete"], patience)  # gloo's own timeout is shorter
+        _wait_for_key(store, f"gossipsim/{attempt}/complete", patience)  # gloo's own timeout is shorter
     return dist.PrefixStore(f"gossipsim/{attempt}", store), attempt  # type: ignore[attr-defined]
 
 
 def _admit_ranks(store: Store, attempt: int, missing: set[int], patience: timedelta) -> None:
     """Sends the number of the attempt to all other ranks, until each has confirmed it."""
-    deadline = time.monotonic() + patience.total_seconds()
-    while missing:
-        for rank in sorted(missing):
-            if store.check([f"gossipsim/{attempt}/there/{rank}"]):
-                missing.remove(rank)
-            elif store.check([f"gossipsim/hello/{rank}"]):
-                store.set(f"gossipsim/welcome/{store.get(f'gossipsim/hello/{rank}').decode()}", str(attempt))
-        if missing and time.monotonic() > deadline:
-            seconds = patience.total_seconds()
-            raise TimeoutError(f"rank {min(missing)} did not start within {seconds:g} s; see GOSSIPSIM_TIMEOUT")
-        time.sleep(POLL_SECONDS)
+    with _announce_long_wait(0, lambda: _name_ranks(missing)):
+        for _ in _poll(patience):
+            for rank in sorted(missing):
+                if store.check([f"gossipsim/{attempt}/there/{rank}"]):
+                    missing.remove(rank)
+                elif store.check([f"gossipsim/hello/{rank}"]):
+                    store.set(f"gossipsim/welcome/{store.get(f'gossipsim/hello/{rank}').decode()}", str(attempt))
+            if not missing:
+                return
+    raise _describe_late_start(_name_ranks(missing), patience)

@@ -181,8 +181,11 @@ def test_own_weights_and_calls_of_one_rank_are_reported(tmp_path, monkeypatch):
         monkeypatch.setenv("GOSSIPSIM_TIMEOUT", "3")
         _, _, gossip = wrap("LocalThenGossip")
         if rank == 0:
+            monkeypatch.setattr("gossipsim.own_loop.member.NOTICE_SECONDS", 1.0)
+            monkeypatch.setattr("sys.stderr", output := io.StringIO())
             with pytest.raises(PeerLost, match=r"^rank 0 has waited 3 s in join\(\), which rank 1 has not called"):
                 gossip.join()
+            assert output.getvalue() == "rank 0 is waiting for rank 1 in join(); every rank must call it\n"
         dist.barrier()
 
     run_on_ranks(2, script)

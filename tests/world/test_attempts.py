@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
@@ -9,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch.distributed as dist
 
-from gossipsim.world import PeerLost, has_reported_to_torchrun, report_to_torchrun
+from gossipsim.world import PeerLost, has_reported_to_torchrun, job_store, report_to_torchrun
 from gossipsim.world.job_store import join_attempt
 
 RANKS = 5
@@ -45,6 +47,30 @@ def test_an_attempt_without_all_ranks_is_not_mistaken_for_the_next() -> None:
     with pytest.raises(TimeoutError, match=r"rank 4 did not start within 0\.2 s"):
         meet(store, range(RANKS - 1), patience=0.2)
     assert [number for _, number in meet(store)] == [2] * RANKS
+
+
+def test_long_wait_at_the_start_names_the_missing_ranks(monkeypatch, capsys):
+    monkeypatch.setattr(job_store, "NOTICE_SECONDS", 0.0)
+    with pytest.raises(TimeoutError):
+        meet(dist.HashStore(), range(1), patience=0.2)
+    assert capsys.readouterr().err.startswith("rank 0 is waiting for ranks 1, 2, 3, 4; every rank must")
+
+
+@pytest.mark.slow
+def test_call_on_one_rank_is_announced_and_ends_with_the_other_rank(monkeypatch, capsys):
+    store = dist.HashStore()
+    monkeypatch.setattr(job_store, "STARTUP_SECONDS", 0.0)
+    monkeypatch.setattr(job_store, "rendezvous", lambda *_, **__: iter([(store, None, None)]))
+    with ThreadPoolExecutor(2) as pool:
+        first, second = pool.map(job_store.JobStore, range(2), [2, 2])
+        monkeypatch.setattr(job_store, "NOTICE_SECONDS", 0.0)
+        meeting = pool.submit(first.meet)
+        time.sleep(1.2)
+        assert not meeting.done()
+        second._post_exit(os.getpid())
+        with pytest.raises(PeerLost, match=r"rank 1 .* has ended without this call"):
+            meeting.result()
+    assert capsys.readouterr().err.startswith("rank 0 is waiting for rank 1; every rank must")
 
 
 @pytest.mark.parametrize(("error", "expected"), [(OSError("no room"), True), (PeerLost("silent", 0), False)])
