@@ -13,6 +13,7 @@ from gossipsim.builder.facts import Facts
 from gossipsim.builder.probe import RunObjects
 from gossipsim.network.clock import list_endpoints
 from gossipsim.trainers import SupervisedTrainer
+from gossipsim.utils.launchers import find_launcher, is_under_torchrun
 from gossipsim.world import blocks
 
 
@@ -70,9 +71,9 @@ def _describe_monitoring(objects: RunObjects, facts: Facts) -> str | None:
 
 def _count_networked_ranks() -> int:
     """The ranks of a torchrun job, if a network connects some of them; otherwise 1."""
-    if "TORCHELASTIC_RUN_ID" not in os.environ:
+    if not is_under_torchrun():
         return 1
-    ranks = int(os.environ["WORLD_SIZE"])
+    ranks = find_launcher().size
     is_local = int(os.environ.get("LOCAL_WORLD_SIZE", "1")) == ranks
     if is_local and os.environ.get("GOSSIPSIM_TRANSPORT") != "gloo":
         return 1

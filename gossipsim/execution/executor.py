@@ -17,11 +17,11 @@ from gossipsim.config.runs import get_class_attribute
 from gossipsim.execution.continuation import continue_from
 from gossipsim.execution.faults import inject_faults
 from gossipsim.execution.run_entry import RunEntry
-from gossipsim.execution.terminal import is_under_torchrun
 from gossipsim.objects.groups import reset_objects
 from gossipsim.results import RESULT_STATES, CannotWrite
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.checkpoints import keeps_nodes
+from gossipsim.utils.launchers import is_under_torchrun
 from gossipsim.world import Failure, Transport, blocks, deterministic_mode
 from gossipsim.world.gpus import forget_successful_fork
 from gossipsim.world.launcher import Emit

@@ -24,6 +24,7 @@ from unittest import mock
 
 from gossipsim.config.faults import Fault
 from gossipsim.nodes import Nodes
+from gossipsim.utils.launchers import is_under_torchrun
 
 # A strategy whose rounds trigger faults at given steps. Nothing else in a run knows of faults.
 #
@@ -199,7 +200,7 @@ def _inject_nan(fault: Fault, nodes: Nodes) -> None:
 
 def _kill_launcher(fault: Fault, nodes: Nodes) -> None:
     """Kills the parent of a rank. A process that is not a rank is its own launcher: its parent is the user's shell."""
-    is_rank = multiprocessing.parent_process() is not None or "TORCHELASTIC_RUN_ID" in os.environ
+    is_rank = multiprocessing.parent_process() is not None or is_under_torchrun()
     os.kill(os.getppid() if is_rank else os.getpid(), signal.SIGKILL)
 
 

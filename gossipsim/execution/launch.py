@@ -35,10 +35,10 @@ from gossipsim.execution.python_calls import (
 )
 from gossipsim.execution.terminal import (
     is_main_process,
-    is_under_torchrun,
     make_console,
 )
 from gossipsim.utils.garbage import reduce_garbage_collection
+from gossipsim.utils.launchers import is_under_torchrun
 from gossipsim.utils.spelling import PYTHON, PYTHON_WITH_FILE, use_spelling
 from gossipsim.utils.waiting import explain_wait
 

@@ -5,15 +5,15 @@ Heavy modules are imported inside functions: a misspelled file name is reported 
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gossipsim.execution.options import Options
-from gossipsim.execution.terminal import format_torchrun_command, is_under_torchrun
+from gossipsim.execution.terminal import format_torchrun_command
 from gossipsim.introspection.loaded_code import describe_edited_modules
+from gossipsim.utils.launchers import find_launcher, is_under_torchrun
 from gossipsim.utils.spelling import spell_option, spell_setting
 
 if TYPE_CHECKING:
@@ -90,7 +90,7 @@ def _check_process_count(plan: Plan, options: Options) -> list[Issue]:
     largest = max(run.network["nodes"] for run in plan.runs)
     nodes = f"{largest} node{'s' * (largest > 1)}"
     if is_under_torchrun():
-        size = int(os.environ["WORLD_SIZE"])
+        size = find_launcher().size
         remedy = f"set {spell_setting('network.nodes')} to {size} or more, or lower --nproc_per_node"
         return [Issue((), f"torchrun started {size} processes for {nodes}; {remedy}")] if size > largest else []
     if isinstance(options.processes, int) and not 1 <= options.processes <= largest:

@@ -10,10 +10,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, ParamSpec, SupportsIndex, TypeVar
 
 from gossipsim.execution.options import parse_track
-from gossipsim.execution.terminal import is_main_process, is_under_torchrun
+from gossipsim.execution.terminal import is_main_process
 from gossipsim.given import is_instance
 from gossipsim.spec.plain import to_plain
 from gossipsim.spec.user_frames import find_user_exception, format_user_frames, select_user_frames
+from gossipsim.utils.launchers import is_under_torchrun
 from gossipsim.utils.spelling import PYTHON, use_spelling
 
 if TYPE_CHECKING:

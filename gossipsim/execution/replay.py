@@ -38,7 +38,6 @@ from gossipsim.builder.inputs import list_changed_values
 from gossipsim.builder.inspection import has_user_code, link_run_objects
 from gossipsim.config import Plan, RunSpec
 from gossipsim.config.runs import get_class_attribute
-from gossipsim.execution.terminal import is_under_torchrun
 from gossipsim.given import find_object_paths
 from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.objects.groups import reset_objects
@@ -50,6 +49,7 @@ from gossipsim.trainers.checkpoints import CheckpointFolder
 from gossipsim.trainers.part_states import explain_missing_state
 from gossipsim.trainers.recorder import Recorder
 from gossipsim.utils.containers import group_by
+from gossipsim.utils.launchers import is_under_torchrun
 from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.user_code import PACKAGE_FOLDER
 from gossipsim.world import SingleProcessTransport, World, deterministic_mode, resolve_device, single_thread_mode

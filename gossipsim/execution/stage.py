@@ -29,7 +29,7 @@ from gossipsim.execution.options import Options
 from gossipsim.execution.preparation import count_copies, describe_changes, describe_unextended, prepare_runs
 from gossipsim.execution.reuse import gather_evidence, warn_about_stored_metrics
 from gossipsim.execution.run_entry import RunEntry
-from gossipsim.execution.terminal import describe_restart, is_main_process, is_under_torchrun, make_console, print_plain
+from gossipsim.execution.terminal import describe_restart, is_main_process, make_console, print_plain
 from gossipsim.execution.torchrun import TorchrunExecutor
 from gossipsim.execution.trackers import Tracking
 from gossipsim.execution.warning_reporter import WarningReporter
@@ -39,6 +39,7 @@ from gossipsim.results.cells import Run
 from gossipsim.results.files import INPUTS, mark_as_last_used
 from gossipsim.spec import explain_shadowing, format_error_line
 from gossipsim.utils.garbage import reduce_garbage_collection
+from gossipsim.utils.launchers import is_under_torchrun
 from gossipsim.world import Failure
 
 _FEW_RANKS = 4

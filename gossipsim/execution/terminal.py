@@ -23,6 +23,7 @@ from rich.text import Text
 
 from gossipsim.spec.locate import NEEDS_UNIX, UNIX_MODULES
 from gossipsim.utils.allocator import keep_freed_memory
+from gossipsim.utils.launchers import is_under_torchrun
 from gossipsim.utils.text_table import Column, fit_table
 from gossipsim.utils.write_errors import CannotWrite
 
@@ -75,11 +76,6 @@ def _skip_final_collections() -> None:
     # Extensions built with nanobind, such as triton, would print their uncollected objects as leaks.
     if not any(metaclass.__module__ == "nanobind" for metaclass in type.__subclasses__(type)):
         gc.freeze()
-
-
-def is_under_torchrun() -> bool:
-    """Whether this process was started by torchrun."""
-    return "TORCHELASTIC_RUN_ID" in os.environ
 
 
 def is_main_process() -> bool:

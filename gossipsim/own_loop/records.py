@@ -27,7 +27,7 @@ from gossipsim.config.runs import finalize_spec, hash_input_files
 from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.run_entry import RunEntry
-from gossipsim.execution.terminal import is_under_torchrun, print_error
+from gossipsim.execution.terminal import print_error
 from gossipsim.files.paths import resolve_spelling
 from gossipsim.introspection.own_code import OwnCode, iter_class_paths, list_own_folders
 from gossipsim.nodes.personal import read_patterns
@@ -50,6 +50,7 @@ from gossipsim.results.existing import StoredRun, read_stored_runs
 from gossipsim.results.run_record import RunRecord
 from gossipsim.spec import use_import_path
 from gossipsim.trainers.recorder import Recorder
+from gossipsim.utils.launchers import find_launcher, is_under_torchrun
 
 LOCK_SECONDS = 120.0
 """Maximum time to wait for other scripts, which lock the workflow while they add a run or write its tables."""
@@ -253,7 +254,7 @@ def _guess_command() -> list[str]:
     """The command that has started the script. Of torchrun's options, only the numbers of processes are known."""
     if not is_under_torchrun():
         return ["python", *sys.argv]
-    size = int(os.environ["WORLD_SIZE"])
+    size = find_launcher().size
     local_size = int(os.environ.get("LOCAL_WORLD_SIZE", size))
     machines = [f"--nnodes={size // local_size}"] if size > local_size else []
     return ["torchrun", *machines, f"--nproc-per-node={local_size}", *sys.argv]

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+from gossipsim.utils.launchers import find_launcher, is_under_torchrun
+
 NO_PROMPT = (
     "breakpoint() does not work in a worker process; run on the CPU with --processes 1 "
     "(in Python: processes=1) and without jobs, or start torchrun from a terminal"
@@ -26,7 +28,7 @@ def support_debugger() -> Iterator[None]:
     """
     process = os.getpid()
     outer_debugger = getattr(sys.gettrace(), "__self__", None)
-    is_one_of_several = "TORCHELASTIC_RUN_ID" in os.environ and os.environ.get("WORLD_SIZE", "1") != "1"
+    is_one_of_several = is_under_torchrun() and find_launcher().size > 1
 
     def is_worker() -> bool:
         """Whether this process cannot prompt. The ranks of torchrun inherit its terminal, if it has one."""

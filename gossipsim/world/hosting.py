@@ -16,6 +16,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from gossipsim.spec import get_import_path
+from gossipsim.utils.launchers import find_launcher, is_under_torchrun
 from gossipsim.world import blocks
 from gossipsim.world.job_store import gather_from_job
 
@@ -55,9 +56,9 @@ class Hosting:
     @classmethod
     def of_torchrun(cls, nodes: int) -> Hosting:
         """That of this rank under torchrun, otherwise that of a single process."""
-        if "TORCHELASTIC_RUN_ID" not in os.environ:
+        if not is_under_torchrun():
             return cls(nodes)
-        return cls(nodes, int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
+        return cls(nodes, int(os.environ["RANK"]), find_launcher().size)
 
     def gather_ranks(self, subject: str, value: Any) -> list[Any]:
         """A JSON value of every rank. Collective the first time for each subject.

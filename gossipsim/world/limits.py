@@ -12,13 +12,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from gossipsim.utils.launchers import is_task_of_srun, read_count
+
 CGROUP = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
 MEMINFO = Path("/proc/meminfo")
 OWN_STATUS = Path("/proc/self/status")
-
-FIRST_SPECIAL_STEP = 0xFFFFFFF0
-"""Slurm reserves the highest step IDs for batch scripts and interactive shells."""
 
 
 class Limits(NamedTuple):
@@ -47,12 +46,13 @@ def read_limits() -> Limits:
                 free.append(limit - read_entry(folder / "memory.stat", usage))
 
     # Not every cluster enforces its allocation.
-    allocated_cores = _read_variable("SLURM_CPUS_ON_NODE") or _read_variable("SLURM_CPUS_PER_TASK")
+    allocated_cores = read_count("SLURM_CPUS_ON_NODE") or read_count("SLURM_CPUS_PER_TASK")
     if allocated_cores:
         cores.append(allocated_cores)
-    if _is_task_of_srun() and (cores_per_task := _read_variable("SLURM_CPUS_PER_TASK")):
+    # A batch script owns the cores of all tasks.
+    if is_task_of_srun() and (cores_per_task := read_count("SLURM_CPUS_PER_TASK")):
         cores.append(cores_per_task)
-    if megabytes := _read_variable("SLURM_MEM_PER_NODE") or _read_variable("SLURM_MEM_PER_CPU") * allocated_cores:
+    if megabytes := read_count("SLURM_MEM_PER_NODE") or read_count("SLURM_MEM_PER_CPU") * allocated_cores:
         memory.append(megabytes << 20)
         free.append(memory[-1] - 1024 * read_entry(OWN_STATUS, "RssAnon:"))
     return Limits(min(cores), min(memory), max(0, min(free)))
@@ -97,14 +97,3 @@ def _read_numbers(path: Path) -> list[int]:
     with suppress(OSError):
         return [int(word) for word in path.read_text().split() if word.isdecimal() and int(word) > 0]
     return []
-
-
-def _is_task_of_srun() -> bool:
-    """Whether this process is one of the tasks of a job step. A batch script owns the cores of all tasks."""
-    step = os.environ.get("SLURM_STEP_ID", os.environ.get("SLURM_STEPID", ""))
-    return step.isdecimal() and int(step) < FIRST_SPECIAL_STEP
-
-
-def _read_variable(name: str) -> int:
-    text = os.environ.get(name, "")
-    return int(text) if text.isdecimal() else 0

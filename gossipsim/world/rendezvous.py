@@ -19,6 +19,7 @@ from typing import NamedTuple
 import torch
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 
+from gossipsim.utils.launchers import find_launcher, is_under_torchrun
 from gossipsim.utils.processes import BOOT_ID_FILE
 from gossipsim.utils.trees import view_bytes
 from gossipsim.world.failure import FailureBoard
@@ -52,7 +53,7 @@ def connect_torchrun(device: str = "cpu") -> tuple[Transport, int] | None:
         ValueError: ``device="cuda"`` and this machine has fewer GPUs than ranks, or GOSSIPSIM_TRANSPORT is invalid or
             not available.
     """
-    if "TORCHELASTIC_RUN_ID" not in os.environ:
+    if not is_under_torchrun():
         return None
     group = _join_group(device)
     return select_transport(group), group.attempt
@@ -88,7 +89,7 @@ def _join_group(device: str) -> ProcessGroup:
     device = resolve_device(device)
     require_gpus(device, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
     rank = int(os.environ["RANK"])
-    size = int(os.environ["WORLD_SIZE"])
+    size = find_launcher().size
     return ProcessGroup(rank, size, "env://", device=device, local_rank=int(os.environ["LOCAL_RANK"]))
 
 
@@ -97,7 +98,7 @@ def copy_from_first_rank(tensors: Iterable[torch.Tensor]) -> None:
 
     Nothing is copied if their shapes or types differ between ranks, which the comparison of the ranks' runs reports.
     """
-    if "TORCHELASTIC_RUN_ID" not in os.environ:
+    if not is_under_torchrun():
         return
     initialized = [tensor for tensor in tensors if not isinstance(tensor, UninitializedParameter | UninitializedBuffer)]
     dense = [tensor for tensor in initialized if tensor.numel() and tensor.layout == torch.strided]

@@ -49,12 +49,12 @@ from gossipsim.execution.terminal import (
     FAILED,
     OK,
     is_main_process,
-    is_under_torchrun,
     make_console,
     print_error,
     print_plain,
     report_interrupt,
 )
+from gossipsim.utils.launchers import is_under_torchrun
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
