@@ -152,8 +152,8 @@ class LocalExecutor:
                     pool.ask_to_stop()
                 if pool.active:
                     pool.poll()
-            if request.made:
-                raise KeyboardInterrupt
+        if request.made:
+            raise KeyboardInterrupt
 
     def _has_idle_cores(self, pool: _RankPool) -> bool:
         """Whether runs are in progress, and another one like them could start."""

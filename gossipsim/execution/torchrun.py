@@ -53,7 +53,7 @@ from gossipsim.world import (
 )
 from gossipsim.world.process_group import shares_torchrun_agent
 from gossipsim.world.rendezvous import NETWORK_FIRST_SECONDS, TorchrunJob
-from gossipsim.world.stopping import list_stop_signals
+from gossipsim.world.stopping import list_stop_signals, read_job_stop_timeout
 
 MAX_LISTED = 5
 """Maximum number of differences that are listed."""
@@ -76,11 +76,11 @@ class TorchrunExecutor:
     SECONDS_FOR_FIRST_REPORT = 5.0
     SECONDS_FOR_OTHER_REPORTS = 1.0
     SECONDS_FOR_EQUAL_REPORTS = 0.3
-    SECONDS_TO_STOP_ON_NETWORK = 25.0  # rounds are long there; torchrun kills its ranks after 30 s
 
     def __init__(self, job: TorchrunJob) -> None:
         self.transport, self.rank, self._failures = job.transport, job.transport.rank, job.failures
         self.world = World(job.transport.size, job.transport)
+        self._running: RunEntry | None = None
 
     def agree(self, value: Any) -> Any:
         """Broadcasts a JSON value from rank 0. Collective."""
@@ -96,26 +96,38 @@ class TorchrunExecutor:
         No rank is ever idle, so `find_more` is not called.
 
         Raises:
-            KeyboardInterrupt: after a signal has stopped a run, which has been saved and marked as interrupted.
+            KeyboardInterrupt: after a signal to any rank. A run in progress has been saved and marked as interrupted.
         """
-        with single_thread_mode():
+        with single_thread_mode(), self._stop_on_signal() as request:
             for entry in entries:
-                if self.rank == 0:
-                    observer.started(entry)
-                with self._stop_on_signal(entry) as request:
-                    try:
-                        if self.rank == 0:
-                            begin_run(entry, observer)
-                        self.agree(None)  # from here on, the run's directory exists
-                        emit = partial(self._forward, observer, entry, request)
-                        status = simulate_run(entry.run, entry.directory, self.transport, emit)
-                        self.world.all_gather_text("finished")  # torchrun takes a rank that exits early for successful
-                    except (Exception, SystemExit) as error:
-                        self._fail_job(entry, observer, error, request)
-                if self.rank == 0:
-                    end_run(entry, observer, status)
-                if status == "interrupted":
+                self._running = entry
+                if self._execute_run(entry, observer, request):
                     raise KeyboardInterrupt
+        if request.made:  # after the ranks' last message
+            raise KeyboardInterrupt
+
+    def _execute_run(self, entry: RunEntry, observer: Observer, request: StopRequest) -> bool:
+        """Returns whether the job stops after this run, the same on all ranks."""
+        if self.rank == 0:
+            observer.started(entry)
+        with self._fail_job_on_error(entry, observer, request):
+            if self.rank == 0:
+                begin_run(entry, observer)
+            self.agree(None)  # from here on, the run's directory exists
+            emit = partial(self._forward, observer, entry, request)
+            status = simulate_run(entry.run, entry.directory, self.transport, emit)
+            self.world.all_gather_text("finished")  # torchrun takes a rank that exits early for successful
+        if self.rank == 0:
+            end_run(entry, observer, status)
+        with self._fail_job_on_error(entry, observer, request):
+            return any(self.world.all_gather_json(request.made or status == "interrupted"))
+
+    @contextmanager
+    def _fail_job_on_error(self, entry: RunEntry, observer: Observer, request: StopRequest) -> Iterator[None]:
+        try:
+            yield
+        except (Exception, SystemExit) as error:
+            self._fail_job(entry, observer, error, request)
 
     def _forward(self, observer: Observer, entry: RunEntry, request: StopRequest, message: dict[str, Any]) -> None:
         """Forwards a message of a run to the observer, on rank 0 only."""
@@ -125,7 +137,7 @@ class TorchrunExecutor:
             forward_message(observer, entry, message)
 
     @contextmanager
-    def _stop_on_signal(self, entry: RunEntry) -> Iterator[StopRequest]:
+    def _stop_on_signal(self) -> Iterator[StopRequest]:
         """In this context, a signal requests a stop. A second Ctrl-C, or a timeout, ends this rank.
 
         torchrun signals all ranks after Ctrl-C, after SIGTERM and after the death of a rank. The run's status is
@@ -140,13 +152,10 @@ class TorchrunExecutor:
             request.make()
 
         def give_up() -> None:
-            if received[0] == signal.SIGTERM:
-                self._record_termination(entry)
-            elif self.rank == 0:
-                mark_interrupted(entry)
+            self._record_abort()
             os._exit(128 + received[0])
 
-        request = StopRequest(give_up, self.SECONDS_TO_STOP_ON_NETWORK if self.transport.uses_network else None)
+        request = StopRequest(give_up, read_job_stop_timeout())
         signals = {signal.SIGTERM, signal.SIGINT, *list_stop_signals()}
         with handle_signals(signals, handle_signal), listen_for_stop(lambda: request.made):
             try:
@@ -154,15 +163,19 @@ class TorchrunExecutor:
             finally:
                 request.grant()
 
-    def _record_termination(self, entry: RunEntry) -> None:
-        """Tells the other ranks that torchrun is ending this one. Rank 0 records the cause, if a rank has posted it."""
-        message = "torchrun ended the job because a rank died; its report names the rank"
-        own = Failure(message, rank=self.rank, secondary=True)
+    def _record_abort(self) -> None:
+        """Tells the other ranks that a signal ends this one. The run has only failed if a rank has posted a cause."""
+        own = Failure("a signal has ended the job", rank=self.rank, secondary=True, is_stop=True)
         self._failures.post(own)
-        if self.rank == 0 and entry.status() == "running":
-            cause = self._failures.find_cause(own)
-            with suppress(CannotWrite):
-                entry.mark("failed", Failure(message) if cause is own else self._locate_cause(cause, entry))
+        entry = self._running
+        if self.rank != 0 or entry is None or entry.status() != "running":
+            return
+        cause = self._failures.find_cause(own)
+        if cause.is_stop:
+            mark_interrupted(entry)
+            return
+        with suppress(CannotWrite):
+            entry.mark("failed", self._locate_cause(cause, entry))
 
     def _fail_job(self, entry: RunEntry, observer: Observer, error: BaseException, request: StopRequest) -> NoReturn:
         """Records a failure and ends the job."""
@@ -198,6 +211,9 @@ class TorchrunExecutor:
         if lost.has_timed_out and self.transport.uses_network:
             patience += NETWORK_FIRST_SECONDS
         cause = self._locate_cause(self._failures.find_cause(Failure.of(lost, self.rank), patience), entry)
+        if cause.is_stop:
+            mark_interrupted(entry)
+            return
         # A peer may have reported its error itself before it died.
         is_unreported = lost.peer is not None and not (lost.process and has_reported_to_torchrun(lost.peer))
         if (self.rank == 0 or is_unreported) and entry.status() == "running":

@@ -1,7 +1,8 @@
 """How all ranks learn, after the same round, what only one of them knows: a signal, or the time on rank 0's clock.
 
 Every few rounds, each rank sends its answer to all others. On a network, the answers are read only at the next poll.
-They have long arrived by then, so no rank waits for them.
+They have long arrived by then, so no rank waits for them. A request that comes after the last poll of a run is left to
+the executor, which stops between two runs.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import NamedTuple
 import torch
 
 from gossipsim.world import Transport, is_stop_requested
+from gossipsim.world.stopping import read_job_stop_timeout
 from gossipsim.world.transport import Transfer
 
 POLL_SECONDS = 0.2
@@ -24,8 +26,8 @@ MAX_POLL_ROUNDS = 200
 LIGHT_POLL_ROUNDS, LIGHT_POLL_SECONDS = 25, 2.0
 """With light monitoring, polls are at least this many rounds apart, unless these take longer than this time."""
 
-LONG_ROUND_SECONDS = 10.0
-"""After longer rounds, the answers are read at once. A scheduler would not wait for a second such round."""
+LONG_ROUND_SHARE = 0.4
+"""If a round takes more than this share of the time for a stop, the answers are read at once. Two would not fit."""
 
 
 class Answer(NamedTuple):
@@ -58,7 +60,8 @@ class Polls:
         self._polled_at = time.monotonic()
         self._polled_round = first_round
         self.next_round = first_round
-        self._latest = Answer()
+        self._latest = Answer(is_urgent=True)  # the ranks do not know yet how long a round is
+        self._long_round_seconds = LONG_ROUND_SHARE * read_job_stop_timeout()
 
     def ask(self, round_: int, *, is_due: bool) -> Answer:
         """Sends this rank's answer, and returns the newest common one."""
@@ -70,8 +73,9 @@ class Polls:
             if answer.is_due:  # that checkpoint follows now
                 own = own._replace(is_due=False)
             self._send(self._channel, own)
-            if answer.is_urgent and not answer.is_due:
-                answer = self.finish()
+            if answer.is_urgent:
+                newer = self.finish()
+                answer = newer._replace(is_due=answer.is_due or newer.is_due)
         self._latest = answer
         self.next_round = round_ + answer.rounds
         return answer
@@ -101,7 +105,7 @@ class Polls:
         rounds = min(MAX_POLL_ROUNDS, interval / round_seconds)
         if self._light:
             rounds = max(rounds, min(LIGHT_POLL_ROUNDS, LIGHT_POLL_SECONDS / round_seconds))
-        is_urgent = round_seconds > LONG_ROUND_SECONDS
+        is_urgent = round_seconds > self._long_round_seconds
         return Answer(is_stop_requested(), is_due, max(1, int(rounds)), is_urgent)
 
 

@@ -51,6 +51,7 @@ class Failure:
         secondary: Whether the failure is the loss of a peer, which is the consequence of another failure.
         peer: The lost rank, if known.
         symptom: What is known about its loss.
+        is_stop: Whether the rank has only left because a signal asked for it.
     """
 
     message: str
@@ -61,6 +62,7 @@ class Failure:
     peer: int | None = None
     excerpt: str | None = None
     symptom: str | None = None
+    is_stop: bool = False
 
     @classmethod
     def of(cls, error: BaseException, rank: int | None = None) -> Failure:
@@ -165,7 +167,7 @@ class FailureBoard:
 
 
 def select_cause(failures: Sequence[Failure]) -> Failure:
-    """The root cause: the first independent failure, else the first silent rank, else the first failure.
+    """The root cause: the first independent failure, else the first silent rank, else a stop, else the first.
 
     >>> losses = [Failure("", rank=0, secondary=True, peer=1), Failure("", rank=1, secondary=True, peer=2)]
     >>> select_cause(losses).peer
@@ -174,4 +176,5 @@ def select_cause(failures: Sequence[Failure]) -> Failure:
     reporters = {failure.rank for failure in failures}
     primary = [failure for failure in failures if not failure.secondary]
     losses = [failure for failure in failures if failure.peer is not None and failure.peer not in reporters]
-    return (primary or losses or failures)[0]
+    stops = [failure for failure in failures if failure.is_stop]
+    return (primary or losses or stops or failures)[0]

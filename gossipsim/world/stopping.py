@@ -5,6 +5,7 @@ A signal to the process that started the run makes the request, and ranks receiv
 
 from __future__ import annotations
 
+import os
 import signal
 import socket
 import threading
@@ -15,6 +16,9 @@ from typing import Any
 STOP_TIMEOUT = 5.0
 """Seconds after a request until the run is aborted, unless it has announced that it will stop."""
 
+TORCHRUN_SHUTDOWN_SECONDS = 30
+"""Seconds from torchrun's signal until it kills its ranks, unless TORCH_ELASTIC_SHUTDOWN_TIMEOUT is set."""
+
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 """The signals that announce the end of a job. A job may get them repeatedly: from Slurm, and again from torchrun."""
 
@@ -22,6 +26,11 @@ _SCHEDULER_SIGNALS = (*STOP_SIGNALS, signal.SIGUSR2, signal.SIGHUP)
 """submitit warns with SIGUSR2, and Lightning's manual suggests SIGHUP as an alternative."""
 
 _sources: list[Callable[[], bool]] = []
+
+
+def read_job_stop_timeout() -> float:
+    """:data:`STOP_TIMEOUT` for a torchrun job: most of the time that torchrun allows. The rest is for the status."""
+    return 5 / 6 * float(os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", TORCHRUN_SHUTDOWN_SECONDS))
 
 
 def is_stop_requested() -> bool:

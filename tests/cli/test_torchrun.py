@@ -124,7 +124,7 @@ def test_a_failure_ends_the_job_names_the_culprit_and_is_recorded(
     message = record["error"]["message"]
     assert message.startswith(recorded)
     if how == "kill":
-        assert "rank 3 is gone" in message or "torchrun ended the job because a rank died" in message
+        assert "rank 3 is gone" in message
     else:
         assert (record["error"]["node"], record["error"]["rank"]) == (3, 3)
 

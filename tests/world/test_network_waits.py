@@ -78,6 +78,7 @@ def test_training_waits_for_its_exchanges_only(monkeypatch):
     real_round = gs.strategies.LocalThenGossip.round
     monkeypatch.setattr(gs.strategies.LocalThenGossip, "round", run_round)
     count_calls(group_transport._PendingTransfer, "wait", "waits")
+    monkeypatch.setattr(polls, "MAX_POLL_ROUNDS", 1)
     count_calls(polls.Polls, "ask", "earlier polls")
     count_calls(BackgroundExchange, "wait", "earlier batches")
     train(2)
@@ -119,12 +120,14 @@ def test_late_divergence_reports_the_same_step(steps):
 
 def test_any_rank_can_stop_all_without_making_them_wait(monkeypatch):
     own = threading.local()
-    monkeypatch.setattr(polls, "is_stop_requested", lambda: own.rank == 2)
+    monkeypatch.setattr(polls, "is_stop_requested", lambda: own.stops)
     has_asked = threading.Event()
 
     def ask_twice(transport):
-        own.rank = transport.rank
+        own.stops = False
         of_run = polls.Polls(transport, 0, light=False)
+        of_run.ask(0, is_due=False)
+        own.stops = transport.rank == 2
         assert transport.rank == 0 or has_asked.wait(10)
         first = of_run.ask(1, is_due=transport.rank == 0)
         has_asked.set()
@@ -132,6 +135,11 @@ def test_any_rank_can_stop_all_without_making_them_wait(monkeypatch):
         return first.stops, second.stops, second.is_due, of_run.finish().is_due
 
     assert on_gloo(3, ask_twice) == [(False, True, True, False)] * 3
+
+
+def test_request_in_the_first_round_is_answered_at_its_end(monkeypatch):
+    monkeypatch.setattr(polls, "is_stop_requested", lambda: True)
+    assert on_gloo(2, lambda transport: polls.Polls(transport, 0, light=False).ask(1, is_due=False).stops) == [True] * 2
 
 
 def test_message_leaves_before_its_receiver_asks():
