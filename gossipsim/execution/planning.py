@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gossipsim.execution.options import Options
-from gossipsim.execution.terminal import format_torchrun_command
+from gossipsim.execution.terminal import format_torchrun_command, warn_about_launcher
 from gossipsim.introspection.loaded_code import describe_edited_modules
 from gossipsim.utils.launchers import find_launcher, is_under_torchrun
 from gossipsim.utils.spelling import spell_option, spell_setting
@@ -62,6 +62,7 @@ def check_plan(plan: Plan, options: Options) -> CheckedPlan:
     elif not is_under_torchrun() and (options.processes, options.jobs) != (1, 1):
         reasons = dict.fromkeys(filter(None, map(find_fork_problem, plan.runs)))
         warnings += [Issue((), f"processes and jobs have no effect: {reason}") for reason in reasons]
+    warnings += [Issue((), message) for message in warn_about_launcher(options.config)]
     warnings += [Issue((), message) for message in describe_edited_modules()]
     return CheckedPlan(plan, warnings)
 

@@ -23,7 +23,7 @@ from rich.text import Text
 
 from gossipsim.spec.locate import NEEDS_UNIX, UNIX_MODULES
 from gossipsim.utils.allocator import keep_freed_memory
-from gossipsim.utils.launchers import is_under_torchrun
+from gossipsim.utils.launchers import find_launcher, is_under_torchrun
 from gossipsim.utils.text_table import Column, fit_table
 from gossipsim.utils.write_errors import CannotWrite
 
@@ -103,15 +103,33 @@ def format_command(command: Sequence[str]) -> str:
 
 def format_torchrun_command(config: object, processes: int) -> str:
     """The command that starts the present program on several processes, without its other arguments."""
+    # Without the address, torchrun looks up the machine's name, which often fails on a Mac.
+    return f"torchrun --standalone --local-addr=127.0.0.1 --nproc_per_node={processes} {_format_program(config)}"
+
+
+def warn_about_launcher(config: object = None) -> list[str]:
+    """A warning if this process is one of several that torchrun has not connected."""
+    launcher = find_launcher()
+    if launcher.name == "torchrun" or launcher.size == 1:
+        return []
+    starter = "a launcher other than torchrun" if launcher.name == "other" else launcher.name
+    # With one torchrun per task, the launcher's options stay valid, however it spreads the tasks over machines.
+    command = f"torchrun --nnodes={launcher.size} --rdzv_backend=c10d --rdzv_endpoint=HOST:29500"
+    return [
+        f"{starter} started {launcher.size} processes, but each trains alone; to connect them, let it start "
+        f"`{command} {_format_program(config)}` with your other arguments, where HOST is one of their machines; "
+        "if they are independent tasks, set WORLD_SIZE=1"
+    ]
+
+
+def _format_program(config: object) -> str:
+    """The present program, as torchrun takes it."""
     command = "" if is_interactive() else format_command(sys.argv[:1])
     if command and _name_own_program(sys.argv[0]) and isinstance(config, str | Path):
-        program = f"-m gossipsim.runner --config {shlex.quote(str(config))}"
-    elif command.startswith("python "):
-        program = command.removeprefix("python ")
-    else:
-        program = "your_script.py"
-    # Without the address, torchrun looks up the machine's name, which often fails on a Mac.
-    return f"torchrun --standalone --local-addr=127.0.0.1 --nproc_per_node={processes} {program}"
+        return f"-m gossipsim.runner --config {shlex.quote(str(config))}"
+    if command.startswith("python "):
+        return command.removeprefix("python ")
+    return "your_script.py"
 
 
 def _name_own_program(program: str) -> list[str] | None:

@@ -16,10 +16,11 @@ from torch import nn
 
 from gossipsim.caller import warn_caller
 from gossipsim.config import ConfigError
+from gossipsim.execution.terminal import warn_about_launcher
 from gossipsim.given import is_instance
 from gossipsim.own_loop.parameters import UserParameters, get_local, is_sharded
 from gossipsim.world.elastic_team import ElasticTeam
-from gossipsim.world.team import FixedTeam, SingleRank, Team, list_job_ranks, locate_rank
+from gossipsim.world.team import FixedTeam, SingleRank, Team, get_group, list_job_ranks, locate_rank
 
 _DDP_REMEDY = (
     "remove it, or limit it to the ranks of one node and pass the others as group=; for Accelerate, Trainer and "
@@ -129,6 +130,8 @@ class Placement:
     def connect(self, device: torch.device, on_failure: str) -> Team:
         """Connects this rank with those of its group. Collective."""
         if self._nodes == 1:
+            if get_group(self._group) is None:  # a group of one rank is the script's own choice
+                warn_caller(warn_about_launcher())
             return SingleRank(device)
         if device.type not in ("cpu", "cuda"):
             raise ConfigError([f"model: nodes exchange only on CPUs and CUDA, but it is on {device}; move it there"])

@@ -24,12 +24,15 @@ def find_launcher() -> Launcher:
     size = read_count("WORLD_SIZE")
     if "TORCHELASTIC_RUN_ID" in os.environ:
         return Launcher("torchrun", size or 1)
-    if size:
+    # Batch scripts export WORLD_SIZE for their later steps. A size of 1 declares the tasks of a launcher independent.
+    if size == 1 or (size and "RANK" in os.environ):
         return Launcher("other", size)
     # Open MPI, and the Hydra of MPICH and Intel MPI. srun can set PMI_SIZE, too, but not Hydra's other variables.
     if size := read_count("OMPI_COMM_WORLD_SIZE"):
         return Launcher("mpirun", size)
     if is_task_of_srun() and "MPI_LOCALNRANKS" not in os.environ:
+        if "SLURM_PTY_PORT" in os.environ and os.isatty(0):  # in `srun --pty bash`, only one task gets the commands
+            return Launcher("srun", 1)
         return Launcher("srun", read_count("SLURM_STEP_NUM_TASKS") or 1)
     if size := read_count("PMI_SIZE"):
         return Launcher("mpirun", size)
