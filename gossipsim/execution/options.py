@@ -23,6 +23,7 @@ class Options:
         plots: Whether the report comes with PNG and PDF files.
         raises: Whether the first failed run ends the experiment with its exception.
         chooses_layout: Whether the pending runs decide on `jobs`; see :mod:`~gossipsim.execution.layout`.
+        submits_jobs: Whether a cluster executes the runs, so the GPUs and forks of this machine are not checked.
         render: Puts warnings into the caller's terms.
     """
 
@@ -43,6 +44,7 @@ class Options:
     raises: bool = False
     render: Callable[[Issue], Issue] = lambda issue: issue
     chooses_layout: bool = False
+    submits_jobs: bool = False
 
 
 _DIGIT_LIMIT = 20
@@ -63,6 +65,13 @@ def parse_jobs(value: str) -> int | str:
     if value.isdecimal() and len(value) < _DIGIT_LIMIT and int(value) > 0:
         return int(value)
     raise ValueError(f"--jobs {value}: expected auto or a positive number")
+
+
+def parse_experiment(exp_id: int | None, *, new: bool) -> dict[str, Any]:
+    """The fields of :class:`Options` for --exp-id and --new."""
+    if exp_id is not None and new:
+        raise ValueError("--exp-id and --new are mutually exclusive")
+    return {"exp_id": exp_id, "new": new}
 
 
 def parse_layout(processes: str | None, jobs: str | None) -> dict[str, Any]:

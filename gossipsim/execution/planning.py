@@ -57,6 +57,8 @@ def check_plan(plan: Plan, options: Options) -> CheckedPlan:
     forget_successful_fork()  # the checks have run the user's code
     if problems := _check_process_count(plan, options):
         raise ConfigError(problems)
+    if options.submits_jobs:
+        return CheckedPlan(plan, warnings)
     if is_under_torchrun() and options.jobs != 1:
         warnings.append(Issue((), "jobs has no effect under torchrun, where all ranks take part in each run"))
     elif not is_under_torchrun() and (options.processes, options.jobs) != (1, 1):
@@ -101,6 +103,8 @@ def _check_process_count(plan: Plan, options: Options) -> list[Issue]:
             else "use at least 1"
         )
         return [Issue((), f"{spell_option('processes', options.processes)} does not fit {nodes}; {remedy}")]
+    if options.submits_jobs:
+        return []
     executor = LocalExecutor(options.processes, options.jobs)
     problems = executor.device_problems(plan.runs)
     requested = executor.count_requested([run for run in plan.runs if not find_fork_problem(run)])

@@ -28,13 +28,14 @@ from gossipsim.builder.fingerprints import warn_about_failed_trials
 from gossipsim.builder.inputs import watch_inputs
 from gossipsim.config import ConfigError
 from gossipsim.execution.decisions import list_pending
-from gossipsim.execution.display import Display, print_warnings
+from gossipsim.execution.display import Display
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.header import print_shared_labels
 from gossipsim.execution.local import LocalExecutor
-from gossipsim.execution.preparation import describe_changes, prepare_runs
+from gossipsim.execution.preparation import describe_changes
 from gossipsim.execution.run_entry import RunEntry
-from gossipsim.execution.terminal import make_console, open_tolerant_stdout, print_plain
+from gossipsim.execution.stage import Stage
+from gossipsim.execution.terminal import open_tolerant_stdout, print_plain
 from gossipsim.introspection.own_code import OwnCode, iter_class_paths, list_own_folders
 from gossipsim.results import RESULT_STATES, lock_experiment, read_json, write_json
 from gossipsim.spec import allow_only, use_import_path
@@ -79,6 +80,7 @@ def check_cluster(executor: str) -> None:
 
 
 def submit_runs(
+    stage: Stage,
     experiment: Experiment,
     cluster: Cluster,
     executor: LocalExecutor,
@@ -94,11 +96,10 @@ def submit_runs(
     if active_jobs := cluster.list_active_jobs():
         message = f"jobs {', '.join(active_jobs)} are still queued or running; wait for them, or add --new"
         raise ConfigError([f"{experiment.directory}: {message}"])
-    decisions, warnings = prepare_runs(experiment)
-    console = make_console()
-    print_warnings(console, warnings + warn_about_failed_trials(experiment.evidence.fingerprints.values()))
+    decisions = stage.decide(experiment)
+    stage.warnings.add(warn_about_failed_trials(experiment.evidence.fingerprints.values()))
     if changes := describe_changes(decisions):
-        print_plain(console, changes)
+        print_plain(stage.console, changes)
 
     pending = executor.together(list_pending(decisions))
     directory = experiment.directory.resolve()

@@ -74,6 +74,40 @@ def test_queue_includes_hidden_partitions_whatever_the_defaults_of_squeue(
     assert "jobs 1 are still queued or running" in slurm.call("slurm", "c.json").err
 
 
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [("--exp-id 1 --new", "are mutually exclusive"), ("--processes 9", "--processes 9 does not fit 4 nodes")],
+)
+def test_slurm_refuses_the_options_that_run_refuses(options: str, message: str, slurm: Workplace) -> None:
+    slurm.write("c.json", config())
+    for command in ("run", "slurm"):
+        outcome = slurm.call(command, "c.json", *options.split())
+        assert outcome.code == 2
+        assert message in outcome.err
+    assert not Path("submitted").exists()
+
+
+def test_login_node_is_not_checked(slurm: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossipsim.world.can_fork", lambda: False)
+    monkeypatch.setenv("PMI_SIZE", "2")
+    slurm.write("c.json", config())
+    outcome = slurm.call("slurm", "c.json", "--processes", "2")
+    assert outcome.code == 0
+    assert "warning" not in outcome.out
+
+
+@pytest.mark.slow
+def test_slurm_warns_about_results(slurm: Workplace) -> None:
+    ball = {"class": "L2", "params": {"radius": 0.5}}
+    optimizer = {"class": "StochasticFrankWolfe", "params": {"lr": 0.1, "constraint": ball}}
+    task = {"task": "DigitsSupervisedTask", "models": ["LogisticRegression"], "optimizers": [optimizer]}
+    slurm.write("c.json", config(trainer={"steps": 2, "engine": "loop"}) | {"tasks": [task]})
+    assert "projected" in slurm.call("run", "c.json", "--processes", "1").out
+    outcome = slurm.call("slurm", "c.json", "--exp-id", "1", "--wait")
+    assert outcome.code == 0
+    assert "projected" in outcome.out
+
+
 def test_slurm_rejection_is_reported(slurm: Workplace) -> None:
     slurm.write("c.json", config())
     outcome = slurm.call("slurm", "c.json", "--partition", "nowhere")

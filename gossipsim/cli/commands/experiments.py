@@ -8,7 +8,6 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -38,13 +37,12 @@ from gossipsim.execution.options import (
     Options,
     collect_overrides,
     parse_allow,
-    parse_jobs,
+    parse_experiment,
     parse_layout,
-    parse_processes,
     parse_seeds,
     parse_track,
 )
-from gossipsim.execution.planning import refuse_own_loop
+from gossipsim.execution.planning import check_plan, read_plan
 from gossipsim.execution.terminal import (
     FAILED,
     OK,
@@ -64,6 +62,8 @@ if TYPE_CHECKING:
     from gossipsim.execution.header import CountRanks
     from gossipsim.execution.progress import Snapshot
     from gossipsim.execution.slurm import Cluster
+    from gossipsim.execution.stage import Stage
+    from gossipsim.results import Results
 
 
 def run(
@@ -111,14 +111,11 @@ def run(
             )
         if as_json and not dry_run:
             raise ValueError("--json requires --dry-run; for results, use `gossipsim export`")
-        if exp_id is not None and new:
-            raise ValueError("--exp-id and --new are mutually exclusive")
         options = Options(
             config=config or config_option or Path(),
             overrides=collect_overrides(set_, workflow, device),
             seeds=parse_seeds(seeds) if seeds is not None else None,
-            exp_id=exp_id,
-            new=new,
+            **parse_experiment(exp_id, new=new),
             skip_existing=not no_skip_existing,
             **parse_layout(processes, jobs),
             track=parse_track(track or [], is_main=is_main_process()),
@@ -147,6 +144,11 @@ def run_experiment(options: Options) -> int:
         return report_interrupt(interrupt)
     if results is None:
         return OK
+    return _print_results(console, results, options)
+
+
+def _print_results(console: Console, results: Results, options: Options) -> int:
+    """Prints the summary of an experiment. Returns the exit code."""
     from gossipsim.execution.summary import print_summary
 
     print_summary(console, results)
@@ -350,63 +352,63 @@ def slurm(
     with exit_on_error(ValueError):
         if job_count is not None and runs_per_job is not None:
             raise ValueError("--job-count and --runs-per-job are mutually exclusive")
-        overrides = collect_overrides(set_, workflow, device)
-        seed_list = None if seeds is None else parse_seeds(seeds)
+        options = Options(
+            config,
+            overrides=collect_overrides(set_, workflow, device),
+            seeds=parse_seeds(seeds) if seeds is not None else None,
+            **parse_experiment(exp_id, new=new),
+            **parse_layout(processes, jobs),
+            allow=parse_allow(allow or []),
+            owns_process=True,
+            submits_jobs=True,
+        )
         parameters: dict[str, Any] = {"timeout_min": _parse_minutes(time), "cpus_per_task": cpus, "name": "gossipsim"}
-        ranks, concurrent_runs = parse_processes(processes), parse_jobs(jobs)
-        allowed = parse_allow(allow or [])
     if partition is not None:
         parameters["slurm_partition"] = partition
-    from gossipsim.builder.inputs import watch_inputs
-    from gossipsim.builder.preflight import preflight
-    from gossipsim.config import ConfigError, plan
-    from gossipsim.execution.display import print_warnings
+    from gossipsim.config import ConfigError
     from gossipsim.execution.local import LocalExecutor, count_required_gpus
     from gossipsim.execution.slurm import Cluster, check_cluster, submit_runs
+    from gossipsim.execution.stage import begin_launch
+    from gossipsim.execution.warning_reporter import WarningReporter
 
     with exit_on_error(ConfigError):
-        refuse_own_loop(config)
+        planned = read_plan(options)
         check_cluster(executor)
-        planned = plan(config, overrides=overrides, seeds=seed_list, allow=allowed)
         if planned.study and not wait:
             raise ConfigError(["selection: seeds and widen add runs once others have ended, so they need --wait"])
-        watch_inputs(planned.runs)
-        planned, warnings = preflight(planned)
-        print_warnings(make_console(), [*map(str, warnings)])
-        if needed := gpus or max(count_required_gpus(run, ranks) for run in planned.runs):
+        planned, issues = check_plan(planned, options)
+        console = make_console()
+        stage = begin_launch(planned, options, console, WarningReporter(console, options.render, to_python=False))
+        stage.warnings.add(issues)
+        if needed := gpus or max(count_required_gpus(run, options.processes) for run in planned.runs):
             parameters["gpus_per_node"] = needed
         connect = partial(Cluster, kind=executor, parameters=parameters)
-        in_job = LocalExecutor(ranks, concurrent_runs, in_process=False)
+        in_job = LocalExecutor(options.processes, options.jobs, in_process=False)
         submit = partial(submit_runs, executor=in_job, job_count=job_count, runs_per_job=runs_per_job)
-        raise typer.Exit(_submit_stages(planned, connect, submit, in_job.count, exp_id=exp_id, new=new, wait=wait))
+        raise typer.Exit(_submit_stages(stage, planned, connect, submit, in_job.count, wait=wait))
 
 
 def _submit_stages(
+    stage: Stage,
     planned: Plan,
     connect: Callable[[Path], Cluster],
-    submit: Callable[[Experiment, Cluster], list[Any]],
+    submit: Callable[[Stage, Experiment, Cluster], list[Any]],
     count_ranks: CountRanks,
     *,
-    exp_id: int | None,
-    new: bool,
     wait: bool,
 ) -> int:
     """Submits the runs of an experiment, and those of a study stage by stage. Returns the exit code."""
-    from gossipsim.execution.display import print_warnings
-    from gossipsim.execution.evidence import Evidence
-    from gossipsim.execution.experiment import Experiment
     from gossipsim.execution.header import describe_shared_draws, describe_training
     from gossipsim.execution.study import plan_next_stage
     from gossipsim.results import load
     from gossipsim.results.files import read_experiment_number
     from gossipsim.results.states import FINAL_STATES
 
-    evidence = Evidence()
     while True:
-        with Experiment.open(planned, evidence, exp_id=exp_id, new=new) as experiment:
+        with stage.open_experiment(planned) as experiment:
             cluster = connect(experiment.directory)
-            submitted = submit(experiment, cluster)
-        exp_id = read_experiment_number(experiment.directory)
+            submitted = submit(stage, experiment, cluster)
+        stage = stage.with_options(exp_id=read_experiment_number(experiment.directory))
         ids = ", ".join(job.job_id for job in submitted) or "none; every run has a result"
         typer.echo(f"{planned.name}: jobs {ids} -> {experiment.directory}")
         typer.echo(describe_training(experiment.plan, count_ranks))
@@ -420,13 +422,13 @@ def _submit_stages(
         # The candidates of a cancelled job must not lose for that reason.
         if not planned.has_next_stage or any(entry.status() not in FINAL_STATES for entry in experiment.entries):
             break
-        planned, warnings = plan_next_stage(experiment.plan, load(experiment.directory))
-        print_warnings(make_console(), [*map(str, warnings)])
+        planned, issues = plan_next_stage(experiment.plan, load(experiment.directory))
+        stage.warnings.add(issues)
 
     if planned.study is None:
-        return _finish_experiment(experiment)
-    with Experiment.open(planned, evidence, exp_id=exp_id):  # marks the whole study as finished
-        return _finish_experiment(experiment)
+        return _finish_experiment(stage, experiment)
+    with stage.open_experiment(planned):  # marks the whole study as finished
+        return _finish_experiment(stage, experiment)
 
 
 def _parse_minutes(text: str) -> int:
@@ -440,18 +442,13 @@ def _parse_minutes(text: str) -> int:
     return total
 
 
-def _finish_experiment(experiment: Experiment) -> int:
+def _finish_experiment(stage: Stage, experiment: Experiment) -> int:
     """Makes tables and report, even if jobs have failed. Returns the exit code."""
-    from gossipsim.execution.display import print_warnings
     from gossipsim.execution.header import print_shared_labels
-    from gossipsim.execution.summary import print_summary
-    from gossipsim.report import build, write_readme
-    from gossipsim.results.selection import format_edge_warnings
+    from gossipsim.execution.stage import Execution
 
-    results = experiment.finish({})
-    write_readme(results)
-    console = make_console()
-    print_warnings(console, format_edge_warnings(results.selections))
-    print_shared_labels(console, experiment.entries)
-    print_summary(console, replace(results, report=build(results)))
-    return FAILED if results.failed or experiment.pending() else OK
+    results = stage.report(experiment, Execution(experiment.plan, failures={}))
+    stage.warn_about_results(experiment.plan, results)
+    print_shared_labels(stage.console, experiment.entries)
+    code = _print_results(stage.console, results, stage.options)
+    return FAILED if experiment.pending() else code
