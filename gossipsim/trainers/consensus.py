@@ -107,7 +107,9 @@ def average_losses(losses: torch.Tensor) -> tuple[float, bool]:
 def read_non_finite_steps(nodes: Nodes) -> torch.Tensor:
     """The step since which each hosted node is known not to be finite, or 0: (n,)."""
     earlier = torch.from_numpy(nodes.finiteness.since)
-    now = torch.where(nodes.X.isfinite().all(1).cpu(), 0, nodes.step)
+    # Both extremes propagate NaN. `X.isfinite()` would take 1.75 times the memory of the rows.
+    is_finite = nodes.X.amin(1).isfinite() & nodes.X.amax(1).isfinite()
+    now = torch.where(is_finite.cpu(), 0, nodes.step)
     return torch.where(earlier > 0, earlier, now)
 
 
