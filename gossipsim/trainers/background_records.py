@@ -30,7 +30,13 @@ from gossipsim.world.transport import Meter
 
 BATCH_ROUNDS_PER_RANK = 2
 BATCH_STEPS = 32
-"""A batch spans at least both. A round of gossip takes a latency or more, and a mean over P ranks about 2 P."""
+"""A batch ends when it spans both. A round of gossip takes a latency or more, and a mean over P ranks about 2 P."""
+
+MAX_BATCH_STEPS_PER_RANK = 16
+"""Ends a batch of long rounds, so that local steps do not delay the end of a diverged run.
+
+These steps still hide the 2 P latencies of a mean, unless a step takes less than an eighth of a latency.
+"""
 
 MAX_BATCH_BYTES_PER_RANK = 1 << 18
 MAX_BATCH_RECORDS = 256
@@ -122,7 +128,10 @@ class BackgroundRecords:
         if self._batch_bytes >= MAX_BATCH_BYTES_PER_RANK * ranks or len(self._batch) >= MAX_BATCH_RECORDS:
             return True
         first, last = self._batch[0], self._batch[-1]
-        return last.round - first.round >= BATCH_ROUNDS_PER_RANK * ranks and last.step - first.step >= BATCH_STEPS
+        steps = last.step - first.step
+        if steps >= MAX_BATCH_STEPS_PER_RANK * ranks:
+            return True
+        return last.round - first.round >= BATCH_ROUNDS_PER_RANK * ranks and steps >= BATCH_STEPS
 
     def _send(self) -> None:
         self._in_transit = BackgroundExchange(partial(self._measure, self._batch))
