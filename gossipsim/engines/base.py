@@ -28,6 +28,7 @@ from gossipsim.data.batches import Batches
 from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
 from gossipsim.engines.accumulation import is_mean_over_samples
+from gossipsim.engines.blow_up import BlowUpGuard
 from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import LATE_DRAWS, Node, NodeConfig, Streams
 from gossipsim.engines.queries import Query
@@ -227,6 +228,7 @@ class EngineContext:
         batches: Data order of the nodes.
         finiteness: First non-finite step of the nodes.
         closure_calls: Gradients that the optimizers have asked for, by position of the node, until they are charged.
+        guard: Decides whether an exception of the user's code counts as divergence.
     """
 
     ids: range
@@ -240,6 +242,7 @@ class EngineContext:
     streams: Streams
     finiteness: Finiteness
     closure_calls: Counter[int] = field(default_factory=Counter)
+    guard: BlowUpGuard = field(default_factory=BlowUpGuard)
 
     @cached_property
     def non_torch_rngs(self) -> NonTorchRngs:

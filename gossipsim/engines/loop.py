@@ -170,7 +170,10 @@ class LoopEngine(Engine):
                     # The parameters become views into the other point for a moment, and X stays as it is.
                     if points is not None:
                         self._bind_to_row(node, points[k])
-                    self._write_gradient(k, G[k])
+                    try:
+                        self._write_gradient(k, G[k])
+                    except Exception as error:
+                        self._diverge_or_raise(error, k, G[k])
                     if points is not None:
                         self._bind_to_row(node, self._context.X[k])
                 self._count_gradient(k)
@@ -314,7 +317,10 @@ class LoopEngine(Engine):
                     if node.gradients is not None:  # autograd would add to them
                         for p in node.parameters:
                             p.grad = None
-                    self._backpropagate(k)
+                    try:
+                        self._backpropagate(k)
+                    except Exception as error:
+                        self._diverge_or_raise(error, k, self._context.X[k])
 
                     node.unused = []
                     for index, p in enumerate(node.parameters):
@@ -382,11 +388,15 @@ class LoopEngine(Engine):
         node = self._nodes[k]
         self._clip_gradients(node)
         streams = self._use_step_streams(k) if self._context.recipe.user_code else nullcontext()
-        with streams:
-            if node.needs_closure:
-                node.optimizer.step(self._make_closure(k))
-            else:
-                node.optimizer.step()
+        try:
+            with streams:
+                if node.needs_closure:
+                    node.optimizer.step(self._make_closure(k))
+                else:
+                    node.optimizer.step()
+        except Exception as error:
+            self._rebind_to_row(node)
+            self._diverge_or_raise(error, k, self._context.X[k])
         self._rebind_to_row(node)  # some optimizers assign new data instead of updating in place
 
     def _clip_gradients(self, node: Node) -> None:
@@ -457,6 +467,21 @@ class LoopEngine(Engine):
         if not math.isfinite(loss):
             self._context.finiteness.mark_non_finite([k])
 
+    def _diverge_or_raise(self, error: Exception, k: int, result: Tensor) -> None:
+        """Raises the error of the user's code, unless the node has blown up. Then its loss and `result` become NaN."""
+        node = self._nodes[k]
+        context = self._context
+        self._read_losses()
+        gradients = (p.grad.to_dense() for p in node.parameters if p.grad is not None)
+        is_non_finite = context.finiteness.since[k] > 0 or not is_finite(gradients)
+        if not context.guard.excuses(error, *node.parameters, loss=node.loss, is_non_finite=is_non_finite):
+            raise error
+        node.loss = math.nan
+        context.finiteness.mark_non_finite([k])
+        result.fill_(math.nan)
+        for p in node.parameters:
+            p.grad = None
+
     def _read_losses(self) -> None:
         """Copies the losses that are still on the GPU."""
         unread = self._unread_losses
@@ -479,6 +504,8 @@ class LoopEngine(Engine):
                     if query.read_samples is not None:  # its shard or its validation samples stand in for the batch
                         node.batch = query.read_samples(k)
                     self._answer_node(k, query, out[k])
+            except Exception as error:
+                self._diverge_or_raise(error, k, out[k])
             finally:
                 node.batch = batch
                 self._bind_to_row(node, self._context.X[k])

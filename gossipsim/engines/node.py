@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from gossipsim.data.batches import Batches
 from gossipsim.data.sources import LoaderOrder
 from gossipsim.data.sparse import deserialize_batch, serialize_batch
+from gossipsim.engines.blow_up import BlowUpGuard
 from gossipsim.engines.layout import RowLayout, have_same_values, list_trainable_parameters, restore_buffers
 from gossipsim.engines.privacy import Privacy
 from gossipsim.objects.optimizers import list_parameters
@@ -325,7 +326,8 @@ class RowOptimizer:
         ValueError: The optimizer evaluates gradients itself, or has `train()` and `eval()`.
     """
 
-    def __init__(self, model: nn.Module, make: MakeOptimizer) -> None:
+    def __init__(self, model: nn.Module, make: MakeOptimizer, guard: BlowUpGuard | None = None) -> None:
+        self._guard = guard or BlowUpGuard()
         self._slices, self._parameters = RowLayout(model).slices, list_trainable_parameters(model)
         self.optimizer = make(model)
         for p in model.parameters():
@@ -350,7 +352,13 @@ class RowOptimizer:
             p.data.copy_(row[s].view(p.shape))
             inside = start <= s.start and s.stop <= start + len(gradient)
             p.grad = gradient[s.start - start : s.stop - start].view(p.shape).clone() if inside else None
-        self.optimizer.step()
+        try:
+            self.optimizer.step()
+        except Exception as error:
+            if not self._guard.excuses(error, row, gradient):  # a gradient here is a difference of models
+                raise
+            for p in self._parameters:
+                p.data.fill_(torch.nan)
         for p, s in zip(self._parameters, self._slices, strict=True):
             row[s].copy_(p.detach().reshape(-1))
             p.grad = None

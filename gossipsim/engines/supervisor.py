@@ -76,6 +76,9 @@ class EngineSupervisor:
             call(self.engine, rows)
             return
         except Unstackable as error:
+            cause = error.__cause__
+            if isinstance(cause, Exception) and self._context.guard.excuses(cause, self._context.X):
+                self._requested = "auto"  # only the loop can tell which nodes have diverged
             if self._requested != "auto":
                 error.args = (
                     f"{spell_setting('trainer.params.engine')}: {format_refusal(str(error), self._requested)}",

@@ -144,7 +144,7 @@ class HostedModels:
         """The feasible sets and the regularizer of the problem."""
         from gossipsim.nodes.oracles import Oracles  # imports all optimizers and feasible sets
 
-        return Oracles(self.context.task, self.template, self.template_optimizer)
+        return Oracles(self.context.task, self.template, self.template_optimizer, self.context.guard)
 
     @property
     def has_given_step_size(self) -> bool:

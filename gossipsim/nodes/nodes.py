@@ -33,6 +33,7 @@ from gossipsim.compression import Compressor, Shapes
 from gossipsim.data.batches import Batches
 from gossipsim.data.columns import Pair
 from gossipsim.engines.base import Engine, EngineContext, Finiteness
+from gossipsim.engines.blow_up import BlowUpGuard
 from gossipsim.engines.node import COMMON, MakeOptimizer, Node, NodeConfig, RowOptimizer, Streams
 from gossipsim.engines.queries import Data
 from gossipsim.engines.reading import BatchReader
@@ -421,7 +422,7 @@ class Nodes:
         """
         optimizers = self._kept.server_optimizers if server else self._kept.node_optimizers
         count = 1 if server else len(self)
-        optimizers[:] = [RowOptimizer(self._copy_template(), make) for _ in range(count)]
+        optimizers[:] = [RowOptimizer(self._copy_template(), make, self.guard) for _ in range(count)]
         return optimizers
 
     def _copy_template(self) -> torch.nn.Module:
@@ -606,6 +607,7 @@ class Nodes:
     batches: Batches = _delegate("_models.context.batches")
     streams: Streams = _delegate("_models.context.streams")
     finiteness: Finiteness = _delegate("_models.context.finiteness")
+    guard: BlowUpGuard = _delegate("_models.context.guard")
     engine: Engine = _delegate("_models.supervisor.engine")
     engine_choice: str = _delegate("_models.supervisor.description")
     compiled: CompiledModel | None = _delegate("_models.supervisor.compiled")

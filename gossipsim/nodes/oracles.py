@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from gossipsim.data.problem import Problem
 from gossipsim.engines.base import is_finite
+from gossipsim.engines.blow_up import BlowUpGuard
 from gossipsim.engines.layout import RowLayout
 from gossipsim.optim.constrained import RuledOptimizer, choose_sets
 from gossipsim.optim.constraints import ConstraintSet, OracleSet, Place
@@ -35,7 +36,8 @@ class Oracles:
         step_rule: The step size of a Frank-Wolfe optimizer, in its first group; None for other optimizers.
     """
 
-    def __init__(self, task: object, model: nn.Module, optimizer: object) -> None:
+    def __init__(self, task: object, model: nn.Module, optimizer: object, guard: BlowUpGuard | None = None) -> None:
+        self._guard = guard or BlowUpGuard()
         self._layout = RowLayout(model)
         self.step_rule = optimizer.get_step_rule() if isinstance(optimizer, RuledOptimizer) else None
 
@@ -111,7 +113,12 @@ class Oracles:
                 "lmo: the problem has no bounded feasible set for some parameters; pass a constraint, or an optimizer "
                 "that has one"
             )
-        return self._map_rows(G, lambda index, rows: _call_set(self.sets[index], "lmo", rows))
+        try:
+            return self._map_rows(G, lambda index, rows: _call_set(self.sets[index], "lmo", rows))
+        except Exception as error:
+            if not self._guard.excuses(error, is_non_finite=not is_finite([G])):
+                raise
+            return _retry_by_row(self.lmo, G)
 
     def prox(self, X: Tensor, steps: Tensor) -> Tensor:
         """The proximal point of each row of X (n, d), which is its projection if there is only a set.
@@ -126,7 +133,12 @@ class Oracles:
             sizes = steps[:, self._layout.slices[index].start].tolist()
             return torch.stack([regularizer.prox(x.clone(), step) for x, step in zip(rows, sizes, strict=True)])
 
-        return self._map_rows(X, find_nearest)
+        try:
+            return self._map_rows(X, find_nearest)
+        except Exception as error:
+            if not self._guard.excuses(error, X):
+                raise
+            return _retry_by_row(self.prox, X, steps)
 
     def project(self, row: Tensor) -> Tensor:
         """The nearest feasible point to a row (d,)."""
@@ -160,7 +172,12 @@ class Oracles:
         """r(x); 0 without a regularizer, or if its value is unknown."""
         if self.regularizer is None or not self.regularizer.has_value:
             return 0.0
-        return sum(self.regularizer.value(x) for x in self._layout.views(row))
+        try:
+            return sum(self.regularizer.value(x) for x in self._layout.views(row))
+        except Exception as error:
+            if not self._guard.excuses(error, row):
+                raise
+            return math.nan
 
     def _iter_sets(self, row: Tensor) -> Iterator[tuple[ConstraintSet, Tensor]]:
         pairs = zip(self.sets, self._layout.views(row), strict=True)
@@ -176,6 +193,13 @@ class Oracles:
         for index, (rows, out) in enumerate(views) if len(X) else ():
             out.copy_(transform(index, rows))
         return result if mask is None else result.masked_fill_(~mask, math.nan)
+
+
+def _retry_by_row(oracle: Callable[..., Tensor], X: Tensor, *arguments: Tensor) -> Tensor:
+    """The result of an oracle that has refused X (n, d): NaN for the rows that it also refuses on their own."""
+    if len(X) == 1:
+        return torch.full_like(X, math.nan)
+    return torch.cat([oracle(*(rows[k : k + 1] for rows in (X, *arguments))) for k in range(len(X))])
 
 
 def _assign_task_sets(constraint: ConstraintSet | None, model: nn.Module) -> Sequence[ConstraintSet | None]:

@@ -10,7 +10,7 @@ from functools import partial
 from torch import Tensor
 
 from gossipsim.algorithm.attributes import PartState
-from gossipsim.nodes import Nodes
+from gossipsim.nodes import Nodes, list_trainable_parameters
 from gossipsim.nodes.personal import select_personal
 from gossipsim.strategies.round_lengths import steps_per_round, takes_local_steps
 from gossipsim.tasks.functions import FunctionTask
@@ -57,6 +57,7 @@ class ActiveRun:
         train, held_out = components.samples.to(world.device, trainer.dtype)
         shards = [components.shards[i].to(world.device) for i in world.hosted]
         self.nodes = Nodes(world, components.task, components.node_config, shards, train)
+        self.nodes.guard.enable(list_trainable_parameters(self.nodes.template), self.nodes.X.dtype)
         self.nodes.step_clock.closing_steps = steps_per_round(algorithm.strategy)  # until a round has shown them
         if trainer.shortens_last_round(world.nodes):
             self.nodes.step_clock.last_exchange = self._count_steps()
@@ -147,7 +148,7 @@ class ActiveRun:
         """Trains from the start, or from the newest checkpoint, to the end. Returns the run's status."""
         world = self.nodes.world
         self._start_strategy(self._writer.schedule)
-        try:
+        with suppress(Diverged):
             if not checkpoints.resume(self):
                 self.loop.start()
             if world.size >= MANY_RANKS:
@@ -155,9 +156,10 @@ class ActiveRun:
             if not self.loop.train(partial(checkpoints.after_round, self)):
                 self.flush_records()
                 return "interrupted"
-        except Diverged:
-            return "diverged"
-        return "diverged" if self.divergence.is_diverged else "complete"
+            if not self.divergence.is_diverged:
+                return "complete"
+        self.divergence.report_error()
+        return "diverged"
 
     def replay(self, checkpoint: Checkpoint, steps: int) -> tuple[Tensor, Tensor]:
         """Trains from a checkpoint up to a step, without records. Returns the rows before and after that."""
@@ -238,7 +240,7 @@ class ActiveRun:
         self._writer.schedule.snapshots = snapshots
         self.loop.finished_step = shared["recorded"]
         self.divergence.origin = shared["diverged"]
-        self.divergence.start_loss = shared.get("start_loss", math.inf)
+        self.divergence.set_start_loss(shared.get("start_loss", math.inf))
         self.callbacks.load_state_dict(shared)
         if self.callbacks.watcher is not None:
             self.callbacks.watcher.load_node_models(shared["watch"], dict(zip(self.nodes.ids, nodes, strict=True)))

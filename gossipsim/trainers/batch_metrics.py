@@ -32,6 +32,7 @@ from gossipsim.trainers.metrics import (
     average_parts,
     flatten_metrics,
     list_tensors,
+    make_diverged_part,
 )
 from gossipsim.utils.streams import save_generators
 
@@ -63,7 +64,7 @@ class BatchMetrics(SetMetrics):
     def find_chunk_sizes(self, data: Split) -> tuple[int, int]:
         return len(data), len(data)
 
-    def measure_locally(self, data: Split) -> MetricValues:
+    def _measure_set(self, data: Split) -> MetricValues:
         batches = self._batches.split(data.inputs)
         return self._combine(self._measure_batch(number, index, [lambda: None])[0] for number, index in batches)
 
@@ -89,7 +90,8 @@ class BatchMetrics(SetMetrics):
         if self._task.predicts:
             return all_gather_json(self._world, [self.measure_locally(data)] if self._world.rank == 0 else [])[0]
         batches = self._batches.split(data.inputs)
-        parts = [self._batches.run_step(*batches[batch_index]) for batch_index in self._world.share(len(batches))]
+        own = [batches[batch_index] for batch_index in self._world.share(len(batches))]
+        parts = self._model.attempt(lambda: [self._batches.run_step(*batch) for batch in own], [make_diverged_part()])
         return average_parts([PartMetrics(*part) for part in all_gather_json(self._world, parts)])
 
     def _measure_batch(self, batch_index: int, index: Tensor, loaders: Sequence[LoadModel]) -> list[_BatchResult]:

@@ -5,10 +5,11 @@ A run calls them in this order: moving average, schedulers, the user's own, fina
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from gossipsim.data.untouched import changing_datasets
@@ -22,6 +23,10 @@ HOOKS = ("on_start", "on_step", "metrics", "on_evaluation")
 
 EMA_ROWS = "trainer.ema"
 """Name of the rows with the moving averages of the parameters."""
+
+
+class _HookAborted(BaseException):
+    """Ends a user's hook that has raised on another rank. The user's `except Exception` must not catch it."""
 
 
 class Training:
@@ -44,6 +49,7 @@ class Training:
         self._stop_delay = stop_delay
         self.depends_on_total = False
         self._is_in_users_hook = False
+        self._gathered_rows: list[Tensor] = []  # the last result of `parameters` in the present hook
 
     @property
     def total(self) -> int:
@@ -68,15 +74,63 @@ class Training:
     def parameters(self) -> Tensor:
         """A copy of the parameters of all nodes, (N, d), on the CPU."""
         X, world = self.nodes.X, self.nodes.world
-        return world.all_gather(X.double().cpu(), world.nodes).to(X.dtype, copy=True).contiguous()
+        self._require_all_ranks()
+        rows = world.all_gather(X.double().cpu(), world.nodes).to(X.dtype, copy=True).contiguous()
+        self._gathered_rows = [rows]
+        return rows
 
     def mean_model(self) -> nn.Module:
         """The mean model, or a strategy's `server_model`, in evaluation mode. Valid until the callback returns."""
+        self._require_all_ranks()
         return self.evaluator.reported.model_at(ConsensusState(self.evaluator.reported).model.clone())
 
     def stop(self) -> None:
         """Ends the run at this step. With `merge` or `eval_samples`, it ends at the next step."""
         self.total = int(min(self.nodes.step_clock.total, self.step + self._stop_delay))
+
+    def _run_users_hook(self, hook: Callable[..., Any], *arguments: object) -> Any:
+        """The result of a hook. None if it raises on any rank, because a model has blown up."""
+        self._is_in_users_hook = True
+        try:
+            try:
+                result = hook(self, *arguments)
+            except Exception as error:
+                if not self._excuses(error):
+                    raise
+                self._require_all_ranks(has_raised=True)
+            self.total = self._require_all_ranks()
+            return result
+        except _HookAborted:
+            return None
+        finally:
+            self._is_in_users_hook = False
+            self._gathered_rows = []
+
+    def _excuses(self, error: Exception) -> bool:
+        """Whether a hook has seen a model that has blown up. Those of attackers do not count."""
+        nodes = self.nodes
+        reported = self.evaluator.reported
+        honest = [node - nodes.ids.start for node in reported.honest_ids if node in nodes.ids]
+        seen = [*(nodes.X[k] for k in honest), *map(reported.select_honest, self._gathered_rows)]
+        is_non_finite = bool(nodes.finiteness.since[honest].any())
+        return nodes.guard.excuses(error, *seen, *reported.model.parameters, is_non_finite=is_non_finite)
+
+    def _require_all_ranks(self, *, has_raised: bool = False) -> int:
+        """Returns rank 0's total, or aborts the hook on all ranks if it has raised on any.
+
+        It precedes each collective of a hook, and ends the hook. So it is the next collective of every rank.
+        """
+        world = self.nodes.world
+        total = int(self.nodes.step_clock.total)
+        if world.size > 1:
+            by_rank = world.transport.gather(torch.tensor([total, has_raised]))
+            total = int(by_rank[0, 0])
+            has_raised = bool(by_rank[:, 1].any())
+        if has_raised:
+            self.total = total
+            self.nodes.guard.has_monitoring_failed = True
+            raise _HookAborted
+        return total
 
 
 class Callback:
@@ -165,11 +219,7 @@ class UserCallback(Callback):
             return None
         precedes_workers = changing_datasets() if run.step == 0 else nullcontext()
         with precedes_workers, seeded(run.nodes.recipe.seed, None, f"{hook} at step {run.step}"):
-            run._is_in_users_hook = True
-            result = self._hooks[hook](run, *arguments)
-            run._is_in_users_hook = False
-        (run.total,) = run.nodes.world.agree(run.total)
-        return result
+            return run._run_users_hook(self._hooks[hook], *arguments)
 
     def on_start(self, run: Training) -> None:
         self._call("on_start", run)

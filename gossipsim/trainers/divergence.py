@@ -37,11 +37,23 @@ class DivergenceCheck:
         self.origin: dict[str, int | None] | None = None
         self.start_loss = math.inf
 
+    def set_start_loss(self, loss: float) -> None:
+        self.start_loss = loss
+        self._nodes.guard.max_loss = MAX_LOSS_RATIO * max(1.0, loss)
+
+    def anticipate(self, state: ConsensusState) -> None:
+        """Runs before an evaluation. If the batch loss already decides it, its exceptions count as divergence."""
+        guard = self._nodes.guard
+        loss, _ = state.batch_loss
+        guard.has_run_diverged = math.isnan(loss) or loss > guard.max_loss
+
     def judge(self, train_loss: float, state: ConsensusState) -> bool:
         """Checks an evaluation. Returns whether the run must stop."""
         if self._nodes.step == 0:
-            self.start_loss = train_loss
-        self.is_diverged = has_diverged(train_loss, state, self.start_loss)
+            self.set_start_loss(train_loss)
+        guard = self._nodes.guard
+        self.is_diverged = has_diverged(train_loss, state, self.start_loss) or guard.has_monitoring_failed
+        guard.has_run_diverged = self.is_diverged
         return self.is_diverged and self.stops_run
 
     def report(self, state: ConsensusState) -> None:
@@ -55,6 +67,13 @@ class DivergenceCheck:
             self.origin = origin
             if self._nodes.world.rank == 0:
                 self._emit({"note": message})
+
+    def report_error(self) -> None:
+        """Names an exception that has counted as divergence, since it may also be a bug."""
+        world = self._nodes.world
+        errors = [error for error in world.all_gather_text(self._nodes.guard.first_error) if error]
+        if errors and world.rank == 0:
+            self._emit({"note": f"counted as divergence: {errors[0]}"})
 
 
 def has_diverged(train_loss: float, state: ConsensusState, start_loss: float) -> bool:

@@ -135,7 +135,9 @@ class Evaluator:
             metrics["feasibility"] = self._oracles.compute_violation(model)
             metrics["feasibility_worst"] = self.objective.find_worst_violation()
         if (measure := Problem(self.task).parameter_metrics) is not None:
-            metrics |= dict(flatten_metrics(measure(self.reported.model_at(model))))
+            module = self.reported.model_at(model)
+            measured: MetricValues = self.reported.model.attempt(lambda: dict(flatten_metrics(measure(module))), {})
+            metrics |= measured
         if self._model_metrics:
             metrics |= self._measure_missing(model, metrics)
         self.nodes.records.reserved = {*metrics, *COUNTERS, "batch_loss", "epsilon"}.difference(GRADIENT_MEASURES)
@@ -178,7 +180,7 @@ class Evaluator:
         """Gradients and calls of oracles, summed over all nodes.
 
         Problems without a set or a regularizer have no counters for them. Losses and Hessian-vector products are
-        listed from their first call on.
+        listed from their first call on. The same message tells all ranks of the guard's `has_monitoring_failed`.
         """
         nodes, names = self.nodes, ("lmo_calls", "projections")
         counts = {"gradient_evals": nodes.gradient_evals, "sample_gradients": nodes.engine.sample_gradients}
@@ -187,8 +189,10 @@ class Evaluator:
                 counts[name] = by_strategy + sum(getattr(own, name, 0) or 0 for own in nodes.engine.optimizers)
         counts |= zip(COUNTED_ORACLES.values(), nodes.objective.counts.sum(0).tolist(), strict=True)
         if self.world.size > 1:
-            totals = self.world.all_gather(torch.tensor([[*counts.values()]], dtype=torch.float64), self.world.size)
-            counts = dict(zip(counts, map(int, totals.sum(0).tolist()), strict=True))
+            own = torch.tensor([[*counts.values(), nodes.guard.has_monitoring_failed]], dtype=torch.float64)
+            *totals, failures = self.world.all_gather(own, self.world.size).sum(0).tolist()
+            counts = dict(zip(counts, map(int, totals), strict=True))
+            nodes.guard.has_monitoring_failed = failures > 0
         return {name: count for name, count in counts.items() if count or name not in COUNTED_ORACLES.values()}
 
     def _average_records(self) -> MetricValues:
@@ -260,6 +264,8 @@ class Evaluator:
                 f"{cause}: all metrics are those of the mean model, which no node has; to evaluate the nodes' own "
                 "models, pass a validation or test set and leave local_eval on"
             )
+        if self.nodes.guard.has_monitoring_failed:  # which explains missing metrics
+            return warnings
         if self._never_logged:
             warnings.append(f"log: the task has no {', '.join(self._never_logged)}")
         if undefined := [name for name in self._undefined if name not in self._never_logged]:

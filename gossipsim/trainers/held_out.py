@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -22,6 +23,15 @@ LocalMetrics = dict[str, list[float | None]]
 
 def _add_prefix(prefix: str, metrics: MetricValues) -> MetricValues:
     return {f"{prefix}_{name}": value for name, value in metrics.items()}
+
+
+def _get_metric(metrics: MetricValues, name: str) -> float | None:
+    """A metric of one node, such as `local_test_f1`. A diverged node may have only its loss, and must still count."""
+    if name in metrics:
+        return metrics[name]
+    owner, split, _ = name.split("_", 2)
+    loss = metrics.get(f"{owner}_{split}_loss")
+    return math.nan if loss is not None and math.isnan(loss) else None
 
 
 class HeldOutSets:
@@ -54,7 +64,7 @@ class HeldOutSets:
             draw = partial(draw_subset, count=plan.samples, seed=nodes.recipe.seed, node=None)
             self.sets = {name: Split(draw(data.inputs), draw(data.labels)) for name, data in self.sets.items()}
         self._subsets = self.sets
-        for data in (*self._full_sets.values(), *self._subsets.values()):
+        for data in (*self._full_sets.values(), *self._subsets.values(), *self._node_test_sets.values()):
             metrics.find_chunk_sizes(data)  # runs the model before it has the state of any node
 
     def use_subsets(self, subsets: bool) -> None:
@@ -96,7 +106,7 @@ class HeldOutSets:
             return {}
         by_node = all_gather_json(self._world, self._measure_own_models(state))
         return {
-            name: [node_metrics.get(name) for node_metrics in by_node]
+            name: [_get_metric(node_metrics, name) for node_metrics in by_node]
             for name in dict.fromkeys(n for node_metrics in by_node for n in node_metrics)
         }
 

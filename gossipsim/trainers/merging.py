@@ -79,11 +79,11 @@ def merge_nodes(nodes: Nodes, mix: Mix, inputs: Values, shards: Sequence[torch.T
             task = Problem(nodes.task).bind_task(model.module)
             loaded = task.batches.split(subset, None, nodes.recipe.batch_size)
             indices = [batch for batch in loaded if len(batch) > 1] or loaded
-            _recompute_statistics(list(norms.values()), partial(_run_batch, task, model.module), indices)
+            forward = partial(_run_batch, task, model.module)
+            model.attempt(partial(_recompute_statistics, list(norms.values()), forward, indices), None)
         else:
-            _recompute_statistics(
-                list(norms.values()), model.module, (inputs.index_select(0, part) for part in batches)
-            )
+            selected = (inputs.index_select(0, part) for part in batches)
+            model.attempt(partial(_recompute_statistics, list(norms.values()), model.module, selected), None)
         model.module.eval()
     for buffers in nodes.engine.buffers():
         for prefix, norm in norms.items():

@@ -15,6 +15,7 @@ import json
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
@@ -112,6 +113,9 @@ class SetMetrics:
 
     def measure_locally(self, data: Split) -> MetricValues:
         """The metrics of a model that only this process has."""
+        return self._model.attempt(partial(self._measure_set, data), make_diverged_part().values)
+
+    def _measure_set(self, data: Split) -> MetricValues:
         chunk, part_size = self.find_chunk_sizes(data)
         parts = list(split_range(len(data), part_size))
         self.measured_in_parts |= len(parts) > 1
@@ -122,11 +126,14 @@ class SetMetrics:
         count = self.count_models_per_pass(data) if len(loaders) > 1 else 1
         measured = []
         for group in split_range(len(loaders), count):
-            first, *others = loaders[group]
-            if others:
-                measured += self._measure_together(data, loaders[group])
-            else:
-                first()
+            together: list[MetricValues] = []
+            if len(loaders[group]) > 1:
+                together = self._model.attempt(partial(self._measure_together, data, loaders[group]), [])
+            if together:
+                measured += together
+                continue
+            for load_model in loaders[group]:
+                load_model()
                 measured.append(self.measure_locally(data))
         return measured
 
@@ -180,23 +187,29 @@ class SetMetrics:
             return all_gather_json(self._world, [self.measure_locally(data)])[0]
         self.measured_in_parts = True
         local_parts = [parts[i] for i in self._world.share(len(parts))]
-        measured = [
-            self._measure_part(self._forward_part(data, part, chunk), data.take_labels(part)) for part in local_parts
-        ]
+
+        def measure(part: slice) -> PartMetrics:
+            return self._measure_part(self._forward_part(data, part, chunk), data.take_labels(part))
+
+        measured = [self._model.attempt(partial(measure, part), make_diverged_part()) for part in local_parts]
         return self._average([PartMetrics(*part) for part in all_gather_json(self._world, measured)])
 
     def _measure_on_rank_0(self, data: Split, chunk: int) -> list[MetricValues]:
         """The metrics on rank 0, which gathers the outputs of all processes; nothing on other ranks."""
         batches = list(enumerate(split_range(len(data), chunk)))
         share = self._world.share(len(batches))
-        outputs = gather_outputs(
-            self._world,
-            [self._forward_batch(data.take_inputs(part), i) for i, part in batches[share.start : share.stop]],
-        )
+
+        def forward() -> list[Any]:
+            return [self._forward_batch(data.take_inputs(part), i) for i, part in batches[share.start : share.stop]]
+
+        diverged = make_diverged_part().values
+        outputs = gather_outputs(self._world, self._model.attempt(forward, None))
+        if outputs is None:
+            return [diverged]
         if not outputs:
             return []
         joined = join_outputs(outputs, [part.stop - part.start for _, part in batches])
-        return [self._metrics([(joined, data.take_labels(slice(None)))])]
+        return [self._model.attempt(partial(self._metrics, [(joined, data.take_labels(slice(None)))]), diverged)]
 
     def _forward_part(self, data: Split, part: slice, chunk: int) -> Any:
         """The output for a part of a set."""
@@ -389,6 +402,16 @@ class EvaluationModel:
             return self.module(inputs)
         return network.outputs(self._row, inputs)
 
+    def attempt(self, measure: Callable[[], T], diverged: T) -> T:
+        """The result of `measure`, or `diverged` if it raises on a model that has blown up. It must not communicate."""
+        try:
+            return measure()
+        except Exception as error:
+            if not self.nodes.guard.excuses(error, *self.parameters):
+                raise
+        self.nodes.guard.has_monitoring_failed = True
+        return diverged
+
     def forward_rows(self, rows: torch.Tensor, inputs: torch.Tensor, chunk: int) -> torch.Tensor | None:
         """The outputs (m, samples, ...) of the models at some rows (m, d); None unless they are compiled or linear."""
         if not self.has_no_buffers:
@@ -520,6 +543,11 @@ class PartMetrics(NamedTuple):
     counts: Mapping[str, float] = {}
 
 
+def make_diverged_part() -> PartMetrics:
+    """The metrics of a model on which the user's code has raised; see :meth:`EvaluationModel.attempt`."""
+    return PartMetrics(1, {"loss": math.nan})
+
+
 def average_parts(parts: Sequence[PartMetrics], reductions: Mapping[str, Reduction] | None = None) -> MetricValues:
     """Each metric over the parts for which it is defined: by its reduction, or as the mean over the samples.
 
@@ -630,16 +658,21 @@ def _join_leaves(leaves: Sequence[Any], sizes: Sequence[int]) -> Any:
     return torch.stack([leaf * (n / sum(sizes)) for leaf, n in zip(leaves, sizes, strict=True)]).sum(0)
 
 
-def gather_outputs(world: World, parts: Sequence[Any]) -> list[Any]:
+def gather_outputs(world: World, parts: list[Any] | None) -> list[Any] | None:
     """Gathers the outputs of all processes on rank 0, in rank order; empty on other ranks. Collective.
 
-    If any process has an output, rank 0 must have one.
+    If any process has an output, rank 0 must have one. If any passes None, all get None.
     """
     if world.size == 1:
-        return list(parts)
+        return parts
+    if parts is None:
+        world.all_gather_text("")
+        return None
     local_tensors = [[tensor.contiguous() for tensor in list_tensors(part)] for part in parts]
     layouts = [[[str(t.dtype).removeprefix("torch."), list(t.shape)] for t in tensors] for tensors in local_tensors]
     layouts_by_rank = world.all_gather_text(json.dumps(layouts))
+    if not all(layouts_by_rank):
+        return None
     if world.rank != 0:
         for tensor in (tensor for tensors in local_tensors for tensor in tensors):
             for message in _split_into_messages(tensor):

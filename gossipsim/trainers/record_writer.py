@@ -203,6 +203,7 @@ class RecordWriter:
 
         self.timer.begin_evaluation()
         self.round_ends.begin_evaluation(is_marked=self._is_within_round())
+        self.divergence.anticipate(state)
         record, local_metrics = self._evaluate(state)
         if self.evaluator.plan.samples is not None and not is_last and self.callbacks.may_end_run(record):
             self.evaluator.use_subsets(False)  # all samples decide whether the run ends
@@ -211,6 +212,8 @@ class RecordWriter:
 
         stops = self.divergence.judge(record["train_loss"], state)
         self.callbacks.on_evaluation(record, is_scheduled=is_scheduled)
+        if self.nodes.guard.has_monitoring_failed:  # possibly in these callbacks
+            stops = self.divergence.judge(record["train_loss"], state)
         ends_run = stops or clock.step >= clock.total
 
         if self.schedule.has_snapshot(clock.step, is_last=is_last or ends_run, evaluated_steps=evaluated_steps):
@@ -258,7 +261,16 @@ class RecordWriter:
         record |= {"bytes_sent": mix.traffic.bytes_sent, "messages": mix.traffic.messages}
         if mix.clock is not None:
             record["sim_time"] = mix.clock.now
-        return record | self.evaluator.count_oracle_calls(), local_metrics
+        record |= self.evaluator.count_oracle_calls()
+        if nodes.guard.has_monitoring_failed:
+            self._add_missing_metrics(record)
+        return record, local_metrics
+
+    def _add_missing_metrics(self, record: dict[str, Any]) -> None:
+        """Code that has raised has not named its metrics. They are those of the previous record, which rank 0 has."""
+        for name in self.nodes.world.all_gather_json(list(self.recorder.last()))[0]:
+            if name != WITHIN_ROUND:
+                record.setdefault(name, math.nan)
 
     def _write_snapshot(self, state: ConsensusState, local_metrics: LocalMetrics) -> None:
         distances = state.distances  # collective, so before the check of the rank

@@ -82,10 +82,16 @@ class TrainObjective:
         if not may_disagree:
             self._reported.model_at(row)
         if G is None:
-            return self._average_over_nodes(self._evaluate_objectives(row)), None
-        with self._model.differentiating():
-            losses = self._measure_shards(list(G))
-        return self._average_over_nodes(losses), self._average_gradients(G)
+            losses = self._model.attempt(lambda: self._evaluate_objectives(row), None)
+        else:
+            with self._model.differentiating():
+                losses = self._model.attempt(lambda: self._measure_shards(list(G)), None)
+        if losses is None:
+            losses = torch.full((len(self._shards),), math.nan, dtype=torch.float64)
+            self._step_metrics = [{} for _ in self._shards]
+            if G is not None:
+                G.fill_(math.nan)
+        return self._average_over_nodes(losses), None if G is None else self._average_gradients(G)
 
     def _measure_shards(self, gradients: Sequence[torch.Tensor | None]) -> torch.Tensor:
         """f_i on one shard after the other, (n,) float64. Adds their gradients to these rows."""

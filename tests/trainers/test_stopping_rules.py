@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from gossipsim.engines.blow_up import BlowUpGuard
 from gossipsim.nodes.step_clock import StepClock
 from gossipsim.trainers import Training, early_stopping
 from gossipsim.trainers.consensus import NonFiniteNode
@@ -103,7 +104,7 @@ def test_divergence_is_relative_to_the_start_and_to_the_mean(loss, start, state,
     ],
 )
 def test_divergence_is_reported_once(stops_run, first, distance, note):
-    nodes = SimpleNamespace(step=0, world=SimpleNamespace(rank=0))
+    nodes = SimpleNamespace(step=0, world=SimpleNamespace(rank=0), guard=BlowUpGuard())
     messages = []
     check = DivergenceCheck(nodes, messages.append, stops_run=stops_run)
     state = make_state(distance=distance)

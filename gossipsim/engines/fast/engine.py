@@ -379,7 +379,12 @@ def _backpropagate_nodes(
     def loss(k: int, outputs: Tensor, targets: Tensor) -> Tensor:
         context.seed_late_draws(rows[k])
         with AttachNodeId(context.ids[rows[k]]), context.recipe.drawing(stream(k)):
-            return context.loss_fn(outputs, targets)
+            try:
+                return context.loss_fn(outputs, targets)
+            except Exception as error:
+                if not context.guard.excuses(error, context.X[rows[k]], is_non_finite=not is_finite([outputs])):
+                    raise
+                return outputs.sum() * torch.nan
 
     rngs = context.borrow_rngs() if network.form is None else nullcontext()  # a compiled loss runs no Python
     with rngs:

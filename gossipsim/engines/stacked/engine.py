@@ -333,7 +333,8 @@ class StackedEngine(Engine):
         """A context that restores a block's buffers and random streams after an error. Yields how its nodes draw.
 
         Raises:
-            Unstackable: Also for other errors, unless this engine was requested. The loop raises those that are bugs.
+            Unstackable: Also for other errors, unless this engine was requested and the block has not blown up.
+                The loop raises those that are bugs.
         """
         streams: dict[torch.Generator, torch.Tensor] = {}
 
@@ -347,7 +348,7 @@ class StackedEngine(Engine):
         try:
             yield use_node_stream if self._context.X.is_cuda else None
         except Exception as error:
-            if is_requested:
+            if is_requested and not self._context.guard.excuses(error, self._context.X[block.slice]):
                 raise
             for stream, state in streams.items():
                 stream.set_state(state)
@@ -541,7 +542,14 @@ class StackedEngine(Engine):
             gradients = [None if gradient is None else gradient.contiguous() for gradient in gradients]
         for p, gradient in zip(block.parameters, gradients, strict=True):
             p.grad = gradient
-        block.optimizer.step()
+        try:
+            block.optimizer.step()
+        except Exception as error:
+            present = [gradient for gradient in gradients if gradient is not None]
+            if not self._context.guard.excuses(error, X, is_non_finite=not is_finite(present)):
+                raise
+            for p in block.parameters:  # the step of the whole block is lost
+                p.data.fill_(torch.nan)
         if X.is_cuda:
             _join_columns(block.columns, X)
         for p, address in zip(block.parameters, block.addresses, strict=True):
