@@ -69,7 +69,7 @@ class Spec(Strict):
         if isinstance(value, str):
             return {"class": value}
         if not isinstance(value, dict):
-            raise PydanticCustomError("spec", "expected a class path (a string) or an object with a 'class'")
+            raise _build_spec_error("a class path (a string) or an object with a 'class'")
         return value
 
     @classmethod
@@ -439,7 +439,7 @@ class Metric(Strict):
         if isinstance(value, str):
             return {"mode": value} if value in ("max", "min") else {"class": value}
         if not isinstance(value, dict) or not value:
-            raise PydanticCustomError("spec", "expected 'max', 'min', a class path or an object with a 'class'")
+            raise _build_spec_error("'max', 'min', a class path or an object with a 'class'")
         return value
 
     @classmethod
@@ -603,6 +603,10 @@ _EXPECTED_TYPES = {
 }
 
 
+def _build_spec_error(expected: str) -> PydanticCustomError:
+    return PydanticCustomError("spec", "expected {expected}", {"expected": expected})
+
+
 def _reword_error(adapter: TypeAdapter[Any], path: Path, details: Any) -> tuple[Path, str]:
     error_type, value, context = details["type"], details["input"], details.get("ctx", {})
     if error_type == "missing":
@@ -627,7 +631,7 @@ def _reword_error(adapter: TypeAdapter[Any], path: Path, details: Any) -> tuple[
         return path, f"expected at least one entry, got an empty {'list' if isinstance(value, list) else 'object'}"
     if error_type in ("string_too_short", "string_too_long"):
         return path, f"expected 1 to {context.get('max_length', 100)} characters, got {describe_value(value)}"
-    if error_type == "literal_error":
+    if error_type in ("literal_error", "spec"):
         return path, Mismatch.of(value, lambda: context["expected"], takes_container=False)
     if error_type in ("zip", "seeds", "gate", "claim", "figure", "selection", "fault"):
         return path, details["msg"]
