@@ -1,8 +1,8 @@
 """The marks `sampled`, which divides the cases of a test between the fast and the slow suite, and `takes_turns`.
 
 The fast cases are always the same. The slow suite runs one part of the others, which the commit chooses, so all cases
-get their turn over time. A long test that cannot be divided runs for one commit in three.
-`--all-cases` runs everything, and `--part` divides that among machines.
+get their turn over time. With `cover`, it runs a fixed subset instead. A long test that cannot be divided runs for one
+commit in three. `--all-cases` runs everything, and `--part` divides that among machines.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def _hash(text: str) -> int:
 
 
 def _divide_cases(name: str, cases: Sequence[Case]) -> list[Case]:
-    """Applies `sampled(n, slow=m)`, and returns the cases that wait for another commit.
+    """Applies `sampled(n, slow=m)` or `sampled(n, cover=[...])`, and returns the cases that this commit omits.
 
     n cases stay fast, but none that has its own mark `slow`. The others are slow, in parts of m. Default: one part.
     """
@@ -92,6 +92,9 @@ def _divide_cases(name: str, cases: Sequence[Case]) -> list[Case]:
     others = [case for case in cases if case not in fast]
     for case in others:
         case.add_marker("slow")
+    if "cover" in mark.kwargs:
+        covering = _cover_values(fast, others, mark.kwargs["cover"])
+        return [case for case in others if case not in covering]
     size = mark.kwargs.get("slow", len(others))
     if size >= len(others):
         return []
@@ -101,10 +104,33 @@ def _divide_cases(name: str, cases: Sequence[Case]) -> list[Case]:
     return [case for case in others if case not in chosen]
 
 
+def _cover_values(fast: Sequence[Case], others: Sequence[Case], groups: Sequence[str]) -> set[Case]:
+    """Few of the other cases that have, with the fast ones, every value of each group.
+
+    A group is a parameter, or several with commas between them, whose combinations are its values.
+    """
+
+    def read_values(case: Case) -> set[tuple[object, ...]]:
+        return {(group, *(id(case.callspec.params[name]) for name in group.split(","))) for group in groups}
+
+    values = {case: read_values(case) for case in _spread_cases(others)}
+    missing = set().union(*values.values()).difference(*map(read_values, fast))
+    chosen = set()
+    while missing:
+        case = max(values, key=lambda case: len(values[case] & missing))
+        missing -= values[case]
+        chosen.add(case)
+    return chosen
+
+
+def _spread_cases(cases: Sequence[Case]) -> list[Case]:
+    return [cases[k] for k in sorted(range(len(cases)), key=lambda k: k * GOLDEN_RATIO % 1)]
+
+
 def _order_cases(cases: Sequence[Case], uses: Counter[tuple[str, int]]) -> Iterator[Case]:
     """Yields the case whose values are used least, so a cross product has each value once before any is repeated."""
-    spread = sorted(range(len(cases)), key=lambda k: k * GOLDEN_RATIO % 1)
-    values = {cases[k]: [(name, id(value)) for name, value in cases[k].callspec.params.items()] for k in spread}
+    spread = _spread_cases(cases)
+    values = {case: [(name, id(value)) for name, value in case.callspec.params.items()] for case in spread}
     while values:
         case = min(values, key=lambda case: sum(uses[value] for value in values[case]))
         uses.update(values.pop(case))

@@ -44,6 +44,17 @@ def test_rotation_keeps_the_fast_cases_and_gives_all_others_a_turn(tmp_path: Pat
     assert collect(tmp_path, "-m", "slow", "--all-cases") == ALL_CASES - fast
 
 
+def test_cover_has_every_value_and_does_not_rotate(tmp_path: Path) -> None:
+    path = tmp_path / "test_sweep.py"
+    path.write_text(SWEEP.replace("slow=6", "cover=['digit', 'letter']"))
+    (cases,) = {collect(tmp_path, TEST_ROTATION=rotation) for rotation in "01"}
+    assert sorted(case[0] for case in cases) == list("012345")
+    assert {case[-1] for case in cases} == set("abc")
+    assert collect(tmp_path, "--all-cases") == ALL_CASES
+    path.write_text(SWEEP.replace("slow=6", "cover=['digit,letter']"))
+    assert collect(tmp_path) == ALL_CASES
+
+
 def test_a_test_that_takes_turns_runs_whole_for_some_commits(tmp_path: Path) -> None:
     (tmp_path / "test_sweep.py").write_text(SWEEP.replace("sampled(2, slow=6)", "takes_turns"))
     assert {collect(tmp_path, TEST_ROTATION=rotation) for rotation in "0123"} == {frozenset(), frozenset(ALL_CASES)}

@@ -222,7 +222,7 @@ def folder(tmp_path_factory):
     return tmp_path_factory.mktemp("effects")
 
 
-@pytest.mark.sampled(8, slow=80)
+@pytest.mark.sampled(8, cover=["strategy", "function,argument"])
 @pytest.mark.parametrize(("function", "strategy", "argument"), CASES)
 def test_argument_acts_or_is_named(function, strategy, argument, folder, monkeypatch, request):
     monkeypatch.chdir(folder)

@@ -105,7 +105,7 @@ def bits(results):
     return [run.summary["params_sha256"] for run in results.runs]
 
 
-@pytest.mark.sampled(3, slow=20)
+@pytest.mark.sampled(3, cover=["place", "part,form", "entrance"])
 @pytest.mark.parametrize(("place", "part", "form", "entrance"), [case for case in CROSSED if is_possible(*case)])
 def test_result_follows_an_edit_and_is_reused_without_one(place, part, form, entrance, capsys):
     expression, edit, reason = PLACES[place]
