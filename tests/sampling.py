@@ -2,7 +2,7 @@
 
 The fast cases are always the same. The slow suite runs one part of the others, which the commit chooses, so all cases
 get their turn over time. With `cover`, it runs a fixed subset instead. A long test that cannot be divided runs for one
-commit in three. `--all-cases` runs everything, and `--part` divides that among machines.
+commit in five. `--all-cases` runs everything, and `--part` divides that among machines.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ ROTATION = "TEST_ROTATION"
 GOLDEN_RATIO = 0.618034
 """Its multiples spread evenly over [0, 1), whatever the sizes of the crossed parameters."""
 
-TURNS = 3
+TURNS = 5
 
 Case = pytest.Function
 

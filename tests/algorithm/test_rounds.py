@@ -289,7 +289,7 @@ class HasOwnGenerator(Plain):
         nodes.X[:] += np.random.default_rng().random()
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "advice"),
     [

@@ -235,7 +235,7 @@ def shuffled(node):
     return DataLoader(Noisy(), 5 + node, shuffle=True, generator=torch.Generator().manual_seed(node))
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.sampled(0, cover=["law", "params"])
 @pytest.mark.parametrize("law", ["layout", "resume", "degenerate"])
 @pytest.mark.parametrize(
     "params",

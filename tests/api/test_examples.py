@@ -70,7 +70,6 @@ def test_script_runs_on_a_gpu(name, gpu, request, monkeypatch):
     assert run.last["train_loss"] < run.history[0]["train_loss"]
 
 
-@pytest.mark.takes_turns
 def test_mnist_trains_under_torchrun(data_root, monkeypatch):
     shorten_mnist(data_root, 10_000, monkeypatch)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")

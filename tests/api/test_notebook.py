@@ -90,7 +90,6 @@ def test_the_notebook_runs_in_a_kernel(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 @pytest.mark.slow
-@pytest.mark.takes_turns
 def test_notebook_script_and_torchrun_have_the_same_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     nbformat = pytest.importorskip("nbformat")
     places = {name: tmp_path / name for name in ("notebook", "script", "torchrun")}

@@ -184,7 +184,6 @@ def compare_records(folder: Path, count: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.takes_turns
 def test_ranks_with_their_own_files_write_the_records_of_one_process(tmp_path):
     run_script(tmp_path, TRAINS)
     compare_records(tmp_path, 13)

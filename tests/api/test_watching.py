@@ -55,7 +55,7 @@ def test_metric_that_cannot_be_watched_is_refused(arguments, message):
         train(**arguments)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("law", ["resume", "layout"])
 def test_laws_hold_with_a_plateau_and_patience(law):
     schedule = partial(ReduceLROnPlateau, patience=1, factor=0.8, threshold=0.05)

@@ -101,7 +101,6 @@ def test_two_machines_give_the_bytes_of_one_process(place: Workplace) -> None:
     same_bytes(Path("alone/exp_0001"), Path("wf/exp_0001"))
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.parametrize(
     ("how", "told", "recorded"),
     [
@@ -177,7 +176,6 @@ def test_torchrun_trains_again_only_the_runs_that_lack_a_correction(place: Workp
     assert [record.get("fingerprint") for record in place.records()] == [None, {"corrections": ["noloco_momentum"]}]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(("transport", "new"), [("gloo", ()), ("shared", ("--new",))])
 def test_dead_ranks_are_restarted_and_resume(
     transport: str, new: tuple[str, ...], place: Workplace, monkeypatch: pytest.MonkeyPatch
@@ -197,7 +195,6 @@ def test_dead_ranks_are_restarted_and_resume(
     same_bytes(Path("alone/exp_0001"), Path("wf/exp_0001"))
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_stops_the_job_at_a_resumable_round(
     number: signal.Signals, place: Workplace, monkeypatch: pytest.MonkeyPatch

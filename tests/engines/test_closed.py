@@ -203,7 +203,6 @@ def test_fused_descend_equals_grad_and_apply_bitwise(task: Any, model: Any, dtyp
     assert torch.equal(one.X, two.X)
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "config",

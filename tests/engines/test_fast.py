@@ -108,7 +108,7 @@ def test_runs_equal_those_of_the_loop(model: Any, strategy: str, tmp_path: Path)
     np.testing.assert_allclose(fast, _parameters(config, tmp_path / "loop"), rtol=1e-7, atol=1e-9)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "optimizer"),
     [

@@ -206,7 +206,6 @@ def test_strategy_equals_its_recursion(method: Method, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.takes_turns
 def test_strategies_give_the_same_bytes_on_one_two_and_all_processes(tmp_path: Path) -> None:
     experiment = build_config(METHODS[0].spec, noisy=True)
     optimizers = [build_config(method.spec, noisy=True)["tasks"][0]["optimizers"][0] for method in METHODS]

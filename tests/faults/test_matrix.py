@@ -106,7 +106,7 @@ MATRIX = [
 ]
 
 
-@pytest.mark.sampled(0, slow=len(CASES) + 3)
+@pytest.mark.sampled(0, cover=["name,mode", "mode,entrance"])
 @pytest.mark.parametrize(("name", "mode"), MATRIX)
 @pytest.mark.parametrize("entrance", ["file", "script"])
 def test_each_fault_has_the_expected_outcome_in_each_mode(

@@ -128,7 +128,6 @@ def test_cut_link_ends_both_sides_in_time_and_names_the_lost_rank(hosts: Hosts, 
     same(again, alone)
 
 
-@pytest.mark.takes_turns
 def test_a_rank_that_is_lost_is_replaced_on_its_host(hosts: Hosts, alone: Run, tmp_path: Path) -> None:
     """On either host, and rank 0: torchrun starts all ranks again, and they go on."""
     kills = [{"fault": "kill", "rank": rank, "step": step} for rank, step in ((3, 120), (0, 340))]

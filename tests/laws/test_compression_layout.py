@@ -51,7 +51,7 @@ def _strategy(name: str, **params: Any) -> dict[str, Any]:
     return {"class": f"gossipsim.strategies.{name}", "params": params}
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [3, 5])
 def test_payloads_over_gloo_keep_the_bits(processes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
@@ -60,7 +60,7 @@ def test_payloads_over_gloo_keep_the_bits(processes: int, tmp_path: Path, monkey
     assert len(check_layout(config, processes, tmp_path)) == len(COMPRESSORS)
 
 
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.sampled(0, cover=["compressor", "processes"])
 @pytest.mark.parametrize("compressor", [None, "low rank", "common rand-k"])
 @pytest.mark.parametrize("processes", [3, 5])
 def test_servers_over_gloo_keep_the_bits(

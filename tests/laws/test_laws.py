@@ -52,7 +52,6 @@ def _matrix(learner: str, *topologies: str) -> dict[str, Any]:
     return config
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("learner", [CNN, FRANK_WOLFE])
 def test_layout_of_every_strategy(learner: str, tmp_path: Path) -> None:
@@ -100,7 +99,7 @@ def test_every_optimizer_with_a_third_of_the_strategies(position: int, optimizer
     assert len(digests) >= len(strategies) - 4  # a normalized direction hides what only scales it
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("half", "learner"), list(enumerate([CNN, FRANK_WOLFE])))
 def test_layout_of_every_strategy_on_more_processes_and_under_torchrun(half: int, learner: str, tmp_path: Path) -> None:
     """The same bytes on 1 and 3 processes, which share the nodes unevenly, and on the 8 ranks of a torchrun job."""
@@ -117,7 +116,6 @@ def test_layout_of_every_strategy_on_more_processes_and_under_torchrun(half: int
     assert [testing.fingerprint(run) for run in gossipsim.load(tmp_path / "torchrun").runs] == reference
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("learner", LEARNERS)
 def test_layout_of_every_learner(learner: str) -> None:

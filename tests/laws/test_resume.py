@@ -67,7 +67,7 @@ def test_engine_resumes_a_checkpoint_of_another_engine(learner: str, hosted: Any
     assert testing.resume(experiment(learner, "GT-atc", nodes=5, local_eval=False), hosted=hosted) == 3
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("hosted", [((2, "loop"), LOOP, LOOP), (LOOP, (3, "loop"), (2, "loop"))], ids=["2-1", "1-3"])
 @pytest.mark.parametrize(("learner", "strategy"), [(CNN, "SCAFFOLD"), ("away steps", "AD-PSGD"), ("STORM", "D2")])
 def test_any_number_of_processes_resumes(learner: str, strategy: str, hosted: Any) -> None:

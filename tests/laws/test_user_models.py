@@ -205,7 +205,7 @@ def _config(subject: str, optimizer: str = "momentum", **trainer: Any) -> dict[s
     return helpers.config(task, model, chosen, name="brought", trainer=params)
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.slow
 @pytest.mark.parametrize("subject", SUBJECTS)
 def test_user_models_obey_the_layout_law(subject: str) -> None:
     """The same bytes on 1 and 2 processes, also where every node starts from its own draw."""

@@ -72,7 +72,7 @@ def test_script_with_own_parts():
     follow_script((HERE / "own_parts.py").read_text())
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["gs.train(", "gs.minimize("])
 def test_example_of_the_readme(call):
     (text,) = [block.text for block in blocks(ROOT / "README.md") if call in block.text]
@@ -81,6 +81,7 @@ def test_example_of_the_readme(call):
 
 @pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", sorted(path.stem for path in SCRIPTS.glob("*.py")))
+@pytest.mark.takes_turns
 def test_example_script(name, request, monkeypatch):
     if name == "mnist":
         shorten_mnist(request.getfixturevalue("data_root"), 1024, monkeypatch)

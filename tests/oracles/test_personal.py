@@ -185,7 +185,6 @@ def test_decentralized_refuses_a_pattern_without_a_match():
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.parametrize(
     "document",
     [

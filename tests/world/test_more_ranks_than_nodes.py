@@ -23,7 +23,7 @@ def fingerprints(config: dict[str, Any], processes: int, workflow: Path) -> list
     return [testing.fingerprint(run) for run in results.runs]
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("learner", [FRANK_WOLFE, CNN])
 def test_surplus_ranks_do_not_change_results_of_any_strategy(learner: str, tmp_path: Path) -> None:
     """One node on three ranks, which the last cell has use for: the bytes of one process."""
