@@ -92,6 +92,30 @@ jobs:
         env:
           GOSSIPSIM_DATA: ${{ github.workspace }}/data
 
+  newest:
+    name: The newest packages
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - name: Install what users get outside the checkout, without the lock and its date
+        run: |
+          python -m venv .venv
+          . .venv/bin/activate
+          pip install uv
+          uv pip install --no-config --compile-bytecode -e . --group dev
+          echo "$PWD/.venv/bin" >> "$GITHUB_PATH"
+      - name: Run the fast tests
+        run: pytest -n auto --dist worksteal
+      - name: Run the quickstart under torchrun
+        run: torchrun --standalone --nproc_per_node=2 -m gossipsim.runner --config quickstart
+
   macos:
     name: The README on macOS
     runs-on: macos-latest
