@@ -17,7 +17,7 @@ from gossipsim.utils.trees import Tree
 
 
 class PartState:
-    """Saves and restores a strategy or a callback of this process. Create it after a strategy's `init`.
+    """Saves and restores a strategy, a callback or an oracle of this process. Create it after a strategy's `init`.
 
     Attributes:
         name: The name of the part's class.
@@ -48,8 +48,7 @@ class PartState:
             if hasattr(self._part, "load_state_dict"):
                 self._part.load_state_dict(state)
             return
-        self.lost = list(state.get("lost", ()))
-        self._attributes.restore(state.get("states", {}))
+        self.lost = [*state.get("lost", ()), *self._attributes.restore(state.get("states", {}))]
         self._restore_plain_values(state.get("attributes", {}))
 
     def _restore_plain_values(self, values: Mapping[str, Tree]) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gossipsim.caller import warn_caller
 from gossipsim.data.batches import Batches
 from gossipsim.data.sources import LoaderOrder
 from gossipsim.data.sparse import deserialize_batch, serialize_batch
@@ -21,7 +22,7 @@ from gossipsim.engines.blow_up import BlowUpGuard
 from gossipsim.engines.layout import RowLayout, have_same_values, list_trainable_parameters, restore_buffers
 from gossipsim.engines.privacy import Privacy
 from gossipsim.objects.optimizers import list_parameters
-from gossipsim.objects.state import GENERATORS, ObjectState
+from gossipsim.objects.state import GENERATORS, ObjectState, find_held_objects
 from gossipsim.utils.aliases import forward_members
 from gossipsim.utils.sharing import clone_on_write, copy_sharing, has_adapters
 from gossipsim.utils.stacked_state import stack_entries, unstack_entry
@@ -229,7 +230,7 @@ class Node:
         self.places: list[int]
         self.frozen: list[Tensor]
         self.initial_attributes: dict[str, float] = {}
-        self._objects: dict[str, ObjectState] = {}
+        self._objects: dict[str, ObjectState] = {}  # by their names in messages, with a number after # if needed
         self.optimizer: torch.optim.Optimizer
         self.needs_closure: bool
         self.scheduler: Any
@@ -241,6 +242,12 @@ class Node:
         for part in (self.optimizer, self.scheduler):
             if part is not None and _may_have_further_state(part):
                 self._objects[type(part).__name__] = ObjectState(part, _is_further_state)
+        if _may_have_further_state(self.optimizer):
+            for index, group in enumerate(self.optimizer.param_groups):
+                self._objects[f"param_groups#{index}"] = ObjectState(_Entries(group), _is_further_setting)
+        elif not _has_own_state_dict(self.optimizer):
+            for index, held in enumerate(find_held_objects([self.optimizer])):
+                self._objects[f"{type(held).__name__}#{index}"] = ObjectState(held)
         # Other objects in a model are mostly results of its last forward pass.
         for path, module in self.model.named_modules(prefix="model"):
             if any(type(value) in GENERATORS for value in vars(module).values()):
@@ -275,7 +282,7 @@ class Node:
         lost = []
         for owner, attributes in self._objects.items():
             states[owner], names = attributes.read()
-            lost += [f"{owner}.{name}" for name in names]
+            lost += [f"{owner.partition('#')[0]}.{name}" for name in names]
         return {"objects": states, "lost": lost}
 
     def _read_changed_attributes(self) -> dict[str, float]:
@@ -289,7 +296,8 @@ class Node:
         restore_buffers(self.model, state["buffers"])
         restore_attributes(self.model, state.get("attributes", {}))
         for owner, attributes in self._objects.items():
-            attributes.restore(state.get("objects", {}).get(owner, {}))
+            lost = attributes.restore(state.get("objects", {}).get(owner, {}))
+            warn_caller(f"a run has resumed without {owner}.{name}, which its checkpoint lacks" for name in lost)
         self.loss, self.batch, self.unused = state["loss"], deserialize_batch(state["batch"]), state.get("unused", [])
 
 
@@ -551,9 +559,21 @@ def _may_have_further_state(part: object) -> bool:
 
 def _is_further_state(name: str, value: object) -> bool:
     """Whether :func:`optimizer_to_tree` or :func:`scheduler_to_tree` omits an attribute that may be state."""
-    if name in _list_common_attributes() or isinstance(value, torch.optim.Optimizer) or callable(value):
+    if name in _list_common_attributes() or isinstance(value, torch.optim.Optimizer | nn.Module):
         return False
     return not is_tree(value)
+
+
+def _is_further_setting(name: str, value: object) -> bool:
+    """:func:`_is_further_state` for an entry of a parameter group, such as its feasible set."""
+    return name != "params" and _is_further_state(name, value)
+
+
+class _Entries:
+    """Shows the entries of a dict as attributes."""
+
+    def __init__(self, entries: dict[str, Any]) -> None:
+        self.__dict__ = entries
 
 
 def _find_inner_optimizers(optimizer: torch.optim.Optimizer) -> dict[str, torch.optim.Optimizer]:

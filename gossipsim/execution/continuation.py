@@ -228,6 +228,9 @@ def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> str
                     continue
                 records = _read_records(source, shared["recorder"], snapshots)
                 files = {f"{kind}.jsonl": content for kind, content in records.items()}
+                for kind in ("steps", "history"):  # the resume may need the later records for its check
+                    file = f"{kind}.jsonl"
+                    files[file] = (source / file).read_bytes()
                 if (source / INPUTS).exists():
                     files[INPUTS] = (source / INPUTS).read_bytes()
             except (DamagedCheckpoint, OSError, ValueError, KeyError) as error:
@@ -237,6 +240,7 @@ def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> str
                 with replace_atomically(directory / file) as out:
                     out.write(content)
             shared |= {"frames": (snapshots.every, snapshots.evaluations), "recorder": _compute_seals(records)}
+            shared["extends"] = True
             state = Checkpoint(checkpoint.step, checkpoint.round, PackedTrees.of([shared]), checkpoint.nodes)
             CheckpointFolder(directory, run.key).write(state)
             return None

@@ -90,7 +90,7 @@ class _ActiveRun:
         )
 
 
-class Display:
+class Display(Observer):
     """Observer that shows progress: bars on a terminal or in a notebook, otherwise a line per finished run and, for
     long runs, a line every `HEARTBEAT` seconds.
 

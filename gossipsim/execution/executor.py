@@ -39,6 +39,9 @@ class Observer(Protocol):
     def noted(self, entry: RunEntry, text: str) -> None:
         return
 
+    def warned(self, entry: RunEntry, text: str) -> None:
+        return
+
     def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
         return
 
@@ -96,10 +99,18 @@ def begin_run(entry: RunEntry, observer: Observer) -> None:
         CannotWrite: naming the file or directory.
     """
     entry.begin()
-    if entry.shorter and not entry.checkpoints.names():
+    if entry.shorter and not entry.checkpoints.names() and entry.run.key not in entry.replays.restarted:
         reason = continue_from(entry.shorter, entry.run, entry.directory)
         if reason is not None:
             observer.noted(entry, f"starts from step 0 instead of continuing a shorter run: {reason}")
+
+
+def discard_resume(entry: RunEntry, observer: Observer, refutation: str) -> None:
+    """Makes the next attempt of a run start from step 0, and says why."""
+    entry.checkpoints.clear()
+    entry.replays.restarted.add(entry.run.key)
+    mark_interrupted(entry)
+    observer.warned(entry, f"a run starts again from step 0: {refutation}")
 
 
 def end_run(entry: RunEntry, observer: Observer, status: str, failure: Failure | None = None) -> None:
@@ -132,6 +143,8 @@ def forward_message(observer: Observer, entry: RunEntry, message: dict[str, Any]
     """Forwards a message of a run to the observer."""
     if "note" in message:
         observer.noted(entry, message["note"])
+    elif "warning" in message:
+        observer.warned(entry, message["warning"])
     else:
         observer.progressed(entry, message)
 
@@ -171,6 +184,10 @@ class ObserverGroup:
         for observer in self._observers:
             observer.noted(entry, text)
 
+    def warned(self, entry: RunEntry, text: str) -> None:
+        for observer in self._observers:
+            observer.warned(entry, text)
+
     def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
         for observer in self._observers:
             observer.ended(entry, status, failure)
@@ -191,11 +208,17 @@ class RunCollector(Observer):
             self.failures[entry.directory] = failure
 
 
-class FailedTrialReporter(Observer):
-    """Warns about failed trial steps once a run has got further. Most such runs fail, and show the error themselves."""
+class RunWarnings(Observer):
+    """Passes on the warnings of runs in progress.
+
+    It warns about failed trial steps once a run has got further. Most such runs fail, and show the error themselves.
+    """
 
     def __init__(self, warn: Callable[[list[str]], None]) -> None:
         self._warn = warn
+
+    def warned(self, entry: RunEntry, text: str) -> None:
+        self._warn([text])
 
     def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None:
         if message["step"] >= TRIAL_STEPS:
@@ -225,5 +248,5 @@ class TotalStepsWriter(Observer):
             with suppress(CannotWrite):
                 entry.mark("running", total_steps=message["total"])
 
-    def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:
+    def started(self, entry: RunEntry) -> None:
         self._written.discard(entry)

@@ -213,13 +213,23 @@ def _run_on_all_ranks(stage: Stage, plan: Plan, *, everywhere: bool) -> tuple[Pl
     """Runs a stage. Under torchrun, rank 0 does that, and the other ranks only execute."""
     if not is_under_torchrun():
         return _run_stage(stage, plan)
-    from gossipsim.builder.trained import keep_hostings
     from gossipsim.execution.experiment import Experiment
-    from gossipsim.execution.torchrun import share_results
-    from gossipsim.execution.torchrun_job import follow_rank_0, join_ranks
+    from gossipsim.world.failure import ResumeRefuted
 
     # Before a GPU is taken, and on all ranks, which would otherwise time out waiting for one.
     Experiment.run_trials(plan, stage.evidence, exp_id=stage.options.exp_id)
+
+    while True:
+        try:
+            return _join_and_run(stage, plan, everywhere=everywhere)
+        except ResumeRefuted:  # its checkpoints are gone, so that happens once per run
+            stage = stage.with_options(new=False, skip_existing=True)
+
+
+def _join_and_run(stage: Stage, plan: Plan, *, everywhere: bool) -> tuple[Plan, Results | None]:
+    from gossipsim.builder.trained import keep_hostings
+    from gossipsim.execution.torchrun import share_results
+    from gossipsim.execution.torchrun_job import follow_rank_0, join_ranks
 
     with join_ranks(plan) as (ranks, is_restarted):
         if is_restarted:  # after the death of a rank, the experiment is continued

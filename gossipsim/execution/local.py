@@ -19,6 +19,7 @@ from gossipsim.execution.executor import (
     FindMore,
     Observer,
     begin_run,
+    discard_resume,
     end_run,
     forward_message,
     locate_failure,
@@ -47,6 +48,7 @@ from gossipsim.world import (
     stop_on_interrupt,
     wait_for_ranks,
 )
+from gossipsim.world.failure import ResumeRefuted
 from gossipsim.world.launcher import Emit
 from gossipsim.world.limits import count_cores
 from gossipsim.world.transport import Transport
@@ -140,7 +142,11 @@ class LocalExecutor:
                     entry = queue.popleft()
                     if self.runs_in_process(entry.run):
                         pool.stop_idle()
-                        _run_in_process(entry, observer, request, raises=self.raises)
+                        try:
+                            _run_in_process(entry, observer, request, raises=self.raises)
+                        except ResumeRefuted as refuted:
+                            discard_resume(entry, observer, str(refuted))
+                            queue.appendleft(entry)
                     else:
                         pool.begin(entry, self.count(entry.run))
                 if not queue:
@@ -151,7 +157,7 @@ class LocalExecutor:
                 if request.made:
                     pool.ask_to_stop()
                 if pool.active:
-                    pool.poll()
+                    queue.extendleft(pool.poll())
         if request.made:
             raise KeyboardInterrupt
 
@@ -284,8 +290,9 @@ class _RankPool:
         if all(group.stopping for group in self.active):
             self._request.grant()
 
-    def poll(self) -> None:
-        """Waits up to 0.1 s for messages and forwards them. Finishes runs that have ended."""
+    def poll(self) -> list[RunEntry]:
+        """Waits up to 0.1 s for messages and forwards them. Finishes ended runs, and returns those that start again."""
+        restarted = []
         wait_for_ranks([group.ranks for group in self.active], timeout=0.1)
         for group in list(self.active):
             if group.forward_messages(self._observer):
@@ -295,9 +302,14 @@ class _RankPool:
                 self.active.remove(group)
                 if failure is None:
                     self._idle.append(group)
+                elif failure.refutation is not None:
+                    discard_resume(group.entry, self._observer, failure.refutation)
+                    restarted.append(group.entry)
+                    continue
                 end_run(group.entry, self._observer, "failed" if failure else group.status, failure)
             if failure is not None and self._raises:
                 raise unpack_exception(group.exceptions.get(failure.rank), failure)
+        return restarted
 
     def stop_idle(self) -> None:
         """Ends the idle ranks."""
@@ -348,6 +360,8 @@ def _run_in_process(entry: RunEntry, observer: Observer, request: StopRequest, *
         with raise_on_exit():
             transport = SingleProcessTransport(_choose_device(entry.run))
             status = simulate_run(entry.run, entry.directory, transport, handle_message)
+    except ResumeRefuted:
+        raise
     except (Exception, SystemExit) as error:
         if is_instance(error, "optuna", "TrialPruned"):  # a request to end the call, not a failure
             mark_interrupted(entry)

@@ -46,7 +46,7 @@ from gossipsim.results.existing import StoredRun, read_stored_run
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.active_run import ActiveRun
 from gossipsim.trainers.checkpoints import CheckpointFolder
-from gossipsim.trainers.part_states import explain_missing_state
+from gossipsim.trainers.part_states import find_doubts
 from gossipsim.trainers.recorder import Recorder
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.launchers import is_under_torchrun
@@ -92,10 +92,12 @@ class Replays:
     Attributes:
         verdicts: A refutation or None, by the directory of a result, by witness, and by method.
         unchecked: Keys of the runs whose start could not be repeated after an edit of gossipsim.
+        restarted: Keys of the runs that have not repeated the steps after their checkpoint.
     """
 
     verdicts: dict[str, str | None] = field(default_factory=dict)
     unchecked: set[str] = field(default_factory=set)
+    restarted: set[str] = field(default_factory=set)
 
     def trust_result(self, directory: Path) -> None:
         """Exempts a result that this call has trained, or has checked and copied."""
@@ -284,7 +286,7 @@ def _repeat_last_round(run: RunSpec, stored: StoredRun, folder: CheckpointFolder
     checkpoint = folder.read(folder.names()[0])
     (shared,) = checkpoint.shared.trees()
     seconds = read_jsonl(stored.directory / "timing.jsonl")[-1]["train_seconds"] - shared["train_seconds"]
-    if seconds > MAX_SECONDS or explain_missing_state(shared, processes=1):
+    if seconds > MAX_SECONDS or find_doubts(shared, processes=1).missing:
         return None
     with np.load(stored.directory / "parameters.npz", allow_pickle=False) as arrays:
         expected = torch.from_numpy(arrays["params"])

@@ -150,6 +150,8 @@ class RunEntry:
             self.directory.mkdir(parents=True, exist_ok=True)
             if changed:
                 set_aside(self.directory)
+            if resumes and self.checkpoints.names() and self._read_record().platform != digest_platform():
+                self.checkpoints.note_other_platform()
         self.mark("running")
         with wrap_write_errors(self.directory):
             keeps_records = resumes and bool(self.checkpoints.names())

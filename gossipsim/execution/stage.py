@@ -19,7 +19,7 @@ from gossipsim.execution.code_folder import store_code
 from gossipsim.execution.decisions import Decision, list_pending
 from gossipsim.execution.display import Display, print_warnings
 from gossipsim.execution.evidence import Evidence
-from gossipsim.execution.executor import Executor, FailedTrialReporter, ObserverGroup, RunCollector, TotalStepsWriter
+from gossipsim.execution.executor import Executor, ObserverGroup, RunCollector, RunWarnings, TotalStepsWriter
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.header import print_header
 from gossipsim.execution.layout import choose_layout
@@ -133,8 +133,8 @@ class Stage:
                 find_more = None
                 if experiment.plan.has_next_stage and self.options.skip_existing:
                     find_more = partial(ahead.find_runs, experiment, display)
-                failed_trials = FailedTrialReporter(self.warnings.add)
-                observer = ObserverGroup(display, executed, failed_trials, TotalStepsWriter(), tracking)
+                run_warnings = RunWarnings(self.warnings.add)
+                observer = ObserverGroup(display, executed, run_warnings, TotalStepsWriter(), tracking)
                 executor.execute(pending, observer, find_more)
             self.evidence.replays.remove_incomplete_states(executed.directories)
             if pending:  # with the modules that the runs have imported

@@ -27,6 +27,7 @@ from gossipsim.execution.executor import (
     Observer,
     ObserverGroup,
     begin_run,
+    discard_resume,
     end_run,
     find_only_node,
     forward_message,
@@ -51,6 +52,7 @@ from gossipsim.world import (
     report_to_torchrun,
     single_thread_mode,
 )
+from gossipsim.world.failure import ResumeRefuted
 from gossipsim.world.process_group import shares_torchrun_agent
 from gossipsim.world.rendezvous import NETWORK_FIRST_SECONDS, TorchrunJob
 from gossipsim.world.stopping import list_stop_signals, read_job_stop_timeout
@@ -80,6 +82,7 @@ class TorchrunExecutor:
     def __init__(self, job: TorchrunJob) -> None:
         self.transport, self.rank, self._failures = job.transport, job.transport.rank, job.failures
         self.world = World(job.transport.size, job.transport)
+        self._watch = job.watch
         self._running: RunEntry | None = None
 
     def agree(self, value: Any) -> Any:
@@ -97,6 +100,7 @@ class TorchrunExecutor:
 
         Raises:
             KeyboardInterrupt: after a signal to any rank. A run in progress has been saved and marked as interrupted.
+            ResumeRefuted: on all ranks, if a run must start again. They need new connections for that.
         """
         with single_thread_mode(), self._stop_on_signal() as request:
             for entry in entries:
@@ -178,9 +182,16 @@ class TorchrunExecutor:
             entry.mark("failed", self._locate_cause(cause, entry))
 
     def _fail_job(self, entry: RunEntry, observer: Observer, error: BaseException, request: StopRequest) -> NoReturn:
-        """Records a failure and ends the job."""
+        """Records a failure and ends the job, unless it only refutes a resume."""
         failure = Failure.of(error, self.rank)
         self._failures.post(failure)
+        if (refutation := self._failures.find_cause(failure).refutation) is not None:
+            self._watch.abandon()
+            if self.rank == 0:
+                discard_resume(entry, observer, refutation)
+            if request.made:
+                raise KeyboardInterrupt
+            raise ResumeRefuted(refutation) from None
         if isinstance(error, PeerLost):
             self._report_loss(entry, observer, error, request)
         else:

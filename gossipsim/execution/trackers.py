@@ -97,6 +97,8 @@ class Tracking:
             self.ended(entry, "interrupted", None)
 
     def started(self, entry: RunEntry) -> None:
+        if entry in self._runs:  # it starts again from step 0
+            self.ended(entry, "interrupted", None)
         tracked = self._runs[entry] = _TrackedRun(GrowingRecords(entry.directory), {})
         for name, start_log in list(self._trackers.items()):
             with self._disable_on_error(name):
@@ -106,6 +108,9 @@ class Tracking:
         self._forward(self._runs[entry], message["step"])
 
     def noted(self, entry: RunEntry, text: str) -> None:
+        pass
+
+    def warned(self, entry: RunEntry, text: str) -> None:
         pass
 
     def ended(self, entry: RunEntry, status: str, failure: Failure | None) -> None:

@@ -57,6 +57,10 @@ class Oracles:
         ]
         self._bounded_sets = [feasible_set for feasible_set in self.sets if feasible_set is not None]
 
+    def list_parts(self) -> list[object]:
+        """The sets, the regularizer and the step size, each of which may hold an object of the user."""
+        return [*self._all_sets, self.regularizer, self.step_rule]
+
     @cached_property
     def open_loop_rule(self) -> OpenLoop | None:
         """The `step_rule` if it depends only on the step, otherwise None."""

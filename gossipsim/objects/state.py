@@ -2,7 +2,8 @@
 
 A resumed run creates the object again, and checkpoints have no pickles. So whatever the new object has from its start
 is restored in place, which keeps views and shared references. What training has created since is built again, if it
-is a number, a text, a tensor, a random generator or a container of these. Any other change is reported as lost.
+is a number, a text, a tensor, a random generator or a container of these. Any other change is reported as lost,
+and its attribute keeps the value of the new object. A container is saved whole or not at all.
 
 The state of a value is [kind, content, whether the value has been there from the start].
 """
@@ -17,7 +18,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from types import SimpleNamespace
+from types import MethodType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -26,6 +27,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
 from gossipsim.introspection.identity import identify_object
+from gossipsim.introspection.references import find_objects
 from gossipsim.objects.handles import is_handle
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.utils.trees import Tree, Unsaveable, flatten_tree, is_tree, view_bytes
@@ -37,6 +39,11 @@ _SEQUENCES = {cls.__name__: cls for cls in (list, tuple, set, frozenset, deque)}
 _MAPPINGS = {cls.__name__: cls for cls in (dict, OrderedDict, Counter)}
 
 _UNCHANGED = ["unchanged", None, True]
+
+_ABSENT = object()
+
+_PART_PACKAGES = ("gossipsim.optim.", "gossipsim.compression.", "gossipsim.strategies.")
+"""Their objects are followed like the user's own, since the user's code can change or replace them."""
 
 Place = tuple[object, ...]
 """The way from the object to a value: names of attributes, and positions in containers."""
@@ -56,6 +63,7 @@ class ObjectState:
         self._identities: dict[Place, str] = {}
         self._enclosing = [id(owner)]
         self._initial_digests: dict[str, str] = {}
+        self._lost: list[str] = []
 
         self._is_start = True
         states, _ = self.read()
@@ -64,32 +72,48 @@ class ObjectState:
 
     def read(self) -> tuple[dict[str, Tree], list[str]]:
         """The states of the attributes that have changed, and the names of changed attributes that cannot be saved."""
+        self._lost = []
+        attributes = getattr(self._owner, "__dict__", {})
+        selected = {name: value for name, value in attributes.items() if self._selects(name, value)}
         states = {}
-        lost = []
-        for name, value in getattr(self._owner, "__dict__", {}).items():
-            if not self._selects(name, value):
-                continue
-            try:
-                state = self._read_value(value, (name,))
-            except (Unsaveable, RecursionError):
-                lost.append(name)
-                continue
+        for name, state in self._read_attributes(selected, ()).items():
             if name not in self._initial_digests or digest_tree(state) != self._initial_digests[name]:
                 states[name] = state
-        return states, lost
+        return states, list(dict.fromkeys(self._lost))
 
-    def restore(self, states: Mapping[str, Tree]) -> None:
-        """Restores states returned by :meth:`read`, also those of an equal object in another process."""
-        _restore_attributes(self._owner, states)
+    def restore(self, states: Mapping[str, Tree]) -> list[str]:
+        """Restores states returned by :meth:`read`, also those of an equal object in another process.
+
+        Returns:
+            The attributes that stay as they are, because their state refers to a value that this object lacks.
+        """
+        lost = []
+        for name, state in states.items():
+            try:
+                _restore_attributes(self._owner, {name: state})
+            except Unsaveable:
+                lost.append(name)
+        return lost
+
+    def _read_attributes(self, attributes: Mapping[str, object], place: Place) -> dict[str, Tree]:
+        states = {}
+        for name, value in attributes.items():
+            try:
+                states[name] = self._read_value(value, (*place, name))
+            except (Unsaveable, RecursionError):
+                self._lost.append(".".join(part for part in (*place, name) if isinstance(part, str)))
+        return states
 
     def _read_value(self, value: Any, place: Place) -> Tree:
         if isinstance(value, bool | int | float | str | np.number | np.bool_ | None):
             return ["value", value, False]
-        if id(value) in self._enclosing or _has_no_own_state(value):
-            return _UNCHANGED
         if self._is_start:
             self._originals[place] = value
         is_original = self._originals.get(place) is value
+        if id(value) in self._enclosing or _has_no_own_state(value):
+            if not is_original:
+                raise Unsaveable
+            return _UNCHANGED
         self._enclosing.append(id(value))
         try:
             return [*self._read_content(value, place, is_original), is_original]
@@ -115,8 +139,9 @@ class ObjectState:
             with suppress(Unsaveable):
                 # The tensors that an optimizer steps may be in no other attribute.
                 return "state_dict", [_to_tree(value.state_dict()), self._read_items(_list_stepped(value), place)]
-        if is_original and hasattr(value, "__dict__") and (cls is SimpleNamespace or is_user_object(cls)):
-            return "object", {name: self._read_value(part, (*place, name)) for name, part in vars(value).items()}
+        is_followed = cls is SimpleNamespace or is_user_object(cls) or _is_built_in_part(value)
+        if is_original and is_followed and hasattr(value, "__dict__"):
+            return "object", self._read_attributes(vars(value), place)
         self._require_unchanged(value, place, is_original)
         return "unchanged", None
 
@@ -125,18 +150,33 @@ class ObjectState:
 
     def _require_unchanged(self, value: object, place: Place, is_original: bool) -> None:
         """Raises Unsaveable if a resumed run would lack something of a value that cannot be saved."""
-        if inspect.isroutine(value) or inspect.ismodule(value) or isinstance(value, type | partial):
+        is_code = inspect.isroutine(value) or inspect.ismodule(value) or isinstance(value, type | partial)
+        if is_code or is_handle(value):  # a log file, a progress bar or a tracker
             if not is_original:
                 raise Unsaveable
             return
-        if is_handle(value):  # a log file, a progress bar or a tracker
-            return
+        if not self._is_start and place not in self._identities:
+            raise Unsaveable
         identity = identify_object(_without_caches(value))
         if self._is_start:
             self._identities[place] = identity.digest
         hides_position = isinstance(value, Iterator) and bool(identity.unknown)
         if hides_position or self._identities.get(place) != identity.digest:
             raise Unsaveable
+
+
+def find_held_objects(holders: Iterable[object]) -> list[object]:
+    """The user's objects within built-in parts, such as the oracle of a feasible set, in a repeatable order."""
+    held: dict[int, object] = {}
+
+    def enters(value: object) -> bool:
+        if is_user_object(type(value)):
+            held[id(value)] = value
+            return False
+        return isinstance(value, list | tuple | dict | partial | MethodType) or _is_built_in_part(value)
+
+    find_objects(holders, enters)
+    return list(held.values())
 
 
 def digest_tree(tree: Tree) -> str:
@@ -153,7 +193,11 @@ def _has_no_own_state(value: object) -> bool:
     if isinstance(value, Dataset | DataLoader | logging.Logger | torch.device | torch.dtype):
         return True
     is_built_in = type(value).__module__.startswith("gossipsim.")
-    return is_built_in and not isinstance(value, nn.Module | torch.optim.Optimizer)
+    return is_built_in and not (isinstance(value, nn.Module | torch.optim.Optimizer) or _is_built_in_part(value))
+
+
+def _is_built_in_part(value: object) -> bool:
+    return type(value).__module__.startswith(_PART_PACKAGES)
 
 
 def _without_caches(value: object) -> object:
@@ -205,12 +249,14 @@ def _arrays_to_lists(state: Any) -> Tree:
 def _restore_attributes(owner: object, states: Mapping[str, Tree]) -> None:
     for name, state in states.items():
         if state[0] != "unchanged":
-            vars(owner)[name] = _restore_value(vars(owner).get(name), state)
+            vars(owner)[name] = _restore_value(vars(owner).get(name, _ABSENT), state)
 
 
 def _restore_value(current: Any, state: Tree) -> Any:
     """The value with a state: `current` itself if it was restored in place, otherwise a new one."""
     kind, content, is_original = state
+    if current is _ABSENT and (is_original or kind == "unchanged"):
+        raise Unsaveable
     if kind == "unchanged":
         return current
     original = current if is_original else None
@@ -237,7 +283,7 @@ def _restore_value(current: Any, state: Tree) -> Any:
 
 def _restore_items(current: Iterable[object], states: list[Tree]) -> list[Any]:
     items = iter(current)
-    return [_restore_value(next(items, None), state) for state in states]
+    return [_restore_value(next(items, _ABSENT), state) for state in states]
 
 
 def _restore_sequence(current: Any, is_original: bool, name: str, states: list[Tree], maxlen: int | None) -> Any:

@@ -36,6 +36,7 @@ from gossipsim.testing.rounds import states, trajectory
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.utils.streams import generator
 from gossipsim.world import Failure, Ranks, SingleProcessTransport, Transport, World, single_thread_mode, wait_for_ranks
+from gossipsim.world.failure import ResumeRefuted
 from gossipsim.world.gpus import system_allows_forks
 from gossipsim.world.launcher import Emit
 
@@ -360,7 +361,11 @@ class _Attempt:
             parts.trainer.checkpoint_every = 1 if self.saves else None
             components = parts.components
             components = replace(components, node_config=replace(components.node_config, engine=engine))
-            parts.trainer.fit(components, transport, self.directory, forward)
+            try:
+                parts.trainer.fit(components, transport, self.directory, forward)
+            except ResumeRefuted as refuted:
+                emit({"cannot_resume": str(refuted)})
+                raise _Interrupted from refuted
 
         if processes == 1:
             with suppress(_Interrupted):

@@ -10,8 +10,10 @@ from functools import partial
 from torch import Tensor
 
 from gossipsim.algorithm.attributes import PartState
+from gossipsim.algorithm.global_draws import is_built_in
 from gossipsim.nodes import Nodes, list_trainable_parameters
 from gossipsim.nodes.personal import select_personal
+from gossipsim.objects.state import find_held_objects
 from gossipsim.strategies.round_lengths import steps_per_round, takes_local_steps
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.trainers.background_records import BackgroundRecords
@@ -23,7 +25,7 @@ from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.evaluation_plan import EvaluationPlan
 from gossipsim.trainers.loop import TrainingLoop
 from gossipsim.trainers.options import CheckedOptions
-from gossipsim.trainers.part_states import load_parts, save_parts
+from gossipsim.trainers.part_states import HELD_PARTS, load_parts, save_parts
 from gossipsim.trainers.presence import Presence
 from gossipsim.trainers.real_traffic import RealTraffic
 from gossipsim.trainers.record_schedule import EmptySchedule, EvaluationCost, RecordSchedule, Snapshots
@@ -32,6 +34,7 @@ from gossipsim.trainers.recorder import Recorder
 from gossipsim.trainers.round_ends import RoundEnds
 from gossipsim.trainers.run_callbacks import RunCallbacks
 from gossipsim.trainers.timing import RunTimer
+from gossipsim.utils.omissions import fill_gaps
 from gossipsim.utils.trees import Tree
 from gossipsim.world import World, release_freed_memory
 from gossipsim.world.launcher import Emit
@@ -189,6 +192,10 @@ class ActiveRun:
                 self.nodes, self._personal, mixes_state=self.trainer.mixes_state, mix=self.mix
             )
         self.loop = TrainingLoop(runner, self.callbacks, schedule, self._writer)
+        holders = [*self.nodes.oracles.list_parts(), self.components.algorithm.compressor]
+        if is_built_in(runner.strategy):
+            holders.append(runner.strategy)
+        self._held_parts = [PartState(held) for held in find_held_objects(holders)]
 
     def read_state(self) -> tuple[Tree, list[Tree]]:
         """The state between two rounds: what all processes share, and each hosted node."""
@@ -197,6 +204,8 @@ class ActiveRun:
         if self.callbacks.watcher is not None:
             self.callbacks.watcher.add_node_models(nodes)
         shared["parts"] = save_parts(self.nodes.world, self._list_parts(), nodes)
+        if self._held_parts:
+            shared[HELD_PARTS] = save_parts(self.nodes.world, self._held_parts, nodes, HELD_PARTS)
         return shared, nodes
 
     def _list_parts(self) -> list[PartState]:
@@ -227,9 +236,13 @@ class ActiveRun:
         """Restores a result of :meth:`read_state`. Checkpoints of earlier releases lack some entries."""
         runner = self.loop.runner
         clock = self.nodes.step_clock
+        if shared.get("omitted"):
+            nodes = fill_gaps(nodes, self.nodes.node_states())
+            shared = shared | {"nodes": fill_gaps(shared["nodes"], self.nodes.algorithm_state_dict())}
         self.nodes.load_state_dict(shared["nodes"], nodes)
         self.mix.load_state_dict(shared["mix"])
         load_parts(self.nodes.world, self._list_parts(), shared, nodes)
+        load_parts(self.nodes.world, self._held_parts, shared, nodes, HELD_PARTS)
         runner.used_earlier = shared.get("used")
         clock.load_stepping(shared.get("observer", {}))
         clock.closing_steps = shared.get("closing_steps", clock.closing_steps)

@@ -4,6 +4,8 @@ The saved state is stored by node, not by process, so any number of processes ca
 step whether a checkpoint is due by number of steps. Polls tell them whether one is due by time, or a stop was
 requested.
 
+A value that cannot be saved is left out, and resume_check.py observes whether the run needs it.
+
 The state before the last round is kept after the run has ended, so that a longer run can continue from it.
 """
 
@@ -21,14 +23,17 @@ from gossipsim.trainers.checkpoints import (
     CheckpointFolder,
     CheckpointFrequency,
     DamagedCheckpoint,
+    NodeStates,
     broadcast_state,
     gather_state,
     scatter_state,
 )
-from gossipsim.trainers.part_states import explain_missing_state
+from gossipsim.trainers.part_states import find_doubts
 from gossipsim.trainers.polls import Polls
 from gossipsim.trainers.recorder import Recorder
+from gossipsim.trainers.resume_check import Records, ResumeCheck, shows_training, was_checked
 from gossipsim.trainers.timing import RunTimer
+from gossipsim.utils.omissions import omit_unsaveable
 from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable
 from gossipsim.world import PeerLost
 from gossipsim.world.launcher import Emit
@@ -68,6 +73,9 @@ class Checkpointing:
         emit: Receives messages for the process that started the run.
         light: Send as little as possible: poll rarely, and do not save the state before the last round.
         keeps_last: False does not save that state either.
+
+    Attributes:
+        check: Observes the run after a resume.
     """
 
     def __init__(
@@ -84,6 +92,7 @@ class Checkpointing:
         self._light = light
         self._frequency = None if every is None else CheckpointFrequency.of(every)
         self._polls: Polls
+        self.check = ResumeCheck(emit)
 
         # For the state before the last round
         self._awaits_last_round = keeps_last and not light
@@ -99,33 +108,53 @@ class Checkpointing:
 
     def _restore(self, run: Resumable) -> bool:
         world = run.nodes.world
-        checkpoint = self._load_newest(run.recorder, world.size) if world.rank == 0 else None
+        checkpoint = None
+        expected: Records = {}
+        if world.rank == 0:
+            checkpoint, expected = self._load_newest(run.recorder, world.size)
         if not world.agree(checkpoint is not None)[0]:
             return False
         shared = broadcast_state(world, None if checkpoint is None else checkpoint.shared)
-        run.load_state_dict(shared, scatter_state(world, None if checkpoint is None else checkpoint.nodes))
+        node_states = scatter_state(world, None if checkpoint is None else checkpoint.nodes)
+
+        doubts = find_doubts(shared, world.size)
+        is_exact = run.nodes.X.is_cpu and run.nodes.recipe.engine != "stacked" and not self._folder.has_other_platform()
+        self.check.begin(world, shared, doubts, expected, is_exact=is_exact)
+        if doubts.names:
+            run.recorder.before_write = self.check.compare
+        run.load_state_dict(shared, node_states)
         self._step = run.nodes.step
         if self._frequency is not None:
             self._frequency.record_save(run.nodes.step, 0.0)
         self._notify(run, note=f"resuming from step {run.nodes.step}", resumed_at=run.nodes.step)
         return True
 
-    def _load_newest(self, recorder: Recorder, processes: int) -> Checkpoint | None:
-        """The newest usable checkpoint. Truncates the recorder's files to it."""
-        for name in self._folder.names():
+    def _load_newest(self, recorder: Recorder, processes: int) -> tuple[Checkpoint | None, Records]:
+        """The newest usable checkpoint, and the records after it. Truncates the recorder's files to it."""
+        while names := self._folder.names():
+            name = names[0]
             try:
                 checkpoint = self._folder.read(name)
+                if len(names) > 1 and _lacks_evidence(checkpoint, recorder, processes):
+                    # No record follows a stop, so the steps since the checkpoint before it are repeated.
+                    name = names[1]
+                    older = self._folder.read(name)
+                    if _has_evidence(older, recorder):
+                        checkpoint = older
+                    else:
+                        name = names[0]
                 (shared,) = checkpoint.shared.trees()
-                if reason := explain_missing_state(shared, processes):
-                    raise DamagedCheckpoint(reason)
+                expected = recorder.read_after(shared["recorder"])
                 recorder.load_state_dict(shared["recorder"])
             except (DamagedCheckpoint, OSError, ValueError) as error:
                 self._folder.remove(name)
                 self._emit({"note": f"checkpoint {name} is unusable: {error}", "cannot_resume": str(error)})
             else:
-                return checkpoint
+                if name != names[0]:  # its records are about to be replaced
+                    self._folder.remove(names[0])
+                return checkpoint, expected
         recorder.clear()
-        return None
+        return None, {}
 
     def after_round(self, run: Resumable) -> bool:
         """Saves the run if a checkpoint is due. Returns whether the run stops here, the same on every rank."""
@@ -178,15 +207,7 @@ class Checkpointing:
         """
         started, nodes = time.monotonic(), run.nodes
         try:
-            shared_tree, node_trees = run.read_state()
-            shared = PackedTrees.of([shared_tree])
-            states = gather_state(nodes.world, node_trees)
-        except Unsaveable as error:
-            if due:
-                self._frequency = None
-                note = f"cannot save checkpoints, so this run cannot be resumed: {error}"
-                self._notify(run, note=note, cannot_resume=str(error))
-            return
+            shared, states = self._collect_state(run)
         except (PeerLost, CannotWrite):
             raise
         except Exception:  # from the state_dict of a custom strategy or optimizer
@@ -202,7 +223,31 @@ class Checkpointing:
             self._notify(run, note=f"no checkpoint at step {nodes.step}: {error}")
         frequency.record_save(nodes.step, time.monotonic() - started)
 
+    def _collect_state(self, run: Resumable) -> tuple[PackedTrees, NodeStates]:
+        """The state of a run, with the names of the values that are "omitted" from it."""
+        world = run.nodes.world
+        shared, nodes = run.read_state()
+        omitted = set[str]()
+        try:
+            states = gather_state(world, nodes)
+        except Unsaveable:  # on all ranks
+            states = gather_state(world, omit_unsaveable(nodes, "", omitted))
+            omitted.update(*world.all_gather_json(sorted(omitted)))
+        shared = omit_unsaveable(shared, "", omitted)
+        return PackedTrees.of([shared | {"omitted": sorted(omitted), "resume_check": self.check.state_dict()}]), states
+
     def _notify(self, run: Resumable, **message: object) -> None:
         """Sends a message from rank 0 only."""
         if run.nodes.world.rank == 0:
             self._emit(message)
+
+
+def _lacks_evidence(checkpoint: Checkpoint, recorder: Recorder, processes: int) -> bool:
+    """Whether a resume from a checkpoint needs a check that its records do not allow."""
+    (shared,) = checkpoint.shared.trees()
+    return not was_checked(shared, find_doubts(shared, processes)) and not _has_evidence(checkpoint, recorder)
+
+
+def _has_evidence(checkpoint: Checkpoint, recorder: Recorder) -> bool:
+    (shared,) = checkpoint.shared.trees()
+    return any(shows_training(name, step, checkpoint.step) for name, step in recorder.read_after(shared["recorder"]))

@@ -52,6 +52,9 @@ LAST_STATES_FOLDER = "last_states"
 FORMAT_VERSION = 2
 """Version of the format. Version 1, a file of `torch.save` with a padded row per node, is read too."""
 
+_OTHER_PLATFORM = "other_platform"
+"""An empty file beside checkpoints that another processor or another version of a library has computed."""
+
 GENERATIONS = 2
 """Checkpoints that are kept."""
 
@@ -141,6 +144,13 @@ class CheckpointFolder:
         write_json(self.path / f"{name}.json", asdict(seal), durable=durable)
         self._remove_all_but([name, *(older for older in self.names() if older != name)][:GENERATIONS])
 
+    def note_other_platform(self) -> None:
+        """Notes that repeating the steps after the present checkpoints may give other bits."""
+        (self.path / _OTHER_PLATFORM).touch()
+
+    def has_other_platform(self) -> bool:
+        return (self.path / _OTHER_PLATFORM).exists()
+
     def names(self) -> list[str]:
         """Names of the checkpoints with a seal, newest first."""
         return sorted((path.stem for path in self.path.glob("step_*.json")), reverse=True)
@@ -189,6 +199,7 @@ class CheckpointFolder:
             last = CheckpointFolder.of_result(self.path.parent, self._key)
             with suppress(OSError):  # without it, a longer run starts from step 0
                 self._remove_all_but(names[:1])
+                (self.path / _OTHER_PLATFORM).unlink(missing_ok=True)
                 last.clear()
                 last.path.parent.mkdir(exist_ok=True)
                 self.path.rename(last.path)

@@ -1,75 +1,77 @@
-"""The user's strategy and callbacks in a checkpoint, and the rule for whether a run can continue from one.
+"""The user's objects of which each process has one, in a checkpoint, and what a checkpoint may lack.
 
-A checkpoint is written only if it has every attribute that training has changed. Attributes that belong to the hosted
-nodes are stored per process, and only the same number of processes can continue from them.
+Attributes that differ between the processes are stored for each. Another number of processes gets those of rank 0.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 
 from gossipsim.algorithm.attributes import PartState
 from gossipsim.objects.state import digest_tree
-from gossipsim.utils.trees import Tree, Unsaveable, flatten_tree
+from gossipsim.utils.omissions import fill_gaps, has_gaps, omit_unsaveable
+from gossipsim.utils.trees import Tree
 from gossipsim.world import World
 
+PARTS = "parts"
+HELD_PARTS = "held parts"
+"""Entries of a checkpoint: the strategy with the callbacks, and the user's objects within built-in parts."""
 
-def save_parts(world: World, parts: Sequence[PartState], nodes: Sequence[Tree]) -> Tree:
-    """The "parts" of a checkpoint's shared state. States that differ from rank 0's are added to a node. Collective.
+
+def save_parts(world: World, parts: Sequence[PartState], nodes: Sequence[Tree], entry: str = PARTS) -> Tree:
+    """An `entry` of a checkpoint's shared state. States that differ from rank 0's are added to a node. Collective.
 
     Args:
-        parts: The strategy, then the callbacks.
         nodes: The states of the hosted nodes.
-
-    Raises:
-        Unsaveable: on every rank, if an attribute of a part or of a node's optimizer would be lost.
     """
-    states = [part.state_dict() for part in parts]
-    lost = {name for node in nodes for name in node.get("lost", ())}
-    bound = set[str]()
+    states = []
+    omitted = {name for node in nodes for name in node.get("lost", ())}
     digests = []
-    for part, state in zip(parts, states, strict=True):
-        attributes = {}
+    for part in parts:
+        state = omit_unsaveable(part.state_dict(), part.name, omitted)
+        trees = {}
         if part.follows_attributes:
-            attributes = {f"{part.name}.{name}": tree for name, tree in state["states"].items()}
-            lost.update(f"{part.name}.{name}" for name in state["lost"])
-        bound.update(name for name, tree in attributes.items() if _has_rows(tree, len(nodes)))
-        digests.append({name: digest_tree(tree) for name, tree in attributes.items()})
+            trees = {f"{part.name}.{name}": tree for name, tree in state["states"].items()}
+            omitted.update(f"{part.name}.{name}" for name in state["lost"])
+            state["lost"] = []  # the check of the resume reports them
+        states.append(state)
+        digests.append({name: digest_tree(tree) for name, tree in trees.items()})
 
-    answers = world.all_gather_json([sorted(lost), digests])
+    answers = world.all_gather_json([sorted(omitted), digests])
     first_digests = answers[0][1]
-    for lost_of_rank, digests_of_rank in answers:
-        lost.update(lost_of_rank)
+    saved = set[str]()
+    bound = set[str]()
+    for omitted_on_rank, digests_of_rank in answers:
+        omitted.update(omitted_on_rank)
+        saved.update(*digests_of_rank)
         # Only for the strategy: callbacks often differ by a log or a timer, for which rank 0's values will do.
-        bound.update(name for name, _ in digests_of_rank[0].items() ^ first_digests[0].items())
-    if lost:
-        remedy = "give the class state_dict() and load_state_dict()"
-        raise Unsaveable(f"training changes {', '.join(sorted(lost))}, which cannot be saved; {remedy}")
+        if entry == PARTS:
+            bound.update(name for name, _ in digests_of_rank[0].items() ^ first_digests[0].items())
     if nodes and digests != first_digests:
-        nodes[0]["parts"] = states
-    return {"states": states, "processes": world.size, "bound": sorted(bound)}
+        nodes[0][entry] = states
+    names = {"saved": sorted(saved), "bound": sorted(bound), "omitted": sorted(omitted)}
+    return {"states": states, "processes": world.size, **names}
 
 
-def _has_rows(tree: Tree, hosted: int) -> bool:
-    """Whether a tensor looks like a row or a number per hosted node. A single process has no other evidence."""
-    _, numbers = flatten_tree(tree)
-    return any(values.shape[:1] == (hosted,) for values in numbers)
-
-
-def load_parts(world: World, parts: Sequence[PartState], shared: Tree, nodes: Sequence[Tree]) -> None:
+def load_parts(
+    world: World, parts: Sequence[PartState], shared: Tree, nodes: Sequence[Tree], entry: str = PARTS
+) -> None:
     """Restores the results of :func:`save_parts` from a checkpoint."""
-    if "parts" not in shared:
-        states = _read_earlier_format(parts, shared)
-    elif nodes and "parts" in nodes[0] and shared["parts"]["processes"] == world.size:
-        states = nodes[0]["parts"]
+    if entry not in shared:
+        states = _read_earlier_format(parts, shared) if entry == PARTS else []
+    elif nodes and entry in nodes[0] and shared[entry]["processes"] == world.size:
+        states = nodes[0][entry]
     else:
-        states = shared["parts"]["states"]
+        states = shared[entry]["states"]
     for part, state in zip(parts, states, strict=False):  # a replay has no callbacks
-        part.load_state_dict(state)
+        part.load_state_dict(fill_gaps(state, part.state_dict()) if has_gaps(state) else state)
 
 
 def _read_earlier_format(parts: Sequence[PartState], shared: Tree) -> list[Tree]:
     states = [shared.get("strategy", {})]
+    if parts[0].follows_attributes:
+        states[0] = states[0] | {"lost": []}  # see `find_doubts`
     for callback, state in zip(parts[1:], shared.get("callbacks", {}).get("states", ()), strict=False):
         if callback.follows_attributes:
             states.append({"states": {name: ["value", value, False] for name, value in state.items()}, "lost": []})
@@ -78,13 +80,54 @@ def _read_earlier_format(parts: Sequence[PartState], shared: Tree) -> list[Tree]
     return states
 
 
-def explain_missing_state(shared: Tree, processes: int) -> str | None:
-    """Why this number of processes cannot resume, extend or replay a checkpoint; None if it can."""
-    parts = shared.get("parts")
-    if parts is not None and parts["bound"] and parts["processes"] != processes:
-        names = ", ".join(parts["bound"])
-        return f"{names} can only be restored with processes={parts['processes']}; use nodes.rows(name) instead"
-    strategy = shared.get("strategy")  # of earlier releases
-    if isinstance(strategy, dict) and strategy.keys() == {"attributes", "lost"} and strategy["lost"]:
-        return f"it lacks the attributes {', '.join(strategy['lost'])} of the strategy"
-    return None
+@dataclass
+class Doubts:
+    """The attributes that a resumed run may not get back, by their dotted names.
+
+    Attributes:
+        omitted: Those that could not be saved.
+        moved: Those that another number of processes has saved. They may belong to the nodes that a process hosted.
+        bound: Those of `moved` that differed between these processes.
+    """
+
+    omitted: list[str] = field(default_factory=list)
+    moved: list[str] = field(default_factory=list)
+    bound: list[str] = field(default_factory=list)
+
+    @property
+    def names(self) -> list[str]:
+        return self.omitted + self.moved
+
+    @property
+    def missing(self) -> list[str]:
+        """Those that are known to be incomplete."""
+        return self.omitted + self.bound
+
+    def describe(self) -> str:
+        clauses = []
+        if self.omitted:
+            clauses.append(f"its checkpoint omits {', '.join(self.omitted)}")
+        if self.moved:
+            clauses.append(f"another number of processes has saved {', '.join(self.bound or self.moved)}")
+        return " and ".join(clauses)
+
+    def advise(self) -> str:
+        if self.omitted:
+            return "keep such state in numbers and tensors, or define state_dict() and load_state_dict()"
+        return "keep the state of nodes in nodes.rows(name)"
+
+
+def find_doubts(shared: Tree, processes: int) -> Doubts:
+    """What this number of processes may lack after loading a checkpoint. Those of earlier releases list less."""
+    omitted = set(shared.get("omitted", ()))
+    doubts = Doubts()
+    for parts in filter(None, (shared.get(PARTS), shared.get(HELD_PARTS))):
+        omitted.update(parts.get("omitted", ()))
+        if parts["processes"] != processes:
+            doubts.moved += parts.get("saved", parts["bound"])
+            doubts.bound += parts["bound"]
+    strategy = shared.get("strategy")
+    if isinstance(strategy, dict) and strategy.keys() == {"attributes", "lost"}:
+        omitted.update(f"strategy.{name}" for name in strategy["lost"])
+    doubts.omitted = sorted(omitted)
+    return doubts

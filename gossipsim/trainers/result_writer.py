@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -35,9 +35,10 @@ from gossipsim.world.pieces import Bytes, exhausting
 class ResultWriter:
     """The result of a run whose status is "complete" or "diverged"."""
 
-    def __init__(self, run: ActiveRun, status: str) -> None:
+    def __init__(self, run: ActiveRun, status: str, warnings: Sequence[str] = ()) -> None:
         self._run = run
         self._status = status
+        self._warnings = warnings
 
     def write(self, directory: Path) -> None:
         """Writes both files on rank 0. They are synced to disk when the result is sealed. Collective.
@@ -156,7 +157,7 @@ class ResultWriter:
             description["uncounted_means"] = True
         if run.evaluator.start_moved:
             description["start_moved"] = run.evaluator.start_moved
-        warnings = [*description["warnings"], *run.evaluator.warnings, *strategy_warnings]
+        warnings = [*description["warnings"], *run.evaluator.warnings, *strategy_warnings, *self._warnings]
         if self._status == "complete":  # a diverged run may have ended before a setting could take effect
             warnings += warn_unused_settings(components.algorithm, run.loop.runner, components.run.optimizer)
         return description | {"warnings": warnings}

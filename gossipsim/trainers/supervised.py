@@ -42,6 +42,9 @@ class SupervisedTrainer(CheckedOptions):
 
         Returns:
             "complete", "diverged", or "interrupted" if a stop was requested.
+
+        Raises:
+            ResumeRefuted: The checkpoint lacks state that the run needs. The caller starts the run again.
         """
         components = parts
         if not isinstance(parts, Components):  # the calling trainer may have another batch size
@@ -54,11 +57,16 @@ class SupervisedTrainer(CheckedOptions):
         checkpoints = Checkpointing(folder, self.checkpoint_every, emit, light=light, keeps_last=self.keep_nodes)
         with closing(recorder), world.receive_ahead():
             run = ActiveRun(self, components, world, recorder, emit)
-            with run.nodes.reader.use_workers():
-                status = run.train(checkpoints)
+            try:
+                with run.nodes.reader.use_workers():
+                    status = run.train(checkpoints)
+            except Exception as error:
+                checkpoints.check.judge_error(error, run.nodes.step)
+                raise
             checkpoints.finish()
             if status != "interrupted":
-                ResultWriter(run, status).write(directory)
+                checkpoints.check.finish()
+                ResultWriter(run, status, checkpoints.check.warnings).write(directory)
             is_large = run.nodes.X.nbytes >= LARGE_ROWS_BYTES
             del run
             if is_large:

@@ -65,6 +65,7 @@ class TorchrunJob(NamedTuple):
     transport: Transport
     attempt: int
     failures: FailureBoard
+    watch: ProgressWatch
 
 
 @contextmanager
@@ -78,7 +79,7 @@ def join_torchrun(device: str = "cpu") -> Iterator[TorchrunJob]:
             transport = select_transport(group)
             if isinstance(transport, HybridTransport):
                 restore.callback(transport.memory.close)
-            yield TorchrunJob(transport, group.attempt, group.failures)
+            yield TorchrunJob(transport, group.attempt, group.failures, group.watch)
         except BaseException:
             group.leave()
             raise

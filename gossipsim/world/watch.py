@@ -10,6 +10,7 @@ NCCL is the exception. Its waits are those of the GPU, and torch ends a process 
 from __future__ import annotations
 
 import atexit
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -22,6 +23,9 @@ TICK_SECONDS = 0.2
 
 CLOSE_SECONDS = 1.0
 """The longest wait for the last request to the counter, whose machine may be unreachable."""
+
+_ABANDONED = -(1 << 45)
+"""Added to the counter, it ends the waits of all ranks."""
 
 SharedCounter = Callable[[int], int]
 """Adds a number to a counter that all ranks share, and returns its new value."""
@@ -39,6 +43,8 @@ class ProgressWatch:
         self.timeout = timeout
         self._counted_at = 0.0  # when the counter was last seen to grow
         self._is_asked = False
+        self._is_abandoned = False
+        self._counter = counter
         self._is_closed = threading.Event()
         self._thread = threading.Thread(target=self._share, args=(counter,), name="gossipsim-progress", daemon=True)
         if counter is not None:
@@ -48,6 +54,8 @@ class ProgressWatch:
     def measure_stall(self, since: float) -> float:
         """The seconds without progress, for a wait that began at this `time.monotonic()`. Call it in every tick."""
         self._is_asked = True
+        if self._is_abandoned:
+            return math.inf
         return time.monotonic() - max(since, get_progress_time(), self._counted_at)
 
     def is_stuck(self, since: float) -> bool:
@@ -56,6 +64,13 @@ class ProgressWatch:
 
     def describe_stall(self) -> str:
         return f"no answer for {self.timeout:g} s"
+
+    def abandon(self) -> None:
+        """Ends the waits of all ranks, as if the job were stuck."""
+        self._is_abandoned = True
+        if self._counter is not None:
+            with suppress(RuntimeError):
+                self._counter(_ABANDONED)
 
     def close(self) -> None:
         """Stops using the counter."""
@@ -76,6 +91,8 @@ class ProgressWatch:
                 self._is_asked = False
                 shared_time = own_time
                 count = counter(int(has_advanced))
+                if count < 0:
+                    self._is_abandoned = True
                 if count != last_count:
                     last_count = count
                     self._counted_at = time.monotonic()

@@ -18,7 +18,7 @@ from gossipsim.nodes.personal import select_personal
 from gossipsim.optim import FrankWolfe
 from gossipsim.optim.constraints import Linf
 from gossipsim.optim.regularizers import L1
-from gossipsim.trainers.part_states import explain_missing_state, save_parts
+from gossipsim.trainers.part_states import find_doubts, save_parts
 from tests.nodes.small import CENTERS, MOMENTUM, NoisyPoint, assert_values, in_middle, make_algorithm, make_nodes, part
 
 
@@ -124,8 +124,9 @@ def test_attributes_that_differ_between_processes_bind_the_layout():
     nodes = [{}]
     shared = {"parts": save_parts(world, [state], nodes)}
     assert nodes[0]["parts"][0]["states"].keys() == {"shared", "local"}
-    assert explain_missing_state(shared, 2) is None
-    assert explain_missing_state(shared, 1).startswith("SimpleNamespace.local can only be restored with processes=2")
+    assert find_doubts(shared, 2).names == []
+    assert find_doubts(shared, 1).names == ["SimpleNamespace.local", "SimpleNamespace.shared"]
+    assert find_doubts(shared, 1).missing == ["SimpleNamespace.local"]
 
 
 def test_attributes_are_restored_in_place_unless_they_are_rows_of_other_nodes():

@@ -103,6 +103,22 @@ def test_other_changes_are_lost():
     assert state.read() == ({}, ["rates", "items", "graph", "phase", "late"])
 
 
+def test_only_the_unsaveable_attribute_of_an_inner_object_is_lost():
+    first, second = (SimpleNamespace(meter=Meter(), devices={}) for _ in range(2))
+    state = ObjectState(first)
+    vars(first.meter).update(total=5, rule=max)
+    first.devices[0] = torch.device("cpu")
+    states, lost = state.read()
+    ObjectState(second).restore(states)
+    assert (lost, second.meter.total, second.devices) == (["meter.rule", "devices"], 5, {})
+
+
+def test_stored_reference_to_a_missing_value_does_not_become_none():
+    owner = SimpleNamespace(sets=[])
+    stored = {"sets": ["sequence", ["list", [["unchanged", None, True]], None], False]}
+    assert (ObjectState(owner).restore(stored), owner.sets) == (["sets"], [])
+
+
 def test_outputs_and_caches_are_no_state(tmp_path):
     with (tmp_path / "log").open("w") as file:
         owner = SimpleNamespace(file=file, path=tmp_path, log=logging.getLogger("a"), lock=threading.Lock())

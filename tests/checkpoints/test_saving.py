@@ -6,7 +6,6 @@ import pytest
 
 from gossipsim.trainers import checkpointing, polls
 from gossipsim.trainers.checkpointing import Checkpointing
-from gossipsim.utils.trees import Unsaveable
 from gossipsim.world import SingleProcessTransport
 from tests.trainers.runs import build_run
 
@@ -60,8 +59,7 @@ def test_a_large_last_state_is_saved_only_if_that_is_quick(monkeypatch, small, s
 
 
 def test_errors_matter_only_for_due_checkpoints():
-    assert play("1h", Unsaveable("a lock")) == play("1h", KeyError()) == ({}, [])
-    assert play(3, Unsaveable("a lock")) == ({}, ["cannot save checkpoints, so this run cannot be resumed: a lock"])
+    assert play("1h", KeyError()) == ({}, [])
     with pytest.raises(KeyError):
         play(3, KeyError())
 

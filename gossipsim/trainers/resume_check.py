@@ -1,0 +1,169 @@
+"""Observes a run that has resumed from a checkpoint which may lack some of its state.
+
+No type tells whether an attribute matters. But the run repeats steps that its interrupted attempt has recorded:
+
+    the records agree                    it continues, and a warning names what was left out
+    they differ, or these steps raise    it starts again from step 0
+    they cannot decide                   it continues, and its result keeps a warning
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import torch
+
+from gossipsim.trainers.part_states import Doubts
+from gossipsim.utils.spelling import spell_option
+from gossipsim.utils.trees import Tree
+from gossipsim.world import PeerLost, World
+from gossipsim.world.failure import ResumeRefuted
+from gossipsim.world.launcher import Emit
+
+Records = dict[tuple[str, int], dict[str, Any]]
+"""Records by the name of their file and their step."""
+
+DECIDING_FIELDS = ("batch_loss", "train_loss", "consensus", "round", "bytes_sent", "sim_time")
+"""The fields that only training determines. A metric of the user may measure time or memory."""
+
+_MACHINE_ERRORS = (PeerLost, OSError, MemoryError, torch.OutOfMemoryError)
+"""Errors that say nothing about a checkpoint."""
+
+
+def shows_training(name: str, step: int, resumed_step: int) -> bool:
+    """Whether a record depends on an update after a checkpoint. The loss of a batch precedes its step's update."""
+    return name == "history" or (name == "steps" and step > resumed_step + 1)
+
+
+class ResumeCheck:
+    """The check of one run. It does nothing unless :meth:`begin` is called. Only rank 0 has records to compare."""
+
+    def __init__(self, emit: Emit) -> None:
+        self._emit = emit
+        self._doubts = Doubts()
+        self._expected: Records = {}
+        self._refutation: ResumeRefuted | None = None
+        self._is_exact = True
+        self._needs_evidence = False
+        self._has_agreed = False
+        self._other_fields: set[str] = set()
+        self._is_comparing = False
+        self._earlier_warnings: list[str] = []
+
+        # The steps that are repeated, on all ranks.
+        self._first_step = 0
+        self._last_step = 0
+        self._awaited_evaluation = 0
+
+    def begin(self, world: World, shared: Tree, doubts: Doubts, expected: Records, *, is_exact: bool) -> None:
+        """Call it before the run loads the `shared` state of a checkpoint. Collective.
+
+        Args:
+            expected: The records that have followed the checkpoint.
+            is_exact: Whether a repetition is promised to have the same bits.
+        """
+        earlier = shared.get("resume_check", {})
+        self._earlier_warnings = list(earlier.get("warnings", ()))
+        if not doubts.names:
+            return
+        self._doubts = doubts
+        self._expected = expected
+        self._is_exact = is_exact
+        self._is_comparing = world.rank == 0
+        self._has_agreed = was_checked(shared, doubts)
+        self._needs_evidence = bool(shared.get("extends") and doubts.missing)
+        self._first_step = shared["nodes"]["step"]
+
+        # An error in the very first step counts, too, or it would end every further attempt.
+        last_step = max((step for _, step in expected), default=self._first_step + 1)
+        last_evaluation = max((step for name, step in expected if name == "timing"), default=0)
+        self._last_step, self._awaited_evaluation = world.agree(last_step, last_evaluation)
+
+    def compare(self, name: str, record: Mapping[str, Any]) -> None:
+        """Takes each record before it is written.
+
+        Raises:
+            ResumeRefuted: It differs from that of the interrupted attempt.
+        """
+        step = record["step"]
+        if step > self._last_step or (name, step) == ("timing", self._awaited_evaluation):  # its last record
+            self._awaited_evaluation = 0
+        if not self._is_comparing or name not in ("steps", "history"):
+            return
+        if step > self._last_step:
+            self.finish()
+        elif (before := self._expected.get((name, step))) is not None:
+            fields = {field for field in before.keys() & record.keys() if before[field] != record[field]}
+            deciding = [field for field in DECIDING_FIELDS if field in fields]
+            if deciding and self._is_exact:
+                raise self._refute(f"step {step} has another {deciding[0]} than before")
+            self._other_fields |= fields
+            self._has_agreed |= shows_training(name, step, self._first_step)
+
+    def finish(self) -> None:
+        """Ends the comparison with its warning, if it has not ended yet.
+
+        Raises:
+            ResumeRefuted: The run continues a finished one, and no record has confirmed it.
+        """
+        if self._refutation is not None:  # a strategy has caught it
+            raise self._refutation
+        if not self._is_comparing:
+            return
+        self._is_comparing = False
+        if self._needs_evidence and not self._is_confirmed:
+            raise self._refute("the records of the shorter run do not confirm that this is harmless")
+        if (warning := self._describe_open_doubt()) is not None:
+            self._emit({"warning": warning})
+        elif self._doubts.missing:
+            self._emit({"warning": f"a run has resumed, and its repeated steps agree, but {self._doubts.describe()}"})
+
+    def judge_error(self, error: Exception, step: int) -> None:
+        """Raises ResumeRefuted if an error after this many steps is due to the checkpoint. Otherwise adds a hint."""
+        if not self._doubts.names or isinstance(error, (ResumeRefuted, *_MACHINE_ERRORS)):
+            return
+        has_worked_before = step < self._last_step or step <= self._awaited_evaluation
+        if has_worked_before or _lacks_attribute(error, self._doubts.omitted):
+            raise self._refute(f"resuming raises {type(error).__name__}") from error
+        remedy = f"if that is the cause, {spell_option('new', True)} starts again"
+        self._emit({"warning": f"a resumed run has failed, and {self._doubts.describe()}; {remedy}"})
+
+    @property
+    def warnings(self) -> list[str]:
+        """The warnings that stay with the result, on rank 0."""
+        return list(dict.fromkeys(filter(None, [*self._earlier_warnings, self._describe_open_doubt()])))
+
+    def state_dict(self) -> Tree:
+        """The entry "resume_check" of the next checkpoint, on rank 0."""
+        return {"harmless": self._doubts.omitted if self._is_confirmed else [], "warnings": self.warnings}
+
+    @property
+    def _is_confirmed(self) -> bool:
+        return self._has_agreed and self._other_fields.isdisjoint(DECIDING_FIELDS)
+
+    def _describe_open_doubt(self) -> str | None:
+        if not self._doubts.names or (self._is_confirmed and not self._other_fields):
+            return None
+        if self._is_confirmed:
+            finding = f"its repeated steps agree except in {', '.join(sorted(self._other_fields))}"
+        elif self._is_exact:
+            finding = "no record could show whether that changes the result"
+        else:
+            finding = "its steps cannot be compared bit for bit on this hardware or engine"
+        remedy = f"{spell_option('new', True)} trains it again"
+        return f"a run has resumed, although {self._doubts.describe()}; {finding}; {remedy}"
+
+    def _refute(self, finding: str) -> ResumeRefuted:
+        self._refutation = ResumeRefuted(f"{self._doubts.describe()}, and {finding}; {self._doubts.advise()}")
+        return self._refutation
+
+
+def was_checked(shared: Tree, doubts: Doubts) -> bool:
+    """Whether an earlier attempt has observed that the run can do without these attributes."""
+    harmless = shared.get("resume_check", {}).get("harmless", ())
+    return not doubts.moved and set(doubts.omitted) <= set(harmless)
+
+
+def _lacks_attribute(error: Exception, names: Collection[str]) -> bool:
+    return isinstance(error, AttributeError) and any(name.endswith(f".{error.name}") for name in names)
