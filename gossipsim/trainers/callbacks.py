@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from gossipsim.data.untouched import changing_datasets
@@ -74,14 +73,14 @@ class Training:
     def parameters(self) -> Tensor:
         """A copy of the parameters of all nodes, (N, d), on the CPU."""
         X, world = self.nodes.X, self.nodes.world
-        self._require_all_ranks()
+        self._stay_in_step(continues=True)
         rows = world.all_gather(X.double().cpu(), world.nodes).to(X.dtype, copy=True).contiguous()
         self._gathered_rows = [rows]
         return rows
 
     def mean_model(self) -> nn.Module:
         """The mean model, or a strategy's `server_model`, in evaluation mode. Valid until the callback returns."""
-        self._require_all_ranks()
+        self._stay_in_step(continues=True)
         return self.evaluator.reported.model_at(ConsensusState(self.evaluator.reported).model.clone())
 
     def stop(self) -> None:
@@ -89,7 +88,7 @@ class Training:
         self.total = int(min(self.nodes.step_clock.total, self.step + self._stop_delay))
 
     def _run_users_hook(self, hook: Callable[..., Any], *arguments: object) -> Any:
-        """The result of a hook. None if it raises on any rank, because a model has blown up."""
+        """The result of a hook. None if a model has blown up, and has made it raise here or end early."""
         self._is_in_users_hook = True
         try:
             try:
@@ -97,8 +96,9 @@ class Training:
             except Exception as error:
                 if not self._excuses(error):
                     raise
-                self._require_all_ranks(has_raised=True)
-            self.total = self._require_all_ranks()
+                self.nodes.guard.has_monitoring_failed = True
+                result = None
+            self._stay_in_step(continues=False)
             return result
         except _HookAborted:
             return None
@@ -115,22 +115,27 @@ class Training:
         is_non_finite = bool(nodes.finiteness.since[honest].any())
         return nodes.guard.excuses(error, *seen, *reported.model.parameters, is_non_finite=is_non_finite)
 
-    def _require_all_ranks(self, *, has_raised: bool = False) -> int:
-        """Returns rank 0's total, or aborts the hook on all ranks if it has raised on any.
+    def _stay_in_step(self, *, continues: bool) -> None:
+        """Precedes each collective of a hook, and ends the hook. So it is every rank's next call, even after an error.
 
-        It precedes each collective of a hook, and ends the hook. So it is the next collective of every rank.
+        Rank 0 speaks first. At the end of a hook it then waits for no other rank, and all take its total.
+
+        Raises:
+            _HookAborted: Only some ranks continue with a collective, because the hook has raised on others.
         """
         world = self.nodes.world
-        total = int(self.nodes.step_clock.total)
-        if world.size > 1:
-            by_rank = world.transport.gather(torch.tensor([total, has_raised]))
-            total = int(by_rank[0, 0])
-            has_raised = bool(by_rank[:, 1].any())
-        if has_raised:
-            self.total = total
-            self.nodes.guard.has_monitoring_failed = True
+        own = [int(continues), int(self.nodes.guard.has_monitoring_failed)]
+        total, *first = world.agree(int(self.nodes.step_clock.total), *own)
+        known = world.all_gather_json(own) if first[0] else [first, own]
+        continuing, failed = zip(*known, strict=True)
+        if all(continuing):
+            return
+        self.total = total
+        if not any(continuing):
+            return
+        if any(failed):
             raise _HookAborted
-        return total
+        raise ValueError("a callback calls run.mean_model() or run.parameters() on some ranks only; all must call it")
 
 
 class Callback:
@@ -235,3 +240,6 @@ class UserCallback(Callback):
 
     def on_evaluation(self, run: Training, record: Mapping[str, Any]) -> None:
         self._call("on_evaluation", run, dict(record))
+        if "on_evaluation" in self._hooks:  # an excused error in it ends the run at this evaluation
+            guard = run.nodes.guard
+            guard.has_monitoring_failed = any(all_gather_json(run.nodes.world, [guard.has_monitoring_failed]))
