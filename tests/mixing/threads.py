@@ -1,12 +1,13 @@
 """Ranks as threads that take turns. They use the code for real networks, and start in a millisecond."""
 
-from datetime import timedelta
+import math
 from unittest.mock import Mock
 
 import torch
 
 from gossipsim.world import World
 from gossipsim.world.in_memory import Turns, Wires, _Group, _Transport
+from gossipsim.world.watch import ProgressWatch
 
 
 def on_threads(ranks, nodes, function):
@@ -16,7 +17,7 @@ def on_threads(ranks, nodes, function):
     results = [None] * ranks
 
     def run_rank(rank):
-        transport = _Transport(_Group(wires, 0), rank, ranks, torch.device("cpu"), timedelta())
+        transport = _Transport(_Group(wires, 0), rank, ranks, torch.device("cpu"), ProgressWatch(math.inf))
         results[rank] = function(World(nodes, transport))
 
     turns.run(run_rank)
