@@ -3,20 +3,21 @@
 A sum adds its rows in node order, so its bits do not depend on where they are hosted. Both algorithms send 2 (P - 1)
 rows in total for P ranks, the minimum for an all-reduce:
 
-    by columns    For one row per rank. Rank k adds block k of all rows, and sends the result to the others. Every rank
-                  sends 2 (P - 1)/P rows, as in a ring all-reduce. Long rows are summed in parts, to save memory.
+    directly      For one row per rank on a network. Rank k adds block k of all rows, and sends the result to the
+                  others. That takes two latencies, and every rank sends 2 (P - 1)/P rows, as in a ring all-reduce.
     as a chain    For any number of rows per rank. A partial sum passes from rank to rank, and the result goes around
                   once more. Both travel in chunks, so all links work at the same time. A rank sends at most 2 rows.
 
 Rows of 16 bits are added in float32, and the result is rounded once. Their partial sums would be twice as large as a
-row, so instead of a chain, the last rank collects the rows.
+row, so instead of a chain, the last rank collects the rows. So does a server, if they are few and short.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
@@ -24,15 +25,18 @@ import torch
 from torch import Tensor
 
 from gossipsim.world.columns import allocate_like, get_sum_dtype, is_long, split_columns, split_message
-from gossipsim.world.transport import Begin, Messages, Transfer, Transport
+from gossipsim.world.transport import Begin, Messages, Transport
 
 if TYPE_CHECKING:
     from gossipsim.native import Native
 
 T = TypeVar("T")
 
-MIN_BLOCK_BYTES = 1 << 11
-"""With smaller blocks of columns, the P (P - 1) messages of each phase cost more than the chain."""
+MIN_BLOCK_BYTES = 1 << 9
+"""A smaller block would be mostly headers. So a short row has fewer blocks than there are ranks."""
+
+MAX_RELAYED_PARTS = 4
+"""A block of a broadcast is passed on in parts, so that both hops overlap. As many receives are posted ahead."""
 
 MIN_CHUNK_BYTES = 1 << 13
 
@@ -74,10 +78,12 @@ class Collectives:
 
     Args:
         begin: Starts the messages. Default: the transport's own method.
+        begin_long: Starts the blocks of a long row, without copies in shared memory. Default: `begin`.
     """
 
-    def __init__(self, transport: Transport, begin: Begin | None = None) -> None:
+    def __init__(self, transport: Transport, begin: Begin | None = None, begin_long: Begin | None = None) -> None:
         self._transport, self._begin = transport, begin or transport.begin
+        self._begin_long = begin_long or self._begin
         self._rank, self._size, self._is_aside = transport.rank, transport.size, begin is not None
 
     def sum_rows(
@@ -93,14 +99,13 @@ class Collectives:
         if self._size == 1:
             return sum_in_order(X, scaling)
         senders = [rank for rank, count in enumerate(counts) if count]
-        row_bytes = X.shape[1] * X.element_size()
-        by_columns = max(counts) == 1 and len(senders) > 1 and row_bytes >= MIN_BLOCK_BYTES * len(senders)
+        is_direct = self._transport.uses_network and max(counts) == 1
+        if is_direct and everywhere and len(senders) > 1:
+            return self._sum_directly(X, senders, scaling)
         total = allocate_like(X, X.shape[1])
-        if everywhere and by_columns and self._transport.uses_network:
-            for part in split_message(X):
-                self._sum_by_columns(X[:, part], senders, scaling, total[part])
-            return total
-        if get_sum_dtype(X.dtype) != X.dtype:
+        # Long rows would queue at the link of one rank for longer than a chain takes.
+        is_collected = is_direct and (len(senders) == 1 or len(split_message(X, len(senders))) == 1)
+        if is_collected or get_sum_dtype(X.dtype) != X.dtype:
             total.zero_()
             for part in split_message(X, sum(counts)):
                 rows = self.gather_rows(X[:, part], counts, senders[-1:])
@@ -140,6 +145,33 @@ class Collectives:
 
     def broadcast(self, vector: Tensor, source: int) -> None:
         """Copies a contiguous vector from one rank to all others, in place."""
+        if self._transport.uses_network and not vector.is_cuda:
+            self._broadcast_by_blocks(vector, source)
+        else:
+            self._transport.broadcast(vector, source)
+
+    def _broadcast_by_blocks(self, vector: Tensor, source: int) -> None:
+        """Each receiver gets a block, and passes it on to the others. That takes two latencies."""
+        receivers = [rank for rank in range(self._size) if rank != source]
+        if vector.nbytes <= MIN_BLOCK_BYTES * len(receivers):
+            self.send_to(vector, source, receivers)
+            return
+        count = max(1, min(MAX_RELAYED_PARTS, vector.nbytes // (MIN_CHUNK_BYTES * len(receivers))))
+        relayed = list(zip(itertools.cycle(receivers), vector.tensor_split(count * len(receivers))))
+        if self._rank == source:
+            self._transfer(relayed, [])
+            return
+        own_parts = [part for rank, part in relayed if rank == self._rank]
+        arrivals = [self._begin([], [(source, part)]) for part in own_parts]
+        transfers = [self._begin([], [(rank, part) for rank, part in relayed if rank != self._rank])]
+        for part, arrival in zip(own_parts, arrivals, strict=True):
+            arrival.wait()
+            transfers.append(self._begin([(rank, part) for rank in self._list_others(receivers)], []))
+        for transfer in transfers:
+            transfer.wait()
+
+    def _pass_around(self, vector: Tensor, source: int) -> None:
+        """The broadcast of a chain, which begins while the sums of later chunks are still on their way."""
         chunks = self._split_columns(vector)
         if len(chunks) == 1 and not self._is_aside:
             self._transport.broadcast(vector, source)
@@ -147,45 +179,41 @@ class Collectives:
         previous, following = self._find_ring_neighbors(source)
         self._relay([vector[chunk] for chunk in chunks], previous, lambda _: following)
 
-    def _sum_by_columns(self, X: Tensor, senders: Sequence[int], scaling: Scaling, total: Tensor) -> None:
-        rank = self._rank
-        column_blocks = (slice(block.start, block.stop) for block in blocks(len(total), len(senders)))
-        columns = dict(zip(senders, column_blocks, strict=True))
-        if rank not in columns:
-            self._transfer([], [(sender, total[block]) for sender, block in columns.items()])
-            return
-        row, block_sum = X[0].contiguous(), total[columns[rank]]
-        terms = row[columns[rank]].repeat(len(senders), 1)
-        position, term_of = senders.index(rank), dict(zip(senders, terms, strict=True))
-        targets = [*senders[position + 1 :], *senders[:position]]
-        scatter = self._announce([(source, term_of[source]) for source in reversed(targets)])
-        gather = self._announce([(source, total[columns[source]]) for source in reversed(targets)])
-        departures = scatter([(target, row[columns[target]]) for target in targets])
-        sum_in_order(terms, scaling, out=block_sum)
-        departures += gather([(target, block_sum) for target in targets])
-        for departure in departures:  # only now: shared memory finishes transfers in the order of their start
-            departure.wait()
-        self._transfer([(other, block_sum) for other in range(self._size) if other not in columns], [])
+    def _sum_directly(self, X: Tensor, senders: Sequence[int], scaling: Scaling) -> Tensor:
+        """Sends all blocks at once. They arrive in the memory of the result, so even a long row needs no other."""
+        d = X.shape[1]
+        width = max(math.ceil(d / len(senders)), MIN_BLOCK_BYTES // X.element_size())
+        columns = {
+            owner: slice(start, start + width) for owner, start in zip(senders, range(0, d, width), strict=False)
+        }
+        memory = allocate_like(X, len(senders), width)
+        total = memory.view(-1)[:d]
+        other_owners = self._list_others(columns)
+        begin = self._begin_long if is_long(X) else self._begin
 
-    def _announce(self, receives: Messages) -> Callable[[Messages], list[Transfer]]:
-        """Starts receives, and returns a function that completes them in turns with as many sends.
+        def transfer(sends: Messages, receives: Messages) -> None:
+            if sends or receives:
+                begin(sends, receives).wait()
 
-        gloo sends only to a rank that has announced its receive, and a later announcement would queue behind data. In
-        each turn a link carries one message. Simultaneous ones queue at the receiver, which took 20 % longer.
-        """
-        arrivals = [] if receives[0][1].is_cuda else [self._begin([], [message]) for message in receives]
+        sent_terms = [(owner, row[columns[owner]].contiguous()) for row in X for owner in other_owners]
+        other_sums = [(owner, total[columns[owner]]) for owner in other_owners]
+        if self._rank not in columns:
+            transfer(sent_terms, [])
+            transfer([], other_sums)
+            return total
 
-        def send_in_turns(sends: Messages) -> list[Transfer]:
-            if not arrivals:  # NCCL needs one batch, which it schedules itself
-                self._transfer(sends, receives)
-                return []
-            departures = []
-            for message, arrival in zip(sends, arrivals, strict=True):
-                departures.append(self._begin([message], []))
-                arrival.wait()
-            return departures
+        own_sum = total[columns[self._rank]]  # also this rank's row of the terms
+        own_sum.copy_(X[0, columns[self._rank]])
+        terms = memory[:, : len(own_sum)]
+        transfer(sent_terms, [(rank, term) for rank, term in zip(senders, terms, strict=True) if rank != self._rank])
+        for part in split_columns(terms):
+            own_sum[part] = sum_in_order(terms[:, part], scaling)
+        transfer([(rank, own_sum) for rank in self._list_others(range(self._size))], other_sums)
+        return total
 
-        return send_in_turns
+    def _list_others(self, ranks: Iterable[int]) -> list[int]:
+        """The other ranks, from the one after this. If all sent in one order, their messages would queue together."""
+        return sorted(set(ranks) - {self._rank}, key=lambda rank: (rank - self._rank) % self._size)
 
     def _sum_as_chain(
         self, X: Tensor, senders: Sequence[int], scaling: Scaling, total: Tensor, *, everywhere: bool
@@ -210,7 +238,7 @@ class Collectives:
 
             self._relay([total[chunk] for chunk in chunks], previous, add_chunk)
         if everywhere and not (pipelined and self._rank == last):  # which has sent each chunk as soon as it had it
-            self.broadcast(total, last)
+            self._pass_around(total, last)
         if not everywhere and self._rank != last:
             total.zero_()
 

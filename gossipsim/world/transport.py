@@ -88,6 +88,9 @@ class Transport(Protocol):
 class NetworkGroup(Protocol):
     """What a process group offers to hide the latency of a network."""
 
+    def begin(self, sends: Messages, receives: Messages) -> Transfer:
+        """:meth:`Transport.begin` without shared memory, which keeps a copy of each message."""
+
     def open_channel(self, purpose: Literal["records", "polls"]) -> Transport:
         """A transport on the CPU over the same connections. Its messages never mix with those of another purpose."""
 

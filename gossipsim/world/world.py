@@ -123,7 +123,8 @@ class World:
     @property
     def collectives(self) -> Collectives:
         """Sums and transfers among the ranks."""
-        return Collectives(self.transport)
+        group = self.transport.group
+        return Collectives(self.transport, begin_long=None if group is None else group.begin)
 
     def sum(self, X: torch.Tensor) -> torch.Tensor:
         """The sum of all N rows, added in node order wherever they are hosted: (n, d) -> (d,) on every process."""
