@@ -38,7 +38,7 @@ def _describe_charged_mean(algorithm: Algorithm) -> str | None:
     else:
         return None
     name = type(algorithm.strategy).__name__
-    return f'in simulated time, {name} {charged}; collective="ring" gives the cost under torchrun'
+    return f'in simulated time, {name} {charged}; collective="direct" gives the cost under torchrun'
 
 
 def _describe_monitoring(objects: RunObjects, facts: Facts) -> str | None:

@@ -285,7 +285,9 @@ def _describe_claims(algorithm: Algorithm, facts: Facts) -> str:
     route = routes[claims.over]
     if claims.over == "complete" and claims.messages is not None:
         route = "between some nodes"
-    if claims.collective is not None:
+    if claims.collective == "direct":
+        route = "through a direct all-reduce"
+    elif claims.collective is not None:
         route = f"through a {claims.collective}"
     words.append(f"sends {claims.sends} {'compressed ' if claims.compressor else ''}{row}{numbers} {route} per round")
     return f"{format_spec(algorithm.strategy_spec)}: {'; '.join(words)}"

@@ -328,7 +328,7 @@ class Mix(MixState):
         Args:
             weights: See :meth:`to_server`.
             collective: The all-reduce algorithm, for traffic and time. Default: every node sends its row to all others.
-                "ring" and "tree" cannot sum compressed rows, so with compression they mean the default.
+                Only "server" can sum compressed rows, so with compression the others mean the default.
         """
         if not isinstance(G, Compressed):
             mean = self._all_reduce(G, self.present, weights, collective)

@@ -24,6 +24,7 @@ unlimited capacity. If the clock overlaps communication with computation, t_j is
 bandwidth r, latency l and rows of b bytes:
 
     None      N (N - 1) rows    l + (N - 1) b/r               each node sends its row to all others
+    direct    2 (N - 1)         2 (l + (N - 1) b/(N r))       node k sums piece k of all rows, and sends it to all
     ring      2 (N - 1)         2 (N - 1) (l + b/(N r))       N pieces of each row go round the ring twice
     tree      2 (N - 1)         2 ceil(log2 N) (l + b/r)      sums go up a binomial tree, their total comes down
     server    2 N               2 l + N b/r                   a server sums the pieces as they arrive
@@ -48,7 +49,7 @@ Mask = NDArray[np.bool_]
 Times = tuple[Seconds | float, Seconds | float, Seconds | float]
 """Latency, time to leave the sender, and time to enter the receiver: one number per message, or 0.0 for all."""
 
-Collective = Literal["ring", "tree", "server"]
+Collective = Literal["ring", "tree", "server", "direct"]
 
 
 class NodeModel(Protocol):
@@ -406,15 +407,44 @@ def time_all_reduce(
         return _time_server(begin, members, transfers, nbytes)
     if len(members) < 2:
         return begin
+    if collective == "direct":
+        return _time_direct(begin, members, transfers, nbytes)
     return (_time_ring if collective == "ring" else _time_tree)(begin, members, transfers, nbytes)
 
 
+def _list_pairs(count: int) -> tuple[Ids, Ids]:
+    """Sender and receiver of a message from each of `count` nodes to each other one."""
+    receivers, senders = np.nonzero(~np.eye(count, dtype=bool))
+    return senders, receivers
+
+
 def _time_all_to_all(begin: Seconds, members: Ids, transfers: Transfers, nbytes: int) -> float:
-    senders, receivers = (side.ravel() for side in np.meshgrid(np.arange(len(members)), np.arange(len(members))))
-    off_diagonal = senders != receivers
-    senders, receivers = senders[off_diagonal], receivers[off_diagonal]
+    senders, receivers = _list_pairs(len(members))
     arrivals = transfers.draw_arrivals(begin[senders], members[senders], members[receivers], nbytes)
     return float(max(begin.max(initial=0.0), arrivals.max(initial=0.0)))
+
+
+def _time_direct(begin: Seconds, members: Ids, transfers: Transfers, nbytes: int) -> Seconds:
+    """Each member sends its sum as soon as it has all pieces. On every link, pieces go before sums."""
+    senders, receivers = _list_pairs(len(members))
+    pieces = transfers.draw_times(members[senders], members[receivers], nbytes / len(members))
+    sums = transfers.draw_times(members[senders], members[receivers], nbytes / len(members))
+
+    pieces_sent = begin[senders]
+    finish_times = begin.copy()
+    np.maximum.at(finish_times, receivers, compute_arrivals(pieces_sent, receivers, pieces))
+    sums_sent = np.maximum(finish_times[senders], pieces_sent + pieces[1])
+
+    # Early sums can reach a downlink that is still busy with pieces, so both form one queue.
+    delays, leaving, entering = (
+        np.append(np.broadcast_to(first, len(senders)), np.broadcast_to(second, len(senders)))
+        for first, second in zip(pieces, sums, strict=True)
+    )
+    departures = np.append(pieces_sent, sums_sent)
+    receivers = np.tile(receivers, 2)
+    arrivals = compute_arrivals(departures, receivers, (delays, leaving, entering), equal_sizes=False)
+    np.maximum.at(finish_times, receivers, arrivals)
+    return finish_times
 
 
 def _time_ring(begin: Seconds, members: Ids, transfers: Transfers, nbytes: int) -> float:

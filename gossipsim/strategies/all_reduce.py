@@ -35,9 +35,9 @@ class AllReduce:
     Args:
         client_weights: "equal" takes the plain mean of the gradients, "samples" weights each by the samples of its
             node.
-        collective: All-reduce algorithm. "ring" sends 2 (N - 1)/N rows per node in 2 (N - 1) steps, "tree" the same in
-            2 ceil(log2 N) steps, "server" one row per node to a server and one back. Default: every node sends its row
-            to all others.
+        collective: All-reduce algorithm. "direct" sends 2 (N - 1)/N rows per node in 2 steps, as under torchrun.
+            "ring" sends the same in 2 (N - 1) steps, "tree" in 2 ceil(log2 N) steps, and "server" one row per node to a
+            server and one back. Default: every node sends its row to all others.
         error_feedback: With `network.compression`, each node adds what compression has left out to its next message.
     """
 

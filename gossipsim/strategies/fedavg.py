@@ -130,7 +130,7 @@ class FedAvg:
             then a whole round.
         reset_optimizer: Start every round with the state of a new optimizer. By default each node keeps its momentum.
         collective: The all-reduce that replaces the server in traffic and simulated time, as in `AllReduce`. torchrun
-            has the cost of "ring".
+            has the cost of "direct".
     """
 
     collective: Collective | None = None

@@ -60,7 +60,7 @@ class FedFW:
             `batch_size` is None or covers all samples of each node. `Decentralized` does not know your batches, so
             its default is False.
         collective: The all-reduce that replaces the server in traffic and simulated time, as in `AllReduce`. torchrun
-            has the cost of "ring" for dense atoms. An all-reduce adds the atoms as whole rows.
+            has the cost of "direct" for dense atoms. An all-reduce adds the atoms as whole rows.
     """
 
     claims = Claims(

@@ -6,8 +6,8 @@
     e_i <- M_i - P Q^T;    X <- X - eta P Q^T
 
 Q starts at random, and each round continues the power iteration from the last Q. Vectors, and matrices that are not
-larger than their factors, go whole into the first all-reduce. Both use the ring algorithm. This is torch's
-`powerSGD_hook` with `min_compression_rate=1`, but without its uncompressed first steps.
+larger than their factors, go whole into the first all-reduce. This is torch's `powerSGD_hook` with
+`min_compression_rate=1`, but without its uncompressed first steps.
 
 With several local steps, their total change replaces the gradient, and eta is 1. One node: the plain optimizer.
 
@@ -20,6 +20,7 @@ from torch import Tensor
 
 from gossipsim.compression.low_rank import LowRank, orthonormalize_columns
 from gossipsim.mixing import Mix
+from gossipsim.network import Collective
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import PositiveInt
@@ -33,9 +34,15 @@ class PowerSGD:
     Args:
         rank: Number of columns of the factors.
         local_steps: Optimizer steps between two exchanges. With more than one, the change of the parameters is sent.
+        collective: The algorithm of both all-reduces in traffic and simulated time, as in `AllReduce`. torchrun has the
+            cost of "direct".
     """
 
-    def __init__(self, rank: PositiveInt = 1, local_steps: PositiveInt = 1) -> None:
+    collective: Collective = "ring"
+
+    def __init__(self, rank: PositiveInt = 1, local_steps: PositiveInt = 1, *, collective: Collective = "ring") -> None:
+        if collective != "ring":  # otherwise the attribute stays out of the keys of subclasses' runs
+            self.collective = collective
         self.rank = rank
         self.local_steps = local_steps
         self._format = LowRank(rank)
@@ -44,7 +51,7 @@ class PowerSGD:
             exact_lmo=None if local_steps == 1 else False,
             needs=frozenset({"reliable"}),
             over="complete",
-            collective="ring",
+            collective=collective,
             compressor=self._format,
             keeps_feasible=local_steps == 1,
         )
@@ -76,10 +83,10 @@ class PowerSGD:
             M[index] = torch.unflatten(errors[index].add_(messages[index]), 1, shape)
             Q = nodes.server(f"Q {index}", shape[1] * self.rank).view(-1, self.rank)
             messages[index] = _multiply_each(M[index], orthonormalize_columns(Q))
-        means = _all_reduce(mix, messages)
+        means = _all_reduce(mix, messages, self.collective)
 
         P = {index: orthonormalize_columns(means[index].view(-1, self.rank)) for index in M}
-        factors = _all_reduce(mix, [_multiply_each(M[index].mT, P[index]) for index in M])
+        factors = _all_reduce(mix, [_multiply_each(M[index].mT, P[index]) for index in M], self.collective)
         for index, Q in zip(M, factors, strict=True):
             nodes.server(f"Q {index}", len(Q))[:] = Q
             means[index] = (P[index] @ Q.view(-1, self.rank).T).flatten()
@@ -95,9 +102,9 @@ def _multiply_each(matrices: Tensor, factor: Tensor) -> Tensor:
     return products.flatten(1)
 
 
-def _all_reduce(mix: Mix, messages: list[Tensor]) -> list[Tensor]:
+def _all_reduce(mix: Mix, messages: list[Tensor], collective: Collective) -> list[Tensor]:
     """The means (width,) of several rows (n, width), which travel as one message."""
     if not messages:
         return []
-    mean = mix.merge(torch.cat(messages, dim=1), "ring")
+    mean = mix.merge(torch.cat(messages, dim=1), collective)
     return [part.clone() for part in torch.split(mean, [message.shape[1] for message in messages])]

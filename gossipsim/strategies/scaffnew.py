@@ -45,7 +45,7 @@ class Scaffnew:
         probability: Probability p of an exchange after each step.
         over: "graph" averages with the neighbors, "server" averages all nodes.
         collective: The all-reduce that replaces the server in traffic and simulated time, as in `AllReduce`. torchrun
-            has the cost of "ring".
+            has the cost of "direct".
     """
 
     collective: Collective | None = None

@@ -195,8 +195,8 @@ class Claims:
         return self.collective if self.over == "server" else None
 
     def with_compression(self) -> Claims:
-        """Returns the claims for compressed messages. A ring or tree all-reduce cannot sum those."""
-        if self.compresses_uplink and (self.collective in ("ring", "tree") or self.server_collective is not None):
+        """Returns the claims for compressed messages. Only a server can sum those."""
+        if self.compresses_uplink and (self.collective != "server" or self.server_collective is not None):
             return replace(self, collective=None)
         return self
 

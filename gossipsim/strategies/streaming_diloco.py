@@ -65,7 +65,7 @@ class StreamingDiLoCo:
         compressor: Compressor for messages to the server and back, such as
             ``{"class": "gossipsim.compression.QSGD", "params": {"levels": 7, "block": 128}}``. Default: uncompressed.
         collective: The all-reduce that replaces the server in traffic and simulated time, as in `AllReduce`. torchrun
-            has the cost of "ring".
+            has the cost of "direct".
     """
 
     collective: Collective | None = None

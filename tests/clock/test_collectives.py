@@ -37,7 +37,7 @@ METHODS = {
 
 
 @pytest.mark.sampled(7)
-@pytest.mark.parametrize("collective", ["ring", "tree", "server"])
+@pytest.mark.parametrize("collective", ["ring", "tree", "server", "direct"])
 @pytest.mark.parametrize("name", METHODS)
 def test_collective_changes_the_cost_and_not_the_result(name, collective):
     optimizer = spec("FrankWolfe", constraint=spec("L2", radius=9.0)) if name == "FedFW" else SGD
@@ -46,6 +46,7 @@ def test_collective_changes_the_cost_and_not_the_result(name, collective):
     nbytes = 2 * ROW if name == "SCAFFOLD" else ROW
     rows, seconds = {
         "ring": (6, 6 * (LATENCY + nbytes / 4 / RATE)),
+        "direct": (6, 2 * (LATENCY + 3 * nbytes / 4 / RATE)),
         "tree": (6, 4 * (LATENCY + nbytes / RATE)),
         "server": (8, 2 * LATENCY + 4 * nbytes / RATE),
     }[collective]
@@ -63,7 +64,7 @@ def test_collective_changes_the_cost_and_not_the_result(name, collective):
 def test_plan_predicts_the_simulated_time_and_names_what_is_charged(strategy, topology, capsys):
     run, predicted = simulate(strategy, topology=topology)
     assert predicted == pytest.approx(run.last["sim_time"] / run.last["round"])
-    assert ('collective="ring"' in capsys.readouterr().out) == (strategy in ("AllReduce", "FedAvg"))
+    assert ('collective="direct"' in capsys.readouterr().out) == (strategy in ("AllReduce", "FedAvg"))
 
 
 @pytest.mark.parametrize(("name", "options"), [("DiLoCo", {"over": "graph"}), ("FedAvg", {"rule": "median"})])

@@ -84,6 +84,7 @@ def test_a_server_may_have_a_link_of_its_own() -> None:
 
 EXPECTED = {
     None: lambda n: L + (n - 1) * B,
+    "direct": lambda n: 2 * (L + (n - 1) * B / n),
     "ring": lambda n: 2 * (n - 1) * (L + B / n),
     "tree": lambda n: 2 * math.ceil(math.log2(n)) * (L + B),
     "server": lambda n: 2 * L + n * B,
@@ -115,6 +116,39 @@ def test_collectives_with_one_node(collective: Any) -> None:
     timer.meet(np.array([True]), BYTES, collective)
     assert timer.now == (2 * L + B if collective == "server" else 0)
     assert rows_sent(collective, 1) == (2 if collective == "server" else 0)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_direct_all_reduce_on_uneven_links_follows_its_events(seed: int) -> None:
+    rng = np.random.default_rng(seed)
+    latency = rng.exponential(L, (N, N))
+    up, down = WIDTH * rng.lognormal(size=(2, N))
+    begin = rng.exponential(L, N)
+    members = [0, 2, 3, 6, 7]
+    piece = BYTES / len(members)
+    sending = (len(members) - 1) * piece / up
+
+    def receive(node: int, *phases: Any) -> float:
+        """When a node has the messages that leave at these times. Its downlink takes them one by one."""
+        events = [(sent[peer] + latency[peer, node], peer) for sent in phases for peer in members if peer != node]
+        free = 0.0
+        for first_byte, _ in sorted(events):
+            free = max(free, first_byte) + piece / down[node]
+        return max(begin[node], free, *(first_byte + sending[peer] for first_byte, peer in events))
+
+    sums_leave = {node: max(receive(node, begin), begin[node] + sending[node]) for node in members}
+    expected = [receive(node, begin, sums_leave) if node in members else begin[node] for node in range(N)]
+    timer = clock(latency=PerEdge(latency.tolist()), uplink=PerNode(up.tolist()), downlink=PerNode(down.tolist()))
+    timer.seconds[:] = begin
+    timer.meet(np.isin(np.arange(N), members), BYTES, "direct")
+    np.testing.assert_allclose(timer.seconds, expected, rtol=1e-12)
+
+
+def test_direct_all_reduce_has_no_barrier() -> None:
+    """No path of two messages takes the slow edge from 0 to 1 twice."""
+    timer = clock(3, latency=PerEdge([[0, 10, 1], [1, 0, 1], [1, 1, 0]]))
+    timer.meet(np.ones(3, dtype=bool), BYTES, "direct")
+    assert timer.seconds.tolist() == [11, 11, 11]
 
 
 def test_a_ring_is_as_fast_as_its_narrowest_link_and_adds_up_latencies() -> None:

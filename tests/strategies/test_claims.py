@@ -215,7 +215,9 @@ def test_message_bytes_in_both_directions():
     assert atoms.count_message_bytes(shapes, 8, None) == (12, 80)
 
 
-@pytest.mark.parametrize(("collective", "compressed"), [("ring", None), ("tree", None), ("server", "server")])
+@pytest.mark.parametrize(
+    ("collective", "compressed"), [("ring", None), ("tree", None), ("direct", None), ("server", "server")]
+)
 def test_compressed_rows_are_not_summed_on_their_way(collective, compressed):
     assert AllReduce(collective=collective).claims.with_compression().collective == compressed
 
