@@ -53,6 +53,7 @@ class Correction:
         detector: The name of a function in :mod:`gossipsim.compat.detectors`. It may build and try the run.
         faulty_since: The first revision that has the fault.
         changes_values: False if it only adds missing metrics. Runs with and without it may then be averaged.
+        changes_training: False if it only corrects measurements. The manual then calls the final parameters valid.
     """
 
     name: str
@@ -62,6 +63,7 @@ class Correction:
     detector: str | None = None
     faulty_since: int = 0
     changes_values: bool = True
+    changes_training: bool = True
 
     def is_missing_in(self, revision: int) -> bool:
         """Whether the code of a revision has the fault."""
@@ -122,6 +124,7 @@ CORRECTIONS = (
         revision=1,
         text="the perplexity of a large set is the exponential of its loss",
         detector="splits_text",
+        changes_training=False,
     ),
     Correction(
         "noloco_momentum",
@@ -147,12 +150,14 @@ CORRECTIONS = (
         revision=1,
         text="metrics leave out the ignore_index of the loss",
         detector="has_own_ignore_index",
+        changes_training=False,
     ),
     Correction(
         "whole_sets",
         revision=1,
         text="losses and metrics that are measured in parts equal those of the whole set",
         detector="has_uneven_parts",
+        changes_training=False,
     ),
     Correction(
         "scores",
@@ -160,6 +165,7 @@ CORRECTIONS = (
         text="torchmetrics gets the softmax of the outputs if the loss smooths labels or leaves out class 0",
         condition=lambda run: run.spec.metrics or run.spec.task["params"].get("metrics"),
         detector="has_unusual_cross_entropy",
+        changes_training=False,
     ),
     Correction(
         "one_sample",
@@ -217,6 +223,7 @@ CORRECTIONS = (
         text="metrics of the nodes' own test data cover all nodes",
         condition=lambda run: _evaluates_sample(run.spec),
         detector="has_test_shards",
+        changes_training=False,
     ),
     Correction(
         "personal_models",
@@ -224,6 +231,7 @@ CORRECTIONS = (
         text="if no node has the mean model, the nodes' own models are shown, watched and stored",
         condition=lambda run: run.spec.network["nodes"] != 1,
         detector="relies_on_mean_model",
+        changes_training=False,
     ),
     Correction(
         "personal_epochs",
@@ -245,6 +253,7 @@ CORRECTIONS = (
         text="simulated time charges every pass through the model",
         condition=lambda run: run.spec.network.get("links"),
         detector="has_uneven_work",
+        changes_training=False,
     ),
     Correction(
         "given_step_size",
@@ -296,6 +305,7 @@ CORRECTIONS = (
         text="eval_samples applies to the training set of constrained problems",
         condition=lambda run: run.trainer_params.get("eval_samples"),
         detector="is_constrained",
+        changes_training=False,
     ),
     Correction(
         "stacked_matrices",
@@ -331,6 +341,7 @@ CORRECTIONS = (
         text="a node's own held-out data has only samples that are known to be its own, with its feature shift",
         condition=lambda run: run.spec.network["nodes"] != 1 and _may_differ_beyond_labels(run.spec),
         detector="has_other_test_owners",
+        changes_training=False,
     ),
     Correction(
         "node_categories",
@@ -346,6 +357,7 @@ CORRECTIONS = (
         text="lists of indices and data per node have own_test_ metrics on a common test set",
         condition=lambda run: run.spec.network["nodes"] != 1 and _may_differ_beyond_labels(run.spec),
         detector="assumes_label_skew",
+        changes_training=False,
     ),
     Correction(
         "feasible_start",
@@ -361,6 +373,7 @@ CORRECTIONS = (
         condition=lambda run: _may_round_optimum(run.spec),
         detector="rounds_optimum_outside",
         changes_values=False,
+        changes_training=False,
     ),
     Correction(
         "named_graph",

@@ -109,10 +109,14 @@ def test_readme_counts_the_algorithms_of_the_table_of_methods() -> None:
     assert f"**{count} algorithms**" in (ROOT / "README.md").read_text()
 
 
-def test_docs_list_every_correction() -> None:
+def test_docs_list_every_correction_under_its_effect() -> None:
     text = (ROOT / "docs/reference/earlier_versions.md").read_text()
-    listed = re.findall(r"\| `(\w+)` \| (\d+) \|$", text, re.MULTILINE)
-    assert sorted(listed) == sorted((row.name, str(row.revision)) for row in CORRECTIONS)
+    listed = []
+    for section in text.split("\n## "):
+        rows = re.findall(r"\| `(\w+)` \| (\d+) \|$", section, re.MULTILINE)
+        listed += [(name, int(revision), section.splitlines()[0]) for name, revision in rows]
+    headings = {True: "Runs to train again", False: "Runs with wrong measurements"}
+    assert sorted(listed) == sorted((row.name, row.revision, headings[row.changes_training]) for row in CORRECTIONS)
 
 
 def test_readme_shows_the_quickstart_configuration() -> None:
