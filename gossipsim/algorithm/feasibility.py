@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -62,16 +61,10 @@ def has_wrong_oracle(oracles: Oracles, model: nn.Module) -> bool:
 
 
 def has_infeasible_node(nodes: Nodes) -> bool:
-    """Whether a node of this process is outside its set by more than rounding."""
+    """Whether a node of this process is outside its set by more than rounding. An oracle alone cannot show that."""
     if not nodes.oracles.is_constrained or not nodes.X.isfinite().all():
         return False
-    if nodes.oracles.has_violation:
-        return any(_is_any_outside(_pair_with_sets(nodes.layout.views(row), nodes.oracles)) for row in nodes.X)
-    if 0 not in nodes.ids:
-        return False
-    # The search calls the user's oracle a hundred times, so it runs for one node, and in a fork.
-    pairs = _pair_with_sets(nodes.layout.views(nodes.X[0]), nodes.oracles)
-    return bool(call_isolated([partial(_is_any_outside, pairs)])[0])
+    return any(_is_any_outside(_pair_with_sets(nodes.layout.views(row), nodes.oracles)) for row in nodes.X)
 
 
 def _pair_with_sets(parameters: Sequence[Tensor], oracles: Oracles) -> Pairs:

@@ -16,7 +16,7 @@ import torch
 
 from gossipsim.api.problems import Problem
 from gossipsim.introspection.references import list_defaults
-from gossipsim.optim.constraints.trials import is_outside
+from gossipsim.optim.constraints.trials import seems_outside
 from gossipsim.utils.streams import seeded
 
 TOLERANCE = 0.02
@@ -132,7 +132,7 @@ def _check_domain(problem: Problem) -> Iterator[str]:
 
 
 def _check_start(problem: Problem) -> Iterator[str]:
-    if any(is_outside(problem.params["constraint"], x0) for x0 in problem.starts):
+    if any(seems_outside(problem.params["constraint"], x0) for x0 in problem.starts):
         yield (
             "x0 is outside the feasible set, which has no projection, and only a first step of 1 forgets the start; "
             "pass a feasible x0, such as a result of the oracle"

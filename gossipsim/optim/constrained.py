@@ -280,10 +280,14 @@ def project_parameters(pairs: Iterable[tuple[Tensor, ConstraintSet]], *, stacked
     """See :meth:`ConstrainedOptimizer.make_feasible`."""
     squared_distance = 0.0
     for p, feasible_set in pairs:
-        if feasible_set.has_projection:
+        if not feasible_set.has_projection:
+            continue
+        try:
             nearest = Member(p, p, feasible_set, {}, stacked).project()
-            squared_distance += float((nearest.double() - p.double()).square().sum())
-            p.copy_(nearest)
+        except NotImplementedError:  # a placeholder, which Frank-Wolfe steps never call
+            continue
+        squared_distance += float((nearest.double() - p.double()).square().sum())
+        p.copy_(nearest)
     return float(squared_distance**0.5)
 
 

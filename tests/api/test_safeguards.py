@@ -63,16 +63,41 @@ class Ball:
         return self.factor * g / g.norm().clamp_min(1e-12)
 
 
-@pytest.mark.parametrize(
-    ("factor", "is_wrong", "is_outside"), [(-9, False, False), (9, True, None), (-0.1, False, True)]
-)
-def test_own_oracle_is_tried(factor, is_wrong, is_outside):
+@pytest.mark.parametrize(("factor", "is_wrong"), [(-9, False), (9, True)])
+def test_own_oracle_is_tried(factor, is_wrong):
     _, told = train(
         build_model(), optimizer=partial(StochasticFrankWolfe, constraint=Ball(factor), lr=0.001, rescale=None)
     )
     assert ("check its sign" in told) == is_wrong
-    if not is_wrong:
-        assert ("ends outside" in told) == is_outside
+
+
+class MeasuredBall(Ball):
+    def violation(self, x):
+        return max(0.0, float(x.norm()) + self.factor)
+
+    def project(self, x):
+        raise NotImplementedError
+
+
+@pytest.mark.parametrize(("radius", "is_outside"), [(9, False), (0.1, True)])
+def test_violation_judges_the_end_if_the_projection_is_not_implemented(radius, is_outside):
+    model = build_model()
+    optimizer = StochasticFrankWolfe(model.parameters(), MeasuredBall(-radius), lr=0.001, rescale=None)
+    run, told = train(model, optimizer=optimizer)
+    assert np.linalg.norm(run.parameters()[0]) == pytest.approx(2**0.5, abs=0.03)
+    assert ("ends outside" in told) == is_outside
+
+
+def find_vertex_inexactly(g):
+    """For the L2 ball of radius 2. It falls short for small g."""
+    return -2 * g / (g.norm() + 1e-3)
+
+
+def test_inexact_oracle_does_not_make_a_run_infeasible():
+    optimizer = partial(gs.optim.FrankWolfe, constraint=find_vertex_inexactly)
+    run, told = train(build_model(), optimizer=optimizer, nodes=1, steps=1)
+    assert 1.9 < np.linalg.norm(run.parameters()) <= 2
+    assert "outside" not in told
 
 
 class AveragingSGD(torch.optim.SGD):

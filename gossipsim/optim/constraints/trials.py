@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import torch
 from torch import Tensor
 
@@ -36,12 +38,24 @@ def minimizes(feasible_set: ConstraintSet, like: Tensor) -> bool:
 
 
 def is_outside(feasible_set: ConstraintSet, x: Tensor) -> bool:
-    """Whether x violates the set, or Frank-Wolfe steps towards x find a hyperplane between them (Gilbert, 1966)."""
+    """Whether the set's `project` or `violation` shows that x is outside. False if it implements neither."""
     tolerance = max(OUTSIDE_TOLERANCE, 4 * torch.finfo(x.dtype).eps)
     if feasible_set.has_projection:
-        return bool(torch.dist(feasible_set.project(x.clone()), x) > tolerance * x.norm())
+        with suppress(NotImplementedError):
+            return bool(torch.dist(feasible_set.project(x.clone()), x) > tolerance * x.norm())
     if feasible_set.has_violation:
-        return not feasible_set.contains(x, tol=tolerance * max(1.0, float(x.norm())))
+        with suppress(NotImplementedError):
+            return not feasible_set.contains(x, tol=tolerance * max(1.0, float(x.norm())))
+    return False
+
+
+def seems_outside(feasible_set: ConstraintSet, x: Tensor) -> bool:
+    """Whether x violates the set, or Frank-Wolfe steps towards x find a hyperplane between them (Gilbert, 1966).
+
+    The hyperplane is a proof only for an exact oracle. An inexact one can also cut off points near the boundary.
+    """
+    if feasible_set.has_violation:
+        return is_outside(feasible_set, x)
     ones = torch.ones_like(x)  # the normal of a simplex, which the steps would only find after d of them
     if any(_separates(normal, feasible_set.lmo(normal), x) for normal in (ones, -ones)):
         return True
