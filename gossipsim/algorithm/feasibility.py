@@ -43,8 +43,17 @@ def finish_optimizer(optimizer: torch.optim.Optimizer, model: nn.Module) -> None
     pairs = _pair_with_sets(list_trainable_parameters(model), Oracles(None, model, optimizer))
     pairs = [(p, feasible_set) for p, feasible_set in pairs if feasible_set.has_projection]
     # A start on the boundary keeps its bits, such as one that has been projected already.
-    if _is_any_outside(pairs):
+    if not _is_any_outside(pairs):
+        return
+    if isinstance(optimizer, ConstrainedOptimizer) and _overrides_make_feasible(optimizer):
+        if not optimizer.start_moved:  # otherwise `for_model` has already moved it as far as the subclass wants
+            optimizer.start_moved = optimizer.make_feasible() or 0.0
+    else:
         vars(optimizer)["start_moved"] = project_parameters(pairs)
+
+
+def _overrides_make_feasible(optimizer: ConstrainedOptimizer) -> bool:
+    return type(optimizer).make_feasible is not ConstrainedOptimizer.make_feasible
 
 
 def has_wrong_oracle(oracles: Oracles, model: nn.Module) -> bool:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, ClassVar, NamedTuple, Self, TypeGuard
@@ -15,6 +17,7 @@ from gossipsim.optim.constraints import ConstraintSet, Place, Unconstrained
 from gossipsim.optim.constraints.base import NO_LMO, as_vectors, broadcast_per_row, make_rows_contiguous
 from gossipsim.optim.constraints.custom import as_constraint_set
 from gossipsim.optim.constraints.rules import ByShape, report_unused_patterns
+from gossipsim.optim.constraints.stacks import report_guess
 from gossipsim.optim.step_sizes import Move, Objective, OpenLoop, Rule, StepSize, dot, step_size
 
 Params = Iterable[Tensor] | Iterable[dict[str, Any]] | Iterable[tuple[str, Tensor]]
@@ -204,11 +207,25 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
         for index, rule in self._unnamed_rules:
             parameters = self.param_groups[index]["params"]
             if all(p in names for p in parameters):
-                self._sets[index] = choose_sets(rule, [Place.of(names[p], model) for p in parameters])
+                self._choose_again(index, rule, [Place.of(names[p], model) for p in parameters])
             if rule is not self._constraint:
                 rules.append(rule)
+        for group in self.param_groups:
+            if "param_names" in group:  # the rule has seen these, which may be relative to a submodule
+                names.update(zip(group["params"], group["param_names"], strict=True))
         for constraint in rules:
             report_unused_patterns(constraint, list(names.values()))
+
+    def _choose_again(self, index: int, rule: SetRule, places: Sequence[Place]) -> None:
+        """Replaces the sets of a group, unless the rule's answers depend on the number of calls."""
+        if _repeats_answers(rule, places):
+            with suppress(StopIteration):  # an iterator of equal radii may have lasted just for the trial
+                self._sets[index] = choose_sets(rule, places)
+                return
+        report_guess(
+            "the rule for the feasible sets does not repeat its answers, so the first ones are used, which it gave "
+            "without names; to give it the names, create the optimizer with model.named_parameters()"
+        )
 
     def constraints(self) -> list[tuple[Tensor, ConstraintSet]]:
         """The parameters with their feasible sets."""
@@ -289,6 +306,15 @@ def project_parameters(pairs: Iterable[tuple[Tensor, ConstraintSet]], *, stacked
         squared_distance += float((nearest.double() - p.double()).square().sum())
         p.copy_(nearest)
     return float(squared_distance**0.5)
+
+
+def _repeats_answers(rule: SetRule, places: Sequence[Place]) -> bool:
+    """Whether a rule chooses the same sets twice in a row, unlike one that takes its radii from an iterator."""
+    with suppress(Exception):  # the same calls have succeeded in the constructor
+        texts = [repr([rule("", place.shape) for place in places]) for _ in range(2)]
+        # The texts are compared without addresses, since two new oracles of the user are never equal as objects.
+        return len({re.sub(r" at 0x\w+", "", text) for text in texts}) == 1
+    return False
 
 
 def _is_rule(constraint: Sets) -> TypeGuard[SetRule]:

@@ -201,6 +201,46 @@ def test_patterns_see_the_names_of_an_optimizer_object():
     assert "'bais' of ByName matches no parameter" in told
 
 
+def test_patterns_may_use_the_names_within_a_submodule():
+    model = nn.Sequential(build_model())
+    rule = gs.optim.constraints.ByName({"weight": L1(RADIUS), "0.weight": L1(9.0)})
+    _, told = train(model, optimizer=StochasticFrankWolfe(model[0].named_parameters(), rule))
+    assert re.findall(r"'(\S+)' of ByName matches no", told) == ["0.weight"]
+
+
+@pytest.mark.parametrize("spare", [[], [RADIUS, RADIUS], [7.0, 8.0, 9.0]])
+def test_rule_keeps_the_radii_that_it_took_from_an_iterator(spare):
+    model = build_model()
+    radii = iter([RADIUS, *spare])
+    optimizer = StochasticFrankWolfe(model.parameters(), lambda name, shape: L1(next(radii)))
+    with pytest.warns(UserWarning, match="does not repeat its answers"):
+        optimizer.name_parameters(model)
+    assert optimizer.constraints()[0][1] == L1(RADIUS)
+
+
+def test_rule_that_creates_oracles_sees_the_names():
+    model = build_model()
+    optimizer = gs.optim.FrankWolfe(model.parameters(), lambda name, shape: Ball(-1 if name == "weight" else -9))
+    optimizer.name_parameters(model)
+    assert optimizer.constraints()[0][1].oracle.factor == -1
+
+
+class KeepsStart(StochasticFrankWolfe):
+    def make_feasible(self):
+        return 0.0
+
+
+class HalvesStart(StochasticFrankWolfe):
+    def make_feasible(self):
+        return float(self.param_groups[0]["params"][0].data.mul_(0.5).norm())
+
+
+@pytest.mark.parametrize(("cls", "factor"), [(KeepsStart, 1), (HalvesStart, 0.5)])
+def test_subclass_decides_on_its_start(cls, factor):
+    run, _ = train(build_model(), optimizer=partial(cls, constraint=L1(RADIUS), lr=1e-4, rescale=None))
+    np.testing.assert_allclose(run.parameters()[0], factor * np.eye(2, 4).ravel(), atol=1e-3)
+
+
 def train_infeasible_start():
     return train(build_model(), optimizer=build_frank_wolfe)[0]
 
