@@ -26,6 +26,9 @@ from gossipsim.trainers.record_schedule import (
 )
 from gossipsim.world import check_device, resolve_device
 
+_CONSUMED_OPTIONS = ("log", "log_every", "monitor", "optimizer_state")
+"""Options that do not become attributes. A subclass may use their names for methods, properties or fields."""
+
 
 class CheckedOptions(TrainerOptions):
     """The options in the form that a run uses, and the numbers of steps that follow from them."""
@@ -42,15 +45,14 @@ class CheckedOptions(TrainerOptions):
 
         @wraps(TrainerOptions.__init__)
         def __init__(self, *args: Any, **kwargs: Any) -> None:
-            of_subclass = dict(vars(self))
-            super().__init__(*args, **kwargs)
-            self._check_options()
-            self._convert_options()
-            for name, value in of_subclass.items():  # such as a `log` of its own
-                vars(self).setdefault(name, value)
+            given = vars(TrainerOptions(*args, **kwargs))
+            for name, value in given.items():
+                if name not in _CONSUMED_OPTIONS:
+                    setattr(self, name, value)
+            self._check_options(given)
+            self._convert_options(given)
 
-    def _convert_options(self) -> None:
-        given = vars(self)
+    def _convert_options(self, given: dict[str, Any]) -> None:
         self.dtype = getattr(torch, given["dtype"])
         self.device = resolve_device(self.device)
         self.personal = read_patterns(given["personal"])
@@ -64,21 +66,20 @@ class CheckedOptions(TrainerOptions):
         self.evaluation_rule = given["eval_every"] if isinstance(given["eval_every"], str) else None
         self.eval_every = resolve_evaluation_interval(given["eval_every"], self.steps or self.epochs or 1)
 
-        # These options do not stay attributes: a subclass may have a method such as `log`.
-        log = given.pop("log") or {}
+        log = given["log"] or {}
         self.requested: tuple[str, ...] = tuple(log)
-        self.frequencies = resolve_log_frequencies(given.pop("log_every"), log)
+        self.frequencies = resolve_log_frequencies(given["log_every"], log)
         self.snapshots_every = self.frequencies.pop(SNAPSHOTS_KEY, None)
-        self.is_light: bool = given.pop("monitor") == "light"
-        self.mixes_state: bool = given.pop("optimizer_state") == "mixed"
+        self.is_light: bool = given["monitor"] == "light"
+        self.mixes_state: bool = given["optimizer_state"] == "mixed"
 
-    def _check_options(self) -> None:
-        dtype = vars(self)["dtype"]
+    def _check_options(self, given: dict[str, Any]) -> None:
+        dtype = given["dtype"]
         if self.epochs is None and self.steps is None:
             raise ValueError("epochs or steps must be given")
         if self.precision != "full" and dtype != "float32":
             raise ValueError(f'precision must be "full" with dtype "{dtype}", got {self.precision!r}')
-        if not isinstance(vars(self)["initial"], str | torch.nn.Module | None):
+        if not isinstance(given["initial"], str | torch.nn.Module | None):
             kind = type(self.initial).__name__
             raise ValueError(f"initial must be the path of a file or a torch.nn.Module, got a {kind}")
         if self.tol is not None and (self.merge or self.privacy is not None):

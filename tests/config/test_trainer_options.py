@@ -34,3 +34,13 @@ def test_subclass_keeps_its_fields_and_methods():
 
     assert Mine(7).log() == 7
     assert Mine(7, monitor="val_loss").monitor == "val_loss"
+
+
+def test_subclass_may_have_a_property_named_like_an_option():
+    class Mine(SupervisedTrainer):
+        @property
+        def log(self):
+            return "my logger"
+
+    trainer = Mine(log={"consensus": 3})
+    assert (trainer.log, trainer.frequencies["consensus"]) == ("my logger", 3)
