@@ -22,7 +22,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, ParamSpec, TypeVar
 
-from gossipsim.introspection.identity import have_same_identity, identify_object
+from gossipsim.introspection.identity import have_same_identity, identify_object, identify_with_earlier_digest
 from gossipsim.spec.build import iter_nested
 from gossipsim.spec.built import AnnotatedPath, BuiltPath, check_unchanged
 from gossipsim.spec.formulas import is_formula, uses_seed
@@ -43,10 +43,12 @@ class ObjectPath(AnnotatedPath):
     Attributes:
         value: The object.
         factory: The class or function that the path names.
+        earlier: Its path in earlier versions, if that differs; see :mod:`gossipsim.compat.keys`.
     """
 
     value: Any
     factory: Any
+    earlier: ObjectPath | None = None
 
 
 class PartPath(AnnotatedPath):
@@ -282,13 +284,20 @@ def _register_object(value: Any, name: str, factory: Any) -> dict[str, Any]:
 
     An object that cannot be identified gets a new path each time, so its results are never reused.
     """
-    digest, unknown = identify_object(value)
+    (digest, unknown), earlier_digest = identify_with_earlier_digest(value)
     if unknown:
         # The first and the last object of a long path say enough. Those in between are the insides of a library.
         place = re.sub(r"^([^.]*\.\w+).*\..*\.(\w+)$", r"\1, which holds a \2", unknown[0])
         warnings.warn(f"{name} cannot be identified because of {place}: it trains each time", stacklevel=2)
         job = [os.environ.get(variable) for variable in ("TORCHELASTIC_RUN_ID", "MASTER_PORT")]  # the same on all ranks
         digest = identify_object([digest, job if any(job) else secrets.token_hex()]).digest
+    path = _register_path(value, name, factory, digest)
+    if not unknown and earlier_digest != digest:
+        path.earlier = _register_path(value, name, factory, earlier_digest)
+    return {"class": path, "params": {}, "name": name}
+
+
+def _register_path(value: Any, name: str, factory: Any, digest: str) -> ObjectPath:
     stem = name.partition("(")[0]
     identifier = f"{stem if stem.isidentifier() else 'object'}_{digest[:_DIGEST_DIGITS]}"
     path = ObjectPath(f"{__name__}.{identifier}")
@@ -298,7 +307,7 @@ def _register_object(value: Any, name: str, factory: Any) -> dict[str, Any]:
         _models[identifier] = value
     if factory is value and inspect.isfunction(value) and not (value.__closure__ or value.__defaults__ or vars(value)):
         _definitions[identifier] = value
-    return {"class": path, "params": {}, "name": name}
+    return path
 
 
 def _make_factory(value: Any, *, copies: bool) -> Callable[[], Any]:

@@ -124,6 +124,9 @@ class _Call:
         paths = self._paths[run.key]
         if paths and paths not in self.snapshots:
             self.snapshots[paths] = _Snapshot(paths)
+            # A stored run with earlier digests is met only after the checks, which may change the values.
+            earlier = {str(path): str(path.earlier) for path in find_object_paths(run.deciding) if path.earlier}
+            self.snapshots.setdefault(tuple(sorted(earlier.get(path, path) for path in paths)), self.snapshots[paths])
         return self.snapshots.get(paths)
 
     def list_reads(self, snapshot: _Snapshot) -> Reads:

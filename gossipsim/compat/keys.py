@@ -1,12 +1,13 @@
 """The keys that runs have in experiments of earlier versions.
 
 Format 1 left out the user's own code and most files, and at first also data sets. Later versions named some built-in
-parts, such as a `Links` object, by the digest of the object instead of their params.
+parts, such as a `Links` object, by the digest of the object instead of their params. Up to revision 4, the digest of a
+constrained optimizer did not cover the rules that wait for the parameters' names.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -24,14 +25,14 @@ from gossipsim.config.runs import (
     strip_names,
 )
 from gossipsim.files.idx import AS_PUBLISHED
-from gossipsim.given import PartPath
+from gossipsim.given import ObjectPath, PartPath
 from gossipsim.results.existing import read_run_directories
 from gossipsim.spec.build import iter_specs
 
 _earlier_forms: WeakKeyDictionary[RunSpec, tuple[RunSpec, ...]] = WeakKeyDictionary()
 """The forms of each run. Like its key, they stay the same if its files change later."""
 
-_digest_forms: WeakKeyDictionary[RunSpec, RunSpec | None] = WeakKeyDictionary()
+_digest_forms: WeakKeyDictionary[RunSpec, tuple[RunSpec | None, ...]] = WeakKeyDictionary()
 
 
 def name_by_digest(value: Any) -> Any:
@@ -47,17 +48,42 @@ def name_by_digest(value: Any) -> Any:
     return {key: name_by_digest(item) for key, item in value.items()}
 
 
-def find_digest_form(run: RunSpec) -> RunSpec | None:
-    """The same run with :func:`name_by_digest`; None if that changes nothing."""
+def _use_earlier_paths(value: Any) -> Any:
+    """A copy of specs in which objects have their earlier digests."""
+    if isinstance(value, list):
+        return [_use_earlier_paths(item) for item in value]
+    if isinstance(value, Mapping):
+        return {key: _use_earlier_paths(item) for key, item in value.items()}
+    if isinstance(value, ObjectPath):
+        return value.earlier or value
+    return value
+
+
+def list_digest_forms(run: RunSpec) -> tuple[RunSpec, ...]:
+    """The same run with the earlier digests of its objects, and then with :func:`name_by_digest`, too.
+
+    There are always two forms. One that changes nothing is the run itself.
+    """
     if run not in _digest_forms:
-        _digest_forms[run] = None
-        if any(isinstance(spec["class"], PartPath) for spec in iter_specs(run.deciding)):
-            form = replace(run, **{name: name_by_digest(getattr(run, name)) for name in run.resolved()})
-            # The digest of an object covers the files that it has read.
-            covered = hash_input_files(run.resolved()).keys() - hash_input_files(form.resolved())
-            files = {name: sha256 for name, sha256 in run.files.items() if name not in covered}
-            _digest_forms[run] = replace(form, files=files) if form.key != run.key else None
-    return _digest_forms[run]
+        paths = [spec["class"] for spec in iter_specs(run.deciding)]
+        earlier = None  # an entry that holds the run itself would never be freed
+        if any(isinstance(path, ObjectPath) and path.earlier for path in paths):
+            earlier = _rename_parts(run, _use_earlier_paths)
+        by_digest = None
+        if any(isinstance(path, PartPath) for path in paths):
+            by_digest = _rename_parts(earlier or run, name_by_digest)
+        _digest_forms[run] = earlier, by_digest or earlier
+    return tuple(form or run for form in _digest_forms[run])
+
+
+def _rename_parts(run: RunSpec, rename: Callable[[Any], Any]) -> RunSpec | None:
+    """The same run with other class paths; None if its key stays the same."""
+    form = replace(run, **{name: rename(getattr(run, name)) for name in run.resolved()})
+    if form.key == run.key:
+        return None
+    # The digest of an object covers the files that it has read.
+    covered = hash_input_files(run.resolved()).keys() - hash_input_files(form.resolved())
+    return replace(form, files={name: sha256 for name, sha256 in run.files.items() if name not in covered})
 
 
 def list_earlier_forms(run: RunSpec) -> tuple[RunSpec, ...]:
@@ -82,18 +108,21 @@ def hash_named_files(value: object) -> dict[str, str]:
     return hash_files(paths)
 
 
-def use_digest_forms(plan: Plan) -> Plan:
-    """The plan with the :func:`find_digest_form` of its runs."""
-    return replace(plan, runs=[find_digest_form(run) or run for run in plan.runs])
+def list_digest_plans(plan: Plan) -> list[Plan]:
+    """The plan with each of the :func:`list_digest_forms` of its runs, unless that changes nothing."""
+    versions = dict.fromkeys(zip(*map(list_digest_forms, plan.runs), strict=True))
+    return [replace(plan, runs=list(runs)) for runs in versions if runs != tuple(plan.runs)]
 
 
 def use_recorded_keys(plan: Plan, experiment: Path) -> Plan:
     """The plan with the keys that its runs have in an experiment written by an earlier version."""
     affected = {run: forms for run in plan.runs if (forms := list_earlier_forms(run))}
-    digest_keys = {form.key for run in plan.runs if (form := find_digest_form(run))}
-    stored_keys = read_run_directories(experiment) if affected or digest_keys else {}
-    if not digest_keys.isdisjoint(stored_keys):
-        return use_digest_forms(plan)
+    digest_plans = list_digest_plans(plan)
+    stored_keys = read_run_directories(experiment) if affected or digest_plans else {}
+    other_keys = stored_keys.keys() - {run.key for run in plan.runs}
+    counts = [sum(run.key in other_keys for run in earlier.runs) for earlier in digest_plans]
+    if any(counts):
+        return digest_plans[counts.index(max(counts))]
     if not stored_keys or any(run.key in stored_keys for run in affected):
         return plan
     for version in (0, 1):

@@ -11,7 +11,7 @@ from typing import Any
 
 from gossipsim.builder.fingerprints import warn_about_trials
 from gossipsim.builder.inputs import explain_changed_inputs
-from gossipsim.compat.keys import use_digest_forms, use_recorded_keys
+from gossipsim.compat.keys import list_digest_plans, use_recorded_keys
 from gossipsim.compat.revisions import warn_about_other_seeds
 from gossipsim.config import ConfigError, Plan
 from gossipsim.config.runs import to_canonical_json
@@ -250,7 +250,7 @@ class Experiment:
     @classmethod
     def find_finished(cls, plan: Plan, evidence: Evidence | None = None) -> Path | None:
         """The newest experiment that has all results of a plan, or None."""
-        keys = {_compute_plan_key(plan), _compute_plan_key(use_digest_forms(plan))}
+        keys = {_compute_plan_key(form) for form in (plan, *list_digest_plans(plan))}
         for directory in reversed(find_experiments(Path(plan.workflow))):
             if not keys.isdisjoint(read_configurations(directory)):
                 experiment = cls(plan, directory, evidence)

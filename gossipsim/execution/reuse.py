@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.builder.inspection import has_user_code
-from gossipsim.compat.keys import find_digest_form
+from gossipsim.compat.keys import list_digest_forms
 from gossipsim.config import Plan, RunSpec
 from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.replay import Replays
@@ -44,7 +44,7 @@ def find_matches(plan: Plan, evidence: Evidence, runs: Iterable[RunSpec], experi
     directories = read_run_directories(experiment)
     candidates = {}
     for run in runs:
-        form = run if run.key in directories else find_digest_form(run) or run
+        form = next((form for form in (run, *list_digest_forms(run)) if form.key in directories), run)
         stored = read_stored_run(directories[form.key]) if form.key in directories else None
         if stored is not None and stored.key == form.key and stored.status in RESULT_STATES:
             candidates[run] = form, stored

@@ -9,7 +9,7 @@ from pathlib import Path
 from rich.console import Console
 
 from gossipsim.builder.inputs import check_other_ranks
-from gossipsim.compat.keys import find_digest_form
+from gossipsim.compat.keys import list_digest_forms
 from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.execution.decisions import Decision, list_pending
 from gossipsim.execution.display import FailurePrinter
@@ -64,7 +64,7 @@ def _select_by_key(run: RunSpec, key: str) -> RunSpec:
     Raises:
         ConfigError: if this rank has no such form.
     """
-    for candidate in (run, *run.earlier, find_digest_form(run) or run):
+    for candidate in (run, *run.earlier, *list_digest_forms(run)):
         if candidate.key == key:
             return candidate
     raise ConfigError(["the ranks do not agree on what to run: their configurations, files, code or objects differ"])

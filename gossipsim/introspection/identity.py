@@ -74,6 +74,15 @@ def identify_object(value: object) -> Identity:
     return ObjectHasher(_hash_bytes).identify(value)
 
 
+def identify_with_earlier_digest(value: object) -> tuple[Identity, str]:
+    """The identity of an object, and its digest in the versions whose optimizers did not keep their unnamed rules."""
+    hasher = _RuleHasher(omits_rules=False)
+    identity = hasher.identify(value)
+    if not hasher.has_met_rules:
+        return identity, identity.digest
+    return identity, _RuleHasher(omits_rules=True).identify(value).digest
+
+
 def have_same_identity(first: object, second: object) -> bool:
     """Whether two objects have the same identity. Large arrays are compared, which is faster than hashing both.
 
@@ -204,6 +213,22 @@ class ObjectHasher:
         except Exception:  # a lock, a generator, an open file: anything may be raised
             self.unknown.append(f"{path}.{cls.__name__}".lstrip("."))
             return [f"{cls.__module__}.{cls.__qualname__}".encode()]
+
+
+class _RuleHasher(ObjectHasher):
+    """Notes or omits `_unnamed_rules` of constrained optimizers, even within another object such as a scheduler."""
+
+    def __init__(self, *, omits_rules: bool) -> None:
+        super().__init__(_hash_bytes)
+        self._omits_rules = omits_rules
+        self.has_met_rules = False
+
+    def _hash_entries(self, entries: Mapping[Any, Any], path: str) -> Iterable[bytes]:
+        if type(entries) is dict and "_unnamed_rules" in entries:
+            self.has_met_rules = True
+            if self._omits_rules:
+                entries = {name: value for name, value in entries.items() if name != "_unnamed_rules"}
+        return super()._hash_entries(entries, path)
 
 
 def _find_stored_form(value: object) -> object:

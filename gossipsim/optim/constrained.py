@@ -158,7 +158,7 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
 
     lmo_based: ClassVar[bool]
     stacked: bool = False
-    _unnamed_rules: tuple[tuple[int, SetRule], ...] = ()  # by group; as a default, it stays out of the keys of runs
+    _unnamed_rules: tuple[tuple[int, SetRule], ...] = ()  # by group; it enters the keys of runs only if it is set
 
     def __init__(self, params: Params, constraint: Sets, defaults: dict[str, Any]) -> None:
         self._constraint = constraint

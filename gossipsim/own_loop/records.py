@@ -19,7 +19,7 @@ import torch
 
 from gossipsim.api.arguments import get_script_name
 from gossipsim.caller import preserve_process
-from gossipsim.compat.keys import find_digest_form
+from gossipsim.compat.keys import list_digest_forms
 from gossipsim.config import Origins, Plan, RunSpec
 from gossipsim.config.json_source import Source
 from gossipsim.config.origins import DICT_SOURCE, Anchor
@@ -240,7 +240,7 @@ def _choose_experiment(run: RunSpec, workflow: Path, stored: StoredExperiments) 
 
 def _find_resumed_run(run: RunSpec, stored: StoredExperiments) -> StoredRun | None:
     """The newest run with the same settings, or else one that differs only in its planned number of steps."""
-    settings = [form.deciding | {"trainer": None} for form in (run, find_digest_form(run) or run)]
+    settings = [form.deciding | {"trainer": None} for form in (run, *list_digest_forms(run))]
     matches = [
         other
         for runs in stored.values()

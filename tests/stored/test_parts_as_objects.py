@@ -185,3 +185,18 @@ def test_changed_object_is_not_described_by_its_arguments():
 def test_swept_objects_are_labeled_by_their_parameters():
     results = train(links=gs.sweep(Links(drop=0.1), Links(drop=0.2)))
     assert [cell.labels["cell"] for cell in results.cells] == ["links=Links(drop=0.1)", "links=Links(drop=0.2)"]
+
+
+def choose_ball(name, shape):
+    return L2(9.0)
+
+
+@pytest.mark.parametrize("launch", [train, pytest.param(train_by_digest, marks=pytest.mark.slow)])
+def test_run_is_found_under_the_digest_of_an_optimizer_without_its_rules(launch):
+    model = net()
+    optimizer = gs.optim.StochasticFrankWolfe(model.parameters(), choose_ball)
+    rules = vars(optimizer).pop("_unnamed_rules")
+    old = launch(model, (X, Y), optimizer=optimizer, links=Links(drop=0.1))
+    vars(optimizer)["_unnamed_rules"] = rules
+    found = train(model, (X, Y), optimizer=optimizer, links=Links(drop=0.1))
+    assert (found.directory, found.runs[0].timing) == (old.directory, old.runs[0].timing)
