@@ -307,13 +307,11 @@ def build_lead_table(cells: Sequence[Cell], lead: Lead, further: Sequence[str] =
     return replace(table, explanation=lead.note)
 
 
-def build_first_table(
-    cells: Sequence[Cell], settings: Mapping[str, Setting], lead: Lead, further: Sequence[str] = ()
-) -> Table:
+def build_first_table(cells: Sequence[Cell], settings: Mapping[str, Setting], lead: Lead) -> Table:
     """The table that opens a report: a single leading metric over the grid of settings, or else a row per cell."""
     if len(lead.metrics) == 1 and (pivot := build_comparison_table(cells, settings, lead.metrics[0])):
         return replace(pivot, explanation=lead.note)
-    return build_lead_table(cells, lead, further)
+    return build_lead_table(cells, lead)
 
 
 def list_main_metrics(cells: Sequence[Cell]) -> list[str]:

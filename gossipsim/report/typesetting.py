@@ -26,7 +26,7 @@ from gossipsim.report.tables import (
     Entry,
     Table,
     build_comparison_table,
-    build_first_table,
+    build_lead_table,
     build_report_table,
     group_by_folder,
     list_main_metrics,
@@ -63,8 +63,7 @@ _MIN_LABEL_LETTERS = 14  # of a label that wraps
 def write_paper_tables(results: Results, metric: str | None = None) -> list[Path]:
     """Writes ``tables/<task>/<model>.tex`` and ``.md``: the main metrics of the selected cells.
 
-    These files begin as the report's first table does. If settings form a grid, ``<model>/<metric>.tex`` has each
-    other main metric over it.
+    If settings form a grid, these files have the leading metric over it, and ``<model>/<metric>.tex`` each main one.
     That folder also has the report's tables of all metrics and of the costs of targets.
     ``tables/protocol`` and ``tables/winners``, in both formats, describe the tuning.
     """
@@ -76,11 +75,11 @@ def write_paper_tables(results: Results, metric: str | None = None) -> list[Path
         settings = list_settings(cells, styles, parts)
         lead = choose_lead(cells, metric)
         main_metrics = list_main_metrics(cells)
-        first = build_first_table(cells, settings, lead, main_metrics)
+        names = dict.fromkeys([*lead.metrics, *main_metrics])
+        pivots = [pivot for name in names if (pivot := build_comparison_table(cells, settings, name))]
+        first = replace(pivots[0], explanation=lead.note) if pivots else build_lead_table(cells, lead, main_metrics)
         tables = {stem: first, stem / ALL_METRICS: build_report_table(cells, lead, with_seconds=False)}
-        for name in dict.fromkeys([*lead.metrics, *main_metrics]):
-            if name != first.pivot_metric and (pivot := build_comparison_table(cells, settings, name)):
-                tables[stem / safe_name(name)] = pivot
+        tables |= {stem / safe_name(pivot.pivot_metric): pivot for pivot in pivots}
         if costs := build_cost_table(cells, results.targets):
             tables[stem / TARGET_COSTS] = costs
         for path, table in tables.items():

@@ -200,8 +200,8 @@ def test_paper_tables_are_written_as_latex_and_markdown(results: Results) -> Non
     assert [path.relative_to(results.directory).as_posix() for path in written] == [
         f"tables/digits/{name}{suffix}" for name in names for suffix in (".tex", ".md")
     ]
-    assert all(title in written[1].read_text() for title in ("nodes' models", "averaged model", "bytes sent"))
-    text = written[4].read_text()
+    assert "nodes' models" in written[1].read_text()
+    text = written[0].read_text()
     for rule in (r"\toprule", r"\bottomrule", r"\mathbf{", r"nodes & optimizer & cycle\_graph & complete\_graph \\"):
         assert rule in text
     assert all(line.startswith("%") for line in text.splitlines()[:3])
