@@ -62,7 +62,13 @@ from gossipsim.results.metrics import (
 )
 from gossipsim.results.run_metrics import Metric, find_metric
 from gossipsim.results.run_record import RunRecord
-from gossipsim.results.selection import Selection, select_candidates, select_cells
+from gossipsim.results.selection import (
+    Selection,
+    SelectionRule,
+    format_selection_rules,
+    select_candidates,
+    select_cells,
+)
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.targets import target_columns
 from gossipsim.results.versions import describe_version_differences
@@ -519,7 +525,7 @@ def load(directory: Path | str, *others: Path | str, assume_equal: bool = False)
             archive "study.zip" from `gossipsim export`, or results in the package, such as "builtin:optimizers_mnist".
         others: Further experiments, whose runs are joined with these. Seeds with equal settings form one cell, and a
             setting in which the experiments differ counts as swept. Tuned experiments get a warning if their versions
-            differ.
+            or their rules of selection differ.
         assume_equal: Declares that Python objects, code and files with equal names are equal, so that seeds join even
             if the records cannot show that.
 
@@ -528,8 +534,8 @@ def load(directory: Path | str, *others: Path | str, assume_equal: bool = False)
 
     Raises:
         FileNotFoundError: if `directory` is none of these.
-        ValueError: if resolved.json is damaged, an archive is refused, or joined experiments select their winners by
-            different rules.
+        ValueError: if resolved.json is damaged, an archive is refused, or joined experiments select the winner of
+            one method by different rules.
 
     Example:
         The last metrics of the best run::
@@ -582,10 +588,9 @@ def _read_experiment(path: Path) -> Results:
 
 def _join_results(parts: list[Results], *, assume_equal: bool) -> Results:
     rules = [part.selection for part in parts if part.selections] or [{}]
-    if len({(rule.get("metric"), *rule.get("seeds", ())) for rule in rules}) > 1:
-        raise ValueError(f"these experiments select their winners by different rules: {rules}; load them one by one")
     swept = list(dict.fromkeys(path for part in parts for path in part.swept))
     runs, swept = join_cells([cell for part in parts for cell in part.cells], swept, assume_equal=assume_equal)
+    runs = _keep_selection_rules(runs, parts)
     for text in describe_version_differences([(part.name, part.directory) for part in parts if part.selections]):
         warnings.warn(text, ExperimentWarning, stacklevel=3)
     targets: dict[str, list[float]] = {}
@@ -597,6 +602,40 @@ def _join_results(parts: list[Results], *, assume_equal: bool) -> Results:
         rule.pop("widen", None)
     name = " + ".join(dict.fromkeys(part.name for part in parts))
     return Results(parts[0].directory, runs, name, swept=swept, targets=targets, selection=rule, sources=parts)
+
+
+def _keep_selection_rules(runs: list[Run], parts: Sequence[Results]) -> list[Run]:
+    """The joined runs. If their experiments select by different rules, each candidate carries its own in `tuned`.
+
+    Raises:
+        ValueError: if the candidates of one method have different rules.
+    """
+    by_key: dict[str, set[SelectionRule]] = {}
+    for part in parts:
+        for run in part.runs:
+            if run.tuned is not None:
+                rule = run.tuned.get("selection", part.selection)
+                by_key.setdefault(run.key, set()).add(SelectionRule(rule.get("metric"), tuple(rule.get("seeds", ()))))
+    all_rules = {rule for rules in by_key.values() for rule in rules}
+    if len(all_rules) < 2:
+        return runs
+
+    by_method: dict[tuple[str, ...], set[SelectionRule]] = {}
+    marked = list(runs)
+    for index, run in enumerate(runs):
+        if run.tuned is None or run.key not in by_key:
+            continue
+        rules = by_method.setdefault(tuple(run.method_labels.values()), set())
+        rules.update(by_key[run.key])
+        if len(rules) > 1:
+            raise ValueError(
+                f"these experiments select the winner of {run.tuned['optimizer']} by different rules "
+                f"({format_selection_rules(rules)}); load them one by one"
+            )
+        marked[index] = replace(run, tuned={**run.tuned, "selection": next(iter(rules))._asdict()})
+    listed = format_selection_rules(all_rules)
+    warn_caller([f"these experiments select by different rules ({listed}); each method keeps its own winner"])
+    return marked
 
 
 def load_whole(source: Path | str | Results) -> Results:

@@ -11,11 +11,11 @@ If `selection` has seeds, only the runs on those select, and only the winner's r
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 from gossipsim.results.cells import Cell, Run, get_metric_value, list_recorded_metrics
 from gossipsim.results.metrics import (
@@ -32,6 +32,21 @@ MAX_LISTED_CELLS = 3
 
 AUTO_RADIUS = "auto*"
 """Prefix of a radius that is a multiple of the initial norm."""
+
+
+class SelectionRule(NamedTuple):
+    """The metric and the tuning seeds that an experiment states; None and () for the defaults."""
+
+    metric: str | None
+    seeds: tuple[int, ...]
+
+
+def format_selection_rules(rules: Iterable[SelectionRule]) -> str:
+    texts = []
+    for metric, seeds in rules:
+        on_seeds = f" on the seeds {', '.join(map(str, seeds))}" if seeds else ""
+        texts.append(f"{metric or 'the default metric'}{on_seeds}")
+    return "; ".join(sorted(texts))
 
 
 @dataclass(frozen=True)
@@ -199,6 +214,8 @@ def select_candidates(
 def _build_selection(
     group: tuple[str, str, str, str], cells: Sequence[Cell], metric: str | None, targets: Targets
 ) -> Selection:
+    if own_rule := (cells[0].tuned or {}).get("selection"):  # from a join of experiments with different rules
+        metric = own_rule["metric"]
     if metric is None:
         metric = _choose_default_metric(cells)
     has_stages = any(run.stage for cell in cells for run in cell.runs)

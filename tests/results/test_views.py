@@ -18,6 +18,7 @@ from gossipsim import report
 from gossipsim.cli import app
 from gossipsim.report.figures import draw
 from gossipsim.results import Results, write_tables
+from gossipsim.results.sharing import copy_records
 from tests import helpers
 from tests.results import fake_experiment
 
@@ -248,3 +249,35 @@ def test_named_none_and_a_tuned_strategy_appear_by_their_labels(tmp_path: Path) 
     (row,) = read_table(results, "--columns", "compression", "--metrics", "train_loss")
     assert (row["optimizer"], float(row["train_loss[dense]_mean"])) == ("SGD(lr=0.05)", losses["dense"])
     assert "local_steps = 1, 3" in results.protocol()
+
+
+def write_study(folder: Path, method: str, metric: str) -> Path:
+    """Accuracy prefers the largest rate, and loss the smallest."""
+    rates = {f"{method}(lr={lr})": lr for lr in RATES}
+    fake_experiment.experiment(folder, models=("M",), optimizers=list(rates), cells={"default": {}}, seeds=(0,))
+    plan = json.loads((folder / "resolved.json").read_text())
+    for entry in plan["runs"]:
+        lr = rates[entry["optimizer"]]
+        entry["tuned"] = {"optimizer": method, "params": {"lr": lr}}
+        entry["key"] = entry["optimizer"]
+        file = folder / entry["directory"] / "run.json"
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"key": entry["key"]}))
+        record = {"step": 1, "val_accuracy": lr, "val_loss": lr}
+        fake_experiment.write_lines(folder / entry["directory"] / "history.jsonl", [record])
+    (folder / "resolved.json").write_text(json.dumps(plan | {"selection": {"metric": metric}}))
+    return folder
+
+
+def test_joined_methods_keep_the_winners_of_their_own_rules(tmp_path: Path) -> None:
+    folders = write_study(tmp_path / "a", "SGD", "val_accuracy"), write_study(tmp_path / "b", "Adam", "val_loss")
+    with pytest.warns(gs.ExperimentWarning, match=r"different rules \(val_accuracy; val_loss\)"):
+        joined = gs.load(*folders)
+    copy_records(joined, tmp_path / "copy")
+    for results in (joined, gs.load(tmp_path / "copy"), gs.load(tmp_path / "copy", folders[1])):
+        winners = [(each.optimizer, each.chosen.params["lr"]) for each in results.selections]
+        assert winners == [("SGD", 1.0), ("Adam", 0.1)]
+
+
+def test_join_refuses_two_rules_for_one_method(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="winner of SGD by different rules"):
+        gs.load(write_study(tmp_path / "a", "SGD", "val_accuracy"), write_study(tmp_path / "b", "SGD", "val_loss"))
