@@ -39,8 +39,7 @@ def simulate_round(run, links, collective=None):
         clock.meet(everyone, model_bytes, collective)
         return clock.now
     W = gs.network.Network(nodes, build(run.spec["network"]["topology"], n=nodes)).matrix(0)
-    for _ in range(build(run.spec["strategy"]).claims.sends):
-        clock.exchange(W, model_bytes)
+    clock.exchange(W, build(run.spec["strategy"]).claims.sends * model_bytes)  # both rows of K-GT leave together
     return clock.now
 
 

@@ -190,13 +190,16 @@ class Algorithm:
             for _ in range(local_steps):
                 clock.work(everyone)
             if claims.over == "graph":
-                for _ in range(claims.sends):
-                    clock.exchange(self.network.matrix(round_), message // claims.sends)
+                stages = claims.stages or claims.sends
+                for _ in range(stages):
+                    clock.exchange(self.network.matrix(round_), message // stages)
             elif message != answer or (claims.over == "server" and claims.collective is None):
                 clock.to_server(everyone, message)
                 clock.from_server(everyone, answer)
             elif claims.over != "none":
-                clock.meet(everyone, message, claims.collective)
+                stages = claims.stages or 1
+                for _ in range(stages):
+                    clock.meet(everyone, message // stages, claims.collective)
         return clock.now / rounds
 
     def describe_network(self) -> dict[str, Any]:

@@ -382,7 +382,28 @@ CORRECTIONS = (
         condition=lambda run: _may_name_nodes(run.spec) and _may_differ_beyond_labels(run.spec),
         detector="renumbers_graph",
     ),
+    Correction(
+        "joint_messages",
+        revision=6,
+        text="independent messages share one latency in simulated time",
+        condition=lambda run: _may_send_together(run) and _may_have_clock(run.spec),
+        detector="times_joint_messages",
+        changes_training=False,
+    ),
 )
+
+
+def _may_send_together(run: Settings) -> bool:
+    names = (None, "PushSum", "PushDIGing", "DIGing", "GTSARAH", "KGT", "DstoFW", "MoTEF", "BEER")
+    return run.strategy in names or run.strategy_params.get("variant") == "diging"
+
+
+def _may_have_clock(run: RunSpec) -> bool:
+    links = run.network.get("links")
+    if not links:
+        return False
+    speeds = ("compute", "latency", "bandwidth", "uplink", "downlink")
+    return _is_foreign(links) or any(links.get("params", {}).get(name) is not None for name in speeds)
 
 
 def _is_foreign(spec: Mapping[str, Any]) -> bool:

@@ -53,6 +53,7 @@ from gossipsim.optim.roles import (
 )
 from gossipsim.results.metrics import get_node_prefix
 from gossipsim.spec import is_spec
+from gossipsim.strategies import KGT, DstoFW, GradientTracking, MoTEF, PushDIGing, PushSum
 from gossipsim.strategies.round_lengths import steps_per_round, takes_local_steps
 from gossipsim.tasks.chats import is_chat
 from gossipsim.tasks.dataset import DatasetTask
@@ -571,6 +572,22 @@ def has_uneven_work(run: RunSpec) -> bool:
         return bool(nodes.objective.counts.any()) or nodes.gradient_evals != nodes.step * len(nodes)
 
     return _run_trial(run, check)
+
+
+def times_joint_messages(run: RunSpec) -> bool:
+    """Whether a clock times a strategy with independent messages, its subclass, or an object that holds one.
+
+    Even if messages take no time, each exchange in turn would pass the delay of a slow node on by one more hop.
+    """
+    algorithm = probe(run)[0].algorithm
+    if algorithm.nodes == 1 or algorithm.links is None or algorithm.links.clock(algorithm.nodes, run.seed) is None:
+        return False
+    for part in (algorithm.strategy, *getattr(algorithm.strategy, "__dict__", {}).values()):
+        if isinstance(part, PushSum | PushDIGing | KGT | DstoFW | MoTEF):
+            return True
+        if isinstance(part, GradientTracking) and part.variant == "diging":
+            return True
+    return False
 
 
 def _run_trial(run: RunSpec, check: Callable[[], bool]) -> bool:

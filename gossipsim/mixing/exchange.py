@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import islice
 
 import torch
 
 from gossipsim.mixing.kernel import combine_rows, exchange_in_parts
 from gossipsim.mixing.plan import MixingPlan
 from gossipsim.world import IncomingRows, World
+from gossipsim.world.columns import split_message
 
 Combiner = Callable[[MixingPlan, torch.Tensor, IncomingRows | None, torch.Tensor], None]
 """The signature of :func:`gossipsim.mixing.kernel.combine_rows`."""
@@ -41,7 +44,43 @@ class Exchange:
     def finish(self, out: torch.Tensor | None = None) -> torch.Tensor:
         """Waits for all messages, and returns the mixed rows (n, d), written to `out` if given. `out` may be X."""
         self.count()
-        mixed = torch.empty_like(self.rows) if out is None or not self._can_write_to(out) else out
+        mixed = self._choose_target(out)
+        self._combine(mixed)
+        return self._complete(mixed, out)
+
+    @staticmethod
+    def finish_together(exchanges: Sequence[Exchange], outs: Sequence[torch.Tensor | None]) -> list[torch.Tensor]:
+        """:meth:`finish` for exchanges that have been counted. Their unsent rows travel side by side, part by part."""
+        targets = [exchange._choose_target(out) for exchange, out in zip(exchanges, outs, strict=True)]
+        due: list[Callable[[], None]] = []  # the sums, in the order in which their messages have left
+        unsent: list[Iterator[Callable[[], None]]] = []
+        for exchange, target in zip(exchanges, targets, strict=True):
+            if exchange.unsent_in is None:
+                due.append(partial(exchange._combine, target))
+            else:
+                unsent.append(map(partial(exchange._begin_part, target), split_message(exchange.rows)))
+
+        def begin_next_parts() -> list[Callable[[], None]]:
+            return [add for parts in unsent for add in islice(parts, 1)]
+
+        due += begin_next_parts()
+        while due:
+            following = begin_next_parts()  # keeps the links busy during the sums
+            while due:
+                due.pop(0)()
+            due = following
+        return list(map(Exchange._complete, exchanges, targets, outs))
+
+    def _begin_part(self, mixed: torch.Tensor, part: slice) -> Callable[[], None]:
+        """Sends some columns. Returns the function that waits for those of the neighbors, and adds them."""
+        assert self.unsent_in is not None
+        arriving = self.unsent_in.begin(self.rows[:, part], self.plan.sends, self.plan.receives)
+        return partial(combine_rows, self.plan, self.rows[:, part], arriving, mixed[:, part])
+
+    def _choose_target(self, out: torch.Tensor | None) -> torch.Tensor:
+        return torch.empty_like(self.rows) if out is None or not self._can_write_to(out) else out
+
+    def _combine(self, mixed: torch.Tensor) -> None:
         if self.unsent_in is not None:
             exchange_in_parts(self.unsent_in, self.plan, self.rows, mixed)
         elif self.plan.receives and self.arriving is None:
@@ -51,6 +90,9 @@ class Exchange:
             self.arriving = None  # frees the received rows before the optimizer needs memory
         elif mixed is not self.rows:
             mixed.copy_(self.rows)
+
+    def _complete(self, mixed: torch.Tensor, out: torch.Tensor | None) -> torch.Tensor:
+        """The result of the exchange, from its sums."""
         if self.onto is not None:
             mixed = torch.add(self.onto, mixed, out=mixed)
         if self.watch is not None:

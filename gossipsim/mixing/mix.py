@@ -12,7 +12,7 @@ The graph of the round and the accounts are in the base class, in :mod:`gossipsi
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 import numpy as np
@@ -35,6 +35,9 @@ from gossipsim.network.clock import Seconds
 from gossipsim.utils.streams import draws
 from gossipsim.world import IncomingRows
 from gossipsim.world.columns import is_long
+
+MAX_TOGETHER = 8
+"""Exchanges that travel at a time. Each has two parts in transit, and shared memory holds 24 messages to a peer."""
 
 
 class Mix(MixState):
@@ -119,6 +122,48 @@ class Mix(MixState):
         Computation in between overlaps with communication, also in simulated time if the clock supports it.
         """
         return self._begin(X, overlaps=True)
+
+    def together(
+        self,
+        *messages: torch.Tensor | Compressed | Exchange,
+        out: Sequence[torch.Tensor | None] | None = None,
+        compress: Sequence[bool] | None = None,
+    ) -> list[torch.Tensor]:
+        """`[mix(X) for X in messages]` in one latency, on real links and in simulated time.
+
+        Args:
+            messages: Rows (n, width) of any widths and types. The first ones may be results of :meth:`begin`.
+            out: For each message, None or the rows to write its result to. They must not be another message.
+            compress: For each message, whether `network.compression` applies. Default: to all.
+        """
+        out = [None] * len(messages) if out is None else out
+        compress = [True] * len(messages) if compress is None else compress
+        if not len(messages) == len(out) == len(compress):
+            raise ValueError(f"mix.together: `out` and `compress` need {len(messages)} entries, one per message")
+
+        def begin(k: int) -> Exchange:
+            X = messages[k]
+            return X if isinstance(X, Exchange) else self._begin(X, overlaps=False, compress=compress[k])
+
+        def mix_alone(k: int) -> torch.Tensor:
+            X = messages[k]
+            return X.finish(out[k]) if isinstance(X, Exchange) else self(X, out[k], compress=compress[k])
+
+        self._uncharged = []
+        try:
+            if self._waits_for_network():
+                results = list(_run_together(begin, out))
+            else:  # this needs less memory, and can take the shortcut of plain sums
+                results = [mix_alone(k) for k in range(len(messages))]
+            if self.clock is not None:
+                self.clock.exchange_together(self.matrix, self._uncharged)
+        finally:
+            self._uncharged = None
+        return results
+
+    def _waits_for_network(self) -> bool:
+        """Whether each exchange in turn would cost a real latency."""
+        return self.world.transport.uses_network
 
     def _begin(self, X: torch.Tensor | Compressed, *, overlaps: bool, compress: bool = True) -> Exchange:
         """Decides what travels and which matrix applies to it, and starts the exchange."""
@@ -305,7 +350,19 @@ class Mix(MixState):
             messages: Number of rows to count as sent; the caller then advances the clock. 0 if they are part of an
                 exchange that has been counted. Default: one row to every neighbor, in traffic and time, as in `mix(X)`.
         """
+        return self._begin_by(M, X, messages).finish()
 
+    def by_each(self, matrices: Sequence[Matrix], rows: Sequence[torch.Tensor]) -> Iterator[torch.Tensor]:
+        """Yields `by(M, X)` for matrices that divide the edges among them. They travel and count as one exchange."""
+
+        def begin(k: int) -> Exchange:
+            return self._begin_by(matrices[k], rows[k], messages=0 if k else None)
+
+        if self._waits_for_network():
+            return _run_together(begin, [None] * len(rows))
+        return (begin(k).finish() for k in range(len(rows)))
+
+    def _begin_by(self, M: Matrix, X: torch.Tensor, messages: int | None) -> Exchange:
         def count() -> None:
             if messages is None:
                 self._record_exchange(row_bytes(X))
@@ -316,7 +373,7 @@ class Mix(MixState):
         self.used.add("weights")  # the strategy may have derived M from `mix.network`
         M = as_matrix(M)
         plan = build_mixing_plan(M, self.world)
-        return self._send(M, plan, X, count, overlaps=False).finish()
+        return self._send(M, plan, X, count, overlaps=False)
 
     # Means over all nodes, which ignore the graph.
 
@@ -539,6 +596,18 @@ class Mix(MixState):
         self._deferred = update
         if not self._can_defer:
             self.catch_up()
+
+
+def _run_together(begin: Callable[[int], Exchange], outs: Sequence[torch.Tensor | None]) -> Iterator[torch.Tensor]:
+    """Yields `begin(k).finish(outs[k])` for each k, but begins the exchanges before it waits for them."""
+    for first in range(0, len(outs), MAX_TOGETHER):
+        batch = outs[first : first + MAX_TOGETHER]
+        exchanges = []
+        for k in range(first, first + len(batch)):
+            exchange = begin(k)
+            exchange.count()  # the draws of the next attack depend on the number of exchanges before it
+            exchanges.append(exchange)
+        yield from Exchange.finish_together(exchanges, batch)
 
 
 def _get_rows(X: torch.Tensor | Compressed) -> torch.Tensor:

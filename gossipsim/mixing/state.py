@@ -114,6 +114,9 @@ class MixState:
     _server_rank: int | None = field(default=None, init=False, repr=False)  # None: all ranks have the server's state
     _working: Mask | None = field(default=None, init=False, repr=False)  # the nodes between from_server and to_server
 
+    # Within `Mix.together`: the bytes and departure times of the exchanges that the clock has yet to charge.
+    _uncharged: list[tuple[int, Seconds | None]] | None = field(default=None, init=False, repr=False)
+
     _cached: tuple[int, RoundState] | None = field(default=None, repr=False)  # the last round that was looked up
 
     def __post_init__(self) -> None:
@@ -249,7 +252,9 @@ class MixState:
         self.used.add("weights")
         self.exchanges += 1
         self.traffic.count(delivery.messages, nbytes)
-        if self.clock is not None:
+        if self._uncharged is not None:
+            self._uncharged.append((nbytes, departures))
+        elif self.clock is not None:
             self.clock.exchange(delivery.W, nbytes, departures)
 
     def record_messages(self, sent: Edges, arrived: Edges, nbytes: int | Ids) -> None:

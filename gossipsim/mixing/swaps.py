@@ -249,6 +249,9 @@ class SwappingMix(Mix):
         plan = self.get_round_state().plan
         return Exchange(plan, X, IncomingRows.there(X[:0]), None, lambda: None, by_node=add_answers)
 
+    def _waits_for_network(self) -> bool:
+        return False
+
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
         raise ValueError(
             "max_age: the strategy may only call mix, mix.update and mix.begin, on nodes.X or nodes.rows(name) and "

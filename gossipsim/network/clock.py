@@ -35,6 +35,7 @@ All wait for the slowest node, and a ring is as fast as its narrowest link. Sour
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Literal, Protocol
 
 import numpy as np
@@ -193,6 +194,23 @@ class Clock:
         receivers, senders = list_endpoints(W)
         off_diagonal = receivers != senders
         self.deliver(senders[off_diagonal], receivers[off_diagonal], nbytes, departures)
+
+    def exchange_together(self, W: Matrix, messages: Sequence[tuple[int, Seconds | None]]) -> None:
+        """:meth:`exchange` for messages that share the links, but do not wait for each other's arrival.
+
+        Args:
+            messages: The size and the departure times of each, in the order in which they leave.
+        """
+        now = self.seconds.copy()
+        remaining_bytes = sum(nbytes for nbytes, _ in messages)
+        previous: Seconds | None = None
+        for nbytes, departures in messages:
+            sent_at = now if departures is None else departures
+            # All later bytes queue behind a message. Those that leave at the same time also share its random latency.
+            if previous is None or not np.array_equal(sent_at, previous):
+                self.exchange(W, remaining_bytes, sent_at)
+            previous = sent_at
+            remaining_bytes -= nbytes
 
     def deliver(self, senders: Ids, receivers: Ids, nbytes: int | Ids, departures: Seconds | None = None) -> None:
         """Every receiver waits for its messages.

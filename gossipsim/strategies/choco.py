@@ -67,5 +67,5 @@ class CHOCO:
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         nodes.repeat(nodes.descend, steps_of(self.local_steps, mix.round))
-        self._gossip.send(nodes, mix, nodes.X)
+        self._gossip.send(nodes, mix, {"": self._gossip.encode(nodes, nodes.X)})
         self._gossip.pull(nodes, mix, nodes.X)

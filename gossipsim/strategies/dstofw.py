@@ -51,7 +51,7 @@ class DstoFW:
         default = "2/(t+2)" if convex else "1/sqrt(t+1)"
         self._rule = parse_open_loop(default if step_size is None else step_size)
         self.step_size, self.period, self.convex = step_size, period, convex
-        self.claims = Claims(exact_lmo=True, sends=2, sarah=period or 1, keeps_feasible=True, oracle="lmo")
+        self.claims = Claims(exact_lmo=True, sends=2, stages=1, sarah=period or 1, keeps_feasible=True, oracle="lmo")
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
         samples, power = nodes.samples(), 5 if self.convex else 4
@@ -65,9 +65,9 @@ class DstoFW:
         batches = self._count_batches(mix.round - 1, nodes.batch_size)
         V_new = nodes.grad(data="shard") if batches is None else V + _estimate_change(nodes, X_old, batches)
         nodes.end_step()
-        D[:] = mix(D - V + V_new)
+        _, WX = mix.together(D - V + V_new, X, out=(D, None))
         V[:], X_old[:] = V_new, X
-        X[:] = (1 - gamma) * mix(X) + gamma * nodes.lmo(D)
+        X[:] = (1 - gamma) * WX + gamma * nodes.lmo(D)
 
     def _count_batches(self, k: int, batch_size: int | None) -> int | None:
         """The number of batches that hold b_k samples; None for a gradient on all samples."""

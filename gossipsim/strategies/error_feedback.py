@@ -1,9 +1,12 @@
 """Gossip on estimates Xhat that follow the rows through compressed differences, for CHOCO and MoTEF."""
 
+from collections.abc import Mapping
+
 import torch
 
 from gossipsim.compression import Compressor
 from gossipsim.mixing import Mix
+from gossipsim.mixing.messages import Compressed
 from gossipsim.nodes import Nodes
 from gossipsim.spec.formulas import ByRound, eval_fraction
 from gossipsim.spec.ranges import Formula, Fraction
@@ -40,12 +43,17 @@ class ErrorFeedback:
             )
         self._default = default_gamma(delta)
 
-    def send(self, nodes: Nodes, mix: Mix, X: torch.Tensor, prefix: str = "") -> None:
-        """Xhat += Q(X - Xhat), at the nodes and their neighbors."""
-        known, around = nodes.rows(f"{prefix}known"), nodes.rows(f"{prefix}around")
+    def encode(self, nodes: Nodes, X: torch.Tensor, prefix: str = "") -> Compressed:
+        """Xhat += Q(X - Xhat) at the nodes. Returns the message for their neighbors."""
+        known = nodes.rows(f"{prefix}known")
         message = nodes.compress(X - known, self.compressor)
         known += message.rows
-        around += mix(message)
+        return message
+
+    def send(self, nodes: Nodes, mix: Mix, messages: Mapping[str, Compressed]) -> None:
+        """Updates W Xhat with the results of :meth:`encode`, by prefix."""
+        for prefix, mixed in zip(messages, mix.together(*messages.values()), strict=True):
+            nodes.rows(f"{prefix}around").add_(mixed)
 
     def pull(self, nodes: Nodes, mix: Mix, X: torch.Tensor, prefix: str = "") -> None:
         """X += gamma (W - I) Xhat, without communication."""

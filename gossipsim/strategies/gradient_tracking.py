@@ -65,6 +65,7 @@ class GradientTracking:
             exact=True,
             exact_lmo=True,
             sends=2,  # X and Y
+            stages=1 if variant == "diging" else 2,
             single_node_update=self._average if momentum > 0 else None,
             sarah=sarah,
             characteristic=self._characteristic,
@@ -99,21 +100,23 @@ class GradientTracking:
             Y[:] = G
             if self._mixes_first_gradient:
                 mix.update(Y)
+            if self.variant == "diging":
+                mix.update(X)
         elif exchange is None:  # atc
             Y -= G_old
             Y += G
             mix.update(Y)
         else:
-            exchange.finish(out=Y)
+            if self.variant == "diging":  # X leaves only now, because a pass through the model may write to it
+                mix.together(exchange, X, out=(Y, X))
+            else:
+                exchange.finish(out=Y)
             Y -= G_old
             Y += G
         G_old[:] = G
 
-        if self.variant == "diging":
-            mix.update(X)
-            nodes.apply(Y)
-        else:
-            nodes.apply(Y)
+        nodes.apply(Y)
+        if self.variant != "diging":
             mix.update(X)
 
     def _estimate_sarah_gradient(self, nodes: Nodes, round_: int, V: torch.Tensor) -> torch.Tensor:

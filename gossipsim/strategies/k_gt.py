@@ -46,6 +46,7 @@ class KGT:
             exact=True,
             exact_lmo=True,
             sends=2,
+            stages=1,
             outer=self._outer,
             characteristic=self._characteristic if isinstance(local_steps, int) else None,
             keeps_feasible=self._outer.interpolates,
@@ -63,6 +64,6 @@ class KGT:
     def round(self, nodes: Nodes, mix: Mix) -> None:
         x, c = nodes.X.clone(), nodes.rows("c")
         z = take_corrected_steps(nodes, steps_of(self.local_steps, mix.round), c)
-        c += mix(z) - z
         self._outer.update(x, nodes.X, torch.zeros_like(x))
-        mix(x, out=nodes.X)
+        Wz, _ = mix.together(z, x, out=(None, nodes.X))
+        c += Wz.sub_(z)

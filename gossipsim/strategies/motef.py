@@ -42,6 +42,7 @@ class MoTEF:
             exact=True,
             needs=NEEDS,
             sends=2,
+            stages=1,
             compressor=self._gossip.compressor,
             single_node_update=self._average,
             single_node_start=self._start,
@@ -65,9 +66,11 @@ class MoTEF:
         V -= M
         M[:] = (self._average if mix.round else self._start)(M, G)[0]
         V += M
+        messages = {}
         if mix.round > 0:
             self._gossip.pull(nodes, mix, V, "V ")
-            self._gossip.send(nodes, mix, V, "V ")
+            messages["V "] = self._gossip.encode(nodes, V, "V ")
         self._gossip.pull(nodes, mix, nodes.X)
         nodes.apply(V)
-        self._gossip.send(nodes, mix, nodes.X)
+        messages[""] = self._gossip.encode(nodes, nodes.X)
+        self._gossip.send(nodes, mix, messages)

@@ -32,8 +32,7 @@ def push_sum_step(nodes: Nodes, mix: Mix, before: torch.Tensor) -> None:
     X, w = nodes.X, nodes.rows("w", width=1)
     for columns in split_columns(X):
         X[:, columns] += (w - 1) * before[:, columns]  # X - eta G with X = w Z, in this order exact for w = 1
-    mix(X, out=X)
-    w[:] = mix(w, compress=False)
+    mix.together(X, w, out=(X, w), compress=(True, False))
     X /= w
 
 

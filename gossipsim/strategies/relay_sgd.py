@@ -92,9 +92,11 @@ class RelaySGD:
         nodes.descend()
         local = torch.cat([nodes.X, torch.ones_like(nodes.X[:, :1])], dim=1)
         up = local + from_below
-        from_above[:] = mix.by(self._from_parent, up + from_above) - sent_up
-        sent_up[:] = up * self._has_parent
-        from_below[:] = mix.by(self._from_children, sent_up, messages=0)
+        down = up + from_above
+        up *= self._has_parent
+        from_above[:], from_below[:] = mix.by_each([self._from_parent, self._from_children], [down, up])
+        from_above -= sent_up
+        sent_up[:] = up
         total = local + from_above + from_below
         if mix.round < self._filled_rounds:
             missing = mix.nodes - total[:, -1:]

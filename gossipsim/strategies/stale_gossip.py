@@ -26,8 +26,11 @@ gradients: Tsitsiklis, Bertsekas and Athans, "Distributed Asynchronous Determini
 Optimization Algorithms", IEEE TAC 1986.
 """
 
+from functools import reduce
+
 import numpy as np
 from scipy import sparse
+from torch import Tensor
 
 from gossipsim.mixing import Mix
 from gossipsim.network import Matrix
@@ -57,10 +60,7 @@ class StaleGossip:
     def round(self, nodes: Nodes, mix: Mix) -> None:
         nodes.descend()
         sent = [nodes.X, *(nodes.rows(f"sent {k} ago") for k in range(1, self.max_delay + 1))]
-        fresh, *late = self._split_by_delay(nodes, mix)
-        mixed = mix.by(fresh, nodes.X)
-        for M, rows in zip(late, sent[1:], strict=True):
-            mixed += mix.by(M, rows, messages=0)
+        mixed = reduce(Tensor.add_, mix.by_each(self._split_by_delay(nodes, mix), sent))
         for k in range(self.max_delay, 0, -1):
             sent[k].copy_(sent[k - 1])
         nodes.X[:] = mixed

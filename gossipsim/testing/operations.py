@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from types import GeneratorType
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -181,9 +182,13 @@ class _Tap:
         return self._intercept(getattr(self._target, name))
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        result = self._target(*args, **kwargs)
-        if (out := kwargs.get("out")) is not None:
-            out.copy_(self._receive(out))
+        result = self._target(*(arg._target if isinstance(arg, _Tap) else arg for arg in args), **kwargs)
+        outs = kwargs.get("out")
+        for out in outs if isinstance(outs, list | tuple) else [outs]:
+            if out is not None:
+                out.copy_(self._receive(out))
+        if isinstance(result, list | GeneratorType):  # of several exchanges
+            return [self._intercept(value) for value in result]
         return self._intercept(result)
 
     def _intercept(self, value: Any) -> Any:

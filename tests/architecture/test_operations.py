@@ -37,5 +37,5 @@ def test_strategies_use_only_documented_members():
     }
     files = [*ROOT.glob("gossipsim/strategies/*.py"), *ROOT.glob("examples/papers/*.py")]
     used = {(member, file.name) for file in files for member in list_used_members(file)}
-    assert ("mix.by", "relay_sgd.py") in used
+    assert ("mix.by_each", "relay_sgd.py") in used
     assert sorted(use for use in used if use[0] not in documented) == []

@@ -12,7 +12,7 @@ import torch
 from gossipsim.compression import TopK
 from gossipsim.mixing import Mix, Traffic
 from gossipsim.mixing.messages import Compressed
-from gossipsim.network import Byzantine, Links, Network, SignFlip
+from gossipsim.network import Byzantine, Links, Network, Noise, SignFlip
 from gossipsim.world import World
 from tests.mixing.test_gather import HONEST, KITE, MASK, PEERS, D, X, connect
 from tests.mixing.threads import on_threads
@@ -321,3 +321,23 @@ def test_messages_travel_during_computation():
     mix.clock.work(~NOBODY)
     exchange.finish()
     assert mix.clock.now == 3
+
+
+@pytest.mark.parametrize("ranks", [1, 3])
+@pytest.mark.parametrize("settings", [{}, {"compressor": TOP}, {"byzantine": Byzantine(HONEST, Noise())}])
+def test_exchanges_together_have_the_bits_and_traffic_of_exchanges_in_turn(ranks, settings, monkeypatch):
+    monkeypatch.setattr("gossipsim.world.columns.MIN_PART_BYTES", 200)
+    monkeypatch.setattr("gossipsim.mixing.mix.MAX_TOGETHER", 3)
+
+    def check(world):
+        in_turn, mix = connect(world, **settings), connect(world, **settings)
+        A, B, w, C = (hosted(world, rows) for rows in (X, X**2, X[:, :1], -X))
+        expected = [in_turn(A), in_turn(B), in_turn(w, compress=False), in_turn(C)]
+        results = mix.together(mix.begin(A), B, w, C, out=(A, B, None, None), compress=(True, True, False, True))
+        assert_close(results, expected, atol=0)
+        assert_close([A, B], expected[:2], atol=0)
+        assert (mix.traffic, mix.exchanges) == (in_turn.traffic, 4)
+        with pytest.raises(ValueError, match="one per message"):
+            mix.together(A, B, out=[A])
+
+    on_threads(ranks, 5, check)
