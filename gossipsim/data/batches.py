@@ -72,15 +72,31 @@ class Batches:
 
     def begin_passes(self, k: int, count: int) -> int:
         """Skips the rest of the k-th node's pass, and returns the number of batches in its next `count` passes."""
-        assert self.min_last_batch is not None
-        _, length, size = self._extents[k]
-        self.positions[k] = length
-        return count * (max(0, length - self.min_last_batch) // size + 1)
+        self.positions[k] = self._lengths[k]
+        return count * self._count_batches(k)
 
     def measure_passes(self, k: int, count: int) -> tuple[int, int]:
         """After :meth:`begin_passes`: the samples of these passes, and how many their batches hold if all are full."""
         _, length, size = self._extents[k]
         return count * length, self.begin_passes(k, count) * size
+
+    def measure_fixed_pass(self, k: int) -> tuple[int, int, int] | None:
+        """:meth:`begin_passes` and :meth:`measure_passes` for one pass, without beginning it; None if passes differ."""
+        count = self._count_batches(k)
+        _, length, size = self._extents[k]
+        return count, length, count * size
+
+    def _count_batches(self, k: int) -> int:
+        assert self.min_last_batch is not None
+        _, length, size = self._extents[k]
+        return max(0, length - self.min_last_batch) // size + 1
+
+    def peek(self, k: int, count: int) -> list[torch.Tensor]:
+        """The next `count` results of :meth:`next`."""
+        alone = Batches([self.shard(k)], None if self._whole else int(self.sizes[k]), self._seed, [self._keys[k]])
+        alone.min_last_batch = self.min_last_batch
+        alone.go_to([int(self.passes[k])], [int(self.positions[k])])
+        return [alone.next(0) for _ in range(count)]
 
     def _next_within_pass(self, k: int, min_last_batch: int) -> torch.Tensor:
         begin, length, size = self._extents[k]

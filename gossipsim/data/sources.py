@@ -92,6 +92,16 @@ class Source:
         return len(self.dataset)
 
     @property
+    def has_fixed_samples(self) -> bool:
+        """Whether all passes are known to have the same samples, in any order."""
+        sampler = self._sampler
+        if type(sampler) is RandomSampler:
+            return not sampler.replacement and len(sampler) == len(sampler.data_source)
+        if type(sampler) is DistributedSampler:
+            return sampler.num_replicas == 1
+        return self.loader is None or type(sampler) in (SequentialSampler, torch_data.SubsetRandomSampler)
+
+    @property
     def has_fixed_batch_size(self) -> bool:
         """Whether the loader cannot work with another batch size."""
         return self._unbatched or self.has_own_batches
@@ -329,6 +339,13 @@ class LoaderBatches(Batches):
     def measure_passes(self, k: int, count: int) -> tuple[int, int]:
         sizes = [len(batch) for batches in itertools.islice(self._peeked[k], count) for batch in batches]
         return sum(sizes), len(sizes) * max(sizes, default=0)
+
+    def measure_fixed_pass(self, k: int) -> tuple[int, int, int] | None:
+        source, _ = self._loaders.sources.locate(int(self.shard(k)[0]))
+        if source.has_own_batches or not source.has_fixed_samples:
+            return None
+        sizes = self.list_sizes(k)
+        return int(np.count_nonzero(sizes)), sum(sizes), len(sizes) * max(sizes)
 
     def next_each(self, nodes: range) -> tuple[Indices, Tensor]:
         batches = [self._advance(k) for k in nodes]

@@ -39,6 +39,9 @@ from gossipsim.utils.trees import Tree
 if TYPE_CHECKING:
     from gossipsim.tasks.task import Task
 
+UNFIT_BATCH = -1
+"""Replaces the checksum of a batch in :meth:`Engine.describe_batches`."""
+
 COMPILED_ENGINES = ("closed", "fast")
 """The engines that equal PyTorch only up to rounding. A checkpoint therefore says whether one of them wrote it."""
 
@@ -182,13 +185,13 @@ class Engine(ABC):
         """The sampling rate and the number of private gradients so far of each hosted node, (n, 2)."""
         raise ValueError("the run is not private; set trainer.params.privacy")
 
-    def describe_batches(self) -> torch.Tensor:
-        """Draws the current batches of shared, compiled models, and describes them: (n, 2) float64.
+    def describe_batches(self, ahead: int) -> list[list[int]]:
+        """Draws the current batches of shared, compiled models. Returns checksums of shapes and types, by node.
 
-        Each such node has its batch size before the augmentation, and a checksum of the shapes and types after it, or
-        -1 if that cannot be computed.
+        The first describes the current batch, and the others up to `ahead` further ones. A batch that the engine cannot
+        take has UNFIT_BATCH.
         """
-        return torch.empty(0, 2, dtype=torch.float64)
+        return []
 
     def can_load(self, trees: Sequence[Tree]) -> bool:
         """Whether the states of the nodes are equal in all that the engine stores only once."""

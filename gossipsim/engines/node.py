@@ -206,6 +206,13 @@ class Streams:
             self.on_use(purpose, k, stream)
         return stream
 
+    def copy(self) -> Streams:
+        """Independent streams that continue with the same numbers."""
+        copied = Streams(self._seed, self._keys, self._device)
+        for (purpose, k), stream in self.generators.items():
+            copied.of(purpose, k).set_state(stream.get_state())
+        return copied
+
 
 class Node:
     """One node with its own model, whose parameters are views into its row, and its own optimizer.

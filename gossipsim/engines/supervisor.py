@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 
 from gossipsim.engines.base import COMPILED_ENGINES, Engine, EngineContext
+from gossipsim.engines.batch_shapes import BatchShapeCheck
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.refusals import GLOBAL_HOOKS_REASON, UNEQUAL_BATCHES, Unstackable, format_refusal
 from gossipsim.introspection.python_code import CodeReport
@@ -57,6 +58,13 @@ class EngineSupervisor:
         self._context, self._world, self._select, self._requested = context, world, select, requested
         self._switch_reason: str | None = None  # why and when the run has switched to the loop
         self._use_choice(select())
+        self._shape_check: BatchShapeCheck | None = None
+        if self._shares_compiled_models and context.augment.custom:
+            self._shape_check = BatchShapeCheck(context, world, may_switch=requested == "auto")
+
+    @property
+    def _shares_compiled_models(self) -> bool:
+        return self._compiled_code is not None and self.engine.shares_models
 
     @property
     def description(self) -> str:
@@ -92,6 +100,10 @@ class EngineSupervisor:
         """Switches to the loop if an engine that does not call each node's model cannot continue. Collective."""
         if (self.engine.shares_models or self.compiled is not None) and (reason := self._find_unsupported_change()):
             self._switch_to_loop(reason)
+        if self._shape_check is not None:
+            engine = self.engine if self._shares_compiled_models else None
+            if not self._shape_check.accepts_batches(engine) and engine is not None:
+                self._switch_to_loop(UNEQUAL_BATCHES)
 
     def require_individual_nodes(self) -> None:
         """Switches to the loop if "auto" has selected an engine whose nodes share models and optimizers."""
@@ -177,10 +189,4 @@ class EngineSupervisor:
             return None
         if (variable := self._compiled_code.find_changed_variable()) is not None:
             return f"the model reads the variable {variable}, which has changed"
-        if not (self.engine.shares_models and self._context.augment.custom):
-            return None
-        batches = self._world.all_gather(self.engine.describe_batches(), self._world.nodes).tolist()
-        by_size = dict(batches)
-        may_differ = self._context.recipe.has_loaders  # the engine expects that of their batches
-        fit = all(shapes >= 0 and (may_differ or shapes == by_size[size]) for size, shapes in batches)
-        return None if fit else UNEQUAL_BATCHES
+        return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from functools import cached_property
 
 import numpy as np
 import torch
@@ -95,20 +96,37 @@ class StepLedger:
         Yields the number of batches of all nodes, (N,); 0 for those that do not take part.
         """
         self._supervisor.require_individual_nodes()
-        rows = self.list_acting_rows()
-        world = self._models.world
         batches = self._context.batches
         batches.min_last_batch = 2 if list_running_statistics(self._models.template) else 1  # BatchNorm needs two
         try:
-            counts = torch.zeros(len(self._ids), 1, dtype=torch.float64)
-            for k in rows:
-                counts[k] = batches.begin_passes(k, epochs)
-            pricing = nullcontext() if self._work is None else self._work.price_epochs(rows, epochs)
+            counts, samples, capacity = self._begin_passes(epochs).T
+            pricing = nullcontext() if self._work is None else self._work.price_epochs(samples, capacity)
             with self.clock.count_as_one_step(), pricing:
-                yield world.all_gather(counts, world.nodes)[:, 0].numpy().astype(np.int64)
+                yield counts.copy()
         finally:
             batches.min_last_batch = None
         self._context.finiteness.step = self.clock.step + 1
+
+    def _begin_passes(self, epochs: int) -> NDArray[np.int64]:
+        """Begins the passes of the acting nodes. Returns the batches, samples and capacity of all nodes, (N, 3)."""
+        world = self._models.world
+        batches = self._context.batches
+        hosted = np.zeros((len(self._ids), 3), dtype=np.int64)
+        for k in self.list_acting_rows():
+            hosted[k, 0] = batches.begin_passes(k, epochs)
+            hosted[k, 1:] = batches.measure_passes(k, epochs)
+        if world.size == 1:
+            return hosted
+        if self._fixed_passes is None:
+            return world.share_numbers(torch.from_numpy(hosted))
+        return np.where(self.acting[:, None], epochs * self._fixed_passes, 0)
+
+    @cached_property
+    def _fixed_passes(self) -> NDArray[np.int64] | None:
+        """The sizes (N, 3) of every pass; None if a sampler may change them. Its first use is collective."""
+        hosted = [self._context.batches.measure_fixed_pass(k) or (-1, -1, -1) for k in self.all_rows]
+        sizes = self._models.world.share_numbers(torch.tensor(hosted, dtype=torch.int64).reshape(-1, 3))
+        return None if (sizes < 0).any() else sizes
 
     # Oracles, and their cost
 

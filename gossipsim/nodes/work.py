@@ -7,7 +7,7 @@ that all processes know.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 import numpy as np
@@ -55,15 +55,11 @@ class WorkMeter:
         self._clock.end_step(acting)
 
     @contextmanager
-    def price_epochs(self, rows: Sequence[int], epochs: int) -> Iterator[None]:
-        """A context for local epochs of these hosted nodes. Collective.
+    def price_epochs(self, samples: NDArray[np.int64], capacity: NDArray[np.int64]) -> Iterator[None]:
+        """A context for local epochs with these samples (N,), whose batches would hold `capacity` (N,) if full.
 
         A pass can end with a small batch, so each batch costs the mean size of the node's batches.
         """
-        sizes = [[1, 1]] * len(self._context.ids)
-        for k in rows:
-            sizes[k] = list(self._context.batches.measure_passes(k, epochs))
-        samples, capacity = self._gather(sizes, width=2)
         self._prices["batch"] = samples / np.maximum(capacity, 1)
         try:
             yield

@@ -48,10 +48,10 @@ def on_gloo(size, function, seconds=20):
                 transport.end_threads()
 
 
-def train(processes, trainer=(), overrides=None, **sections):
+def train(processes, trainer=(), overrides=None, model="LogisticRegression", **sections):
     params = {"steps": 96, "batch_size": 4, "eval_every": None, "engine": "loop"} | dict(trainer)
     sections = {"nodes": 3, "strategy": spec("LocalThenGossip", local_steps=4)} | sections
-    document = config(DIGITS, "LogisticRegression", trainer=params, **sections)
+    document = config(DIGITS, model, trainer=params, **sections)
     (run,) = gs.run(document, processes=processes, overrides=overrides, new=True, on_error="raise").runs
     return run
 
@@ -86,6 +86,51 @@ def test_training_waits_for_its_exchanges_only(monkeypatch):
     assert first == second
     assert first["waits"] - first["earlier polls"] == 21  # the rounds 2 to 22
     assert first["earlier batches"] == 1
+
+
+class RareDrop:
+    def __init__(self, probability):
+        self.probability = probability
+
+    def with_targets(self, inputs, targets, generator):
+        start = int(torch.rand((), generator=generator) < self.probability)
+        return inputs[start:] + torch.rand(()), targets[start:]
+
+
+def train_and_list_meetings(monkeypatch, *args, **sections):
+    """A run on two ranks with the bits of one process, and the widths of the tables that rank 0 has shared."""
+    alone = train(1, *args, **sections)
+    share_numbers = World.share_numbers
+
+    def share_and_note(world, numbers):
+        with Path(f"meetings_{world.rank}_of_{world.size}").open("a") as file:
+            print(numbers.shape[1], file=file)
+        return share_numbers(world, numbers)
+
+    monkeypatch.setattr(World, "share_numbers", share_and_note)
+    spread = train(2, *args, **sections)
+    assert spread.summary["params_sha256"] == alone.summary["params_sha256"]
+    assert spread.history == alone.history
+    return spread, list(map(int, Path("meetings_0_of_2").read_text().split()))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("probability", "engines"), [(0, ["fast"]), (0.02, ["fast", "loop"])])
+def test_ranks_agree_on_augmented_batches_ahead(probability, engines, monkeypatch):
+    monkeypatch.setattr("gossipsim.engines.selection.MIN_BATCH_PRODUCTS", 0)
+    augment = spec(f"{__name__}.RareDrop", probability=probability)
+    trainer = {"engine": "auto", "augment": [augment], "monitor": "light"}
+    run, meetings = train_and_list_meetings(monkeypatch, trainer, model="MLP")
+    assert [record["engine"][:4] for record in run.timing if "engine" in record] == engines
+    assert len(meetings) <= 3
+
+
+@pytest.mark.slow
+def test_local_epochs_share_their_sizes_once(monkeypatch):
+    strategy = spec("FedAvg", local_epochs=2, participation=0.7)
+    links = {"network.links": spec("Links", compute=1.0)}
+    _, meetings = train_and_list_meetings(monkeypatch, {"steps": 5, "batch_size": 200}, links, strategy=strategy)
+    assert meetings == [2, 3]  # the price of a shard, and the sizes of a pass
 
 
 SETTINGS = {

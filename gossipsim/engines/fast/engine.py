@@ -7,7 +7,8 @@ import math
 import zlib
 from collections import defaultdict
 from collections.abc import Hashable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
+from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
@@ -17,7 +18,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from gossipsim.engines.accumulation import LossTerm
-from gossipsim.engines.base import EngineContext, is_finite
+from gossipsim.engines.base import UNFIT_BATCH, EngineContext, is_finite
 from gossipsim.engines.fast.network import MAX_COMPILED_BATCH, CompiledModel, make_rows_contiguous
 from gossipsim.engines.fast.tape import GRADIENT, ROW, Call, calls_to_program
 from gossipsim.engines.layout import RowLayout, aligned, allocate_padded, list_trainable_parameters
@@ -38,6 +39,7 @@ from gossipsim.native import Address, Floats, Program, native
 from gossipsim.native.intrinsics import multiply_add
 from gossipsim.optim.stacking import uses_only_options
 from gossipsim.tasks.closed_form import Criterion
+from gossipsim.utils.progress import note_progress
 from gossipsim.utils.trees import Tree
 
 KEPT_SHARD_BYTES = 1 << 22
@@ -66,12 +68,21 @@ class CompiledEngine(StackedEngine):
                 for block in self.blocks
             ]
 
-    def describe_batches(self) -> Tensor:
-        checksums = [
-            zlib.crc32(describe_batch(batch).encode()) if self._network.accepts_batch(*batch) else -1
-            for batch in self._draw_node_batches()
-        ]
-        return torch.from_numpy(np.column_stack([self._context.batches.sizes, checksums])).double()
+    def describe_batches(self, ahead: int) -> list[list[int]]:
+        by_node = [[self._compute_checksum(batch)] for batch in self._draw_node_batches()]
+        if not ahead:
+            return by_node
+        preview = replace(self._context, streams=self._context.streams.copy())
+        for k, checksums in enumerate(by_node):
+            indices = preview.batches.peek(k, ahead)
+            with suppress(Exception):  # the error recurs if the run gets to that batch
+                for index in indices:
+                    note_progress()
+                    checksums.append(self._compute_checksum(preview.load_batch(index, k)))
+        return by_node
+
+    def _compute_checksum(self, batch: Batch) -> int:
+        return zlib.crc32(describe_batch(batch).encode()) if self._network.accepts_batch(*batch) else UNFIT_BATCH
 
     def step(self, rows: Sequence[int], G: Tensor) -> None:
         if not (self._steps and has_step_kernel(self.optimizers[0])):
