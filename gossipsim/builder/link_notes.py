@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 
 import numpy as np
@@ -12,7 +11,9 @@ from gossipsim.algorithm import Algorithm
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.probe import RunObjects
 from gossipsim.network.clock import list_endpoints
+from gossipsim.strategies.round_lengths import steps_per_round
 from gossipsim.trainers import SupervisedTrainer
+from gossipsim.trainers.monitoring_plan import MonitoringPlan
 from gossipsim.utils.launchers import find_launcher, is_under_torchrun
 from gossipsim.world import blocks
 
@@ -46,26 +47,27 @@ def _describe_monitoring(objects: RunObjects, facts: Facts) -> str | None:
     trainer = objects.trainer
     algorithm = objects.algorithm
     ranks = min(_count_networked_ranks(), algorithm.nodes)
-    if ranks == 1 or not isinstance(trainer, SupervisedTrainer) or trainer.is_light:
+    if ranks == 1 or not isinstance(trainer, SupervisedTrainer):
         return None
     assert facts.epoch_length is not None
     row_bytes = facts.optimizer.parameters * facts.optimizer.itemsize
-    mean_bytes = 2 * (ranks - 1) * row_bytes
-
-    # The steps that have a record of the consensus or a snapshot; the last one has them in any case.
-    steps = trainer.total(facts.epoch_length) - 1
-    record = trainer.frequencies["consensus"]
-    means = steps // record
-    if snapshot := trainer.snapshots(algorithm.nodes, facts.epoch_length, parameters=facts.optimizer.parameters).every:
-        means += steps // snapshot - steps // math.lcm(record, snapshot)
-
+    plan = MonitoringPlan(
+        trainer,
+        nodes=algorithm.nodes,
+        epoch_length=facts.epoch_length,
+        parameters=facts.optimizer.parameters,
+        round_steps=steps_per_round(algorithm.strategy),
+        mean_bytes=2 * (ranks - 1) * row_bytes,
+    )
     message_bytes = algorithm.compute_costs(facts.optimizer)["message_bytes"]
     algorithm_bytes = (algorithm.rounds or 0) * _count_remote_messages(algorithm, ranks) * message_bytes
-    if means * mean_bytes <= algorithm_bytes:
+    monitoring_bytes = plan.count_bytes()
+    advice = plan.advise(algorithm_bytes)
+    if advice is None or monitoring_bytes <= algorithm_bytes:
         return None
     return (
-        f"monitoring will send about {decimal(means * mean_bytes)} between ranks, and the algorithm "
-        f'{decimal(algorithm_bytes)}; monitor="light" sends only scalars between evaluations'
+        f"monitoring will send about {decimal(monitoring_bytes)} between ranks, and the algorithm "
+        f"{decimal(algorithm_bytes)}: {advice}"
     )
 
 

@@ -24,6 +24,7 @@ from gossipsim.trainers.divergence import Diverged, DivergenceCheck
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.evaluation_plan import EvaluationPlan
 from gossipsim.trainers.loop import TrainingLoop
+from gossipsim.trainers.monitoring_plan import MonitoringPlan
 from gossipsim.trainers.options import CheckedOptions
 from gossipsim.trainers.part_states import HELD_PARTS, load_parts, save_parts
 from gossipsim.trainers.presence import Presence
@@ -54,7 +55,7 @@ class ActiveRun:
         self.trainer = trainer
         self.components = components
         self.recorder = recorder
-        traffic = RealTraffic(world, advises=not trainer.is_light)  # first, so that it counts the start-up
+        traffic = RealTraffic(world)  # first, so that it counts the start-up
 
         algorithm = components.algorithm
         train, held_out = components.samples.to(world.device, trainer.dtype)
@@ -94,12 +95,27 @@ class ActiveRun:
         self.callbacks = RunCallbacks(trainer, components, self.evaluator, self.mix)
         self.evaluator.watch_drift(self.mix, trainer.frequencies.get("drift"), int(self.nodes.step_clock.total))
         self.divergence = DivergenceCheck(self.nodes, emit, stops_run=trainer.on_divergence == "stop")
+        if min(world.size, world.nodes) > 1:
+            traffic.plan = self._plan_monitoring()
         self.timer = RunTimer(self.nodes, self.mix, traffic, EvaluationCost(trainer.evaluation_rule), emit)
         self._writer = self._build_writer(emit)
 
     def _count_steps(self) -> int:
         assert self.components.epoch_length is not None
         return self.trainer.total(self.components.epoch_length)
+
+    def _plan_monitoring(self) -> MonitoringPlan:
+        nodes = self.nodes
+        ranks = min(nodes.world.size, nodes.world.nodes)
+        assert self.components.epoch_length is not None
+        return MonitoringPlan(
+            self.trainer,
+            nodes=nodes.world.nodes,
+            epoch_length=self.components.epoch_length,
+            parameters=nodes.layout.d,
+            round_steps=steps_per_round(self.components.algorithm.strategy),
+            mean_bytes=2 * (ranks - 1) * nodes.layout.d * nodes.X.element_size(),
+        )
 
     def _build_writer(self, emit: Emit) -> RecordWriter:
         trainer = self.trainer

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 
 import torch
 
+from gossipsim.trainers.monitoring_plan import MonitoringPlan
 from gossipsim.world import World
 
 FIELDS = ("algorithm_bytes", "monitoring_bytes", "network_algorithm_bytes", "network_monitoring_bytes")
@@ -29,16 +30,15 @@ MIN_ROUNDS = 10
 class RealTraffic:
     """Counts the bytes of one run, from its creation on and across resumes.
 
-    Args:
-        advises: Whether :meth:`advise` may suggest light monitoring.
-
     Attributes:
+        plan: Gives :meth:`advise` its remedy; None if there is to be no further note.
         record_bytes: This process's RECORD_BYTES.
     """
 
-    def __init__(self, world: World, *, advises: bool) -> None:
+    def __init__(self, world: World) -> None:
         self._world, self._meter = world, world.transport.meter
-        self._advises, self.record_bytes = advises, 0
+        self.plan: MonitoringPlan | None = None
+        self.record_bytes = 0
         self._start = self._read_counters()  # the meter outlives a run
         self._resumed: Mapping[str, int] = {}
 
@@ -67,13 +67,13 @@ class RealTraffic:
         """Continues from a result of :meth:`sum_over_ranks`."""
         self._resumed = totals
 
-    def advise(self, totals: Mapping[str, int]) -> str | None:
-        """A note if records cause much of the traffic over the network; at most once."""
+    def advise(self, totals: Mapping[str, int], step: int) -> str | None:
+        """A note if records have caused much of the traffic over the network up to this step; at most once."""
         network = totals.get("network_algorithm_bytes", 0) + totals.get("network_monitoring_bytes", 0)
-        if not self._advises or totals.get(RECORD_BYTES, 0) <= MAX_RECORD_SHARE * network:
+        if self.plan is None or not step or totals.get(RECORD_BYTES, 0) <= MAX_RECORD_SHARE * network:
             return None
-        self._advises = False
-        return (
-            f"records have caused {totals[RECORD_BYTES] / network:.0%} of the bytes over the network; "
-            'set trainer.params.monitor to "light" to send only scalars between evaluations (see also eval_every)'
-        )
+        advice = self.plan.advise(totals.get("algorithm_bytes", 0) * self.plan.total / step)
+        if advice is None:
+            return None
+        self.plan = None
+        return f"monitoring has caused {totals[RECORD_BYTES] / network:.0%} of the bytes over the network: {advice}"

@@ -82,7 +82,7 @@ class RunTimer:
     def _advise(self, timing: dict[str, Any], totals: dict[str, int]) -> None:
         clock = self._nodes.step_clock
         is_representative = self._mix.round >= MIN_ROUNDS or clock.step >= clock.total
-        if is_representative and (advice := self.traffic.advise(totals)):
+        if is_representative and (advice := self.traffic.advise(totals, clock.step)):
             self._emit({"note": advice})
         of_evaluations = timing | {"eval_seconds": self._eval_seconds - self._record_seconds}
         if advice := self._cost.advise(of_evaluations, int(clock.total)):

@@ -74,7 +74,7 @@ def test_collective_needs_a_sum_of_all_rows(name, options):
 
 
 @pytest.mark.parametrize(
-    ("local_steps", "monitor", "is_named"), [(3, "full", True), (1, "full", False), (3, "light", False)]
+    ("local_steps", "monitor", "is_named"), [(3, "full", True), (1, "full", False), (3, "light", True)]
 )
 def test_job_on_several_machines_names_expensive_monitoring(local_steps, monitor, is_named, monkeypatch):
     document = config(

@@ -4,11 +4,37 @@ from types import SimpleNamespace
 
 import pytest
 
-from gossipsim.trainers import timing
+from gossipsim.trainers import SupervisedTrainer, timing
+from gossipsim.trainers.monitoring_plan import MonitoringPlan
 from gossipsim.trainers.real_traffic import RECORD_BYTES, RealTraffic
 from gossipsim.trainers.record_schedule import EvaluationCost
 from gossipsim.world import World
 from gossipsim.world.transport import Meter
+
+
+def plan_monitoring(**options):
+    trainer = SupervisedTrainer(**options)
+    return MonitoringPlan(trainer, nodes=2, epoch_length=5, parameters=1, round_steps=10, mean_bytes=8)
+
+
+@pytest.mark.parametrize(
+    ("options", "causes", "remedy"),
+    [
+        ({}, "399 evaluations", 'set eval_every=80 and monitor="light"'),
+        ({"monitor": "light"}, "399 evaluations", "set eval_every=80"),
+        ({"eval_every": 200}, "1 evaluation and 118 records", 'set monitor="light"'),  # the multiples of 4 or 10
+        ({"monitor": "light", "eval_every": "log"}, "23 evaluations", "set eval_every=80"),
+        ({"monitor": "light", "steps": None, "epochs": 80}, "39 evaluations", "set eval_every=16"),
+        ({"monitor": "light", "eval_every": None, "log": {"nodes": 8}}, "49 records", "remove nodes from log"),
+    ],
+)
+def test_advice_names_causes_and_remedy(options, causes, remedy):
+    advice = plan_monitoring(**{"steps": 400} | options).advise(40 * 8).replace("trainer.params.", "")
+    assert advice == f"all models are averaged for {causes} during the run; {remedy}"
+
+
+def test_advice_ends_when_it_is_followed():
+    assert plan_monitoring(steps=400, eval_every=80, monitor="light").advise(40 * 8) is None
 
 
 def test_meter_restores_its_account_after_an_error():
@@ -27,7 +53,8 @@ def test_traffic_adds_ranks_and_resumed_bytes_but_not_earlier_runs():
     two_equal_ranks = SimpleNamespace(
         size=2, transport=SimpleNamespace(meter=meter), all_gather=lambda row, n: row.repeat(n, 1)
     )
-    traffic = RealTraffic(two_equal_ranks, advises=True)
+    traffic = RealTraffic(two_equal_ranks)
+    traffic.plan = plan_monitoring(steps=20)
     traffic.resume({"algorithm_bytes": 7})
     meter.add(30, over_network=True, account="algorithm")
     with traffic.count_record_bytes():
@@ -35,9 +62,9 @@ def test_traffic_adds_ranks_and_resumed_bytes_but_not_earlier_runs():
         meter.add(1, over_network=False)
     totals = traffic.sum_over_ranks()
     assert list(totals.values()) == [67, 22, 60, 20, 20]
-    assert traffic.advise(totals) is None
-    assert "30% of the bytes" in traffic.advise(totals | {RECORD_BYTES: 24})
-    assert traffic.advise(totals | {RECORD_BYTES: 24}) is None
+    assert traffic.advise(totals, 10) is None
+    assert "30% of the bytes" in traffic.advise(totals | {RECORD_BYTES: 24}, 10)
+    assert traffic.advise(totals | {RECORD_BYTES: 24}, 10) is None
 
 
 @pytest.mark.parametrize(("rounds", "total", "notes"), [(9, 99, 0), (10, 99, 1), (9, 20, 1)])
@@ -47,7 +74,8 @@ def test_timer_leaves_out_the_start_and_pauses_and_advises_after_ten_rounds(monk
     nodes = SimpleNamespace(
         step=0, engine_choice="fast", world=World(1), step_clock=SimpleNamespace(step=20, total=total)
     )
-    traffic = RealTraffic(nodes.world, advises=True)
+    traffic = RealTraffic(nodes.world)
+    traffic.plan = plan_monitoring(steps=20)
     messages = []
     timer = timing.RunTimer(nodes, SimpleNamespace(round=rounds), traffic, EvaluationCost("log"), messages.append)
     timer.begin_evaluation()
