@@ -1,9 +1,9 @@
 """Real and simulated seconds per round on links with a latency, beside a hand-written ring and DDP.
 
-    python benchmarks/latency.py [--latency 0.025] [--rate 12.5e6] [--local-steps 1] [--repeats 3]
+    python benchmarks/latency.py [--latency 0.02] [--rate 12.5e6] [--models small large] [--local-steps 1] [--repeats 3]
 
-Four ranks run in network namespaces, which needs root and iproute2. All methods train the same small MLP, and each step
-also sleeps for 10 ms, so that two cores suffice. The simulation gets the measured seconds of a step without any link.
+Eight ranks run in network namespaces, which needs root and iproute2. All methods train the same MLP, and each step also
+sleeps for 30 ms, so that two cores suffice. The simulation gets the measured seconds of a step without any link.
 """
 
 from __future__ import annotations
@@ -29,9 +29,12 @@ import gossipsim as gs
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from tests.hosts.distant import DistantHosts
 
-RANKS = 4
-SLEEP_SECONDS = 0.01
-WARM_UP_ROUNDS = 2
+RANKS = 8
+SLEEP_SECONDS = 0.03
+WARM_UP_ROUNDS = 3
+
+MODELS = {"small": (230, 20), "large": (5000, 10)}
+"""Hidden units, and rounds per run. The models have 102 kB and 2.2 MB."""
 
 INPUTS = torch.randn(64, 100, generator=torch.Generator().manual_seed(0))
 LABELS = INPUTS[:, :10].argmax(1)
@@ -46,8 +49,9 @@ class SlowSGD(torch.optim.SGD):
         super().step()
 
 
-def build_model() -> nn.Module:
-    return nn.Sequential(nn.Linear(100, 60), nn.ReLU(), nn.Linear(60, 10))
+def build_model(hidden: int) -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(100, hidden), nn.ReLU(), nn.Linear(hidden, 10))
 
 
 def take_steps(model: nn.Module, optimizer: SlowSGD, steps: int) -> None:
@@ -57,18 +61,16 @@ def take_steps(model: nn.Module, optimizer: SlowSGD, steps: int) -> None:
         optimizer.step()
 
 
-def train_alone(steps: int) -> None:
-    model = build_model()
+def train_alone(model: nn.Module, steps: int) -> None:
     take_steps(model, SlowSGD(model.parameters()), steps)
 
 
-def train_with_ddp(steps: int) -> None:
-    model = nn.parallel.DistributedDataParallel(build_model())
+def train_with_ddp(model: nn.Module, steps: int) -> None:
+    model = nn.parallel.DistributedDataParallel(model)
     take_steps(model, SlowSGD(model.parameters()), steps)
 
 
-def train_on_ring_by_hand(steps: int, local_steps: int) -> None:
-    model = build_model()
+def train_on_ring_by_hand(model: nn.Module, steps: int, local_steps: int) -> None:
     optimizer = SlowSGD(model.parameters())
     peers = [(dist.get_rank() + offset) % RANKS for offset in (-1, 1)]
     for _ in range(steps // local_steps):
@@ -80,38 +82,39 @@ def train_on_ring_by_hand(steps: int, local_steps: int) -> None:
         nn.utils.vector_to_parameters((row + sum(received)) / 3, model.parameters())
 
 
-def train_in_own_loop(steps: int, **options: Any) -> None:
-    model = build_model()
+def train_in_own_loop(model: nn.Module, steps: int, **options: Any) -> None:
     optimizer = SlowSGD(model.parameters())
     with gs.Decentralized(model, optimizer, **options):
         take_steps(model, optimizer, steps)
 
 
-def train(steps: int, optimizer: type = SlowSGD, **options: Any) -> gs.Results:
+def train(model: nn.Module, steps: int, optimizer: type = SlowSGD, **options: Any) -> gs.Results:
     settings = {"nodes": RANKS, "lr": 0.001, "batch_size": 4, "eval_every": None, "engine": "loop", "new": True}
+    settings |= {"monitor": "light"}  # the other methods record nothing
     with contextlib.redirect_stdout(io.StringIO()):
-        return gs.train(build_model, (INPUTS, LABELS), optimizer=optimizer, steps=steps, **settings, **options)
+        return gs.train(model, (INPUTS, LABELS), optimizer=optimizer, steps=steps, **settings, **options)
 
 
-def list_methods(local_steps: int) -> dict[str, tuple[Callable[[int], object], dict[str, Any] | None]]:
+def list_methods(local_steps: int) -> dict[str, tuple[Callable[..., object], dict[str, Any] | None]]:
     """Name -> the function that trains, and the arguments of the simulation that stands for it."""
     ring = {"strategy": gs.strategies.LocalThenGossip(local_steps), "topology": "ring"}
     one_peer = ring | {"topology": "OnePeerExponential"}
-    mean = {"strategy": gs.strategies.LocalSGD(local_steps, collective="ring")}
+    mean = {"strategy": gs.strategies.LocalSGD(local_steps, collective="direct")}
     methods = {
         "no communication": (train_alone, None),
         "ring by hand": (partial(train_on_ring_by_hand, local_steps=local_steps), None),
         "gs.Decentralized, ring": (partial(train_in_own_loop, **ring), ring),
         "gs.train, ring": (partial(train, **ring), ring),
         "gs.train, one-peer": (partial(train, **one_peer), one_peer),
-        "gs.train, LocalSGD": (partial(train, **mean), mean),
+        "gs.Decentralized, mean": (partial(train_in_own_loop, **mean), mean),
+        "gs.train, mean": (partial(train, **mean), mean),
     }
     if local_steps == 1:
         methods["PyTorch DDP"] = train_with_ddp, None
     return methods
 
 
-def measure_rounds(steps: int, local_steps: int, repeats: int) -> dict[str, float]:
+def measure_rounds(hidden: int, steps: int, local_steps: int, repeats: int) -> dict[str, float]:
     """On each rank: the median seconds per round of each method. The methods take turns."""
     dist.init_process_group("gloo")
     seconds: dict[str, list[float]] = {}
@@ -119,35 +122,43 @@ def measure_rounds(steps: int, local_steps: int, repeats: int) -> dict[str, floa
         for name, (function, _) in list_methods(local_steps).items():
             dist.barrier()
             step_times.clear()
-            function(steps)
+            function(build_model(hidden), steps)
             starts = step_times[-steps::local_steps][WARM_UP_ROUNDS:]
             seconds.setdefault(name, []).append((starts[-1] - starts[0]) / (len(starts) - 1))
     dist.barrier()
     return {name: statistics.median(values) for name, values in seconds.items()}
 
 
+def print_table(size: str, args: argparse.Namespace, folder: Path) -> None:
+    hidden, rounds = MODELS[size]
+    steps = rounds * args.local_steps
+    train(build_model(hidden), 1)  # imports, before the ranks fork
+    with DistantHosts(RANKS, args.latency, args.rate) as hosts:
+        real, *_ = hosts.call(partial(measure_rounds, hidden, steps, args.local_steps, args.repeats), folder, 1800)
+    compute = real["no communication"] / args.local_steps
+    links = gs.network.Links(latency=args.latency, uplink=args.rate, compute=compute)
+    print(f"{f'{size}: ms per round':24} {'real':>6} simulated")
+    for name, (_, options) in list_methods(args.local_steps).items():
+        simulated = ""
+        if options is not None:
+            (run,) = train(build_model(hidden), steps, torch.optim.SGD, links=links, **options).runs
+            simulated = f"{1000 * run.last['sim_time'] / run.last['round']:9.0f}"
+        print(f"{name:24} {1000 * real[name]:6.0f} {simulated}")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--latency", type=float, default=0.025, help="one way, in seconds")
+    parser.add_argument("--latency", type=float, default=0.02, help="one way, in seconds")
     parser.add_argument("--rate", type=float, default=12.5e6, help="bytes per second of each host")
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
     parser.add_argument("--local-steps", type=int, default=1)
     parser.add_argument("--repeats", type=int, default=3)
     args = parser.parse_args()
-    steps = max(10, 20 // args.local_steps) * args.local_steps
 
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-        with DistantHosts(RANKS, args.latency, args.rate) as hosts:
-            real, *_ = hosts.call(partial(measure_rounds, steps, args.local_steps, args.repeats), Path(folder), 1800)
-        compute = real["no communication"] / args.local_steps
-        links = gs.network.Links(latency=args.latency, uplink=args.rate, compute=compute)
-        print(f"{'ms per round':24} {'real':>6} simulated")
-        for name, (_, options) in list_methods(args.local_steps).items():
-            simulated = ""
-            if options is not None:
-                (run,) = train(steps, torch.optim.SGD, links=links, **options).runs
-                simulated = f"{1000 * run.last['sim_time'] / run.last['round']:9.0f}"
-            print(f"{name:24} {1000 * real[name]:6.0f} {simulated}")
+        for size in args.models:
+            print_table(size, args, Path(folder))
 
 
 if __name__ == "__main__":
