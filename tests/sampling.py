@@ -3,6 +3,8 @@
 The fast cases are always the same. The slow suite runs one part of the others, which the commit chooses, so all cases
 get their turn over time. With `cover`, it runs a fixed subset instead. A long test that cannot be divided runs for one
 commit in five. `--all-cases` runs everything, and `--part` divides that among machines.
+
+Cases that depend on the commit get the mark `rotating`. On a slow machine, `--seconds` makes their share smaller.
 """
 
 from __future__ import annotations
@@ -11,6 +13,7 @@ import hashlib
 import math
 import os
 import subprocess
+import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import islice
@@ -28,10 +31,13 @@ TURNS = 5
 
 Case = pytest.Function
 
+_STARTED_AT = time.monotonic()
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all-cases", action="store_true", help="run all slow cases, not only those of this commit")
     parser.addoption("--part", default="1/1", metavar="K/N", help="run only the K-th of N parts of the cases")
+    parser.addoption("--seconds", type=float, help="begin no case after this time; the commit orders the files")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -51,6 +57,18 @@ def _read_commit(folder: Path) -> str:
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     if config.getoption("markexpr") != "not slow" and not config.getoption("all_cases"):
         terminalreporter.write_line(f"To repeat this choice of slow cases, set {ROTATION}={os.environ[ROTATION]}")
+    if _is_out_of_time(config):
+        terminalreporter.write_line("The time of --seconds is over. Cases that are not counted below have not run.")
+
+
+def _is_out_of_time(config: pytest.Config) -> bool:
+    seconds = config.getoption("seconds")
+    return seconds is not None and time.monotonic() > _STARTED_AT + seconds
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_protocol(item: Case) -> bool | None:
+    return True if _is_out_of_time(item.config) else None
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -59,6 +77,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[Case]) -> N
     for item in items:
         if item.get_closest_marker("sampled"):
             tests[item.nodeid.partition("[")[0]].append(item)
+        if item.get_closest_marker("takes_turns"):
+            item.add_marker("rotating")
     omitted = {case for name, cases in tests.items() for case in _divide_cases(name, cases)}
     omitted |= {item for item in items if _waits_for_its_turn(item)}
     if config.getoption("all_cases"):
@@ -67,6 +87,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[Case]) -> N
     omitted |= {item for index, item in enumerate(items) if index % parts != part - 1}
     config.hook.pytest_deselected(items=list(omitted))
     items[:] = [item for item in items if item not in omitted]
+    if config.getoption("seconds") is not None:  # otherwise the same files would always come too late
+        items.sort(key=lambda item: _hash(f"{os.environ[ROTATION]} {item.location[0]}"))
 
 
 def _waits_for_its_turn(case: Case) -> bool:
@@ -98,6 +120,8 @@ def _divide_cases(name: str, cases: Sequence[Case]) -> list[Case]:
     size = mark.kwargs.get("slow", len(others))
     if size >= len(others):
         return []
+    for case in others:
+        case.add_marker("rotating")
     # With the name in the hash, the expensive parts of different tests do not always meet in the same commit.
     part = _hash(f"{os.environ[ROTATION]} {name}") % math.ceil(len(others) / size)
     chosen = set(islice(_order_cases(others, uses), part * size, (part + 1) * size))

@@ -61,6 +61,22 @@ def test_a_test_that_takes_turns_runs_whole_for_some_commits(tmp_path: Path) -> 
     assert collect(tmp_path, "--all-cases") == ALL_CASES
 
 
+def test_only_cases_that_depend_on_the_commit_are_marked_as_rotating(tmp_path: Path) -> None:
+    (tmp_path / "test_sweep.py").write_text(SWEEP)
+    assert collect(tmp_path, "-m", "rotating") == collect(tmp_path, "-m", "slow")
+    (tmp_path / "test_sweep.py").write_text(SWEEP.replace("slow=6", "cover=['digit']"))
+    assert not collect(tmp_path, "-m", "rotating")
+
+
+def test_time_limit_omits_later_cases_and_keeps_a_failure(tmp_path: Path) -> None:
+    body = "import tests.sampling; tests.sampling._STARTED_AT -= 600; assert False"
+    (tmp_path / "test_sweep.py").write_text(SWEEP.replace("pass", body))
+    outcome = run_pytest(tmp_path, "--seconds=1000")
+    assert outcome.returncode == 1
+    assert "2 failed" in outcome.stdout
+    assert "have not run" in outcome.stdout
+
+
 def test_parts_have_each_case_once(tmp_path: Path) -> None:
     (tmp_path / "test_sweep.py").write_text(SWEEP)
     parts = [collect(tmp_path, "--all-cases", f"--part={part}/3") for part in (1, 2, 3)]
