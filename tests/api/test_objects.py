@@ -10,6 +10,8 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.jit._script import script  # public until torch 2.15, whose users still pass such models
+from torch.jit._trace import trace
 from torch.nn import functional
 from torch.nn.utils import prune
 from torch.optim import SGD, lr_scheduler
@@ -346,9 +348,7 @@ def test_objects_live_as_long_as_the_results():
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*torch.jit", "ignore:.*cannot be identified")
-@pytest.mark.parametrize(
-    "convert", [torch.jit.script, lambda model: torch.jit.trace(model, X)], ids=["script", "trace"]
-)
+@pytest.mark.parametrize("convert", [script, lambda model: trace(model, X)], ids=["script", "trace"])
 def test_torchscript_model_equals_the_plain_loop(convert):
     model = net()
     run = train(convert(copy.deepcopy(model)), gs.per_node([(X, Y)] * 4), nodes=4, batch_size=None)

@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterator
 
 import torch
 from torch import nn
+from torch.jit._script import script  # public until torch 2.15, whose users still pass such models
+from torch.jit._trace import trace
 from torch.nn.functional import cross_entropy
 
 import gossipsim as gs
@@ -211,7 +213,7 @@ def scripted_afterwards(wrap: Wrap, seed: int) -> nn.Module:
     wrap(model, optimizer := torch.optim.SGD(model.parameters(), lr=0.1))
     for x, y in batches(seed, 2):
         take_steps(model, optimizer, [(x, y)])
-        for export in (torch.jit.script(model), torch.jit.script(copy.deepcopy(model)), torch.jit.trace(model, x)):
+        for export in (script(model), script(copy.deepcopy(model)), trace(model, x)):
             torch.testing.assert_close(export(x), copy.deepcopy(model)(x))
     return model
 
@@ -247,7 +249,7 @@ def muon(wrap: Wrap, seed: int) -> nn.Module:
 
 
 def torchscript(wrap: Wrap, seed: int) -> nn.Module:
-    model = torch.jit.script(mlp())
+    model = script(mlp())
     wrap(model, optimizer := torch.optim.SGD(model.parameters(), lr=0.1))
     # Otherwise TorchScript profiles the first call in a process, and then switches to operators with other last bits.
     with torch.jit.optimized_execution(False):
