@@ -182,7 +182,7 @@ class Harmonic(Damped):
         nodes.X[:] = mix(nodes.X - next(self.rates) * nodes.grad())
 
 
-def test_state_that_cannot_be_saved_is_named(capsys):
-    results = train(strategy=Harmonic, overrides={"trainer.params.checkpoint_every": 2})
-    assert "cannot be resumed: training changes Harmonic.rates" in capsys.readouterr().out
-    assert list(results.directory.rglob("step_*")) == []
+def test_state_that_cannot_be_saved_is_named():
+    train(strategy=Harmonic)
+    with pytest.warns(gs.ExperimentWarning, match="starts again from step 0: its checkpoint omits Harmonic.rates"):
+        train(strategy=Harmonic, steps=6)
