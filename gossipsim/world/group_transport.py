@@ -41,7 +41,7 @@ _MAIN_TAG, _SIDE_TAG, _CONTROL_TAG, _UNUSED_TAG, _MAIL_TAG = range(5)
 _CHANNEL_TAGS = {"records": 5, "polls": 6}
 
 MIN_PIECE_BYTES = 1 << 19
-MAX_PIECES = 16
+MAX_PIECES = 8
 """A long message travels in pieces, whose arrival shows that a narrow link works. Each piece costs some time."""
 
 
