@@ -170,7 +170,7 @@ class Call:
     """
 
     def __init__(self, options: SharedOptions, render: Callable[[Issue], Issue]) -> None:
-        self.options = _DEFAULTS | dict(options)
+        self.options: dict[str, Any] = _DEFAULTS | dict(options)
         self.grid = Grid()
         self._render = render
 

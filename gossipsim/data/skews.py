@@ -233,7 +233,7 @@ def _split_classes(proportions: NDArray[np.float64], supply: Ints) -> Ints:
     """Splits supply[c] in the ratios of `proportions` (classes, nodes), rounding the cumulative sums."""
     ends = np.rint(proportions.cumsum(axis=1) * supply[:, None]).astype(np.int64)
     ends[:, -1] = supply
-    return np.diff(ends, axis=1, prepend=0)
+    return np.asarray(np.diff(ends, axis=1, prepend=0))
 
 
 def _draw_equal_shards(proportions: NDArray[np.float64], supply: Ints, rng: np.random.Generator) -> Ints:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -338,14 +338,11 @@ def compute_loss(
     task: Any, loss_fn: Callable[..., Any] | None, model: nn.Module, inputs: torch.Tensor, targets: torch.Tensor
 ) -> torch.Tensor:
     """The loss of a result of :meth:`~gossipsim.data.splits.Split.read_batch`. `loss_fn` replaces that of the task."""
-    loss: torch.Tensor
     if Problem(task).loads_batches:
         # The inputs are only the indices of the samples, and the targets are the seeds of their transforms.
-        loss = task.batch_loss(model, inputs.cpu(), int(targets[0]))
-    else:
-        loss_fn = loss_fn or task.loss_fn
-        loss = loss_fn(model(inputs), targets)
-    return loss
+        return cast(torch.Tensor, task.batch_loss(model, inputs.cpu(), int(targets[0])))
+    loss_fn = loss_fn or task.loss_fn
+    return cast(torch.Tensor, loss_fn(model(inputs), targets))
 
 
 def fill_learning_rates(

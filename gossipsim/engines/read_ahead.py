@@ -155,9 +155,8 @@ class ReadAhead:
         except Exception as error:  # objects refuse to be pickled in many ways
             warn_caller([f'num_workers has no effect: "{method}" needs to pickle the data: {format_error_line(error)}'])
             return False
-        is_repeatable: bool
         is_repeatable, self._draws_per_sample = self._wait_for(check, reads=2)
-        return is_repeatable
+        return bool(is_repeatable)
 
     def _list_upcoming_nodes(self, k: int, *, was_expected: bool) -> list[int]:
         """The nodes to read ahead for, if the k-th is reading. They are expected in the order of the last time."""

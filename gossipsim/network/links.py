@@ -282,7 +282,7 @@ class Links:
     def _number_pairs(self, receivers: Ids, senders: Ids, n: int) -> Ids:
         """A number for each pair of nodes, the same for both directions if `symmetric`."""
         if self.symmetric:
-            return np.minimum(receivers, senders) * n + np.maximum(receivers, senders)
+            return np.asarray(np.minimum(receivers, senders) * n + np.maximum(receivers, senders))
         return receivers * n + senders
 
 

@@ -49,8 +49,8 @@ def measure_gpu(
 
     def build_run(case: Case, nodes: int, **trainer_params: Any) -> Parts:
         _, task, model, settings = case
-        settings = settings | {"batch_size": 16, "log_every": steps, "device": "cuda"} | trainer_params
-        return build_parts(task, model, 2 * steps, nodes, momentum=MOMENTUM, **settings)
+        params: dict[str, Any] = settings | {"batch_size": 16, "log_every": steps, "device": "cuda"} | trainer_params
+        return build_parts(task, model, 2 * steps, nodes, momentum=MOMENTUM, **params)
 
     figures: Figures = {}
     for case in cases:

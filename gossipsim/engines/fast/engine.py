@@ -320,7 +320,7 @@ class CompiledLoopEngine(LoopEngine):
     ) -> None:
         """Makes one call for each range of adjacent nodes whose batches can be stacked."""
 
-        def describe_range(entry: tuple[int, int]) -> Hashable:
+        def describe_range(entry: tuple[int, int]) -> object:
             position, k = entry
             return k - position, [(values.shape, values.dtype) for values in self._get_batch(k)]
 
