@@ -19,6 +19,7 @@ from gossipsim.optim.constraints.custom import as_constraint_set
 from gossipsim.optim.constraints.rules import ByShape, report_unused_patterns
 from gossipsim.optim.constraints.stacks import report_guess
 from gossipsim.optim.step_sizes import Move, Objective, OpenLoop, Rule, StepSize, dot, step_size
+from gossipsim.utils.streams import seeded
 
 Params = Iterable[Tensor] | Iterable[dict[str, Any]] | Iterable[tuple[str, Tensor]]
 SetRule = Callable[[str, tuple[int, ...]], ConstraintSet]
@@ -311,7 +312,10 @@ def project_parameters(pairs: Iterable[tuple[Tensor, ConstraintSet]], *, stacked
 def _repeats_answers(rule: SetRule, places: Sequence[Place]) -> bool:
     """Whether a rule chooses the same sets twice in a row, unlike one that takes its radii from an iterator."""
     with suppress(Exception):  # the same calls have succeeded in the constructor
-        texts = [repr([rule("", place.shape) for place in places]) for _ in range(2)]
+        texts = []
+        for _ in range(2):
+            with seeded(0, None, "trial of a rule"):  # it may estimate a radius from random draws
+                texts.append(repr([rule("", place.shape) for place in places]))
         # The texts are compared without addresses, since two new oracles of the user are never equal as objects.
         return len({re.sub(r" at 0x\w+", "", text) for text in texts}) == 1
     return False

@@ -267,3 +267,14 @@ class BoundaryTask(gs.tasks.QuadraticTask):
 def test_optimum_on_the_boundary_survives_rounding():
     run, _ = train("Vector", partial(BoundaryTask, dim=2), optimizer=partial(gs.optim.FrankWolfe, constraint=L1(0.3)))
     assert run.last["distance"] == pytest.approx(np.linalg.norm(run.parameters().mean(0) - [0.3, 0.0]), abs=1e-6)
+
+
+def test_rule_with_random_radii_gets_the_names_of_the_parameters():
+    def rule(name, shape):
+        names.append(name)
+        return gs.optim.constraints.L2(1 + float(torch.rand(())))
+
+    names = []
+    model = torch.nn.Linear(2, 2)
+    gs.optim.FrankWolfe(model.parameters(), rule).name_parameters(model)
+    assert names[-2:] == ["weight", "bias"]
