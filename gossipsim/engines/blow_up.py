@@ -15,6 +15,9 @@ from torch import Tensor
 
 from gossipsim.world import PeerLost
 
+SOUND_GROWTH = 1000.0
+"""The factor by which weights may exceed those of a model that has improved on its start."""
+
 
 class BlowUpGuard:
     """Decides whether an exception counts as divergence. None does before :meth:`enable`, as in a user's own loop.
@@ -38,6 +41,11 @@ class BlowUpGuard:
         # Activations overflow long before weights do. At this size, the whole initial model is a rounding error.
         epsilon = torch.finfo(torch.promote_types(dtype, torch.float32)).eps
         self._max_weight = max([1.0, *map(_find_magnitude, initial_parameters)]) / epsilon
+
+    def accept_scale(self, row: Tensor) -> None:
+        """Counts the size of a model that has improved on its start as sound. An optimum can be far away."""
+        if self._max_weight is not None:
+            self._max_weight = max(self._max_weight, SOUND_GROWTH * _find_magnitude(row))
 
     def excuses(
         self, error: Exception, *weights: Tensor, loss: float | None = None, is_non_finite: bool = False

@@ -12,6 +12,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from gossipsim.data.untouched import changing_datasets
+from gossipsim.given import is_instance
 from gossipsim.nodes import Nodes
 from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.trainers.evaluation import Evaluator
@@ -108,6 +109,8 @@ class Training:
 
     def _excuses(self, error: Exception) -> bool:
         """Whether a hook has seen a model that has blown up. Those of attackers do not count."""
+        if is_instance(error, "optuna", "TrialPruned"):  # a request to end the call
+            return False
         nodes = self.nodes
         reported = self.evaluator.reported
         honest = [node - nodes.ids.start for node in reported.honest_ids if node in nodes.ids]

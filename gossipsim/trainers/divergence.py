@@ -54,6 +54,8 @@ class DivergenceCheck:
         guard = self._nodes.guard
         self.is_diverged = has_diverged(train_loss, state, self.start_loss) or guard.has_monitoring_failed
         guard.has_run_diverged = self.is_diverged
+        if train_loss < self.start_loss and not self.is_diverged:
+            guard.accept_scale(state.mean)
         return self.is_diverged and self.stops_run
 
     def report(self, state: ConsensusState) -> None:

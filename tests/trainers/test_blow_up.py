@@ -155,3 +155,24 @@ def test_guard_needs_a_run_and_evidence():
     assert guard.excuses(error, torch.tensor([-1e9]))
     assert guard.excuses(error, loss=2e6)
     assert guard.first_error == "ValueError: refused"
+
+
+def test_error_on_the_way_to_a_distant_optimum_is_a_failure():
+    def misread(run):
+        return {}["typo"] if run.step == 8 else {}
+
+    options = {"lr": 0.1, "steps": 10, "eval_every": 1, "callbacks": [misread], "on_error": "raise"}
+    with pytest.raises(KeyError, match="typo"):
+        gs.minimize([lambda x: (x - 2e7).square().sum()] * 2, torch.zeros(2), **options)
+
+
+@pytest.mark.slow
+def test_diverged_trial_can_be_pruned():
+    import optuna
+
+    def prune(run):
+        if run.step:
+            raise optuna.TrialPruned
+
+    with pytest.raises(optuna.TrialPruned):
+        gs.minimize([lambda x: x.square().sum()] * 2, torch.ones(2), lr=1e20, steps=2, callbacks=[prune])
