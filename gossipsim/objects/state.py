@@ -3,7 +3,8 @@
 A resumed run creates the object again, and checkpoints have no pickles. So whatever the new object has from its start
 is restored in place, which keeps views and shared references. What training has created since is built again, if it
 is a number, a text, a tensor, a random generator or a container of these. Any other change is reported as lost,
-and its attribute keeps the value of the new object. A container is saved whole or not at all.
+and its attribute keeps the value of the new object. So does an entry of a dict.
+A sequence is saved whole or not at all.
 
 The state of a value is [kind, content, whether the value has been there from the start].
 """
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 import hashlib
 import inspect
+import json
 import logging
 import random
 from collections import Counter, OrderedDict, deque
@@ -40,7 +42,12 @@ _MAPPINGS = {cls.__name__: cls for cls in (dict, OrderedDict, Counter)}
 
 _UNCHANGED = ["unchanged", None, True]
 
+_OMITTED = ["omitted", None, False]
+
 _ABSENT = object()
+
+MIN_DATA_ITEMS = 256
+"""A longer container is mostly data, such as the vertices of an oracle. Its text shows a change faster than a walk."""
 
 _PART_PACKAGES = ("gossipsim.optim.", "gossipsim.compression.", "gossipsim.strategies.")
 """Their objects are followed like the user's own, since the user's code can change or replace them."""
@@ -101,8 +108,30 @@ class ObjectState:
             try:
                 states[name] = self._read_value(value, (*place, name))
             except (Unsaveable, RecursionError):
-                self._lost.append(".".join(part for part in (*place, name) if isinstance(part, str)))
+                self._note_loss((*place, name))
         return states
+
+    def _read_entry(self, value: object, place: Place) -> Tree:
+        try:
+            return self._read_value(value, place)
+        except Unsaveable:
+            self._note_loss(place)
+            return _OMITTED
+
+    def _note_loss(self, place: Place) -> None:
+        self._lost.append(".".join(part for part in place if isinstance(part, str)))
+
+    def _is_unchanged_data(self, value: object, place: Place) -> bool:
+        """Whether a long container of numbers and texts is as it was at the start."""
+        if not isinstance(value, list | tuple | dict) or len(value) < MIN_DATA_ITEMS:
+            return False
+        try:
+            digest = hashlib.sha256(json.dumps(value).encode()).hexdigest()
+        except (TypeError, ValueError):
+            return False
+        if self._is_start:
+            self._identities[place] = digest
+        return self._identities.get(place) == digest
 
     def _read_value(self, value: Any, place: Place) -> Tree:
         if isinstance(value, bool | int | float | str | np.number | np.bool_ | None):
@@ -113,6 +142,8 @@ class ObjectState:
         if id(value) in self._enclosing or _has_no_own_state(value):
             if not is_original:
                 raise Unsaveable
+            return _UNCHANGED
+        if is_original and self._is_unchanged_data(value, place):
             return _UNCHANGED
         self._enclosing.append(id(value))
         try:
@@ -133,7 +164,8 @@ class ObjectState:
             return "sequence", [cls.__name__, self._read_items(value, place), getattr(value, "maxlen", None)]
         if cls in _MAPPINGS.values() or (is_original and isinstance(value, dict)):
             keys = self._read_items(value, (*place, "keys"))
-            return "mapping", [cls.__name__, keys, self._read_items(value.values(), place)]
+            values = [self._read_entry(entry, (*place, index)) for index, entry in enumerate(value.values())]
+            return "mapping", [cls.__name__, keys, values]
 
         if is_original and _has_state_dict(value):
             with suppress(Unsaveable):
@@ -259,6 +291,8 @@ def _restore_value(current: Any, state: Tree) -> Any:
         raise Unsaveable
     if kind == "unchanged":
         return current
+    if kind == "omitted":
+        return _ABSENT
     original = current if is_original else None
     if kind == "generator":
         return _restore_generator(original, *content)
@@ -302,7 +336,12 @@ def _restore_sequence(current: Any, is_original: bool, name: str, states: list[T
 
 def _restore_mapping(current: Any, is_original: bool, name: str, keys: list[Tree], values: list[Tree]) -> Any:
     entries = current if isinstance(current, dict) else {}
-    restored = dict(zip(_restore_items(entries, keys), _restore_items(entries.values(), values), strict=True))
+    restored = {}
+    for key, value in zip(_restore_items(entries, keys), _restore_items(entries.values(), values), strict=True):
+        if value is not _ABSENT:
+            restored[key] = value
+        elif key in entries:
+            restored[key] = entries[key]
     if not is_original:
         return _MAPPINGS[name](restored)
     current.clear()

@@ -107,16 +107,25 @@ def test_only_the_unsaveable_attribute_of_an_inner_object_is_lost():
     first, second = (SimpleNamespace(meter=Meter(), devices={}) for _ in range(2))
     state = ObjectState(first)
     vars(first.meter).update(total=5, rule=max)
-    first.devices[0] = torch.device("cpu")
+    first.devices.update(device=torch.device("cpu"), count=3)
     states, lost = state.read()
     ObjectState(second).restore(states)
-    assert (lost, second.meter.total, second.devices) == (["meter.rule", "devices"], 5, {})
+    assert (lost, second.meter.total, second.devices) == (["meter.rule", "devices"], 5, {"count": 3})
 
 
 def test_stored_reference_to_a_missing_value_does_not_become_none():
     owner = SimpleNamespace(sets=[])
     stored = {"sets": ["sequence", ["list", [["unchanged", None, True]], None], False]}
     assert (ObjectState(owner).restore(stored), owner.sets) == (["sets"], [])
+
+
+def test_long_list_is_saved_only_after_a_change():
+    first, second = (SimpleNamespace(atoms=[[k] for k in range(300)]) for _ in range(2))
+    state = ObjectState(first)
+    assert state.read() == ({}, [])
+    first.atoms[7].append(1)
+    ObjectState(second).restore(state.read()[0])
+    assert second.atoms == first.atoms
 
 
 def test_outputs_and_caches_are_no_state(tmp_path):
