@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
 import torch
 
 from gossipsim.algorithm.global_draws import is_built_in
@@ -41,6 +42,12 @@ class PartState:
             return {}
         states, lost = self._attributes.read()
         return {"states": states, "lost": sorted({*self.lost, *lost})}
+
+    def list_shapes(self) -> dict[str, tuple[int, ...]]:
+        """The shapes of the attributes that are tensors or arrays, by their dotted names."""
+        attributes = getattr(self._part, "__dict__", {}) if self.follows_attributes else {}
+        arrays = {name: value for name, value in attributes.items() if isinstance(value, torch.Tensor | np.ndarray)}
+        return {f"{self.name}.{name}": tuple(value.shape) for name, value in arrays.items()}
 
     def load_state_dict(self, state: Tree) -> None:
         """Restores a state returned by :meth:`state_dict`."""

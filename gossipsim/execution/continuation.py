@@ -228,9 +228,9 @@ def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> str
                     continue
                 records = _read_records(source, shared["recorder"], snapshots)
                 files = {f"{kind}.jsonl": content for kind, content in records.items()}
-                for kind in ("steps", "history"):  # the resume may need the later records for its check
-                    file = f"{kind}.jsonl"
-                    files[file] = (source / file).read_bytes()
+                # The check of the resume may need the later records, unless a last step differs from other steps.
+                if trainer.eval_samples is None and not trainer.merge:
+                    files |= {file: (source / file).read_bytes() for file in ("steps.jsonl", "history.jsonl")}
                 if (source / INPUTS).exists():
                     files[INPUTS] = (source / INPUTS).read_bytes()
             except (DamagedCheckpoint, OSError, ValueError, KeyError) as error:

@@ -12,7 +12,10 @@ from gossipsim.algorithm.attributes import PartState
 from gossipsim.objects.state import digest_tree
 from gossipsim.utils.omissions import fill_gaps, has_gaps, omit_unsaveable
 from gossipsim.utils.trees import Tree
-from gossipsim.world import World
+from gossipsim.world import World, blocks
+from gossipsim.world.failure import ResumeRefuted
+
+Shapes = dict[str, tuple[int, ...]]
 
 PARTS = "parts"
 HELD_PARTS = "held parts"
@@ -65,7 +68,19 @@ def load_parts(
     else:
         states = shared[entry]["states"]
     for part, state in zip(parts, states, strict=False):  # a replay has no callbacks
+        new_shapes = part.list_shapes()
         part.load_state_dict(fill_gaps(state, part.state_dict()) if has_gaps(state) else state)
+        if entry in shared and shared[entry]["processes"] != world.size:
+            _require_hosted_rows(world, shared[entry]["processes"], new_shapes, part.list_shapes())
+
+
+def _require_hosted_rows(world: World, processes: int, new: Shapes, loaded: Shapes) -> None:
+    """Raises ResumeRefuted if the length of a tensor has followed the hosted nodes from one layout to the other."""
+    hosted_now = (len(world.hosted),)
+    hosted_then = (len(blocks(world.nodes, processes)[0]),)
+    for name in sorted(new.keys() & loaded.keys()):
+        if hosted_now != hosted_then and new[name][:1] == hosted_now and loaded[name][:1] == hosted_then:
+            raise ResumeRefuted(f"{name} can only be restored with processes={processes}; use nodes.rows(name) instead")
 
 
 def _read_earlier_format(parts: Sequence[PartState], shared: Tree) -> list[Tree]:

@@ -9,6 +9,8 @@ No type tells whether an attribute matters. But the run repeats steps that its i
 
 from __future__ import annotations
 
+import os
+import traceback
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -17,6 +19,7 @@ import torch
 from gossipsim.trainers.part_states import Doubts
 from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.trees import Tree
+from gossipsim.utils.user_code import PACKAGE_FOLDER
 from gossipsim.world import PeerLost, World
 from gossipsim.world.failure import ResumeRefuted
 from gossipsim.world.launcher import Emit
@@ -50,6 +53,7 @@ class ResumeCheck:
         self._other_fields: set[str] = set()
         self._is_comparing = False
         self._earlier_warnings: list[str] = []
+        self._suspects: list[str] = []  # the doubtful attributes of this resume and of earlier ones
 
         # The steps that are repeated, on all ranks.
         self._first_step = 0
@@ -65,6 +69,7 @@ class ResumeCheck:
         """
         earlier = shared.get("resume_check", {})
         self._earlier_warnings = list(earlier.get("warnings", ()))
+        self._suspects = sorted({*earlier.get("suspects", ()), *doubts.names})
         if not doubts.names:
             return
         self._doubts = doubts
@@ -116,18 +121,21 @@ class ResumeCheck:
             raise self._refute("the records of the shorter run do not confirm that this is harmless")
         if (warning := self._describe_open_doubt()) is not None:
             self._emit({"warning": warning})
-        elif self._doubts.missing:
+        else:
             self._emit({"warning": f"a run has resumed, and its repeated steps agree, but {self._doubts.describe()}"})
 
     def judge_error(self, error: Exception, step: int) -> None:
         """Raises ResumeRefuted if an error after this many steps is due to the checkpoint. Otherwise adds a hint."""
-        if not self._doubts.names or isinstance(error, (ResumeRefuted, *_MACHINE_ERRORS)):
+        if not self._suspects or isinstance(error, (ResumeRefuted, *_MACHINE_ERRORS)):
             return
         has_worked_before = step < self._last_step or step <= self._awaited_evaluation
-        if has_worked_before or _lacks_attribute(error, self._doubts.omitted):
+        if self._doubts.names and has_worked_before:
             raise self._refute(f"resuming raises {type(error).__name__}") from error
+        problem = f"it may have resumed without {', '.join(self._suspects)}"
+        if _is_raised_near(error, self._suspects):
+            raise ResumeRefuted(f"{problem}, and code that uses such state raises {type(error).__name__}") from error
         remedy = f"if that is the cause, {spell_option('new', True)} starts again"
-        self._emit({"warning": f"a resumed run has failed, and {self._doubts.describe()}; {remedy}"})
+        self._emit({"warning": f"a run has failed, and {problem}; {remedy}"})
 
     @property
     def warnings(self) -> list[str]:
@@ -136,7 +144,8 @@ class ResumeCheck:
 
     def state_dict(self) -> Tree:
         """The entry "resume_check" of the next checkpoint, on rank 0."""
-        return {"harmless": self._doubts.omitted if self._is_confirmed else [], "warnings": self.warnings}
+        harmless = self._doubts.omitted if self._is_confirmed else []
+        return {"harmless": harmless, "suspects": self._suspects, "warnings": self.warnings}
 
     @property
     def _is_confirmed(self) -> bool:
@@ -165,5 +174,14 @@ def was_checked(shared: Tree, doubts: Doubts) -> bool:
     return not doubts.moved and set(doubts.omitted) <= set(harmless)
 
 
-def _lacks_attribute(error: Exception, names: Collection[str]) -> bool:
-    return isinstance(error, AttributeError) and any(name.endswith(f".{error.name}") for name in names)
+def _is_raised_near(error: Exception, names: Collection[str]) -> bool:
+    """Whether an error comes from a function that names one of these attributes, or from a library that it has called.
+
+    Such state may first matter long after the repeated steps. Every further attempt would then fail there, too.
+    """
+    used = set[str]()
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        used.update(frame.f_code.co_names)
+        if frame.f_code.co_filename.startswith(PACKAGE_FOLDER + os.sep):
+            used.clear()
+    return any(name.rpartition(".")[2] in used for name in names)

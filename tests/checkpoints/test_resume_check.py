@@ -4,7 +4,9 @@ import os
 import subprocess
 import sys
 import warnings
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -91,7 +93,7 @@ def test_state_in_and_around_built_in_parts_is_saved(name, capsys):
 def test_only_rows_of_hosted_nodes_need_the_same_processes(parts, before, after, capsys):
     fail(parts, step=11, processes=before)
     run, messages = resume(parts, processes=after)
-    assert "resuming from step 8" in capsys.readouterr().out
+    assert ("resuming from step 8" in capsys.readouterr().out) == (parts is not ROWS)
     assert any("starts again" in text for text in messages) == (parts is ROWS)
     assert_undisturbed(run, parts)
 
@@ -149,21 +151,24 @@ def test_finished_run_is_extended_only_if_its_records_agree(name, steps, extends
 
 
 @pytest.mark.parametrize(
-    ("error", "step", "refutes"),
+    ("code", "step", "is_earlier", "refutes"),
     [
-        (KeyError(), 9, True),
-        (KeyError(), 10, False),
-        (MemoryError(), 9, False),
-        (AttributeError(name="kept"), 50, True),
-        (AttributeError(name="other"), 50, False),
+        (lambda own: {}[0], 9, False, True),
+        (lambda own: {}[0], 10, False, False),
+        (lambda own: Path("missing").read_text(), 9, False, False),
+        (lambda own: 1 - own.kept, 50, False, True),
+        (lambda own: 1 - own.kept, 50, True, True),
+        (lambda own: own.other, 50, True, False),
     ],
 )
-def test_only_an_error_that_the_checkpoint_explains_discards_it(error, step, refutes):
+def test_only_an_error_that_the_checkpoint_explains_discards_it(code, step, is_earlier, refutes):
     check = ResumeCheck(lambda message: None)
     check.begin(World(1), {"nodes": {"step": 8}}, Doubts(["Own.kept"]), {("steps", 10): {}}, is_exact=True)
-    try:
-        check.judge_error(error, step)
-    except ResumeRefuted:
-        assert refutes
-    else:
-        assert not refutes
+    if is_earlier:
+        shared = {"resume_check": check.state_dict()}
+        check = ResumeCheck(lambda message: None)
+        check.begin(World(1), shared, Doubts(), {}, is_exact=True)
+    with pytest.raises((KeyError, OSError, TypeError, AttributeError)) as caught:
+        code(SimpleNamespace(kept=None))
+    with pytest.raises(ResumeRefuted) if refutes else nullcontext():
+        check.judge_error(caught.value, step)
