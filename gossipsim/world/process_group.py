@@ -54,8 +54,6 @@ def create_torch_group(
         sys.excepthook = excepthook
         group = dist.group.WORLD
     else:
-        if (dist.get_rank(), dist.get_world_size()) != (rank, size):
-            raise ValueError("the script's process group must have the ranks of torchrun: RANK and WORLD_SIZE")
         group = dist.new_group(backend=backend, timeout=patience, device_id=gpu)
     assert isinstance(group, TorchGroup)
     return group, uses_nccl
@@ -64,9 +62,8 @@ def create_torch_group(
 class ProcessGroup(GroupTransport):
     """A torch.distributed process group: gloo for CPU tensors, nccl for rows on GPUs unless ranks share one.
 
-    If a script under torchrun has initialized the default group, this is a subgroup of it with all ranks, so the
-    script's backend, timeout and pending messages do not matter. Otherwise it provides the default group until it is
-    closed. Callbacks may use that, so its own messages on the CPU take separate connections.
+    Its messages on the CPU have connections of their own, so the script's backend, timeout and messages do not matter.
+    Unless a script under torchrun has initialized the default group, it provides that for callbacks until it is closed.
 
     Args:
         rank: Rank of this process.
@@ -92,20 +89,30 @@ class ProcessGroup(GroupTransport):
             self.attempt = 1
         self.failures = FailureBoard(store, size)
         is_default = init_method != "env://" or not dist.is_initialized()
-        self._group, uses_nccl = create_torch_group(store, rank, size, selected, as_default=is_default)
-        gloo = connect_gloo(store, rank, size, timedelta(seconds=timeout)) if is_default else self._group
+        if not is_default and (dist.get_rank(), dist.get_world_size()) != (rank, size):
+            raise ValueError("the script's process group must have the ranks of torchrun: RANK and WORLD_SIZE")
+        self._group: TorchGroup | None = None
+        uses_nccl = False
+        if is_default or selected.type == "cuda":
+            self._group, uses_nccl = create_torch_group(store, rank, size, selected, as_default=is_default)
+        gloo = connect_gloo(store, rank, size, timedelta(seconds=timeout))
         nccl = self._group if uses_nccl else None
         super().__init__(gloo, rank, size, selected, watch_progress(store, timeout), nccl=nccl)
 
     def close(self) -> None:
         super().close()  # unlike the barrier, it waits for as long as rank 0 works on the report
-        run_collective(lambda: dist.barrier(self._group))  # without it, 1 in 8 runs aborted at exit
+        # Without a barrier, 1 in 8 runs aborted at exit.
+        if self._group is None:
+            run_collective(lambda: self._gloo.barrier().wait())
+        else:
+            run_collective(lambda: dist.barrier(self._group))
         self.leave()
 
     def leave(self) -> None:
         """Destroys the group without waiting for the other ranks."""
         self.end_threads()
-        dist.destroy_process_group(self._group)
+        if self._group is not None:
+            dist.destroy_process_group(self._group)
 
 
 def report_to_torchrun(error: BaseException) -> None:
