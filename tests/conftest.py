@@ -30,6 +30,9 @@ if IS_WORKER:
 # Idle threads of OpenBLAS spin for 2^28 cycles after every start and fork. With this setting they sleep at once.
 os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
 
+# torch's flight recorder warns if a forked rank has another number than an earlier test has had in its parent.
+os.environ.setdefault("TORCH_FR_BUFFER_SIZE", "0")
+
 # Tests start many processes: without files in __pycache__, each would compile the package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
