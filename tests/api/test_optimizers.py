@@ -31,7 +31,9 @@ def build_mixtral():
 
 
 def predict_tokens(model, batch):
-    return nn.functional.cross_entropy(model(batch[0]).logits.flatten(0, 1), batch[1].flatten())
+    # The rows of a router's gradient sum to zero. Without a penalty, its polar factor would magnify rounding errors.
+    penalty = 0.01 * model.model.layers[0].mlp.gate.weight.square().sum()
+    return nn.functional.cross_entropy(model(batch[0]).logits.flatten(0, 1), batch[1].flatten()) + penalty
 
 
 def polar(matrices):
