@@ -80,7 +80,7 @@ def test_run_that_needs_an_omitted_attribute_starts_again(name, processes):
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", SAVED)
 def test_state_in_and_around_built_in_parts_is_saved(name, capsys):
-    fail(SAVED[name])
+    fail(SAVED[name], step=9)
     run, messages = resume(SAVED[name])
     assert "resuming from step 8" in capsys.readouterr().out
     assert messages == []
