@@ -185,13 +185,13 @@ class Engine(ABC):
         """The sampling rate and the number of private gradients so far of each hosted node, (n, 2)."""
         raise ValueError("the run is not private; set trainer.params.privacy")
 
-    def describe_batches(self, ahead: int) -> list[list[int]]:
-        """Draws the current batches of shared, compiled models. Returns checksums of shapes and types, by node.
+    def describe_batches(self, ahead: int = 0) -> torch.Tensor:
+        """Draws the current batches of shared, compiled models, and describes them: (n, 2 + ahead) float64.
 
-        The first describes the current batch, and the others up to `ahead` further ones. A batch that the engine cannot
-        take has UNFIT_BATCH.
+        Each such node has its batch size before the augmentation. Checksums of the shapes and types after it follow,
+        for the current batch and `ahead` further ones. A batch that the engine cannot take has UNFIT_BATCH.
         """
-        return []
+        return torch.empty(0, 2 + ahead, dtype=torch.float64)
 
     def can_load(self, trees: Sequence[Tree]) -> bool:
         """Whether the states of the nodes are equal in all that the engine stores only once."""

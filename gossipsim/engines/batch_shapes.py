@@ -51,14 +51,10 @@ class BatchShapeCheck:
         return fitting > 0
 
     def _describe_batches(self, engine: Engine | None, ahead: int) -> torch.Tensor:
-        """Each hosted node's batch size before the augmentation, and its checksums: (n, 2 + ahead)."""
-        sizes = self._context.batches.sizes
-        table = np.full((len(sizes), 2 + ahead), UNFIT_BATCH, dtype=np.int64)
-        table[:, 0] = sizes
-        if engine is not None:
-            for k, checksums in enumerate(engine.describe_batches(ahead)):
-                table[k, 1 : 1 + len(checksums)] = checksums
-        return torch.from_numpy(table)
+        """See :meth:`Engine.describe_batches`. Without that engine, no batch fits."""
+        if engine is None:
+            return torch.full((len(self._context.ids), 2 + ahead), UNFIT_BATCH)
+        return engine.describe_batches(ahead).long()
 
     def _count_fitting(self, table: NDArray[np.int64]) -> int:
         """The number of steps before the first one with an unfit batch."""

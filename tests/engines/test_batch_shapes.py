@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import torch
 
 from gossipsim.engines.base import UNFIT_BATCH
 from gossipsim.engines.batch_shapes import BatchShapeCheck
@@ -15,14 +16,15 @@ from gossipsim.engines.batch_shapes import BatchShapeCheck
 )
 def test_change_is_found_at_its_step_with_few_meetings(checksum, is_foreseen, may_switch, expected):
     def describe_batches(ahead):
-        return [[checksum if step + later * is_foreseen == 40 else 7 for later in range(ahead + 1)]]
+        checksums = [checksum if step + later * is_foreseen == 40 else 7 for later in range(ahead + 1)]
+        return torch.tensor([[4, *checksums]])
 
     def share_numbers(table):
         meetings.append(step)
         return np.array([table[0].tolist(), [4] + [7] * (table.shape[1] - 1)])
 
     meetings = []
-    context = SimpleNamespace(batches=SimpleNamespace(sizes=[4]), recipe=SimpleNamespace(has_loaders=False))
+    context = SimpleNamespace(ids=range(1), recipe=SimpleNamespace(has_loaders=False))
     world = SimpleNamespace(size=2, transport=SimpleNamespace(group=object()), share_numbers=share_numbers)
     engine = SimpleNamespace(describe_batches=describe_batches)
     check = BatchShapeCheck(context, world, may_switch=may_switch)

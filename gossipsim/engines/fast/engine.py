@@ -68,18 +68,21 @@ class CompiledEngine(StackedEngine):
                 for block in self.blocks
             ]
 
-    def describe_batches(self, ahead: int) -> list[list[int]]:
-        by_node = [[self._compute_checksum(batch)] for batch in self._draw_node_batches()]
+    def describe_batches(self, ahead: int = 0) -> Tensor:
+        sizes = self._context.batches.sizes
+        table = np.full((len(sizes), 2 + ahead), float(UNFIT_BATCH))
+        table[:, 0] = sizes
+        table[:, 1] = [self._compute_checksum(batch) for batch in self._draw_node_batches()]
         if not ahead:
-            return by_node
+            return torch.from_numpy(table)
         preview = replace(self._context, streams=self._context.streams.copy())
-        for k, checksums in enumerate(by_node):
+        for k in range(len(sizes)):
             indices = preview.batches.peek(k, ahead)
             with suppress(Exception):  # the error recurs if the run gets to that batch
-                for index in indices:
+                for column, index in enumerate(indices, 2):
                     note_progress()
-                    checksums.append(self._compute_checksum(preview.load_batch(index, k)))
-        return by_node
+                    table[k, column] = self._compute_checksum(preview.load_batch(index, k))
+        return torch.from_numpy(table)
 
     def _compute_checksum(self, batch: Batch) -> int:
         return zlib.crc32(describe_batch(batch).encode()) if self._network.accepts_batch(*batch) else UNFIT_BATCH
