@@ -58,7 +58,7 @@ class Method:
 TOP_1_PERCENT = spec("gossipsim.compression.TopK", fraction=0.01)
 ALONE = Method("no communication", None, 5, 30)
 DDP = Method("PyTorch DDP", None, 3, 15)
-ALL_REDUCE = Method("AllReduce, ring", spec("gossipsim.strategies.AllReduce", collective="ring"), 3, 15)
+ALL_REDUCE = Method("AllReduce", spec("gossipsim.strategies.AllReduce", collective="direct"), 3, 15)
 METHODS = (
     DDP,
     ALL_REDUCE,

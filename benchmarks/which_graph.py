@@ -74,7 +74,7 @@ def main() -> None:
             links = gs.network.Links(latency=latency, uplink=rate, compute=compute)
             print(f"{name} links, {1000 * compute:.1f} ms per step: predicted s, real s, same parameters as stored")
             for cell, before, run in zip(CELLS, stored, runs, strict=True):
-                predicted = before.last["round"] * simulate_round(before, links, collective="ring")
+                predicted = before.last["round"] * simulate_round(before, links, collective="direct")
                 is_same = run.summary["params_sha256"] == before.summary["params_sha256"]
                 print(f"  {', '.join(cell.values()):30} {predicted:6.1f} {run.value('train_seconds'):6.1f}  {is_same}")
 
