@@ -29,7 +29,7 @@ from gossipsim.execution.launch import run
 from gossipsim.mixing import Mix
 from gossipsim.network import Network, spectrum
 from gossipsim.nodes import Nodes
-from gossipsim.results import RECORD_FILES, RESULT_FILES, Run
+from gossipsim.results import RECORD_FILES, RESULT_FILES, Run, read_json, write_json
 from gossipsim.testing.operations import count_last_clients, explain_layout, find_operations
 from gossipsim.testing.reference_loop import decentralized_loop, plain_loop
 from gossipsim.testing.rounds import states, trajectory
@@ -309,6 +309,11 @@ def resume(config: Config, after: int | None = None, hosted: Sequence[Hosting] |
         if reasons := [message["cannot_resume"] for message in messages if "cannot_resume" in message]:
             # Training again gives the same bytes, too, so the files below would not show it.
             raise LawBroken(f"resume: the run starts again from step 0: {reasons[0]}")
+        if warnings := [message["warning"] for message in messages if "warning" in message]:
+            # The run may be unable to check its own resume. The files below decide instead.
+            summary = read_json(cut_dir / "summary.json")
+            summary["warnings"] = [text for text in summary["warnings"] if text not in warnings]
+            write_json(cut_dir / "summary.json", summary, durable=False)
         for name in COMPARED_FILES:
             expected, actual = (
                 (directory / name).read_bytes() if (directory / name).exists() else b""

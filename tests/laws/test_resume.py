@@ -182,7 +182,8 @@ class TestClassesOfOthers:
     @pytest.mark.slow
     @pytest.mark.parametrize("strategy", ["SaysSo", "HasAnAttribute"])
     def test_strategy_with_state_resumes(self, strategy: str, theirs: None) -> None:
-        assert testing.resume(experiment(QUADRATIC) | {"strategy": f"theirs.{strategy}"}) == 3
+        step = 2 if strategy == "HasAnAttribute" else 3  # attributes from another layout need a step to compare
+        assert testing.resume(experiment(QUADRATIC) | {"strategy": f"theirs.{strategy}"}) == step
 
     @pytest.mark.slow
     @pytest.mark.parametrize("engine", [LOOP, STACKED], ids=["loop", "stacked"])
@@ -330,6 +331,22 @@ class RowsInAnAttribute:
     def round(self, nodes, mix):
         self.V += nodes.grad()
         nodes.apply(self.V.clone())
+
+
+class CountsRounds:
+    count = 0
+
+    def init(self, nodes, mix):
+        pass
+
+    def round(self, nodes, mix):
+        self.count += 1
+        nodes.apply(nodes.grad() / self.count)
+
+
+@pytest.mark.slow
+def test_resume_without_records_to_compare_keeps_the_law() -> None:
+    assert testing.resume(experiment(QUADRATIC) | {"strategy": CountsRounds}, after=1) == 1
 
 
 def test_run_that_starts_again_breaks_the_resume_law() -> None:
