@@ -30,7 +30,7 @@ from gossipsim.world.transport import Meter
 
 BATCH_ROUNDS_PER_RANK = 2
 BATCH_STEPS = 32
-"""A batch ends when it spans both. A round of gossip takes a latency or more, and a mean over P ranks about 2 P."""
+"""A batch ends when it spans both. A round of gossip takes a latency or more, and a mean over P ranks up to 2 P."""
 
 MAX_BATCH_STEPS_PER_RANK = 16
 """Ends a batch of long rounds, so that local steps do not delay the end of a diverged run.
