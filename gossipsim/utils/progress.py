@@ -1,4 +1,4 @@
-"""When this process last advanced its job. :mod:`gossipsim.world.watch` tells slow jobs from stuck ones by it."""
+"""When this process last advanced its job. :mod:`gossipsim.world.timeout` tells slow jobs from stuck ones by it."""
 
 import time
 

@@ -43,8 +43,8 @@ from gossipsim.world.team import (
     locate_rank,
     store_errors,
 )
+from gossipsim.world.timeout import ProgressWatch
 from gossipsim.world.transport import PeerLost, SingleProcessTransport, Transport
-from gossipsim.world.watch import ProgressWatch
 
 HEARTBEAT_SECONDS = 0.2
 

@@ -16,8 +16,8 @@ from queue import SimpleQueue
 from typing import Any
 
 from gossipsim.utils.progress import note_progress
+from gossipsim.world.timeout import TICK_SECONDS, ProgressWatch
 from gossipsim.world.transport import PeerLost
-from gossipsim.world.watch import TICK_SECONDS, ProgressWatch
 
 Works = Sequence[tuple[Any, int]]
 """Pending operations, each with the rank by which errors call its peer."""

@@ -32,8 +32,8 @@ from torch.distributed.distributed_c10d import Store
 
 from gossipsim.world.gloo_waits import GlooWaits, Works, to_peer_lost
 from gossipsim.world.receive_ahead import HEAD_BYTES, ReceivesAhead
+from gossipsim.world.timeout import ProgressWatch
 from gossipsim.world.transport import Begin, Messages, Meter, Transfer
-from gossipsim.world.watch import ProgressWatch
 
 T = TypeVar("T")
 

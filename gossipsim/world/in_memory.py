@@ -34,8 +34,8 @@ from gossipsim.utils.user_code import is_user_file
 from gossipsim.world.group_transport import GroupTransport
 from gossipsim.world.mailbox import Letter, Mailbox, receive_letter, send_letter
 from gossipsim.world.team import AsynchronousTeam, Progress
+from gossipsim.world.timeout import ProgressWatch
 from gossipsim.world.transport import Transfer, Transport
-from gossipsim.world.watch import ProgressWatch
 
 
 class ProcessState:

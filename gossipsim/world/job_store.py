@@ -25,8 +25,8 @@ from torch.distributed.distributed_c10d import Store
 from torch.distributed.rendezvous import rendezvous
 
 from gossipsim.world.processes import supervised_by_parent
+from gossipsim.world.timeout import ProgressWatch
 from gossipsim.world.transport import PeerLost, read_timeout
-from gossipsim.world.watch import ProgressWatch
 
 STARTUP_SECONDS = 1800.0
 """Minimum timeout for all ranks to start, as in torch. A machine may first have to download its data."""

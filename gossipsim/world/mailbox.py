@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 
 from gossipsim.world.group_transport import GroupTransport
+from gossipsim.world.timeout import TICK_SECONDS, ProgressWatch
 from gossipsim.world.transport import PeerLost, Transfer, Transport
-from gossipsim.world.watch import TICK_SECONDS, ProgressWatch
 
 
 class Letter(NamedTuple):

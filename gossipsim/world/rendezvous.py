@@ -28,6 +28,7 @@ from gossipsim.world.job_store import gather_from_job
 from gossipsim.world.process_group import ProcessGroup
 from gossipsim.world.processes import supervised_by_parent
 from gossipsim.world.shared_memory import SharedMemory, SharedMemoryTransport
+from gossipsim.world.timeout import ProgressWatch
 from gossipsim.world.transport import (
     JointTransfer,
     Loan,
@@ -38,7 +39,6 @@ from gossipsim.world.transport import (
     read_requested_transport,
     read_timeout,
 )
-from gossipsim.world.watch import ProgressWatch
 
 NETWORK_FIRST_SECONDS = 3.0
 """In a stuck job, a rank that waits for another machine gives up earlier than its neighbors, which would blame it."""

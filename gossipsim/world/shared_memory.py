@@ -22,8 +22,8 @@ import torch
 
 from gossipsim.utils.progress import note_progress
 from gossipsim.world.processes import StoppedProcesses, has_ended
+from gossipsim.world.timeout import ProgressWatch
 from gossipsim.world.transport import STOPPED_MESSAGE, Loan, Messages, Meter, PeerLost, Transfer, read_timeout
-from gossipsim.world.watch import ProgressWatch
 
 PAGE_BYTES = 1 << 16
 """Alignment of mapped memory: a multiple of every page size in use."""
@@ -148,7 +148,7 @@ class SharedMemory:
         return rank
 
     def count_progress(self, amount: int) -> int:
-        """A :data:`~gossipsim.world.watch.SharedCounter`. It needs no lock, since only its changes matter."""
+        """A :data:`~gossipsim.world.timeout.SharedCounter`. It needs no lock, since only its changes matter."""
         if amount:
             self._words[self._progress_index] += amount
         return self._words[self._progress_index]

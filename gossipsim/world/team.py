@@ -34,8 +34,8 @@ from gossipsim.world.job_store import (
 )
 from gossipsim.world.mailbox import Mailbox, ThreadedMailbox
 from gossipsim.world.process_group import create_torch_group
+from gossipsim.world.timeout import ProgressWatch
 from gossipsim.world.transport import DEFAULT_TIMEOUT, PeerLost, SingleProcessTransport, Transport, read_timeout
-from gossipsim.world.watch import ProgressWatch
 from gossipsim.world.world import World
 
 Group = dist.ProcessGroup

@@ -23,7 +23,7 @@ from gossipsim.utils.aliases import forward_names
 from gossipsim.world.gpus import select_gpu
 
 DEFAULT_TIMEOUT = 120.0
-"""Seconds without progress after which a job is stuck. GOSSIPSIM_TIMEOUT overrides it; see watch.py."""
+"""Seconds without progress after which a job is stuck. GOSSIPSIM_TIMEOUT overrides it; see timeout.py."""
 
 Messages = Sequence[tuple[int, torch.Tensor]]
 """(peer, contiguous tensor) pairs."""

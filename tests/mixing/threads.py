@@ -7,7 +7,7 @@ import torch
 
 from gossipsim.world import World
 from gossipsim.world.in_memory import Turns, Wires, _Group, _Transport
-from gossipsim.world.watch import ProgressWatch
+from gossipsim.world.timeout import ProgressWatch
 
 
 def on_threads(ranks, nodes, function):

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from gossipsim.utils.progress import note_progress
-from gossipsim.world import PeerLost, gloo_waits, group_transport, watch
+from gossipsim.world import PeerLost, gloo_waits, group_transport, timeout
 from tests.world.test_network_waits import on_gloo
 from tests.world.test_world import on_ranks
 
@@ -22,7 +22,7 @@ def set_timeout(transport, seconds):
 
 
 def test_only_work_raises_the_counter_and_only_its_growth_ends_a_stall(monkeypatch):
-    monkeypatch.setattr(watch, "TICK_SECONDS", 0.001)
+    monkeypatch.setattr(timeout, "TICK_SECONDS", 0.001)
     amounts = []
 
     def count(amount):
@@ -37,7 +37,7 @@ def test_only_work_raises_the_counter_and_only_its_growth_ends_a_stall(monkeypat
         return time.monotonic() - watched.measure_stall(0.0)
 
     note_progress()
-    watched = watch.ProgressWatch(60, count)
+    watched = timeout.ProgressWatch(60, count)
     find_last_progress()
     idle_since = time.monotonic()
     assert find_last_progress() < idle_since
