@@ -618,6 +618,10 @@ class CopyWithGaps(torch.autograd.Function):
         return gradient
 
 
+_HAS_TWO_SIGMOIDS = torch.__version__ >= "2.16"  # torch compares versions, not texts
+"""Whether torch computes sigmoid(x) - t as (1 - t) sigmoid(x) - t sigmoid(-x), which has other last bits."""
+
+
 class LogisticLoss(torch.autograd.Function):
     """Mean over each node's entries of log(1 + exp(x)) - t x: (n, ...), (n, ...) -> (n,); t is data.
 
@@ -636,7 +640,11 @@ class LogisticLoss(torch.autograd.Function):
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
         X, target = ctx.saved_tensors
         g = gradient.view(-1, *[1] * (X.dim() - 1))
-        return torch.sigmoid(X).sub_(target).mul_(g).div_(X[0].numel()), None
+        if _HAS_TWO_SIGMOIDS:
+            slopes = torch.sigmoid(X).mul_(1 - target).sub_(torch.sigmoid(CopyWithGaps.apply(-X)).mul_(target))
+        else:
+            slopes = torch.sigmoid(X).sub_(target)
+        return slopes.mul_(g).div_(X[0].numel()), None
 
 
 class SquaredError(torch.autograd.Function):
