@@ -96,7 +96,8 @@ class Problem:
     def get_dense_rows(self, rows: slice) -> Tensor:
         """Rows of A as a dense matrix, with ones for the intercept."""
         features = self.features[rows]
-        A = torch.from_numpy(features.matrix.toarray()) if isinstance(features, SparseRows) else features
+        # A copy, since numpy does not align its memory, and the last bits of a product depend on the alignment.
+        A = torch.tensor(features.matrix.toarray()) if isinstance(features, SparseRows) else features
         return torch.cat([A, torch.ones(len(A), 1, dtype=torch.float64)], 1) if self.intercept else A
 
     def apply(self, x: Tensor) -> Tensor:
