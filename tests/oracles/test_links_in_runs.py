@@ -259,8 +259,8 @@ TIMED = {"compute": C, "latency": L, "bandwidth": BANDWIDTH}
         ({"class": "LocalThenGossip", "params": {"local_steps": 4}}, lambda step, t: step * C + t * M),
         ("LocalAndGossip", lambda step, t: step * C + t * M),
         ("AllReduce", lambda step, t: step * C + t * M),
-        (VARIANTS[0], lambda step, t: step * C + max(0, 2 * t - 1) * M),  # the first Y is not mixed
-        (VARIANTS[2], lambda step, t: step * C + t * M + max(0, t - 1) * (M - L)),  # X and Y share a latency
+        (VARIANTS[2], lambda step, t: step * C + max(0, 2 * t - 1) * M),  # the first Y is not mixed
+        (VARIANTS[0], lambda step, t: step * C + t * M + max(0, t - 1) * (M - L)),  # X and Y share a latency
         ({"class": "MultiGossip", "params": {"exchanges": 3}}, lambda step, t: step * C + 3 * t * M),
         ("PushSum", lambda step, t: step * C + t * (M + 8 / BANDWIDTH)),
     ],
