@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from gossipsim.utils.equal_work import compute_or_reuse
+from gossipsim.utils.svd import compute_svd
 
 Method = Literal["svd", "exact_fast", "newton_schulz", "polar_express"]
 
@@ -137,7 +138,7 @@ def _rescale_exactly(G: Tensor, largest: float) -> Tensor:
 
 
 def _polar_by_svd(X: Tensor) -> Tensor:
-    U, s, Vh = torch.linalg.svd(X.mT, full_matrices=False)  # of the taller matrix: half the time for 1:4
+    U, s, Vh = compute_svd(X.mT)  # of the taller matrix: half the time for 1:4
     factor: Tensor = Vh.mT @ (U * _mask_significant(s).unsqueeze(-2)).mT
     return factor
 

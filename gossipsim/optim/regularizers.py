@@ -30,6 +30,7 @@ from gossipsim.optim.constraints.custom import takes_arguments, to_tensor_like
 from gossipsim.optim.constraints.groups import Groups
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import NonNegative
+from gossipsim.utils.svd import compute_svd
 
 __all__ = ["L1", "GroupL1", "NuclearNorm", "Regularizer"]
 
@@ -134,7 +135,7 @@ class NuclearNorm(Regularizer):
     def prox(self, x: Tensor, step: float) -> Tensor:
         if not x.isfinite().all():
             return torch.full_like(x, math.nan)
-        U, S, Vh = torch.linalg.svd(as_matrix(x), full_matrices=False)
+        U, S, Vh = compute_svd(as_matrix(x))
         shrunk: Tensor = (U * (S - step * self.weight).clamp(min=0)) @ Vh
         return shrunk.view_as(x)
 

@@ -18,6 +18,7 @@ from gossipsim.data.sparse import SparseRows
 from gossipsim.tasks.objectives import Objective
 from gossipsim.tasks.task import Optimum, Project, minimize_projected, split_by_parameter
 from gossipsim.utils.streams import generator
+from gossipsim.utils.svd import compute_svd
 
 _MAX_FACTOR_WORK = 2e11
 """Maximum number of multiplications to factorize the data: about a minute."""
@@ -96,8 +97,7 @@ class Problem:
     def get_dense_rows(self, rows: slice) -> Tensor:
         """Rows of A as a dense matrix, with ones for the intercept."""
         features = self.features[rows]
-        # A copy, since numpy does not align its memory, and the last bits of a product depend on the alignment.
-        A = torch.tensor(features.matrix.toarray()) if isinstance(features, SparseRows) else features
+        A = torch.from_numpy(features.matrix.toarray()) if isinstance(features, SparseRows) else features
         return torch.cat([A, torch.ones(len(A), 1, dtype=torch.float64)], 1) if self.intercept else A
 
     def apply(self, x: Tensor) -> Tensor:
@@ -218,7 +218,7 @@ class _Preconditioner:
         self.T: Tensor | None = None  # (width, r): the columns of A T are orthonormal
         self.factors: Tensor | None = None  # of a matrix (r, r) for each output
         if problem.factor is not None:
-            _, S, V = torch.linalg.svd(problem.factor[:, :-1], full_matrices=False)
+            _, S, V = compute_svd(problem.factor[:, :-1])
             distinct = 8 * len(S) * torch.finfo(S.dtype).eps * S[0] < S
             self.T, self.penalty = V[distinct].T / S[distinct], problem.l2 / S[distinct].square()
 

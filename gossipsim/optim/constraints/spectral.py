@@ -37,6 +37,7 @@ from gossipsim.optim.constraints.projection import FEASIBLE_ULPS, clip_to_sum, p
 from gossipsim.optim.constraints.stacks import is_stack
 from gossipsim.optim.orthogonalize import Method, orthogonalize_all
 from gossipsim.spec import checked
+from gossipsim.utils.svd import compute_svd
 
 _EPS = torch.finfo(torch.float64).eps
 
@@ -55,7 +56,7 @@ def _project_singular_values(
     """Replaces the singular values of `x` by the `nearest` ones, unless their `measure` is within the radius."""
     if not x.isfinite().all():
         return torch.full_like(x, math.nan)
-    left, values, right = torch.linalg.svd(as_matrix(x.detach().double()), full_matrices=False)
+    left, values, right = compute_svd(as_matrix(x.detach().double()))
     decomposition_error = 4 * len(values) * _EPS * ball.r  # rounding error of the decomposition
     rounding_scale = ball.r * math.sqrt(len(values))  # rounding error of the entries
     violation = max_excess(measure(values) - ball.r - decomposition_error) / rounding_scale
@@ -340,7 +341,7 @@ def top_singular(matrix: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         sigma = stable_norm(u)
         if float(sigma) > 0:
             return u / sigma, sigma * scale, v
-    left, values, right = torch.linalg.svd(a, full_matrices=False)
+    left, values, right = compute_svd(a)
     return left[:, 0].clone(), values[0] * scale, right[0].clone()
 
 
@@ -391,5 +392,5 @@ def _find_right_vector(a: Tensor) -> Tensor:
             estimates.append(torch.linalg.svdvals(torch.from_numpy(bidiagonal[: k + 1, : k + 1])).tolist()[0])
             if estimates[-1] - estimates[-3] <= _MIN_GAIN * estimates[-1]:
                 break
-    rows: Tensor = torch.linalg.svd(torch.from_numpy(bidiagonal[: k + 1, : k + 1])).Vh
+    _, _, rows = compute_svd(torch.from_numpy(bidiagonal[: k + 1, : k + 1]))
     return right[: k + 1].T @ rows[0].to(a)

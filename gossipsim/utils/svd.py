@@ -1,0 +1,22 @@
+"""A singular value decomposition that gives equal bits for equal matrices."""
+
+import numpy as np
+import torch
+from torch import Tensor
+
+_VARIES = torch.__version__ >= "2.16"  # torch compares versions, not texts
+"""Whether the last bits of torch's SVD in float64 can change from call to call, as seen on an Intel Xeon."""
+
+_MAX_SMALL_SIDE = 25
+"""LAPACK takes another algorithm up to this size, whose results were not seen to vary."""
+
+
+def compute_svd(A: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+    """`torch.linalg.svd(A, full_matrices=False)`, but by numpy if torch might not repeat its result."""
+    may_vary = _VARIES and A.is_cpu and A.dtype == torch.float64 and min(A.shape[-2:]) > _MAX_SMALL_SIDE
+    needs_gradient = A.requires_grad and torch.is_grad_enabled()
+    if may_vary and not needs_gradient and A.isfinite().all():
+        U, S, Vh = map(torch.tensor, np.linalg.svd(A.detach().numpy(), full_matrices=False))
+    else:
+        U, S, Vh = torch.linalg.svd(A, full_matrices=False)
+    return U, S, Vh
