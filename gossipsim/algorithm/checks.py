@@ -181,7 +181,7 @@ def _warn_ignored_settings(algorithm: Algorithm, *, has_given_weights: bool) -> 
         yield Issue.at(
             "strategy.params.error_feedback", f"has no effect without {spell_setting('network.compression')}"
         )
-    if is_compressed and claims.with_compression() is not claims:
+    if is_compressed and claims.with_compression().collective != claims.collective:
         receiver = "a server" if claims.over == "server" else "all nodes"
         reason = f"compressed messages cannot be added, so each goes to {receiver}"
         yield Issue.at("strategy.params.collective", f"has no effect: {reason}")
