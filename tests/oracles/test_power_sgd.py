@@ -16,10 +16,16 @@ SHAPES = [(8, 12), (8,), (3, 8), (3,)]
 
 
 @pytest.fixture
-def group():
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    yield dist.group.WORLD
-    dist.destroy_process_group()
+def group(monkeypatch):
+    """One rank, without gloo. The hook's callbacks hold the group, and gloo aborts if its own thread frees it."""
+
+    def all_reduce(tensor, **_):
+        future = torch.futures.Future()
+        future.set_result([tensor])
+        return SimpleNamespace(get_future=lambda: future)
+
+    monkeypatch.setattr(dist, "all_reduce", all_reduce)
+    return SimpleNamespace(size=lambda: 1)
 
 
 class KnownStart(gs.strategies.PowerSGD):
