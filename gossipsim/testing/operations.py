@@ -184,7 +184,9 @@ class _Tap:
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         result = self._target(*(arg._target if isinstance(arg, _Tap) else arg for arg in args), **kwargs)
         outs = kwargs.get("out")
-        for out in outs if isinstance(outs, list | tuple) else [outs]:
+        if not isinstance(outs, list | tuple):
+            outs = [outs]
+        for out in outs:
             if out is not None:
                 out.copy_(self._receive(out))
         if isinstance(result, list | GeneratorType):  # of several exchanges
