@@ -1,7 +1,8 @@
 """Expands one cell into its tasks, models and optimizers, with overrides, sweeps and tuning applied.
 
-A path such as ``optimizer.params.lr`` applies to every listed optimizer. A whole spec at ``optimizer`` replaces the
-only one. A tuned optimizer or strategy becomes one part per combination of its values. A candidate is a pair of these.
+A path such as ``optimizer.params.lr`` applies to every listed optimizer that has it. A whole spec at ``optimizer``
+replaces the only one. A tuned optimizer or strategy becomes one part per combination of its values. A candidate is a
+pair of these.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import copy
 import itertools
 import math
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -18,13 +19,11 @@ from gossipsim.config.models import TUNING_ADAPTER, find_shape_errors
 from gossipsim.config.names import format_candidate_name, format_spec, number_duplicates
 from gossipsim.config.origins import Anchor, ErrorCollector, Origins
 from gossipsim.config.runs import finalize_spec, to_canonical_json
+from gossipsim.config.scope import Keys, Scope, find_tuning, list_tuned_paths, name_lacking_part
 from gossipsim.config.sweep import TUNED_STRATEGY, set_at_path, split_document_path
-from gossipsim.spec import Path, is_spec
+from gossipsim.spec import Path
 from gossipsim.spec.build import Spec
-from gossipsim.spec.kinds import KINDS
-from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import expand_short_name
-from gossipsim.spec.signature import read_accepted_params
 
 MAX_CANDIDATES = 10_000
 """Maximum number of candidates per optimizer or strategy."""
@@ -53,6 +52,7 @@ class Component:
         anchor: Where the spec is listed.
         assigned: Path in a run and place of each value that an override, a sweep or tuning has set. Later ones win.
         tuned: Tuned values of a candidate.
+        skipped: Dotted paths of the assignments that do not apply to this part.
     """
 
     kind: str
@@ -61,6 +61,7 @@ class Component:
     anchor: Anchor
     assigned: tuple[tuple[Path, Anchor], ...] = ()
     tuned: dict[str, Any] = field(default_factory=dict)
+    skipped: frozenset[str] = frozenset()
 
     @classmethod
     def as_listed(cls, kind: str, spec: Any, anchor: Anchor) -> Component:
@@ -93,8 +94,36 @@ class TaskGroup:
         return self.tasks + self.models + self.optimizers
 
 
+def assign_values(
+    root: dict[str, Any], assignments: Sequence[Assignment], scope: Scope, errors: ErrorCollector
+) -> tuple[list[Assignment], frozenset[str]]:
+    """Sets values in place. Returns the assignments that were applied, and the dotted paths that were skipped."""
+    applied = []
+    skipped = set()
+    for assignment in assignments:
+        if scope.skips(root, assignment.parts):
+            skipped.add(assignment.path)
+        elif error := set_at_path(root, assignment.parts, assignment.value):
+            errors.add(assignment.anchor, error)
+        else:
+            applied.append(assignment)
+    return applied, frozenset(skipped)
+
+
+def list_accepted_paths(kind: str, spec: Any, assignments: Sequence[Assignment]) -> list[Keys]:
+    """The assigned and the tuned paths that a section or a listed part has in one cell."""
+    root = {kind: copy.deepcopy(spec)}
+    paths = []
+    for assignment in assignments:
+        if assignment.parts[0] == kind:
+            set_at_path(root, assignment.parts, assignment.value)
+            paths.append(assignment.parts)
+    paths += list_tuned_paths(root)
+    return [path for path in paths if name_lacking_part(root, path) is None]
+
+
 def apply_assignments(
-    listed: list[TaskGroup], assignments: Sequence[Assignment], errors: ErrorCollector
+    listed: list[TaskGroup], assignments: Sequence[Assignment], scope: Scope, errors: ErrorCollector
 ) -> list[TaskGroup]:
     """Applies `assignments` to the listed specs, outer paths first. Checks and expands nothing yet."""
     task_count = sum(len(entry.tasks) for entry in listed)
@@ -109,52 +138,26 @@ def apply_assignments(
                 if assignment.parts == (kind,) and count > 1:
                     message = f"a whole {kind} replaces the only one, but {count} are listed"
                     errors.add(assignment.anchor, f"{message}; list them all there, or sweep {kind}.params")
-            relevant = [assignment for assignment in relevant if _fits_all(assignment, components, errors)]
-            parts[kind] = [_build_component(part, relevant, errors) for part in components]
+            parts[kind] = [_build_component(part, relevant, scope, errors) for part in components]
         groups.append(TaskGroup(parts["task"], parts["model"], parts["optimizer"]))
     return groups
 
 
-def _fits_all(assignment: Assignment, parts: Sequence[Component], errors: ErrorCollector) -> bool:
-    """Reports a swept parameter that only some of the listed parts have, such as a radius beside SGD."""
-    if not assignment.swept or len(parts) < 2 or len(assignment.parts) < 3 or assignment.parts[1] != "params":
-        return True
-    kind, _, name, *_ = assignment.parts
-    refusing = [part for part in parts if _refuses_param(part, name)]
-    if len(refusing) in (0, len(parts)):  # a name that none has is reported as misspelled
-        return True
-    problem = f"{format_spec(refusing[0].spec)} takes no '{name}', but a sweep applies to every {kind}"
-    errors.add(assignment.anchor, f"{problem}; list one {kind} per value instead")
-    return False
-
-
-def _refuses_param(part: Component, name: str) -> bool:
-    spec = expand_short_name(part.kind, part.spec)
-    path = spec.get("class") if isinstance(spec, Mapping) else spec
-    target = locate_or_none(str(path))
-    if not callable(target):
-        return False
-    accepted = read_accepted_params(target, KINDS[part.kind].count_leading_args(target))
-    return accepted is not None and not accepted.anything and name not in accepted.hints
-
-
-def _build_component(part: Component, assignments: Sequence[Assignment], errors: ErrorCollector) -> Component:
+def _build_component(
+    part: Component, assignments: Sequence[Assignment], scope: Scope, errors: ErrorCollector
+) -> Component:
     kind = part.kind
     root = {kind: copy.deepcopy(part.spec)}
-    assigned = list(part.assigned)
-    for assignment in assignments:
-        if error := set_at_path(root, assignment.parts, assignment.value):
-            errors.add(assignment.anchor, error)
-        else:
-            assigned.append((assignment.parts, assignment.anchor))
+    applied, skipped = assign_values(root, assignments, scope, errors)
+    assigned = (*part.assigned, *((assignment.parts, assignment.anchor) for assignment in applied))
     root[kind] = expand_short_name(kind, root[kind])
     display_spec = root[kind]
-    nested = [assignment for assignment in assignments if len(assignment.parts) > 1]
+    nested = [assignment for assignment in applied if len(assignment.parts) > 1]
     for assignment in nested:
         if assignment.swept and assignment.parts[1] not in ("class", "name"):
             display_spec = _drop_path(display_spec, assignment.parts[1:])
     display_spec = _drop_stale_name(display_spec, [assignment.parts[-1] for assignment in nested])
-    return Component(kind, root[kind], display_spec, part.anchor, tuple(assigned))
+    return Component(kind, root[kind], display_spec, part.anchor, assigned, skipped=skipped)
 
 
 def _drop_path(value: Any, path: Sequence[str]) -> Any:
@@ -178,7 +181,8 @@ def _drop_stale_name(spec: Any, changed_keys: Sequence[str]) -> Any:
 class Budget:
     """Expands tuned parts into their candidates, and requires equally many of each."""
 
-    def __init__(self, errors: ErrorCollector) -> None:
+    def __init__(self, scope: Scope, errors: ErrorCollector) -> None:
+        self._scope = scope
         self._errors = errors
         self._first: tuple[int, Anchor] | None = None
 
@@ -186,7 +190,7 @@ class Budget:
         """The candidates of each part, or the part itself if it is not tuned; none for a part with errors."""
         expanded = []
         for part in parts:
-            candidates = _list_candidates(part, self._errors)
+            candidates = _list_candidates(part, self._scope, self._errors)
             expanded += candidates
             if not (candidates and candidates[0].tuned):
                 continue
@@ -207,22 +211,11 @@ class _TunedValue(NamedTuple):
     anchor: Anchor
 
 
-def _find_tuning(spec: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
-    """The `tune` of a spec and of all specs in its params, each with the path of its spec."""
-    if not isinstance(spec, Mapping):
-        return
-    if is_spec(spec) and "tune" in spec:
-        yield path, spec["tune"]
-    for key, item in spec.items():
-        if key == "params" or path:
-            yield from _find_tuning(item, (*path, key))
-
-
-def _list_candidates(part: Component, errors: ErrorCollector) -> list[Component]:
+def _list_candidates(part: Component, scope: Scope, errors: ErrorCollector) -> list[Component]:
     """One part per combination of the values of `tune`; none if there are errors."""
     options: dict[str, list[_TunedValue]] = {}  # by the dotted path below the part's params
     untuned = part
-    for path, tune in _find_tuning(part.spec):
+    for path, tune in find_tuning(part.spec):
         place = (*path, "tune")
         untuned = replace(
             untuned, spec=_drop_path(untuned.spec, place), display_spec=_drop_path(untuned.display_spec, place)
@@ -234,7 +227,8 @@ def _list_candidates(part: Component, errors: ErrorCollector) -> list[Component]
         for name, values in (tune or {}).items():
             anchors = [part.origins.anchor((part.kind, *place, name, i)) for i in range(len(values))]
             key = ".".join((*path, "params", name)[1:])
-            if not _is_overridden(part, key):
+            is_skipped = scope.skips({part.kind: part.spec}, _get_param_path(part, key))
+            if not (is_skipped or _is_overridden(part, key)):
                 options[key] = list(map(_TunedValue, values, anchors))
     if not all(_is_tunable(part, key, values, errors) for key, values in options.items()):
         return []
@@ -295,6 +289,7 @@ class Combination:
     names: dict[str, str]
     written: list[tuple[Path, Anchor]]
     tuned: dict[str, Any] | None
+    skipped: set[str]
 
 
 class _Method(NamedTuple):
@@ -331,12 +326,14 @@ def list_combinations(groups: list[TaskGroup], strategies: list[Component]) -> l
 def _build_combination(task: Component, model: Component, method: _Method, names: dict[str, str]) -> Combination:
     specs = {}
     written = []
+    skipped: set[str] = set()
     for component in (task, model, method.optimizer, method.strategy):
         specs[component.kind] = finalize_spec(component.spec)
         written.append((component.path, component.anchor))
         written.extend(component.assigned)
+        skipped |= component.skipped
     tuned = {"optimizer": method.family, "params": method.tuned} if method.tuned else None
-    return Combination(specs, names, written, tuned)
+    return Combination(specs, names, written, tuned, skipped)
 
 
 def _name_optimizers(parts: list[Component]) -> list[str]:

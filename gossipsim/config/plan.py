@@ -27,6 +27,8 @@ from gossipsim.config.expansion import (
     Component,
     TaskGroup,
     apply_assignments,
+    assign_values,
+    list_accepted_paths,
     list_combinations,
 )
 from gossipsim.config.faults import Fault
@@ -62,6 +64,7 @@ from gossipsim.config.origins import (
     Origins,
 )
 from gossipsim.config.runs import Plan, RunSpec, Stage, Study, finalize_sections, hash_input_files, to_canonical_json
+from gossipsim.config.scope import Keys, Scope
 from gossipsim.config.sweep import (
     ATTACKS,
     NETWORK_SPECS,
@@ -177,7 +180,7 @@ def plan_algorithm(document: Mapping[str, Any]) -> tuple[Spec, dict[str, Any]]:
     fill_defaults(planner.document.value, network_is_used=False)
     if document.get("network") and "topology" not in document["network"]:
         del planner.document.value["network"]["topology"]  # it would count as the user's choice
-    sections, origins = planner.build_sections([])
+    sections, origins, _ = planner.build_sections([])
     planner.check_sections({name: sections[name] for name in ("strategy", "network")}, origins)
     if is_spec(sections["strategy"]) and "tune" in sections["strategy"]:
         planner.errors.add(origins.anchor(("strategy", "tune")), "only experiments can tune; give one value in params")
@@ -202,6 +205,14 @@ class _Cell:
     groups: list[TaskGroup]
     strategies: list[Component]  # one per candidate
     labels: dict[str, str]  # as `swept_labels` of a run
+    skipped: frozenset[str]  # the paths that its sections do not have
+
+    def keep_settings_of(self, combination: Combination) -> _Cell:
+        """The cell with only the swept values that apply to one of its combinations."""
+        skipped = self.skipped | combination.skipped
+        swept = {path: value for path, value in self.swept.items() if path not in skipped}
+        labels = {path: label for path, label in self.labels.items() if path not in skipped}
+        return replace(self, swept=swept, labels=labels)
 
 
 def _convert_written(value: Any, part: str) -> Any:
@@ -230,23 +241,22 @@ class _SectionPlanner:
         self.errors = ErrorCollector()
         self.document = load_document(config, self.errors)
         self.problem_cache: dict[tuple[str, str], list[tuple[Path, str]]] = {}
+        self.scope = Scope()
 
-    def build_sections(self, assignments: list[Assignment]) -> tuple[dict[str, Any], Origins]:
-        """The sections of the document with the values of a cell, outer paths first."""
+    def build_sections(self, assignments: list[Assignment]) -> tuple[dict[str, Any], Origins, frozenset[str]]:
+        """The sections of the document with the values of a cell, their origins, and the paths that they skip."""
         origins = self.document.origins
         sections = copy.deepcopy({key: self.document.value[key] for key in SECTION_ADAPTERS})
-        for assignment in assignments:
-            if error := set_at_path(sections, assignment.parts, assignment.value):
-                self.errors.add(assignment.anchor, error)
-            else:
-                origins = origins.replaced(assignment.parts, assignment.anchor)
+        applied, skipped = assign_values(sections, assignments, self.scope, self.errors)
+        for assignment in applied:
+            origins = origins.replaced(assignment.parts, assignment.anchor)
         fill_defaults(sections, network_is_used=True)
         if isinstance(sections["network"], dict):
             _complete_network(sections["network"], origins, self.errors)
         expand_section_names(sections)
         if not any(origins.is_written(("network", "weights", *key)) for key in ((), ("class",))):
             use_topology_weights(sections["network"])
-        return sections, origins
+        return sections, origins, skipped
 
     def check_sections(self, sections: Mapping[str, Any], origins: Origins) -> None:
         for section, value in sections.items():
@@ -312,7 +322,6 @@ class _Planner(_SectionPlanner):
         self.group_cache: dict[tuple[Path, ...], list[TaskGroup]] = {}
         self.own_code: dict[frozenset[str], OwnCode] = {}
         self.value_labels: dict[Path, str] = {}  # by ("grid" | "zip", dotted path, position in its list)
-        self.strategy_budget = Budget(self.errors)
 
     def plan(self) -> Plan:
         document = self.document
@@ -324,6 +333,7 @@ class _Planner(_SectionPlanner):
         self.task_entries = read_task_entries(document, self.errors)
         grid, paired = self.read_sweeps()
         swept = [*grid, *paired]
+        self.scope = Scope(partial(self.collect_accepted_paths, grid, paired))
         all_cells = self.build_cells(grid, paired)
         environment_faults = read_environment_faults(self.errors)
         self.errors.raise_if_any()
@@ -358,6 +368,7 @@ class _Planner(_SectionPlanner):
             figures=figures,
             own_files=own_files,
             study=Study(experiment.seeds, candidates) if is_study else None,
+            notes=set(self.scope.describe(grid)),
         )
 
     def apply_overrides(self) -> None:
@@ -427,10 +438,10 @@ class _Planner(_SectionPlanner):
     def build_groups(self, assignments: list[Assignment], cache_key: tuple[Path, ...]) -> list[TaskGroup]:
         """The tasks, models and optimizers of a cell. Cells that do not sweep them share one list."""
         if cache_key not in self.group_cache:
-            untuned = apply_assignments(self.task_entries, assignments, self.errors)
+            untuned = apply_assignments(self.task_entries, assignments, self.scope, self.errors)
             for part in (part for group in untuned for part in group.parts if part.assigned):
                 self.check_keys(part.kind, part.spec, part.origins)
-            budget = Budget(self.errors)
+            budget = Budget(self.scope, self.errors)
             groups = [replace(group, optimizers=budget.expand(group.optimizers)) for group in untuned]
             self.reject_duplicates([task for group in groups for task in group.tasks])
             for group in groups:
@@ -511,31 +522,45 @@ class _Planner(_SectionPlanner):
                 self.errors.add(anchor, f"the same value as entry {seen[key]}; remove one")
             seen.setdefault(key, i)
 
+    def list_assignments(self, choice: Mapping[Path, Any]) -> list[Assignment]:
+        """The swept values of a cell and the overrides within them, outer paths first."""
+        assignments = [
+            Assignment(str(location[1]), value, self.document.origins.anchor(location), swept=True)
+            for location, value in choice.items()
+        ]
+        return sorted(assignments + self.inner_overrides, key=lambda assignment: assignment.path.count("."))
+
+    def collect_accepted_paths(self, grid: dict[str, list[Any]], paired: dict[str, list[Any]]) -> set[Keys]:
+        """The swept, tuned and overridden paths that at least one part has, in any cell."""
+        specs = [(section, self.document.value[section]) for section in SECTION_ADAPTERS]
+        specs += [(part.kind, part.spec) for entry in self.task_entries for part in entry.parts]
+        accepted: set[Keys] = set()
+        for choice in iter_cells(grid, paired):
+            assignments = self.list_assignments(choice)
+            for kind, spec in specs:
+                accepted.update(list_accepted_paths(kind, spec, assignments))
+        return accepted
+
     def build_cells(self, grid: dict[str, list[Any]], paired: dict[str, list[Any]]) -> list[_Cell]:
         """All cells. Invalid ones are only used for their errors."""
         cell_count = count_cells(grid, paired)
         run_count = cell_count * self.count_runs_per_cell(self.task_entries)
         built_cells = []
+        strategy_budget = Budget(self.scope, self.errors)
         swept_parts = [(grid | paired).get(f"network.{part}", [None]) for part in ("topology", "weights")]
         list_sizes = cache(lambda: list_node_counts(*swept_parts))
         for written in iter_cells(grid, paired) if run_count <= MAX_RUNS else ():
-            origins = self.document.origins
             choice, problems = eval_cell_formulas(written, self.document.value)
-            self.errors.add_all(origins, (), problems)
-            assignments = [
-                Assignment(str(location[1]), value, origins.anchor(location), swept=True)
-                for location, value in choice.items()
-            ]
-            assignments += self.inner_overrides
-            assignments.sort(key=lambda assignment: assignment.path.count("."))
-            sections, origins = self.build_sections(
+            self.errors.add_all(self.document.origins, (), problems)
+            assignments = self.list_assignments(choice)
+            sections, origins, skipped = self.build_sections(
                 [assignment for assignment in assignments if assignment.parts[0] in SECTION_ADAPTERS]
             )
             if isinstance(sections["network"], dict) and sections["network"].get("nodes") is None:
                 sections["network"]["nodes"] = next(iter(list_sizes()), None)  # as in a ring beside a graph file
             listed = Component.as_listed("strategy", sections["strategy"], origins.anchor(("strategy",)))
             listed = replace(listed, assigned=origins.list_assigned("strategy"))
-            strategies = self.strategy_budget.expand([listed])
+            strategies = strategy_budget.expand([listed])
             self.check_sections({name: value for name, value in sections.items() if name != "strategy"}, origins)
             self.check_keys("strategy", sections["strategy"], origins)
             for candidate in strategies:
@@ -550,7 +575,7 @@ class _Planner(_SectionPlanner):
             )
             swept = {str(location[1]): value for location, value in choice.items()}
             labels = {str(place[1]): self.value_labels[place] for place in choice if place in self.value_labels}
-            built_cells.append(_Cell(swept, sections, origins, groups, strategies, labels))
+            built_cells.append(_Cell(swept, sections, origins, groups, strategies, labels, skipped))
             run_count = cell_count * self.count_runs_per_cell(groups) * len(strategies)
             if run_count > MAX_RUNS:
                 break
@@ -566,10 +591,10 @@ class _Planner(_SectionPlanner):
     def build_runs(
         self, all_cells: list[_Cell], swept: list[str], faults: tuple[Fault, ...], metrics: dict[str, Any]
     ) -> list[RunSpec]:
-        combinations = [list_combinations(cell.groups, cell.strategies) for cell in all_cells]
-        labels = _label_cells(all_cells, combinations, swept)
+        cells, combinations = _split_cells(all_cells)
+        labels = _label_cells(cells, combinations, swept)
         runs: list[RunSpec] = []
-        for cell, label, cell_combinations in zip(all_cells, labels, combinations, strict=True):
+        for cell, label, cell_combinations in zip(cells, labels, combinations, strict=True):
             shared = finalize_sections(cell.sections)
             del shared["strategy"]  # each candidate has its own
             for combination in cell_combinations:
@@ -620,13 +645,42 @@ def _has_given_name(spec: object) -> bool:
     return isinstance(spec, Mapping) and "name" in spec
 
 
+def _split_cells(all_cells: list[_Cell]) -> tuple[list[_Cell], list[list[Combination]]]:
+    """The cells and their combinations. Those that skip a swept setting move to a later cell without it, once."""
+    cells = []
+    combinations = []
+    baseline_cells: dict[str, _Cell] = {}
+    baselines: dict[str, dict[tuple[str, ...], Combination]] = {}
+    for cell in all_cells:
+        remaining = []
+        for combination in list_combinations(cell.groups, cell.strategies):
+            reduced = cell.keep_settings_of(combination)
+            if len(reduced.swept) == len(cell.swept):
+                remaining.append(combination)
+                continue
+            key = to_canonical_json([reduced.swept, reduced.labels])
+            baseline_cells.setdefault(key, reduced)
+            baselines.setdefault(key, {}).setdefault(tuple(combination.names.values()), combination)
+        if remaining:
+            cells.append(cell)
+            combinations.append(remaining)
+    for key, cell in baseline_cells.items():
+        cells.append(cell)
+        combinations.append(list(baselines[key].values()))
+    return cells, combinations
+
+
 def _label_cells(all_cells: list[_Cell], combinations: list[list[Combination]], swept: list[str]) -> list[str]:
     """``lr=0.1, topology=ring``. A whole task, model or optimizer has a label of its own and appears here only if
     that is not enough to tell all runs apart.
     """
     for paths in ([path for path in swept if path not in COMPONENT_ADAPTERS], swept):
-        short = shorten_paths(paths)
-        labels = [format_cell_label(short, list_value_labels(paths, cell.swept, cell.labels)) for cell in all_cells]
+        short = dict(zip(paths, shorten_paths(paths), strict=True))
+        labels = []
+        for cell in all_cells:
+            own_paths = [path for path in paths if path in cell.swept]
+            values = list_value_labels(own_paths, cell.swept, cell.labels)
+            labels.append(format_cell_label([short[path] for path in own_paths], values))
         run_labels = [
             (label, *combination.names.values())
             for label, cell_combinations in zip(labels, combinations, strict=True)

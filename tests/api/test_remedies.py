@@ -18,7 +18,6 @@ from tests.helpers import config
 
 DATA = torch.eye(4), torch.arange(4) % 2
 INPUTS, LABELS = torch.eye(3).repeat(8, 1), torch.arange(24) % 3
-FRANK_WOLFE = {"class": "FrankWolfe", "params": {"constraint": {"class": "L1", "params": {"radius": 1}}}}
 
 
 @pytest.fixture(autouse=True)
@@ -52,14 +51,6 @@ def test_missing_module_is_not_guessed_among_all_installed_ones():
     assert "working directory" in message
     assert "did you mean" not in message
     assert "did you mean 'gossipsim.models.MLP'" in read_refusal("net.MLP")
-
-
-def test_swept_radius_beside_sgd_blames_the_grid():
-    grid = {"optimizer.params.constraint.params.radius": [1, 2]}
-    message = read_refusal(optimizers=["SGD", FRANK_WOLFE], grid=grid)
-    assert "list one optimizer per value" in message
-    assert "grid" in message
-    assert "optimizers[" not in message
 
 
 class LossPerSample(gs.tasks.DigitsSupervisedTask):
