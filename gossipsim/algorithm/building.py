@@ -98,7 +98,7 @@ def build_algorithm(
     """
     errors = BuildErrors()
     network = errors.attempt(make_network, network_spec, None, seed)
-    built = errors.attempt(_build_strategy, strategy_spec, seed)
+    built = errors.attempt(build_strategy, strategy_spec, seed)
     links = errors.attempt(_build_links, network_spec)
     compressor = errors.attempt(_build_compressor, network_spec)
     byzantine = errors.attempt(_build_byzantine, network_spec, seed)
@@ -124,7 +124,8 @@ def build_algorithm(
     )
 
 
-def _build_strategy(spec: Spec, seed: int) -> tuple[Strategy, Claims]:
+def build_strategy(spec: Spec, seed: int) -> tuple[Strategy, Claims]:
+    """A new strategy with its claims."""
     with seeded_build("strategy", seed, spec):
         strategy = build(spec)
         return strategy, claims_of(strategy)

@@ -116,7 +116,8 @@ def _add_name(path: str, value: Any, name: str | None) -> Any:
         return value
     if is_spec_path(path):
         return to_spec(NamedValue(value, name))
-    is_built = ".params." in path and not path.endswith((".steps", ".epochs"))  # the length is read from the spec
+    is_length = path.endswith((".steps", ".epochs", "trainer.params.budget"))  # which is read from the spec
+    is_built = ".params." in path and not is_length
     if isinstance(value, str) or not is_built or any(find_choices(value)):
         return value
     if isinstance(value, Mapping) and not is_spec(value):

@@ -72,6 +72,9 @@ class SharedOptions(TypedDict, total=False):
         selection: How the values of :func:`tune` are selected, such as `{"metric": "val_loss", "seeds": [100],
             "widen": 3}`. With "seeds", the candidates run on those, and only the winners on `seeds`. "widen" is the
             number of values that may be added to a parameter whose smallest or largest value wins.
+        budget: Length of each run as a cost: `{"sim_time": 600}` in seconds on the `links`, `{"bytes_sent": 1e9}` by
+            all nodes, or both. A run takes all rounds that fit. Given `steps` or `epochs` are a further limit.
+            `eval_every` then counts steps, and defaults to about 20 evaluations at ends of rounds.
         until: Targets, such as `{"train_loss": 0.1}`. A run stops at the first evaluation that reaches all of them.
         callbacks: Functions of the run that return further metrics, or objects with methods of
             :class:`gossipsim.trainers.Callback`.
@@ -96,6 +99,7 @@ class SharedOptions(TypedDict, total=False):
     compression: Sweepable[CompressionLike | None]
     links: Sweepable[LinksLike | None]
     seeds: Iterable[int]
+    budget: Sweepable[Mapping[str, float] | None]
     until: Sweepable[Mapping[str, float] | None]
     callbacks: Sweepable[Callbacks | None]
     overrides: Mapping[str, Any] | None
@@ -174,6 +178,12 @@ class Call:
         self.grid = Grid()
         self._render = render
 
+    @property
+    def has_budget(self) -> bool:
+        """Whether a budget replaces the default length."""
+        overridden = any("trainer.params.budget" in str(path) for path in self.options["overrides"] or ())
+        return overridden or self.options["budget"] is not None
+
     def check_counts(self, nodes: Any, arguments: Iterable[object]) -> None:
         """Refuses too many nodes or runs, before any work is done for each of them.
 
@@ -224,6 +234,7 @@ class Call:
             ("links", network, "network.links", None),
             ("device", trainer, "trainer.params.device", _convert_device),
             ("engine", trainer, "trainer.params.engine", None),
+            ("budget", trainer, "trainer.params.budget", None),
             ("until", trainer, "trainer.params.until", None),
             ("callbacks", trainer, "trainer.params.callbacks", None),
         ):

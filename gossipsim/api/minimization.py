@@ -40,10 +40,13 @@ from gossipsim.spec.build import Spec
 from gossipsim.spec.built import PathWithDefaults
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import expand_short_name
+from gossipsim.spec.signature import Default
 
 if TYPE_CHECKING:
     from gossipsim.api.problems import Problem
 
+
+_STEPS = Default(1000)
 
 _PROBLEM_ARGUMENTS = ("grad", "data", "constraint", "regularizer", "optimum", "metrics")
 
@@ -65,7 +68,7 @@ def minimize(
     lr: Sweepable[float] | Tune[float] | None = None,
     step_size: Sweepable[StepSizeLike] | Tune[StepSizeLike] | None = None,
     schedule: Sweepable[ScheduleLike | None] = None,
-    steps: Sweepable[int] = 1000,
+    steps: Sweepable[int] = _STEPS,
     tol: Sweepable[float | None] = None,
     batch_size: Sweepable[int | None] = None,
     eval_every: Sweepable[EvaluationInterval] = "auto",
@@ -106,7 +109,7 @@ def minimize(
         step_size: Step size of Frank-Wolfe, such as `"1/(t+1)**0.75"`. None: 2/(t+2) from t = 0, or the rule of the
             strategy's paper.
         schedule: A function or class that creates an lr_scheduler from an optimizer. It steps after every step.
-        steps: Local steps per node.
+        steps: Local steps per node. The default does not limit a `budget`.
         tol: Tolerance for convergence. A run stops at the first evaluation at which its measure of optimality and the
             nodes' distance from their mean are at most `tol`. None: it takes all steps.
         batch_size: Samples of `data` per node and step. None: all.
@@ -172,6 +175,8 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> tuple[Spec, dict[
         name: call.grid.register(f"trainer.params.{name}", arguments[name])
         for name in ("steps", "batch_size", "eval_every")
     }
+    if params["steps"] is _STEPS:
+        params["steps"] = _choose_default_steps(call)
     params |= {"dtype": str(problem.x0.dtype).removeprefix("torch."), "device": str(problem.x0.device)}
     if arguments["tol"] is not None and problem.has_gradient:  # without one, no run would ever reach it
         params["tol"] = call.grid.register("trainer.params.tol", arguments["tol"])
@@ -195,6 +200,15 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> tuple[Spec, dict[
         "tol has no effect without a gradient; use until": arguments["tol"] is not None and not problem.has_gradient,
     }
     return config, dict.fromkeys(mistakes, True) | methods.list_unused() | unused
+
+
+def _choose_default_steps(call: Call) -> int | None:
+    if not call.has_budget:
+        return int(_STEPS)
+    budget = call.options["budget"]
+    if isinstance(budget, Sweep) and None in budget.values:
+        raise ConfigError(["budget: the runs with None need a length; also set steps"])
+    return None
 
 
 def _is_built_in_strategy(strategy: Any) -> bool:

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, Literal, Unpack
 
 from gossipsim.api.arguments import (
-    Grid,
     as_factory,
     convert_named,
     expand_sweep,
@@ -103,6 +102,7 @@ def train(
     eval_every: Sweepable[EvaluationInterval] = _EVAL_EVERY,
     eval_samples: Sweepable[int | None] = None,
     eval_batch_size: Sweepable[int | None] = None,
+    targets: Mapping[str, float | Sequence[float]] | None = None,
     patience: Sweepable[int | None] = None,
     watch: Sweepable[str | None] = None,
     keep_best: Sweepable[bool | None] = None,
@@ -143,7 +143,7 @@ def train(
         lr: Learning rate, which overrides the one in `optimizer`. :func:`tune` selects the best of several.
         schedule: An lr_scheduler, or a function or class that creates one from an optimizer.
         schedule_every: When the scheduler steps: "epoch", the default, or "step".
-        epochs: Passes over the data. Default: 10.
+        epochs: Passes over the data. Default: 10, unless there is a `budget`.
         steps: Local steps per node, instead of `epochs`.
         batch_size: Batch size per node. Default: the DataLoader's, or 32. None: all samples of a node.
         initial: Initial weights: a module, or a state dict in a .pt or .safetensors file.
@@ -170,6 +170,8 @@ def train(
             round.
         eval_samples: Size of the subset of each data set that is evaluated during training. None: all samples.
         eval_batch_size: Samples per forward pass in evaluations. None: chosen from the data and the model.
+        targets: Values of metrics, such as `{"test_accuracy": [0.8, 0.9]}`. The results have the rounds, bytes and time
+            that each run needs to reach them. Unlike `until`, they do not stop a run.
         patience: Early stopping: a run stops after this number of evaluations without a better `watch` metric.
         watch: Metric for `patience`, `keep_best` and ReduceLROnPlateau. None: "val_loss", or else "train_loss". With
             `personal`, or if nodes never communicate, "local_val_loss_mean" replaces "val_loss".
@@ -242,11 +244,13 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> dict[str, Any]:
     entry = _make_task_entry(arguments)
     config: dict[str, Any] = {
         "tasks": [entry],
-        "trainer": {"class": DEFAULT_TRAINER, "params": _collect_trainer_params(arguments, grid)},
+        "trainer": {"class": DEFAULT_TRAINER, "params": _collect_trainer_params(arguments, call)},
         "network": call.make_network_spec(nodes),
     }
     if (metrics := arguments["metrics"]) and _read_task_params(entry["task"]).get("metrics") is not metrics:
         config["metrics"] = {name: _convert_metric(metric) for name, metric in metrics.items()}
+    if arguments["targets"] is not None:
+        config["targets"] = arguments["targets"]
     if starts_apart:
         config["trainer"]["params"]["init"] = "independent"
     if arguments["byzantine"] is not None:
@@ -322,15 +326,15 @@ def _read_task_params(train: Any) -> Mapping[str, Any]:
     return params if isinstance(params, Mapping) else {}
 
 
-def _collect_trainer_params(arguments: Mapping[str, Any], grid: Grid) -> dict[str, Any]:
+def _collect_trainer_params(arguments: Mapping[str, Any], call: Call) -> dict[str, Any]:
     """The params of the trainer that were passed. The others stay out of the keys of the runs."""
     names = [name for name in list_options() if name in arguments]
     values = {name: arguments[name] for name in (*_SWEEP_ORDER, *names)}
-    if values["epochs"] is None and values["steps"] is None:
+    if values["epochs"] is None and values["steps"] is None and not call.has_budget:
         values["epochs"] = 10
     if values["batch_size"] is _BATCH_SIZE and not _may_have_loaders(arguments["train"]):
         values["batch_size"] = int(_BATCH_SIZE)
-    params = {key: grid.register(f"trainer.params.{key}", value) for key, value in values.items()}
+    params = {key: call.grid.register(f"trainer.params.{key}", value) for key, value in values.items()}
     params["device"] = "cpu"  # unless the option replaces it
     passed = {key: value for key, value in params.items() if not isinstance(value, Default)}
     return {key: value for key, value in passed.items() if value is not None or key in ("batch_size", "eval_every")}

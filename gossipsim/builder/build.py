@@ -65,7 +65,7 @@ def assemble_components(objects: RunObjects, facts: Facts) -> Components:
     with locate_errors(objects.run.origins):
         test_shards = objects.data.split_test_set()
         return Components(
-            run=objects.run,
+            run=objects.stored_run,
             trainer=objects.trainer,
             algorithm=objects.algorithm,
             task=objects.data.task,

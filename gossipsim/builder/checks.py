@@ -14,6 +14,9 @@ from gossipsim.config import Issue, Plan
 from gossipsim.results import mode_of, target_columns
 from gossipsim.results.metrics import KNOWN_METRICS, RELATIVE, format_unknown_mode, is_cost
 from gossipsim.spec import did_you_mean
+from gossipsim.trainers import SupervisedTrainer
+from gossipsim.trainers.budget import COST_NAMES
+from gossipsim.utils.spelling import spell_setting
 
 
 def find_errors(plan: Plan, trainer: Any, algorithm: Algorithm, facts: Facts) -> Iterator[Issue]:
@@ -21,6 +24,7 @@ def find_errors(plan: Plan, trainer: Any, algorithm: Algorithm, facts: Facts) ->
     yield from find_setting_errors(algorithm, facts.optimizer, facts.settings)
     yield from _check_watched_metric(trainer, facts)
     yield from _check_directions(plan, facts)
+    yield from _check_cost_targets(trainer, facts)
     if "epsilon" in (getattr(trainer, "until", None) or ()) and PRIVACY not in facts.settings:
         yield Issue.at("trainer.params.until", "epsilon needs trainer.params.privacy")
     if facts.config.merge and facts.shards.are_remote and facts.model.updates_batch_norm:
@@ -59,6 +63,16 @@ def _check_watched_metric(trainer: Any, facts: Facts) -> Iterator[Issue]:
         yield Issue.at(path, format_unknown_mode(metric))
     elif expected not in (None, mode):
         yield Issue.at(path, f'{metric} is watched, which needs a scheduler with mode="{mode}", not "{expected}"')
+
+
+def _check_cost_targets(trainer: Any, facts: Facts) -> Iterator[Issue]:
+    """A cost in `until` is meant as a budget, unless the user has given it a direction."""
+    if not isinstance(trainer, SupervisedTrainer):
+        return
+    for name, value in (trainer.until or {}).items():
+        if name in COST_NAMES and mode_of(name, facts.task.metric_modes) is None:
+            remedy = f'set {spell_setting("trainer.params.budget")} to {{"{name}": {value:g}}}'
+            yield Issue.at("trainer.params.until", f"{name} is a cost and not a target; to limit it, {remedy}")
 
 
 def _check_directions(plan: Plan, facts: Facts) -> Iterator[Issue]:

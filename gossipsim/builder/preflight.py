@@ -23,7 +23,7 @@ from gossipsim.builder.inspection import find_label_unit, has_user_code, link_ru
 from gossipsim.builder.link_notes import list_link_notes
 from gossipsim.builder.model_source import find_model_source
 from gossipsim.builder.optimum import explain_unused_optimum
-from gossipsim.builder.probe import RunObjects, build_trainer, depends_on_length, probe, probe_seed
+from gossipsim.builder.probe import RunObjects, build_trainer, depends_on_length, get_budget, probe, probe_seed
 from gossipsim.builder.shared_draws import list_shared_draws
 from gossipsim.builder.trials import run_seed_trials, run_trials, try_reading_in_fork
 from gossipsim.builder.warnings import warn_mean_metrics, warn_seed
@@ -52,6 +52,7 @@ class CheckedPlan(NamedTuple):
     """A plan with what its checks have found out.
 
     Its runs have the settings that their objects imply, and the values of formulas such as "T_max": "=steps".
+    Runs with a budget keep these formulas.
     """
 
     plan: Plan
@@ -178,6 +179,8 @@ class _RunChecker:
             notes.append(facts.task.job)
         if reason := explain_unused_optimum(objects, facts.optimizer.oracles):
             notes.append(f"suboptimality is not recorded, since the task's optimum does not apply: {reason}")
+        if (budget := get_budget(objects.trainer)) is not None and not budget.ends_run:
+            notes.append("the given steps or epochs end a run before it has spent its budget")
         has_own_graph = uses_seed(run.network["topology"])
         # The user's classes may draw from the seed when they are built, and the number of rounds may depend on it.
         has_own_parts = has_user_code([run.trainer, run.strategy, run.network])
@@ -185,7 +188,7 @@ class _RunChecker:
             self._cell = cell
             self._probed = objects, facts
         return _CheckedRun(
-            objects.run,
+            objects.stored_run,
             warnings,
             notes,
             shared_draws=list(list_shared_draws(objects.run, objects.algorithm)),

@@ -67,12 +67,13 @@ from gossipsim.nodes.personal import Personal, select_personal
 from gossipsim.optim.constraints.stacks import collect_guesses
 from gossipsim.spec import build, locate
 from gossipsim.spec.build import Spec
-from gossipsim.spec.formulas import eval_length_formulas, has_formulas, uses_seed
+from gossipsim.spec.formulas import eval_length_formulas, find_variables, has_formulas, uses_seed
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.tasks.metrics import build_metrics, resolve_metric_modes
 from gossipsim.tasks.text import LanguageModeling
 from gossipsim.trainers import SupervisedTrainer
+from gossipsim.trainers.budget import Budget
 from gossipsim.trainers.components import get_schedule_unit
 from gossipsim.trainers.interface import TrainerConfig
 from gossipsim.trainers.merging import list_batch_norms
@@ -86,6 +87,7 @@ class RunObjects:
 
     Attributes:
         run: The specs. Formulas of the length of the run, such as "=steps", are evaluated.
+        stored_run: The specs that give the run its key. With a budget, they keep these formulas.
     """
 
     run: RunSpec
@@ -93,6 +95,7 @@ class RunObjects:
     algorithm: Algorithm
     data: RunData
     models: ModelFactory
+    stored_run: RunSpec
 
 
 def probe(run: RunSpec, device: torch.device | None = None) -> tuple[RunObjects, Facts]:
@@ -118,6 +121,8 @@ def probe_seed(run: RunSpec, objects: RunObjects, facts: Facts) -> tuple[RunObje
 
     None if the shards are invalid, or change more than their own facts.
     """
+    if get_budget(objects.trainer) is not None:  # each seed has its own length
+        return None
     try:
         data = split_task(run, objects.data.task)
     except ConfigError:
@@ -127,13 +132,17 @@ def probe_seed(run: RunSpec, objects: RunObjects, facts: Facts) -> tuple[RunObje
     if not has_same_length or list_shard_settings(shards) != list_shard_settings(facts.shards):
         return None
     algorithm = replace(objects.algorithm, seed=run.seed)
-    return RunObjects(run, objects.trainer, algorithm, data, objects.models), replace(facts, shards=shards)
+    return RunObjects(run, objects.trainer, algorithm, data, objects.models, run), replace(facts, shards=shards)
 
 
-def _probe(run: RunSpec, device: torch.device) -> tuple[RunObjects, Facts]:
+def _probe(given: RunSpec, device: torch.device, *, is_draft: bool = False) -> tuple[RunObjects, Facts]:
     # An invalid part is None, and so is everything that depends on it.
     errors = BuildErrors()
+    run = given
     trainer = errors.attempt(build_trainer, run)
+    has_budget = get_budget(trainer) is not None
+    if trainer is not None and has_budget and not is_draft:
+        _rehearse_budget(run, trainer, device)
     config = TrainerConfig.of(trainer)
     models, data = _load_models_and_data(run, trainer, device, errors)
     epoch_length = count_epoch_steps(trainer, data, run)
@@ -173,7 +182,7 @@ def _probe(run: RunSpec, device: torch.device) -> tuple[RunObjects, Facts]:
     facts = Facts(
         config, task, shards, model, optimizer, epoch_length, schedule, watched, is_personal, curvature, settings
     )
-    return RunObjects(run, trainer, algorithm, data, models), facts
+    return RunObjects(run, trainer, algorithm, data, models, stored_run=given if has_budget else run), facts
 
 
 def _load_models_and_data(
@@ -233,6 +242,25 @@ def build_trainer(run: RunSpec) -> Any:
     """A new trainer."""
     with seeded_build("trainer", run.seed, run.trainer):
         return build(run.trainer)
+
+
+def get_budget(trainer: object) -> Budget | None:
+    """The budget of any trainer."""
+    return trainer.cost_budget if isinstance(trainer, SupervisedTrainer) else None
+
+
+def _rehearse_budget(run: RunSpec, trainer: SupervisedTrainer, device: torch.device) -> None:
+    """Sets the trainer's steps from a draft of the run. That has no lr_scheduler, which would need the length."""
+    from gossipsim.builder.budget import PATH, fit_to_budget  # a rehearsal builds on the results of this module
+
+    if "rounds" in find_variables([run.strategy, run.network["topology"]]):
+        raise config_error(
+            PATH,
+            "a formula of the strategy or the topology needs `rounds`, but the length follows from their costs; write "
+            "a number in its place, or set steps instead",
+        )
+    optimizer = {name: value for name, value in run.optimizer.items() if name != "schedule"}
+    fit_to_budget(trainer, *_probe(replace(run, optimizer=optimizer), device, is_draft=True))
 
 
 def count_epoch_steps(trainer: object, data: RunData | None, run: RunSpec) -> int | None:

@@ -29,6 +29,7 @@ OptimizerState = Literal["local", "mixed"]
 Monitor = Literal["full", "light"]
 EvaluationRule = Literal["auto", "log"]
 
+_EPOCHS = Default(10)
 _EVAL_EVERY = Default(1)
 
 
@@ -109,10 +110,13 @@ class TrainerOptions:
             `grad_mapping`, the nodes' distance from their mean, and `feasibility` are at most this number.
         personal: Shell patterns of the parameters that each node trains but never sends, such as ["head.*"]. Buffers
             stay on their node if they match, or if all parameters of their module do.
+        budget: Length of the run as a cost: {"sim_time": seconds}, {"bytes_sent": bytes} or both. It becomes `steps`:
+            the last end of a round within it, for each cell and seed. Given `steps` or `epochs` are a further limit.
+            `eval_every` then counts steps, and defaults to about 20 evaluations at ends of rounds.
     """
 
     # Programs may give options by position, so a new one goes to the end.
-    epochs: Training[PositiveInt | None] = 10
+    epochs: Training[PositiveInt | None] = _EPOCHS
     batch_size: Training[PositiveInt | None] = 32
     steps: Training[PositiveInt | None] = None
     dtype: Training[Dtype] = "float32"
@@ -145,6 +149,7 @@ class TrainerOptions:
     keep_nodes: Recording[bool] = True
     tol: Training[Positive | None] = None
     personal: Training[list[str] | str | None] = None
+    budget: Training[dict[str, float] | None] = None
 
 
 _OPTIONS = fields(TrainerOptions)

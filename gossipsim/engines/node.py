@@ -46,9 +46,9 @@ class FrozenBase:
 
         Args:
             rng_key: Identifies the random numbers of `build`.
-            device: Device of the model. None: the CPU.
+            device: Device of the model. None: the CPU. So is "meta", since optimizers may read the weights.
         """
-        device = None if device is None or device.type == "cpu" else device
+        device = None if device is None or device.type in ("cpu", "meta") else device
         if device not in self._first_models:
             model = build().to(device or "cpu")
             if not _get_frozen_parameters(model):

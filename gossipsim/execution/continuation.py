@@ -51,6 +51,8 @@ class ShorterRuns:
         """The way to continue a run. Empty if `run` itself has been started."""
         if not self._stored or run.key in self._started_keys:
             return Continuation()
+        if run.trainer["params"].get("budget") is not None:  # its spec does not tell its length
+            return Continuation()
         key_fields = run.deciding
         candidates = self._find_shorter(key_fields, schedule=True)
         if not candidates:

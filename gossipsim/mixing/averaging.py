@@ -96,7 +96,7 @@ class Average:
         return self._payloads.decode(data)
 
     def _reduce_rows(self, collectives: Collectives, *, everywhere: bool) -> Tensor:
-        if not any(self._counts):
+        if not any(self._counts) or self._rows.is_meta:  # the rows of a rehearsal may have no values
             return self._rows.new_zeros(self._rows.shape[1])
         scaling = Scaling(self._shares, self._normalize)
         return collectives.sum_rows(self._select_hosted(self._rows), self._counts, scaling, everywhere=everywhere)
@@ -111,7 +111,7 @@ class Average:
     def _combine_rows(self, collectives: Collectives, combine: Combine) -> Tensor:
         messages = self._rows if self._payloads is None else self._payloads.data
         rows = collectives.gather_rows(self._select_hosted(messages), self._counts, [self.server])
-        if not len(rows):
+        if not len(rows) or rows.is_meta:
             return self._rows.new_zeros(self._rows.shape[1])
         if self._payloads is not None:
             rows = torch.stack([self._payloads.decode(data) for data in rows])

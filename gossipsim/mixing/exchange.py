@@ -81,6 +81,8 @@ class Exchange:
         return torch.empty_like(self.rows) if out is None or not self._can_write_to(out) else out
 
     def _combine(self, mixed: torch.Tensor) -> None:
+        if mixed.is_meta:  # a rehearsal, whose rows have no values
+            return
         if self.unsent_in is not None:
             exchange_in_parts(self.unsent_in, self.plan, self.rows, mixed)
         elif self.plan.receives and self.arriving is None:

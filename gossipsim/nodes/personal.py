@@ -170,7 +170,7 @@ class SharedNodes(Nodes):
 
     def _copy_template(self) -> nn.Module:
         """A model whose personal parameters are frozen."""
-        template = super()._copy_template()
+        template = self._whole._copy_template()
         for p, is_shared in zip(list_trainable_parameters(template), self._personal.is_shared, strict=True):
             p.requires_grad_(is_shared)
         return template
@@ -182,7 +182,7 @@ class SharedNodes(Nodes):
     def write_rows(self) -> None:
         """Copies the shared parameters to the models."""
         # Before the first `apply`, a write makes the round count as a step; see StepClock.
-        if self.has_applied or not torch.equal(self.X, self._narrow(self._whole.X)):
+        if self.has_applied or self.X.is_meta or not torch.equal(self.X, self._narrow(self._whole.X)):
             put_columns(self._whole.X, self._shared_columns, self.X)
 
     @contextmanager
@@ -270,6 +270,12 @@ class SharedNodes(Nodes):
 
     def learning_rates(self) -> Tensor:
         return self._narrow(self._whole.learning_rates())
+
+    def read_buffers(self) -> Tensor:
+        return self._whole.read_buffers()
+
+    def write_buffers(self, B: Tensor) -> None:
+        self._whole.write_buffers(B)
 
     def reset_optimizers(self) -> None:
         with self._on_models() as whole:

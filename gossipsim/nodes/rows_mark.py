@@ -22,6 +22,8 @@ class RowsMark:
 
     def has_change(self) -> bool:
         """Whether the row of any node has other values."""
+        if self._norms.is_meta:  # the rows of a rehearsal may have none
+            return False
         return self._nodes.holds_anywhere(not torch.equal(self._measure_norms(), self._norms))
 
     def has_write(self) -> bool:

@@ -17,6 +17,7 @@ from gossipsim.objects.state import find_held_objects
 from gossipsim.strategies.round_lengths import steps_per_round, takes_local_steps
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.trainers.background_records import BackgroundRecords
+from gossipsim.trainers.budget import Budget
 from gossipsim.trainers.checkpointing import Checkpointing
 from gossipsim.trainers.checkpoints import Checkpoint, broadcast_state, scatter_state
 from gossipsim.trainers.components import Components
@@ -56,6 +57,8 @@ class ActiveRun:
         self.components = components
         self.recorder = recorder
         traffic = RealTraffic(world)  # first, so that it counts the start-up
+        if trainer.cost_budget is not None:
+            _require_rehearsed_steps(trainer.cost_budget, self._count_steps(), world)
 
         algorithm = components.algorithm
         train, held_out = components.samples.to(world.device, trainer.dtype)
@@ -275,3 +278,13 @@ class ActiveRun:
             self.callbacks.watcher.load_node_models(shared["watch"], dict(zip(self.nodes.ids, nodes, strict=True)))
         self.timer.traffic.resume(shared.get("real_traffic", {}))
         self.timer.load_state_dict(shared)
+
+
+def _require_rehearsed_steps(budget: Budget, steps: int, world: World) -> None:
+    """Ranks with different steps would wait for each other forever. Collective."""
+    if budget.rehearsed is None:
+        raise ValueError("budget: only the trainer of the configuration can have one; set steps instead")
+    with world.transport.meter.charge("monitoring"):
+        by_rank = world.all_gather_text(str(steps))
+    if len(set(by_rank)) > 1:
+        raise ValueError(f"budget: the ranks' rehearsals end after {', '.join(by_rank)} steps; set steps instead")

@@ -33,7 +33,7 @@ class Components:
     """Everything that one run trains with.
 
     Attributes:
-        run: The specs. Formulas of the length of the run, such as "=steps", are evaluated.
+        run: The specs. Formulas of the length of the run, such as "=steps", are evaluated unless it has a budget.
         shards: The training samples of each node, as index tensors.
         test_shards: The test samples of each node, split like the training set; None: no split.
         shifted_test_inputs: The test inputs as their nodes see them; None without a feature shift.

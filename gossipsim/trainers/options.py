@@ -13,6 +13,7 @@ from gossipsim.data.augment import Augmentation
 from gossipsim.engines.privacy import Privacy
 from gossipsim.nodes.personal import read_patterns
 from gossipsim.spec.signature import Default
+from gossipsim.trainers.budget import Budget
 from gossipsim.trainers.callbacks import UserCallback
 from gossipsim.trainers.checkpoints import CheckpointFrequency
 from gossipsim.trainers.record_schedule import (
@@ -26,7 +27,7 @@ from gossipsim.trainers.record_schedule import (
 )
 from gossipsim.world import check_device, resolve_device
 
-_CONSUMED_OPTIONS = ("log", "log_every", "monitor", "optimizer_state")
+_CONSUMED_OPTIONS = ("budget", "log", "log_every", "monitor", "optimizer_state")
 """Options that do not become attributes. A subclass may use their names for methods, properties or fields."""
 
 
@@ -40,6 +41,7 @@ class CheckedOptions(TrainerOptions):
     initial: str | torch.nn.Module | None
     eval_every: int | None
     keep_best: bool
+    cost_budget: Budget | None = None  # set only if given, since attributes are in the keys of subclasses' runs
 
     if not TYPE_CHECKING:  # type checkers keep the signature of the options
 
@@ -63,8 +65,18 @@ class CheckedOptions(TrainerOptions):
             self.privacy = Privacy.of(given["privacy"], self.until)
         if given["keep_best"] is None:
             self.keep_best = self.patience is not None
-        self.evaluation_rule = given["eval_every"] if isinstance(given["eval_every"], str) else None
-        self.eval_every = resolve_evaluation_interval(given["eval_every"], self.steps or self.epochs or 1)
+        has_epochs = self.epochs is not None
+        if isinstance(self.epochs, Default):
+            has_epochs = False
+            self.epochs = int(self.epochs)
+        eval_every = given["eval_every"]
+        if given["budget"] is not None:
+            self.cost_budget = Budget(given["budget"], has_step_limit=has_epochs or self.steps is not None)
+            self.epochs = self.epochs or TrainerOptions.epochs  # a length for the checks before the rehearsal
+            if isinstance(eval_every, Default):
+                eval_every = "auto"
+        self.evaluation_rule = eval_every if isinstance(eval_every, str) else None
+        self.eval_every = resolve_evaluation_interval(eval_every, self.steps or self.epochs or 1)
 
         log = given["log"] or {}
         self.requested: tuple[str, ...] = tuple(log)
@@ -75,7 +87,7 @@ class CheckedOptions(TrainerOptions):
 
     def _check_options(self, given: dict[str, Any]) -> None:
         dtype = given["dtype"]
-        if self.epochs is None and self.steps is None:
+        if self.epochs is None and self.steps is None and given["budget"] is None:
             raise ValueError("epochs or steps must be given")
         if self.precision != "full" and dtype != "float32":
             raise ValueError(f'precision must be "full" with dtype "{dtype}", got {self.precision!r}')
@@ -87,6 +99,11 @@ class CheckedOptions(TrainerOptions):
         check_device(self.device)
         if self.checkpoint_every is not None:
             CheckpointFrequency.of(self.checkpoint_every)  # raises for an invalid interval
+
+    def set_steps(self, steps: int) -> None:
+        """Sets the length that follows from the budget."""
+        self.steps = steps
+        self.eval_every = resolve_evaluation_interval(self.evaluation_rule or self.eval_every, steps)
 
     def epoch_length(self, samples: int, nodes: int) -> int:
         """Steps per epoch."""
@@ -102,7 +119,8 @@ class CheckedOptions(TrainerOptions):
     def waits_for_rounds(self, nodes: int) -> bool:
         """Whether an evaluation is postponed to the end of its round. It is not if the user has placed it."""
         is_placed = not isinstance(self.eval_every, Default) and self.evaluation_rule != "auto"
-        return self.shortens_last_round(nodes) and not is_placed
+        ends_with_round = self.cost_budget is not None or self.shortens_last_round(nodes)
+        return ends_with_round and not is_placed
 
     def shortens_last_round(self, nodes: int) -> bool:
         """Whether the last step ends a round, with its exchange. With `steps`, that round is cut off instead."""

@@ -1,0 +1,157 @@
+"""Rehearsals: the rounds of a strategy with the run's own network, links and seed, but without training.
+
+Traffic and simulated time are counted by the code that counts them in a run, so no claim of the strategy is needed.
+A rehearsal has all nodes in one process, with the least detail that works:
+
+    shapes       rows without values, which take no memory. A strategy that reads a value fails.
+    values       rows that follow a stand-in objective; see :mod:`gossipsim.engines.rehearsal`. Only for small runs.
+    optimizers   the same with each node's optimizer.
+
+It depends only on the run, so all ranks get the same result without a message.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from copy import deepcopy
+from dataclasses import replace
+from functools import partial
+from typing import Any, Literal
+
+from gossipsim.algorithm.building import build_strategy
+from gossipsim.algorithm.rounds import RoundRunner
+from gossipsim.builder.build import read_samples
+from gossipsim.builder.cache import FACT_BYTES, cache_key, cached, select_specs
+from gossipsim.builder.dry_run import MAX_TRIAL_ENTRIES, build_nodes
+from gossipsim.builder.facts import Facts
+from gossipsim.builder.inspection import has_user_code
+from gossipsim.builder.node_config import build_node_config
+from gossipsim.builder.probe import RunObjects
+from gossipsim.config import RunSpec
+from gossipsim.config.runs import strip_names
+from gossipsim.engines.rehearsal import OptimizersRehearsal
+from gossipsim.nodes import Nodes
+from gossipsim.nodes.buffers import read_persistent_buffers
+from gossipsim.nodes.rehearsal import RehearsalNodes
+from gossipsim.spec import format_error_line
+from gossipsim.trainers.budget import Costs, read_costs
+from gossipsim.trainers.merging import COLLECTIVE
+from gossipsim.utils.streams import seeded
+from gossipsim.world import SingleProcessTransport, World, single_thread_mode
+from gossipsim.world.isolation import call_isolated
+
+Detail = Literal["shapes", "values", "optimizers"]
+
+Director = Callable[[RoundRunner], dict[str, Any]]
+"""Runs the rounds of a rehearsal, and returns its findings as JSON values."""
+
+FEW_ENTRIES = 1 << 17
+"""Up to this number of parameters on all nodes, torch computes values faster than it infers their shapes."""
+
+
+class RehearsalFailed(Exception):
+    """A strategy cannot run without training."""
+
+
+def rehearse(objects: RunObjects, facts: Facts, purpose: str, direct: Director) -> dict[str, Any]:
+    """The findings of `direct`. Runs with the same purpose and :func:`compute_rehearsal_key` share them.
+
+    Raises:
+        RehearsalFailed: with the reason.
+    """
+    run = objects.run
+    entries = objects.algorithm.nodes * facts.optimizer.parameters
+    problem = "its costs depend on the optimizers"
+    for detail in _list_details(objects, facts, entries):
+        optimizer = run.optimizer if detail == "optimizers" else None
+        key = [compute_rehearsal_key(run), purpose, detail, optimizer]
+        attempt = partial(_try_rehearsal, objects, facts, detail, direct)
+        if has_user_code([run.strategy, run.network, optimizer]):  # it may print, or change its global variables
+            attempt = partial(_try_in_fork, attempt, may_fork=run.fork_problem is None)
+        outcome = cached("rehearsal", key, attempt, lambda _: FACT_BYTES // 16)  # there is one for every seed
+        if not isinstance(outcome, str):
+            return outcome
+        problem = outcome
+    name = type(objects.algorithm.strategy).__name__
+    if entries > MAX_TRIAL_ENTRIES:
+        raise RehearsalFailed(
+            f"{name} cannot be rehearsed without the models of all nodes, whose {entries:,} parameters are too many "
+            f"for that ({problem})"
+        )
+    raise RehearsalFailed(f"{name} fails in a rehearsal without data ({problem})")
+
+
+def compute_rehearsal_key(run: RunSpec) -> str:
+    """A text that is equal for runs that differ only in the size of their steps."""
+    params = {name: value for name, value in run.optimizer["params"].items() if name not in ("lr", "step_size")}
+    specs = select_specs(run, "model", "trainer", "network", "strategy", "partition", "seed")
+    return cache_key(strip_names([specs, run.optimizer["class"], params]))
+
+
+def read_final_costs(runner: RoundRunner, *, merges: bool) -> Costs:
+    """The costs of a run that ends now. Further rounds may follow."""
+    mix = runner.mix
+    if not merges:
+        return read_costs(mix)
+    before = deepcopy(mix.state_dict())
+    mix.merge(runner.nodes.X, COLLECTIVE)
+    costs = read_costs(mix)
+    mix.load_state_dict(before)
+    return costs
+
+
+def _list_details(objects: RunObjects, facts: Facts, entries: int) -> list[Detail]:
+    """The details to try, in order."""
+    pays_for_closures = facts.optimizer.needs_closure and objects.algorithm.links is not None
+    needs_optimizers = pays_for_closures or facts.config.mixes_state
+    if entries > MAX_TRIAL_ENTRIES:
+        return [] if needs_optimizers else ["shapes"]
+    if needs_optimizers:
+        return ["optimizers"]
+    if entries > FEW_ENTRIES:
+        return ["shapes", "values", "optimizers"]
+    return ["values", "optimizers"]
+
+
+def _try_in_fork(attempt: Callable[[], dict[str, Any] | str], *, may_fork: bool) -> dict[str, Any] | str:
+    (outcome,) = call_isolated([attempt], may_fork=may_fork)
+    return "it crashed or did not end" if outcome is None else outcome
+
+
+def _try_rehearsal(objects: RunObjects, facts: Facts, detail: Detail, direct: Director) -> dict[str, Any] | str:
+    """The findings, or the error."""
+    run = objects.run
+    try:
+        # The run itself gives the warnings.
+        with single_thread_mode(), seeded(run.seed, None, "rehearsal"), warnings.catch_warnings(action="ignore"):
+            strategy, _ = build_strategy(run.strategy, run.seed)  # a new one, since rounds change its attributes
+            algorithm = replace(objects.algorithm, strategy=strategy)
+            nodes = _build_rehearsal_nodes(objects, facts, detail)
+            mix = algorithm.connect(nodes)
+            mix.conservation.is_enabled = False
+            runner = algorithm.start(nodes, facts.optimizer.personal, mixes_state=facts.config.mixes_state, mix=mix)
+            return direct(runner)
+    except Exception as error:  # user code can raise anything
+        return f"{type(error).__name__}: {format_error_line(error)}"
+
+
+def _build_rehearsal_nodes(objects: RunObjects, facts: Facts, detail: Detail) -> Nodes:
+    world = World(objects.algorithm.nodes, SingleProcessTransport("meta" if detail == "shapes" else "cpu"))
+    config = replace(build_node_config(objects, facts), engine="loop")
+    data = objects.data
+    train = read_samples(objects).train  # only the sizes of the shards are read, which every rank knows
+    if detail == "optimizers":
+        nodes = Nodes(world, data.task, config, data.shards, train, engine=OptimizersRehearsal)
+    else:
+        nodes = RehearsalNodes(world, data.task, config, data.shards, train)
+
+    def find_shared_buffers() -> list[str]:
+        """Only a real pass shows which buffers travel with a model."""
+        real_nodes, _ = build_nodes(objects, config, [0], objects.models.device)
+        return real_nodes.shared_buffers
+
+    if read_persistent_buffers(nodes.template):
+        key = select_specs(objects.run, "model", "trainer")
+        nodes.shared_buffers = cached("shared buffers", key, find_shared_buffers)
+    return nodes

@@ -1,0 +1,134 @@
+"""Engines for rehearsals, which find the time and the traffic of a run without its data and its model's passes.
+
+Node i has the stand-in objective f_i(x) = ||x - c_i||^2 / 2, for a random point c_i. Its losses and gradients agree, so
+line searches end, and the nodes drift apart as they do on real data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from gossipsim.engines.base import Engine, EngineContext, PassState
+from gossipsim.engines.loop import LoopEngine
+from gossipsim.engines.node import Node
+from gossipsim.engines.queries import Query
+from gossipsim.utils.streams import generator
+from gossipsim.utils.trees import Tree
+
+LEARNING_RATE = 0.01
+"""The rate of all steps without an optimizer. It is far below the stability limits for the curvature 1."""
+
+
+class RowsRehearsal(Engine):
+    """Gradient steps on the rows, without models and optimizers. On the device "meta", it computes nothing."""
+
+    name = "rehearsal"
+    shares_models = True
+
+    def __init__(self, context: EngineContext) -> None:
+        self._X = context.X
+        self._centers = _draw_centers(context.X)
+        self.gradient_evals = 0
+        self.optimizers = []
+        self.schedulers = []
+
+    def __iter__(self) -> Iterator[Node]:
+        raise ValueError("it uses the models or optimizers of single nodes")
+
+    def compute_gradients(self, rows: Sequence[int], points: Tensor | None, G: Tensor, keep_losses: bool) -> None:
+        if points is None:
+            points = self._X
+        if not G.is_meta:
+            index = self._select(rows)
+            G[index] = points[index] - self._centers[index]
+
+    def step(self, rows: Sequence[int], G: Tensor) -> None:
+        if not G.is_meta:
+            index = self._select(rows)
+            self._X[index] -= LEARNING_RATE * G[index]
+
+    def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
+        if self._X.is_meta:
+            return
+        if len(rows) == len(self._X):
+            self._X.lerp_(self._centers, LEARNING_RATE)
+        else:
+            self.step(rows, self._X - self._centers)
+
+    def _select(self, rows: Sequence[int]) -> slice | list[int]:
+        return slice(None) if len(rows) == len(self._X) else list(rows)
+
+    def answer(self, rows: Sequence[int], query: Query, out: Tensor) -> None:
+        if not out.is_meta:
+            _answer(self._centers, list(rows), query, out)
+
+    def losses(self) -> Tensor:
+        return self._X.new_zeros(len(self._X), 3, dtype=torch.float64)
+
+    def write_learning_rates(self, out: Tensor) -> None:
+        out.fill_(LEARNING_RATE)
+
+    # The nodes have no batches, and no state beside their rows.
+
+    def forget_batches(self, rows: Sequence[int]) -> None:
+        pass
+
+    def draw_batches(self, rows: Sequence[int]) -> None:
+        pass
+
+    def read_pass_states(self, rows: Sequence[int]) -> list[PassState]:
+        return [PassState(None, [], {}, {})] * len(rows)
+
+    def write_pass_states(self, rows: Sequence[int], states: Sequence[PassState]) -> None:
+        pass
+
+    def buffers(self) -> list[dict[str, Tensor]]:
+        return [{} for _ in self._X]
+
+    def node_states(self) -> list[Tree]:
+        return [{} for _ in self._X]
+
+    def load_state_dict(self, trees: Sequence[Tree]) -> None:
+        pass
+
+
+class OptimizersRehearsal(LoopEngine):
+    """The loop with the stand-in objective, for costs that depend on the optimizers: their closures or their state."""
+
+    def __init__(self, context: EngineContext) -> None:
+        super().__init__(context)
+        self._centers = _draw_centers(context.X)
+
+    def draw_batches(self, rows: Sequence[int]) -> None:
+        pass
+
+    def answer(self, rows: Sequence[int], query: Query, out: Tensor) -> None:
+        _answer(self._centers, list(rows), query, out)
+
+    def _backpropagate(self, k: int) -> None:
+        loss = 0.0
+        for p, center in zip(self._nodes[k].parameters, self._get_views(self._centers[k]), strict=True):
+            p.grad = p.detach() - center
+            loss += float(p.grad.square().sum()) / 2
+        self._record_loss(k, loss)
+
+
+def _draw_centers(X: Tensor) -> Tensor:
+    """The points c_i, as rows like X with a norm of about 1."""
+    if X.is_meta:
+        return X
+    return torch.empty_like(X).normal_(std=X.shape[1] ** -0.5, generator=generator(0, None, "rehearsal"))
+
+
+def _answer(centers: Tensor, rows: list[int], query: Query, out: Tensor) -> None:
+    gradients = query.points[rows] - centers[rows]
+    if query.oracle == "loss":
+        out[rows] = gradients.square().sum(1) / 2
+    elif query.oracle == "grad":
+        out[rows] = gradients
+    else:
+        assert query.directions is not None
+        out[rows] = query.directions[rows]

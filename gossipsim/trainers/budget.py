@@ -1,0 +1,76 @@
+"""The length of a run as a cost. :mod:`gossipsim.builder.budget` turns it into steps before the run."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+from gossipsim.mixing import Mix
+from gossipsim.spec import did_you_mean
+
+Costs = dict[str, float]
+"""The `bytes_sent` of a run, and its `sim_time` if it has a clock."""
+
+COST_NAMES = ("sim_time", "bytes_sent")
+
+TIME_ROUNDING = 1e-10
+"""Relative error of a sum of durations. Three rounds of 0.1 s must fit into 0.3 s."""
+
+
+@dataclass
+class Budget:
+    """The option `budget` of the trainer.
+
+    Attributes:
+        limits: The most that a run may spend.
+        has_step_limit: Whether `steps` or `epochs` are given, too.
+        rehearsed: What the rehearsal of the run has spent; None before it.
+        rounds: The rounds of that rehearsal.
+        ends_run: Whether the rehearsal has reached one of the `limits` before any given steps.
+    """
+
+    limits: Mapping[str, float]
+    has_step_limit: bool
+    rehearsed: Costs | None = None
+    rounds: int = 0
+    ends_run: bool = True
+
+    def __post_init__(self) -> None:
+        expected = 'expected {"sim_time": seconds}, {"bytes_sent": bytes} or both'
+        if not self.limits:
+            raise ValueError(f"budget is empty; {expected}")
+        for name, limit in self.limits.items():
+            if name not in COST_NAMES:
+                raise ValueError(f"budget: unknown cost {name!r}{did_you_mean(name, COST_NAMES)}; {expected}")
+            if not 0 < limit < math.inf:
+                raise ValueError(f"budget: {name} must be positive and finite, got {limit}")
+
+    def list_exceeded(self, costs: Costs) -> list[str]:
+        """The names of the costs that are above their limits."""
+        allowed = dict(self.limits)
+        if "sim_time" in allowed:
+            allowed["sim_time"] *= 1 + TIME_ROUNDING
+        return [name for name, limit in allowed.items() if costs[name] > limit]
+
+    def warn_about_spending(self, mix: Mix, *, has_all_steps: bool) -> Iterator[str]:
+        """Warnings about a finished run whose costs differ from its rehearsal."""
+        assert self.rehearsed is not None
+        costs = read_costs(mix)
+        exceeded = self.list_exceeded(costs)
+        cause = "its costs depend on the data, which the rehearsal does not see; set steps instead"
+        for name, limit in self.limits.items():
+            spent = f"{name} is {costs[name]:g} instead of {limit:g}"
+            mean_round = costs[name] / max(mix.round, 1)
+            if name in exceeded:
+                yield f"the run exceeds its budget: {spent}, because {cause}"
+            elif has_all_steps and self.ends_run and costs[name] + mean_round < self.rehearsed[name]:
+                yield f"the run does not use up its budget: {spent}, because {cause}"
+
+
+def read_costs(mix: Mix) -> Costs:
+    """The costs so far."""
+    costs: Costs = {"bytes_sent": mix.traffic.bytes_sent}
+    if mix.clock is not None:
+        costs["sim_time"] = mix.clock.now
+    return costs
