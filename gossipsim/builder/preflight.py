@@ -270,7 +270,9 @@ def _check_figure(plan: Plan, runs: Sequence[Run], figure: Figure) -> Iterator[t
         suggestion = did_you_mean(figure.over, [*COUNTERS, *settings])
         yield "over", f"{figure.over!r} is neither a counter ({', '.join(COUNTERS)}) nor a swept path{suggestion}"
         return
-    if not over_counter and not all(is_number(run.swept.get(figure.over)) for run in runs):
+    positions = [run.swept[figure.over] for run in runs if figure.over in run.swept]  # a baseline has none
+    has_numbers = bool(positions) and all(map(is_number, positions))
+    if not over_counter and not has_numbers:
         for key in figure.list_line_options():
             yield key, f"needs numbers on the horizontal axis, but the values of {figure.over!r} are names; remove it"
         if figure.lines:
