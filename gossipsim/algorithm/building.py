@@ -8,6 +8,7 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
+import networkx as nx
 import numpy as np
 
 from gossipsim.algorithm.algorithm import Algorithm, count_rounds
@@ -62,7 +63,19 @@ def to_network_issue(message: str) -> Issue:
 
 
 def build_network(spec: Spec, rounds: int | None = None, seed: int = 0) -> Network:
-    """The graph with its mixing weights. `rounds` is the length of the run, for a schedule of graphs."""
+    """The graph with its mixing weights. `rounds` is the length of the run, for a schedule of graphs.
+
+    One node needs no graph, so it also runs with one that does not exist in that size, such as a torus.
+    """
+    try:
+        return _build_given_network(spec, rounds, seed)
+    except ConfigError:
+        if spec["nodes"] > 1:
+            raise
+        return Network(1, nx.empty_graph(1), name="one node")
+
+
+def _build_given_network(spec: Spec, rounds: int | None, seed: int) -> Network:
     nodes = spec["nodes"]
     with config_errors_at("network.topology"):
         check_growth(spec["topology"]["class"], spec["topology"]["params"], nodes)

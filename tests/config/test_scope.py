@@ -1,5 +1,7 @@
 """A parameter multiplies only the parts that have it."""
 
+from functools import partial
+
 import pytest
 
 import gossipsim as gs
@@ -85,3 +87,11 @@ def test_radius_of_a_tuned_set_is_not_skipped():
     sets = {"class": "StochasticFrankWolfe", "tune": {"constraint": [spec("L1")], **radii}}
     runs = plan(compare(FW | {"tune": radii}, sets)).runs
     assert [run.optimizer["params"]["constraint"]["params"]["radius"] for run in runs] == [1, 2, 1, 2]
+
+
+def test_one_node_trains_alike_with_any_graph():
+    train = partial(gs.train, "LogisticRegression", "DigitsSupervisedTask", steps=1, engine="loop")
+    ring, torus = train(nodes=1, topology=gs.sweep("ring", "torus")).runs
+    assert (ring.parameters() == torus.parameters()).all()
+    with pytest.raises(gs.ConfigError, match="nearest valid: 9"):
+        train(nodes=2, topology="torus")
