@@ -71,7 +71,7 @@ class _ActiveRun:
         """A run that only tunes does not show its test metrics, since they must not guide the search."""
         run = self.entry.run
         metrics = {name: value for name, value in self.metrics.items() if run.stage != "tuning" or "test_" not in name}
-        return format_main_metric(metrics, {"network": run.network, "trainer": run.trainer})
+        return format_main_metric(metrics, {"network": run.network, "trainer": run.trainer, "strategy": run.strategy})
 
     def remaining(self, now: float) -> float | None:
         return None if self.total is None else self.pace.remaining(self.total, now)

@@ -31,7 +31,7 @@ def print_summary(console: Console, results: Results) -> None:
     lead = choose_lead(reported.cells)
     metrics = select_terminal_metrics(reported.cells, lead)
     if lead.averaged is not None:  # the two models and the cost take the room of other metrics
-        metrics = metrics[:MAX_TERMINAL_METRICS]
+        metrics = metrics[: max(MAX_TERMINAL_METRICS, len(lead.metrics))]
     if metrics:
         labels = list_label_columns(build_grid(reported.cells))
         if reported.selections:
@@ -39,8 +39,8 @@ def print_summary(console: Console, results: Results) -> None:
         print_table(console, [*labels, *_list_numbers(reported, metrics, lead)])
     if any(len(cell.complete) > 1 for cell in reported.cells):
         print_plain(console, "mean ± standard deviation of the last value over n complete seeds")
-    if lead.note:
-        print_plain(console, lead.note)
+    if note := lead.explain_columns(reported.cells, metrics):
+        print_plain(console, note)
     if note := explain_cut_rounds(reported.cells):
         print_plain(console, note)
     if note := explain_test_division(reported.cells, metrics):

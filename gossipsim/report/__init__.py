@@ -5,6 +5,7 @@ Nothing that trains is imported here, and matplotlib only once something is draw
 
 from pathlib import Path
 
+from gossipsim.caller import warn_caller
 from gossipsim.report.provenance import Provenance, write_readme
 from gossipsim.results import Results, write_text
 from gossipsim.results.reading import load_whole
@@ -44,7 +45,10 @@ def build(source: Path | str | Results, *, figures: bool = True, metric: str | N
     results = load_whole(source)
     provenance = Provenance.of(results)
     if metric is not None:
-        metric = find_metric(metric, results.runs).name
+        resolved = find_metric(metric, results.runs)
+        metric = resolved.name
+        if not resolved.is_comparable(results.winners.runs):
+            warn_caller([resolved.explain_different_sets()])
     write_paper_tables(results, metric)
     page = results.directory / "report.html"
     drawn = draw_plots(results, provenance, metric) if figures else []

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from gossipsim.results import Cell, Run, is_finite
 from gossipsim.results.metrics import COST_AXES, DERIVED_COUNTERS, LATE_COUNTERS, Mode, format_label
+from gossipsim.results.recorded_run import find_field
 from gossipsim.results.targets import read_metric
 from gossipsim.results.within_round import select_for_axis
 
@@ -105,7 +106,7 @@ def build_curve(cell: Cell, x: str, y: str, *, records: str = "history", best_so
     selected = [select_for_axis(getattr(run, records), x) for run in cell.plotted]
     if not selected:
         return None
-    seeds = [_index_by_step(seed_records, x, y) for seed_records in selected]
+    seeds = [_index_by_step(own, x, find_field(run, y)) for run, own in zip(cell.plotted, selected, strict=True)]
     if best_so_far:
         mode = cell.mode(y)
         if mode is None:

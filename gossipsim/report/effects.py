@@ -20,11 +20,13 @@ from gossipsim.results import Cell, compare
 from gossipsim.results.cells import get_ranking_mode
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.methods import METHODS, compares_topologies
-from gossipsim.results.statistics import LEVEL, ROUNDING, Comparison, compute_anova_p
+from gossipsim.results.statistics import LEVEL, ROUNDING, Comparison, compute_anova_p, take_logarithms
 from gossipsim.utils.containers import group_by
 
 MAX_EXTREMES = 8
 """Of many values, only this many of the best and of the worst are tested, since pairs grow quadratically."""
+
+_FEW_SEEDS = 5  # with fewer, an interval reaches more than three standard errors to each side
 
 
 @dataclass(frozen=True)
@@ -47,20 +49,30 @@ class Gap:
 
     def describe(self, verb: str, label: str = "", *, with_interval: bool = True) -> str:
         """Such as "tracking beats gossip by 4.2 points in test accuracy (ring; 95% interval: 1.1 to 7.3)"."""
-        text = f"{self.better} {verb} {self.worse} by {self._format(self.size)}"
-        if self.in_points:
-            text += " point" if self._format(self.size) == "1" else " points"
+        text = f"{self.better} {verb} {self.worse} by {self.format_size()}"
         if label:
             text += f" in {label}"
         remarks = [self.context] if self.context else []
         low, high = self.comparison.low, self.comparison.high
+        if self.comparison.factor_low is not None:
+            low, high = self.comparison.factor_low, self.comparison.factor_high
         if with_interval and low is not None and high is not None:
             remarks.append(f"95% interval: {self._format(low)} to {self._format(high)}")
         return f"{text} ({'; '.join(remarks)})" if remarks else text
 
+    def format_size(self) -> str:
+        """Such as "4.2 points" or "a factor of 1,200"."""
+        if self.comparison.factor is not None:
+            return f"a factor of {self._format(self.comparison.factor)}"
+        text = self._format(self.size)
+        if self.in_points:
+            text += " point" if text == "1" else " points"
+        return text
+
     def _format(self, value: float) -> str:
         scale = 100 if self.in_points else 1
-        return "−" * (value < 0) + f"{scale * abs(value):.3g}"
+        rounded = float(f"{scale * abs(value):.3g}")
+        return "−" * (value < 0) + f"{rounded:,g}"
 
 
 @dataclass(frozen=True)
@@ -99,29 +111,32 @@ class Effect:
         """The gap in its sentence: the largest significant one, else the largest."""
         return self.significant or next(iter(self.gaps), None)
 
-    def summarize(self, label: str) -> str:
-        """One sentence for the headline, without the details of the test."""
-        gap = self.stated
-        if gap is None or gap.comparison.p is None:
-            return self.describe(label)
-        if self.significant:
-            return f"{gap.describe('beats', label, with_interval=False)}."
-        return f"No significant difference in {label}, although {gap.describe('leads', with_interval=False)}."
+    def describe(self, label: str = "", costs: str = "", *, with_interval: bool = True) -> str:
+        """The size of the stated gap, and then any doubt about it.
 
-    def describe(self, label: str = "") -> str:
-        """The largest gap with its test, and with the `label` of the metric if it is given."""
-        if significant := self.significant:
-            return f"{significant.describe('beats', label)}."
-        metric = f" in {label}" if label else ""
-        if not self.gaps:
-            return f"No difference{metric}."
-        largest = self.gaps[0]
-        if largest.comparison.p is None:
-            return f"{largest.describe('leads', label)}, but {_UNTESTED[largest.comparison.untested]}."
-        text = f"No significant difference{metric}. The largest: {largest.describe('leads')}"
-        if largest.comparison.significant:
-            text += f", which can be chance among {format_count(self.pairs, 'pair')}"
-        return f"{text}."
+        Args:
+            label: The name of the metric.
+            costs: What its two cells have spent.
+        """
+        gap = self.stated
+        if gap is None:
+            return f"No difference in {label}." if label else "No difference."
+        verb = "beats" if self.significant else "leads"
+        clauses = [gap.describe(verb, label, with_interval=with_interval), costs]
+        if not self.significant:
+            clauses.append(f"but {explain_doubt(gap.comparison)}")
+            if gap.comparison.significant:
+                clauses[-1] += f" among {format_count(self.pairs, 'pair')}"
+        return f"{', '.join(filter(None, clauses))}."
+
+
+def explain_doubt(comparison: Comparison) -> str:
+    """Why a difference that is not significant may not hold."""
+    if comparison.p is None:
+        return _UNTESTED[comparison.untested]
+    if comparison.n < _FEW_SEEDS:
+        return f"{comparison.n} seeds are too few to be sure"
+    return f"with {comparison.n} seeds, that may be chance"
 
 
 _UNTESTED = {
@@ -177,20 +192,22 @@ def _measure_effect(
         count = math.comb(len(ranked), 2)
         pairs += count
         compared += len(ranked)
-        p_anova = compute_anova_p([cell.values(metric) for cell in ranked])
+        samples = [cell.values(metric) for cell in ranked]
+        p_anova = compute_anova_p(take_logarithms(samples, metric) or samples)
         are_clear.append(has_clear_winner(cells, metric))
         del ranked[MAX_EXTREMES:-MAX_EXTREMES]
         own = [
-            gap for pair in itertools.combinations(ranked, 2) if (gap := _measure_gap(context, *pair, varied, metric))
+            gap for pair in itertools.combinations(ranked, 2) if (gap := measure_gap(context, *pair, varied, metric))
         ]
         gaps += own
 
         # The analysis of variance is strong with few seeds, and Bonferroni's bound if one cell has a large spread.
         p_values[context] = min([p_anova, *(count * gap.comparison.p for gap in own if gap.comparison.p is not None)])
-    return Effect(title, sorted(gaps, key=lambda gap: -gap.size), pairs, compared, p_values, all(are_clear), is_method)
+    gaps.sort(key=lambda gap: (gap.comparison.factor or 1.0, gap.size), reverse=True)
+    return Effect(title, gaps, pairs, compared, p_values, all(are_clear), is_method)
 
 
-def _measure_gap(context: str, better: Cell, worse: Cell, varied: Mapping[str, Setting], metric: str) -> Gap | None:
+def measure_gap(context: str, better: Cell, worse: Cell, varied: Mapping[str, Setting], metric: str) -> Gap | None:
     """None if the means are equal up to rounding, or if the seeds that both have do not confirm their order."""
     means = [clamp_rounding_error(cell.statistics(metric)[0] or 0.0, metric) for cell in (better, worse)]
     higher, lower = (better, worse) if better.mode(metric) == "max" else (worse, better)

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from gossipsim.results import COUNTERS, Cell, is_number, list_recorded_metrics
 from gossipsim.results.cells import get_metric
 from gossipsim.results.columns import format_bytes
+from gossipsim.results.lead import choose_lead
 from gossipsim.results.metrics import (
     COLUMN_METRICS,
     CURVE_METRICS,
@@ -46,7 +47,7 @@ _SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
 
 def select_ranking_metric(cells: Sequence[Cell]) -> str | None:
     """The metric that ranks the cells of one task, of those recorded."""
-    return select_primary_metric(list_recorded_metrics(cells), cells[0].modes) if cells else None
+    return choose_lead(cells).metric
 
 
 def select_column_metrics(cells: Sequence[Cell]) -> list[str]:
@@ -128,9 +129,40 @@ def is_share(cells: Sequence[Cell], metric: str) -> bool:
 def format_mean(cell: Cell, metric: str, among: Sequence[Cell]) -> str:
     """The mean of a cell for a sentence, with an accuracy in percent."""
     mean, _ = cell.statistics(metric)
-    if mean is not None and is_share(among, metric):
+    if mean is None:
+        return ""
+    if is_share(among, metric):
         return f"{mean:.1%}"
-    return format_number(mean, metric)
+    field = get_metric(among, metric).field
+    if field in COUNTERS:
+        return format_cost(mean, field)
+    if mean < 0 and is_never_negative(field):
+        return "≈ 0"
+    return format_number(mean, metric).removesuffix(".")
+
+
+def format_cost(value: float, counter: str) -> str:
+    """A value of a counter for a sentence.
+
+    >>> format_cost(9.8123, "sim_time"), format_cost(69_280_000, "bytes_sent"), format_cost(1200, "round")
+    ('9.81 s', '69.3 MB', '1,200 rounds')
+    """
+    rounded = float(f"{value:.3g}")
+    match resolve_metric(counter).unit:
+        case "seconds":
+            return f"{rounded:g} s"
+        case "bytes":
+            return format_bytes(rounded)
+    noun = format_label(counter)
+    if counter in ("epoch", "step", "round") and value != 1:
+        noun += "s"
+    return f"{round(value, 1):,.12g} {noun}"
+
+
+def format_price(cell: Cell, counter: str) -> str:
+    """What a cell has spent, such as "for 69.3 MB" or "in 9.81 s"."""
+    preposition = "for" if counter == "bytes_sent" else "in"
+    return f"{preposition} {format_cost(cell.statistics(counter)[0] or 0.0, counter)}"
 
 
 def format_with_spread(mean: float | None, std: float | None, metric: str = "") -> str:

@@ -15,6 +15,7 @@ from gossipsim.report.tables import (
     build_entries,
     build_lead_table,
     build_pivot_table,
+    list_main_metrics,
 )
 from gossipsim.report.typesetting import (
     SPREADS,
@@ -27,6 +28,7 @@ from gossipsim.report.typesetting import (
 from gossipsim.results import Results
 from gossipsim.results.baselines import FRONTIER, Baseline, Difference, compare_with_baseline, compare_with_frontier
 from gossipsim.results.cells import Cell, get_ranking_mode
+from gossipsim.results.columns import format_comparison
 from gossipsim.results.coordinates import format_setting
 from gossipsim.results.lead import choose_lead
 from gossipsim.results.matching import select_runs
@@ -54,7 +56,10 @@ def format_table(
     """A table of the winners as text; see :meth:`Results.to_latex`."""
     if spread not in SPREADS:
         raise ValueError(f"spread must be one of {', '.join(SPREADS)}, got {spread!r}")
-    table = _build_table(results, _split(metrics), _split(rows), _split(columns), where)
+    names = _split(metrics)
+    if columns and form == "csv" and not names:  # scripts need headings that do not depend on the nodes' agreement
+        names = list_main_metrics(filter_results(results.winners, where).cells)[:1]
+    table = _build_table(results, names, _split(rows), _split(columns), where)
     if not (metrics or columns or baseline or form == "csv"):  # the table for a reader who has asked for nothing
         table = build_lead_table(table.cells, choose_lead(table.cells), table.metrics)
     if percent:
@@ -165,7 +170,8 @@ def _differences_to_csv(differences: Sequence[Difference], scale: float) -> str:
     for each in differences:
         row = each.to_row(scale) | {name: format_setting(value) for name, value in each.labels.items()}
         rows.append({name: value for name, value in row.items() if value not in (None, "")})
-    return format_csv(list(differences[0].to_row()), rows)
+    columns = dict.fromkeys(name for each in differences for name in each.to_row())
+    return format_csv(list(columns), rows)
 
 
 def _tabulate_differences(differences: Sequence[Difference], table: Table, metric: str, baseline: Baseline) -> Table:
@@ -186,6 +192,8 @@ def _tabulate_differences(differences: Sequence[Difference], table: Table, metri
         titles.pop()
         rows = [replace(row, texts=row.texts[:-1]) for row in rows]
     footnotes = [f"({number}) Differs from its baseline in {text}." for number, text in enumerate(remarks, 1)]
+    if any(each.comparison and each.comparison.factor for each in matched):
+        footnotes.append("×: this row over its baseline, in geometric means. These rows are tested in logarithms.")
     if unmatched := len(differences) - len(matched):
         need = "has a result" if baseline == FRONTIER else "has the same settings"
         footnotes.append(f"Left out: {format_count(unmatched, 'cell')} without a baseline that {need}.")
@@ -230,11 +238,11 @@ def _format_test(difference: Difference, scale: float) -> list[str]:
     seeds = f"{row['n']} ({difference.lost_seeds} lost)" if difference.lost_seeds else str(row["n"])
     if difference.comparison is None:
         return ["–", "–", "–", "–", seeds]
-    size = f"{row['difference']:+.3g}" if row["difference"] else "0"
+    size, interval = format_comparison(difference.comparison, scale)
     if difference.p_holm is None:
-        return [size, difference.comparison.untested, "–", "–", seeds]
+        return [size, interval, "–", "–", seeds]
     p_values = ["<0.001" if p < 0.001 else f"{p:.2g}" for p in (row["p"], difference.p_holm)]
-    return [size, f"[{row['low']:+.3g}, {row['high']:+.3g}]", *p_values, seeds]
+    return [size, interval, *p_values, seeds]
 
 
 def _explain_differences(baseline: Baseline, *, are_alike: bool) -> str:

@@ -36,7 +36,7 @@ from gossipsim.results.cells import (
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Grid
 from gossipsim.results.lead import Lead, choose_lead, group_choices
 from gossipsim.results.methods import METHODS, group_rivals
-from gossipsim.results.metrics import GRAPH_PROPERTIES, HELD
+from gossipsim.results.metrics import GRAPH_PROPERTIES
 from gossipsim.results.run_metrics import Metric, find_metric
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.spelling import get_spelling, spell_option
@@ -107,7 +107,7 @@ class Table:
 
     def label(self, metric: str) -> str:
         """The title of a metric, with its unit."""
-        return _label_column(metric, self.metrics, self.cells) + (" (%)" if metric in self.percent else "")
+        return label_metric(metric, self.cells) + (" (%)" if metric in self.percent else "")
 
     def to_percent(self) -> Table:
         """The same table with scores from 0 to 1 in percent. A single metric may also be an error rate.
@@ -213,6 +213,9 @@ class Table:
         if any(entry.within_round for entry in entries):
             parts.append(explain_cut_rounds(self.cells))
         parts += _describe_seeds(entries, metrics)
+        runs = [run for cell in self.cells for run in cell.runs]
+        if labels := dict.fromkeys(metric.label() for metric in metrics if not metric.is_comparable(runs)):
+            parts.append(f"Not comparable across different feasible sets: {', '.join(labels)}.")
         return " ".join(filter(None, [*parts, self.explanation]))
 
     def _describe_layout(self) -> Iterator[str]:
@@ -220,13 +223,6 @@ class Table:
             yield f"All rows: {self.shared}."
         if len(self.column_axes) > 1:
             yield f"Columns: {', '.join(self.column_axes)}."
-
-
-def _label_column(metric: str, columns: Sequence[str], cells: Sequence[Cell]) -> str:
-    """Beside the nodes' models, the averaged model says what it is."""
-    if f"local_{metric}_mean" in columns or HELD + metric in columns:
-        return f"{label_metric(metric, cells)}, averaged model"
-    return label_metric(metric, cells)
 
 
 def _describe_seeds(entries: Sequence[Entry], metrics: Sequence[Metric]) -> Iterator[str]:
@@ -272,7 +268,7 @@ def build_cell_table(
     for block, members in group(cells).items():
         ordered = report_metrics.rank_cells(members, rank_by) if rank_by else members
         rows += _build_cell_rows(ordered, heads, column_metrics, block)
-    titles = [_label_column(metric, column_metrics, cells) for metric in column_metrics]
+    titles = [label_metric(metric, cells) for metric in column_metrics]
     footnotes = explain_disparities(cells, [*grid.paths, *column_metrics])
     return Table([*heads, "n"], titles, column_metrics, rows, list(cells), footnotes=footnotes)
 
@@ -302,8 +298,8 @@ def build_report_table(cells: Sequence[Cell], lead: Lead | None = None, *, with_
 
 def build_lead_table(cells: Sequence[Cell], lead: Lead, further: Sequence[str] = ()) -> Table:
     """A row per cell with the leading metrics, and `further` ones."""
-    metrics = list(dict.fromkeys([*lead.metrics, *further]))
-    table = build_cell_table(cells, metrics, group=group_choices if lead.cost else group_rivals)
+    group = group_choices if lead.cost or lead.target or lead.clock else group_rivals
+    table = build_cell_table(cells, lead.extend(further), rank_by=lead.target, group=group)
     return replace(table, explanation=lead.note)
 
 
@@ -315,7 +311,10 @@ def build_first_table(cells: Sequence[Cell], settings: Mapping[str, Setting], le
 
 
 def list_main_metrics(cells: Sequence[Cell]) -> list[str]:
-    return report_metrics.select_main_metrics(list_recorded_metrics(cells), cells[0].modes if cells else None)
+    """The main metrics of the averaged model, beginning with the leading one."""
+    lead = choose_lead(cells)
+    main = report_metrics.select_main_metrics(list_recorded_metrics(cells), cells[0].modes if cells else None)
+    return list(dict.fromkeys(filter(None, [lead.averaged or lead.metric, *main])))
 
 
 def build_pivot_table(cells: Sequence[Cell], rows: Sequence[str], columns: str, metric: str | None) -> Table:
@@ -328,7 +327,8 @@ def build_pivot_table(cells: Sequence[Cell], rows: Sequence[str], columns: str, 
     Raises:
         ValueError: for an axis or a metric that does not exist, or if several cells share one entry.
     """
-    metric = metric or report_metrics.select_ranking_metric(cells)
+    lead = choose_lead(cells) if metric is None else Lead(metric)
+    metric = lead.metric
     if metric is None:
         raise ValueError(f"no complete run has recorded a metric to rank by; give {spell_option('metrics')}")
     (metric,) = _resolve_metrics([metric], cells)
@@ -358,6 +358,7 @@ def build_pivot_table(cells: Sequence[Cell], rows: Sequence[str], columns: str, 
         pivot_metric=metric,
         column_axes=list(map(grid.shorten, column_axes)),
         column_values=[headings[title] for title in titles],
+        explanation=lead.note,
         footnotes=explain_disparities(cells, [*row_axes, *column_axes, metric]),
     )
 

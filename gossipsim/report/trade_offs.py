@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from gossipsim.report.facets import Setting, count_values
-from gossipsim.report.metrics import format_mean, format_number, is_share, rank_cells
+from gossipsim.report.metrics import format_mean, format_price, is_share, rank_cells
 from gossipsim.report.tables import get_ranking_mean
 from gossipsim.results.cells import Cell, get_ranking_mode
 from gossipsim.results.coordinates import TOPOLOGY
@@ -98,11 +98,7 @@ class TradeOff:
 
     def _format(self, cell: Cell) -> str:
         """Such as "96.4% for 69.3 MB"."""
-        value = format_mean(cell, self.metric, self.cells)
-        price = read_cost(cell, self.cost) or 0.0
-        if self.cost == "sim_time":
-            return f"{value} in {float(f'{price:.3g}'):g} s"
-        return f"{value} for {format_number(float(f'{price:.3g}'), self.cost)}"
+        return f"{format_mean(cell, self.metric, self.cells)} {format_price(cell, self.cost)}"
 
 
 def list_trade_offs(cells: Sequence[Cell], settings: Mapping[str, Setting], lead: Lead) -> list[TradeOff]:

@@ -45,6 +45,8 @@ class Difference:
         row["n"] = self.comparison.n if self.comparison else 0
         row["lost_seeds"] = self.lost_seeds
         row["differs"] = self.differs
+        if self.comparison is not None and self.comparison.factor is not None:
+            row |= {name: getattr(self.comparison, name) for name in ("factor", "factor_low", "factor_high")}
         return row
 
 
@@ -150,7 +152,7 @@ def _label_cells(cells: Sequence[Cell]) -> dict[int, dict[str, Any]]:
     titles = {name: name for name in COMPONENTS if grid.count([name]) > 1}
     for path in grid.varying:
         titles[path] = grid.shorten(path)
-        if titles[path] in (*REAL_COLUMNS, "n", "differs"):  # a graph's `p` must not replace the p-value
+        if titles[path] in (*REAL_COLUMNS, "n", "differs", "factor"):  # a graph's `p` must not replace the p-value
             titles[path] = path
     if grid.count(titles) < len(cells):
         titles["cell"] = "cell"  # only this label has the "#2" of cells with equal settings

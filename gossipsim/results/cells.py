@@ -23,6 +23,7 @@ from gossipsim.results.coordinates import Coordinates, Grid
 from gossipsim.results.files import read_jsonl
 from gossipsim.results.labels import Label
 from gossipsim.results.metrics import (
+    AVERAGED_MODEL,
     LATE_COUNTERS,
     RECORDED_COUNTERS,
     WITHIN_ROUND,
@@ -490,10 +491,13 @@ def read_local_nodes(spec: Mapping[str, Any]) -> tuple[int, int]:
 
 
 def label_metric(metric: str, cells: Iterable[Cell] = ()) -> str:
-    """The label of a metric of these cells, with the nodes that it covers if they are a sample."""
+    """The label of a metric of these cells. It names a sample of nodes, and an averaged model that no node has."""
     cells = list(cells)
-    sample = describe_node_sample(metric, (run for cell in cells for run in cell.complete))
-    label = get_metric(cells, metric).label(sample)
+    runs = [run for cell in cells for run in cell.complete]
+    resolved = get_metric(cells, metric)
+    label = resolved.label(describe_node_sample(metric, runs))
+    if resolved.is_averaged(runs):
+        return f"{label}, {AVERAGED_MODEL}"
     if explain_test_division(cells, [metric]):
         return f"{label} (test set divided by class)"
     return label

@@ -4,6 +4,7 @@ import math
 from collections.abc import Sequence
 
 from gossipsim.results.run_metrics import resolve_metric
+from gossipsim.results.statistics import Comparison
 
 MAX_FIXED_RATIO = 1e3
 """A column whose largest and smallest means differ by more than this factor uses scientific notation."""
@@ -21,6 +22,18 @@ def format_bytes(value: float, spread: float | None = None) -> str:
     power = next((power for power in range(len(units)) if abs(value) < 1000 ** (power + 1)), len(units) - 1)
     deviation = f" ± {spread / 1000**power:.2g}" if spread else ""
     return f"{value / 1000**power:.4g}{deviation} {units[power]}"
+
+
+def format_comparison(comparison: Comparison, scale: float = 1.0) -> tuple[str, str]:
+    """The size of a difference or factor, and its interval or why it has none. `scale` multiplies a difference."""
+    size = f"{scale * comparison.difference:+.3g}" if comparison.difference else "0"
+    if comparison.factor is not None:
+        size = f"×{comparison.factor:.3g}"
+    if comparison.factor_low is not None:
+        return size, f"[×{comparison.factor_low:.3g}, ×{comparison.factor_high:.3g}]"
+    if comparison.low is None or comparison.high is None:
+        return size, comparison.untested
+    return size, f"[{scale * comparison.low:+.3g}, {scale * comparison.high:+.3g}]"
 
 
 def format_column(statistics: Sequence[tuple[float | None, float | None]], metric: str = "") -> list[str]:

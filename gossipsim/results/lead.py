@@ -1,4 +1,4 @@
-"""The numbers with which the report and the terminal open: what the nodes have, and what it has cost.
+"""The numbers with which all views open: what the nodes have, and what it has cost.
 
 A metric such as `test_accuracy` belongs to the average of all models. If the nodes end apart, none of them has that
 model, and no byte was counted for it. The nodes' own models then come first.
@@ -8,17 +8,34 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from gossipsim.results.cells import Cell, Run, build_grid, describe_node_sample, list_recorded_metrics, name_metric
+from gossipsim.results.cells import (
+    Cell,
+    Run,
+    build_grid,
+    describe_node_sample,
+    get_metric,
+    get_ranking_mode,
+    list_recorded_metrics,
+    name_metric,
+)
 from gossipsim.results.coordinates import COMPONENTS
 from gossipsim.results.frontier import read_cost
-from gossipsim.results.metrics import HELD, NODE_MODELS, get_node_prefix, select_headline_metrics, select_primary_metric
+from gossipsim.results.metrics import (
+    AVERAGED_MODEL,
+    HELD,
+    NODE_MODELS,
+    format_label,
+    get_node_prefix,
+    select_headline_metrics,
+    select_primary_metric,
+)
+from gossipsim.results.recorded_run import has_one_node
+from gossipsim.results.run_metrics import APART_TOLERANCE
+from gossipsim.results.targets import name_cost_column
 from gossipsim.utils.containers import group_by
 
 MAX_TERMINAL_METRICS = 4
 """Besides the nodes' models and the cost."""
-
-APART_TOLERANCE = 1e-3
-"""The nodes' value and that of the averaged model count as one number within this fraction: 0.1 points at most."""
 
 WIDE_COST_RATIO = 3.0
 """Costs differ widely from this factor on. It is above 2, which tracking pays for its second message."""
@@ -31,6 +48,7 @@ _CONDITIONS = (
     "network.links",
     "network.byzantine",
     "trainer.params.privacy",
+    "trainer.params.budget",
 )
 """The settings that are given to a user. The others, such as the graph and the method, are a choice."""
 
@@ -44,26 +62,38 @@ class Lead:
         averaged: The same for the averaged model, if `metric` is that of the nodes' models.
         cost: "sim_time" or "bytes_sent", if it differs widely.
         note: A line on the model that was scored, if it needs one.
+        target: The cost of the first target that a cell has reached, such as "bytes_to_val_accuracy_0.9".
+        clock: "sim_time", if time was simulated.
     """
 
     metric: str | None
     averaged: str | None = None
     cost: str | None = None
     note: str = ""
+    target: str | None = None
+    clock: str | None = None
 
     @property
     def metrics(self) -> list[str]:
-        return [name for name in (self.metric, self.averaged, self.cost) if name is not None]
+        return self.extend([])
 
     def extend(self, metrics: Sequence[str]) -> list[str]:
-        """These metrics, with the nodes' models in front of them and the cost after the first."""
-        first = [self.metric, self.averaged] if self.averaged else metrics[:1]
-        return list(dict.fromkeys(filter(None, [*first, self.cost, *metrics])))
+        """The leading metrics, followed by these."""
+        names = [self.metric, self.averaged, self.target, self.cost, self.clock, *metrics]
+        return list(dict.fromkeys(filter(None, names)))
+
+    def explain_columns(self, cells: Sequence[Cell], metrics: Sequence[str]) -> str:
+        """The line below a table in the terminal, whose headings have no room for the model of each metric."""
+        runs = [run for cell in cells for run in cell.complete]
+        names = [name for name in metrics if name != self.averaged and get_metric(cells, name).is_averaged(runs)]
+        if not names:
+            return self.note
+        return f"Measured on the {AVERAGED_MODEL}: {', '.join(names)}."
 
     def name_column(self, metric: str, runs: Sequence[Run]) -> str:
         """The heading of a metric in the terminal."""
         if metric == self.averaged:
-            return f"{metric} (averaged model)"
+            return f"{metric} ({AVERAGED_MODEL})"
         if metric == self.metric and self.averaged:
             return f"{self.averaged} ({describe_node_sample(metric, runs) or NODE_MODELS})"
         return name_metric(metric, runs)
@@ -73,16 +103,29 @@ def choose_lead(cells: Sequence[Cell], requested: str | None = None) -> Lead:
     """The lead of some cells. A `requested` metric ranks them if they have it."""
     if not cells:
         return Lead(None)
-    cost = _choose_cost(cells)
+    cost = _choose_wide_cost(cells)
+    clock = "sim_time" if any(read_cost(cell, "sim_time") for cell in cells) else None
     if requested is not None and any(cell.values(requested) for cell in cells):
-        return Lead(requested, cost=None if cost == requested else cost)
-    metric = select_primary_metric(list_recorded_metrics(cells), cells[0].modes)
+        return Lead(requested, cost=None if cost == requested else cost, clock=clock)
+    lead = choose_metric([run for cell in cells for run in cell.complete])
+    if lead.metric is None:
+        return lead
+    return replace(lead, cost=cost, target=_choose_target(cells), clock=clock)
+
+
+def choose_metric(runs: Sequence[Run]) -> Lead:
+    """The lead of some runs, without costs. Different feasible sets are ranked by a loss, not by their own optima."""
+    if not runs:
+        return Lead(None)
+    recorded = dict.fromkeys(name for run in runs for name in run.last)
+    comparable = [name for name in recorded if runs[0].metric(name).is_comparable(runs)]
+    metric = select_primary_metric(comparable, runs[0].modes)
     if metric is None:
         return Lead(None)
-    runs = [run for cell in cells for run in cell.complete if metric in run.last]
+    runs = [run for run in runs if metric in run.last]
     if get_node_prefix(metric) or metric == "consensus" or any(run.own_loop for run in runs):
-        return Lead(metric, cost=cost)
-    return replace(_choose_models(runs, metric), cost=cost)
+        return Lead(metric)
+    return _choose_models(runs, metric)
 
 
 def select_terminal_metrics(cells: Sequence[Cell], lead: Lead) -> list[str]:
@@ -94,7 +137,10 @@ def select_terminal_metrics(cells: Sequence[Cell], lead: Lead) -> list[str]:
 
 def _choose_models(runs: Sequence[Run], metric: str) -> Lead:
     held = [run.value(HELD + metric) for run in runs]
-    if None in held:
+    unscored = [run for run, value in zip(runs, held, strict=True) if value is None]
+    if any(get_node_prefix(name) for run in unscored for name in run.last):
+        return Lead(metric, note=f"The {format_label(metric)} belongs to the averaged model.")
+    if unscored:
         return Lead(metric, note="The values belong to the averaged model. The nodes' own models were not evaluated.")
     if _are_close(held, [run.value(metric) for run in runs]):
         return Lead(metric)
@@ -109,9 +155,30 @@ def _are_close(first: Sequence[float | None], second: Sequence[float | None]) ->
     return all(a is not None and b is not None and math.isclose(a, b, rel_tol=APART_TOLERANCE) for a, b in pairs)
 
 
-def _choose_cost(cells: Sequence[Cell]) -> str | None:
-    has_clock = all(read_cost(cell, "sim_time") for cell in cells if cell.complete)
-    cost = "sim_time" if has_clock else "bytes_sent"
+def choose_cost(cells: Sequence[Cell]) -> str:
+    """What these cells pay with: simulated time if all have a clock, otherwise bytes. One node needs no links."""
+    linked = [cell for cell in cells if cell.complete and not has_one_node(cell.complete[0])] or cells
+    return "sim_time" if all(read_cost(cell, "sim_time") for cell in linked) else "bytes_sent"
+
+
+def _choose_target(cells: Sequence[Cell]) -> str | None:
+    if choose_cost(cells) == "sim_time":
+        unit = "sim_seconds"
+    elif any(read_cost(cell, "bytes_sent") for cell in cells):
+        unit = "bytes"
+    else:
+        unit = "steps"
+    for metric, values in cells[0].runs[0].targets.items():
+        for value in values:
+            column = name_cost_column(unit, metric, value)
+            is_reached = any(cell.values(column) and not cell.is_biased(column) for cell in cells)
+            if is_reached and get_ranking_mode(cells, column):
+                return column
+    return None
+
+
+def _choose_wide_cost(cells: Sequence[Cell]) -> str | None:
+    cost = choose_cost(cells)
     if any(measure_cost_ratio(choices, cost) >= WIDE_COST_RATIO for choices in group_choices(cells).values()):
         return cost
     return None

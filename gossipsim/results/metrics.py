@@ -41,9 +41,9 @@ class MetricInfo(NamedTuple):
 
 KNOWN_METRICS: dict[str, MetricInfo] = {
     "accuracy": MetricInfo("accuracy", "max", "score"),
-    "suboptimality": MetricInfo("suboptimality", "min", "error"),
-    "distance": MetricInfo("distance", "min", "error"),
-    "mean_square_distance": MetricInfo("mean square distance of the nodes", "min", "error"),
+    "suboptimality": MetricInfo("suboptimality", "min", "error", depends_on_set=True),
+    "distance": MetricInfo("distance", "min", "error", depends_on_set=True),
+    "mean_square_distance": MetricInfo("mean square distance of the nodes", "min", "error", depends_on_set=True),
     "loss": MetricInfo("loss", "min", "loss"),
     "batch_loss": MetricInfo("batch loss", "min", "loss"),
     "grad_norm": MetricInfo("gradient norm", "min", "error"),
@@ -165,6 +165,7 @@ HELD = "held_"
 """Prefix of a final value of the models that really exist: the server's if there is one, otherwise the nodes' own."""
 
 NODE_MODELS = "nodes' models"
+AVERAGED_MODEL = "averaged model"
 
 RELATIVE = "relative_"
 """Prefix of a metric divided by its initial value."""
@@ -320,6 +321,17 @@ def get_node_prefix(recorded: str) -> str | None:
     metric = recorded.partition("_to_")[2] if is_cost(recorded) else recorded
     match = _DATASET_METRIC.fullmatch(metric.removeprefix(RELATIVE))
     return match["nodes"].removesuffix("_") if match and match["nodes"] else None
+
+
+def strip_node_statistic(recorded: str) -> str:
+    """The same metric of a single model.
+
+    >>> strip_node_statistic("local_val_loss_worst"), strip_node_statistic("val_loss")
+    ('val_loss', 'val_loss')
+    """
+    if get_node_prefix(recorded) != "local":
+        return recorded
+    return _STATISTIC.sub("", recorded.replace("local_", "", 1))
 
 
 def format_label(recorded: str, sample: str = "") -> str:

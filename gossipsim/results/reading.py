@@ -280,8 +280,9 @@ class Results:
         cells without a line, with the reason. Curves over rounds, bytes and time leave out evaluations within a round,
         and warn if too few remain.
 
-        If `x` is a swept setting, the plot shows final values: a dot per seed, the mean and, with three or more seeds,
-        its 95% confidence interval. Seeds without a value, or far beyond the axis, are stated at their cell.
+        If `x` is a swept setting, the plot shows final values: a dot per seed, and the mean with one standard
+        deviation. Seeds without a value, or far beyond the axis, are stated at their cell. Cells that do not have
+        that setting are horizontal lines.
 
         Args:
             metric: any metric of a table, such as "test_accuracy". One with a single value per run, such as
@@ -330,6 +331,7 @@ class Results:
             rows), the number of seeds `n`, `lost_seeds`, which have no value in one of the two cells, and `differs`.
             That text names what else differs between the two, such as steps, bytes or candidates, with both values.
             Interval and p-values are NaN with one seed, without variance, or if a seed has diverged or raised.
+            Errors that span decades are tested in logarithms, and also have `factor`, `factor_low` and `factor_high`.
 
         Raises:
             ValueError: for an unknown metric, setting or label, or if several baselines fit a cell.
@@ -476,7 +478,8 @@ class Results:
     def _list_notes(self) -> list[str]:
         cells = self._select_shown().cells
         lead = choose_lead(cells)
-        notes = lead.note, explain_cut_rounds(cells), explain_test_division(cells, select_terminal_metrics(cells, lead))
+        metrics = select_terminal_metrics(cells, lead)
+        notes = lead.explain_columns(cells, metrics), explain_cut_rounds(cells), explain_test_division(cells, metrics)
         return [note for note in notes if note]
 
     def overview(self) -> list[list[str]]:
@@ -559,7 +562,7 @@ def _select_best(metric: Metric, values: Sequence[tuple[float, Run]]) -> Run:
             f"it is unknown whether higher or lower {metric.name} is better; set `metrics` in the configuration"
         )
     if not metric.is_comparable(runs):
-        warn_caller([f"the runs have different feasible sets, so the lowest {metric.label()} need not be the best"])
+        warn_caller([metric.explain_different_sets()])
     choose = max if mode == "max" else min
     return choose(values, key=lambda pair: pair[0])[1]
 

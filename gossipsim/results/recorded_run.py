@@ -3,7 +3,11 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Protocol
 
-from gossipsim.results.metrics import Mode
+from gossipsim.results.metrics import HELD, Mode, strip_node_statistic
+from gossipsim.utils.containers import get_nested
+
+MAX_AGREED_CONSENSUS = 1e-8
+"""Nodes agree up to this consensus error. Rounding in float32 leaves about 1e-12."""
 
 
 class RecordedRun(Protocol):
@@ -32,3 +36,28 @@ class RecordedRun(Protocol):
     @property
     def graph_properties(self) -> dict[str, Any]: ...
     def mode(self, metric: str) -> Mode | None: ...
+
+
+def has_one_node(run: RecordedRun) -> bool:
+    return bool(get_nested(run.spec, "network.nodes") == 1)
+
+
+def find_field(run: RecordedRun, metric: str) -> str:
+    """The field of a run's records that has a metric. The model of a single node counts as the nodes' models."""
+    if metric in run.recorded:
+        return metric
+    if metric.startswith(HELD):
+        return _find_held_field(run, metric.removeprefix(HELD))
+    if has_one_node(run):
+        return strip_node_statistic(metric)
+    return metric
+
+
+def _find_held_field(run: RecordedRun, field: str) -> str:
+    """The run lacks this field if its nodes end apart, and only their average was evaluated."""
+    of_nodes = f"local_{field}_mean"
+    if "server" in (run.graph_replacement, run.summary.get("reported_model")):
+        return field
+    if of_nodes not in run.last and run.last.get("consensus", 0.0) <= MAX_AGREED_CONSENSUS:
+        return field
+    return of_nodes

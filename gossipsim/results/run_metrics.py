@@ -12,6 +12,7 @@
 A recorded name always means its own record, even if it has one of these forms.
 """
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -39,16 +40,24 @@ from gossipsim.results.metrics import (
     is_number,
     mode_of,
     select_round_ends,
+    strip_node_statistic,
 )
-from gossipsim.results.recorded_run import RecordedRun
-from gossipsim.results.targets import read_metric, target_columns
+from gossipsim.results.recorded_run import RecordedRun, find_field
+from gossipsim.results.targets import find_target, read_metric, target_columns
 from gossipsim.spec.text import did_you_mean
+from gossipsim.utils.containers import group_by
 
 Source = Literal["last", "best", "best validation", "target", "network", "held"]
 Unit = Literal["bytes", "seconds", ""]
 
-MAX_AGREED_CONSENSUS = 1e-8
-"""Nodes agree up to this consensus error. Rounding in float32 leaves about 1e-12."""
+APART_TOLERANCE = 1e-3
+"""The nodes' value and that of the averaged model count as one number within this fraction: 0.1 points at most."""
+
+_OPTIMUM_TOLERANCE = 1e-6
+"""Optima are computed numerically, so two spellings of one set give the same value only within this fraction."""
+
+_OBJECTIVE_METRICS = ("train_loss", "suboptimality", "distance", "fw_gap")
+"""Only the averaged model is evaluated for these."""
 
 _UNITS: dict[str, Unit] = {"bytes_sent": "bytes", "sim_time": "seconds", "train_seconds": "seconds"}
 
@@ -97,31 +106,50 @@ class Metric:
             return None
         return mode_of(self.field, modes) or mode_of(self.field.removeprefix(RELATIVE), modes)
 
+    def is_averaged(self, runs: Iterable[RecordedRun]) -> bool:
+        """Whether it belongs to the averaged model, and the nodes' own models have scored differently in some run."""
+        if self.source == "held":
+            return False
+        return any(_do_nodes_differ(run, self.field) for run in runs)
+
     def is_comparable(self, runs: Iterable[RecordedRun]) -> bool:
-        """Whether it has the same scale in these runs. A Frank-Wolfe gap grows with the feasible set."""
-        known = KNOWN_METRICS.get(self.field)
+        """Whether it measures the same in these runs. Each feasible set has its own optimum and Frank-Wolfe gap."""
+        runs = [run for run in runs if run.history]
+        field = self.field
+        if self.source == "target" and runs and (target := find_target(self.name, runs[0].targets)):
+            field, _ = target
+        known = KNOWN_METRICS.get(field.removeprefix(RELATIVE))
         if known is None or not known.depends_on_set:
             return True
-        return len({_identify_feasible_set(run) for run in runs if self.field in run.last}) <= 1
+        measured = [run for run in runs if _read_last(run, field) is not None]
+        sets = list(group_by(measured, _identify_feasible_set).values())
+        if known is KNOWN_METRICS["fw_gap"]:  # it grows with the set, even if the optimum stays
+            return len(sets) <= 1
+        return all(_share_optimum(sets[0], other) for other in sets[1:])
+
+    def explain_different_sets(self) -> str:
+        """The warning for runs in which it is not comparable."""
+        return f"the runs have different feasible sets, so the lowest {self.label()} need not be the best"
 
     def is_ranked(self, runs: Iterable[RecordedRun]) -> bool:
         """Whether a better value means a more successful run."""
         known = KNOWN_METRICS.get(self.field)
         if self.source == "target" or known is None:
-            return True
+            return self.is_comparable(runs)
         return known.is_ranked and known.kind != "counter" and self.is_comparable(runs)
 
     def read(self, run: RecordedRun) -> float | None:
         """Its value for a run; None if the run has none."""
+        field = find_field(run, self.field)
         match self.source:
             case "last":
-                value = _read_last(run, self.field)
+                value = _read_last(run, field)
             case "best":
-                value = _read_best(run, self.field)
+                value = _read_best(run, field)
             case "best validation":
-                value = _read_at_best_validation(run, self.field)
+                value = _read_at_best_validation(run, field)
             case "held":
-                value = _read_held(run, self.field)
+                value = run.last.get(find_field(run, self.name))
             case "target":
                 value = run.target_costs.get(self.name)
             case "network":
@@ -189,15 +217,15 @@ def _read_last(run: RecordedRun, field: str) -> Any:
     return read_metric(field, run.last, run.history[0])
 
 
-def _read_held(run: RecordedRun, field: str) -> float | None:
-    """None if the nodes end apart, and only their average was evaluated."""
-    if "server" in (run.graph_replacement, run.summary.get("reported_model")):
-        return run.last.get(field)
-    if (of_nodes := run.last.get(f"local_{field}_mean")) is not None:
-        return of_nodes
-    if run.last.get("consensus", 0.0) <= MAX_AGREED_CONSENSUS:
-        return run.last.get(field)
-    return None
+def _do_nodes_differ(run: RecordedRun, field: str) -> bool:
+    fields = [field]
+    if field in _OBJECTIVE_METRICS:
+        fields = [strip_node_statistic(name) for name in run.last if name.startswith("local_")]
+    for name in fields:
+        held = run.last.get(find_field(run, HELD + name))
+        if held is not None and not math.isclose(held, run.last.get(name, held), rel_tol=APART_TOLERANCE):
+            return True
+    return False
 
 
 def _read_best(run: RecordedRun, field: str) -> float | None:
@@ -244,3 +272,19 @@ def _identify_feasible_set(run: RecordedRun) -> str:
         if find_object_paths({"class": spec.get("class", "")}) and "constraint" not in params:
             settings.append(spec["class"])  # an object of the user has its set inside
     return to_canonical_json(strip_names(settings))
+
+
+def _share_optimum(first: Sequence[RecordedRun], second: Sequence[RecordedRun]) -> bool:
+    """Whether two sets have the same optimum. One pair of runs shows that; the others may differ in their data."""
+    ours = set(map(_identify_optimum, first))
+    theirs = set(map(_identify_optimum, second))
+    return any(math.isclose(a, b, rel_tol=_OPTIMUM_TOLERANCE, abs_tol=1e-12) for a in ours for b in theirs)
+
+
+def _identify_optimum(run: RecordedRun) -> float:
+    """The optimal value, or else the distance of the optimum from the start; NaN if neither was recorded."""
+    for record in run.history:
+        if is_finite(record.get("train_loss")) and is_finite(record.get("suboptimality")):
+            return float(record["train_loss"] - record["suboptimality"])
+    distance = run.history[0].get("distance")
+    return distance if is_number(distance) else math.nan

@@ -144,19 +144,35 @@ def select_cells(cells: Sequence[Cell], selections: Sequence[Selection]) -> list
 
 
 def format_edge_warnings(selections: Sequence[Selection]) -> list[str]:
-    """One sentence for each best value at the edge of the values tried, with the cells concerned."""
+    """One sentence for each best value at the edge of the values tried, with the cells concerned.
+
+    A metric that cannot rank the candidates favors an edge by itself, so the sentence is then about the metric.
+    """
+    about_sets = []
     groups: dict[tuple[str, str, Any, str], list[Selection]] = {}
     for selection in selections:
+        if problem := _explain_different_sets(selection):
+            about_sets.append(f"tune: for {selection.optimizer}, {problem}; select by a loss or an accuracy")
+            continue
         for name, side in selection.at_edge.items():
             assert selection.chosen is not None
             groups.setdefault((selection.optimizer, name, selection.chosen.params[name], side), []).append(selection)
-    return [
+    about_edges = [
         f"tune: the best {name} of {optimizer} is {value if isinstance(value, str) else format(value, 'g')}, "
         f"the {side} value tried"
         f"{_format_affected_cells(members, selections)}; "
         f"add {'larger' if side == 'largest' else 'smaller'} values"
         for (optimizer, name, value, side), members in groups.items()
     ]
+    return [*dict.fromkeys(about_sets), *about_edges]
+
+
+def _explain_different_sets(selection: Selection) -> str:
+    if selection.metric is None:
+        return ""
+    runs = [run for candidate in selection.candidates for run in candidate.cell.runs]
+    metric = runs[0].metric(selection.metric)
+    return "" if metric.is_comparable(runs) else metric.explain_different_sets()
 
 
 def warn_about_missing_winners(selections: Sequence[Selection]) -> list[str]:

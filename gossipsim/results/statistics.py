@@ -17,9 +17,14 @@ from typing import Protocol
 
 import numpy as np
 
+from gossipsim.caller import warn_caller
+from gossipsim.results.metrics import is_never_negative
+from gossipsim.results.run_metrics import resolve_metric
+
 CONFIDENCE = 0.95
 LEVEL = 0.05
 ROUNDING = 1e-6  # relative difference that rounding in float32 can explain
+MIN_LOG_SPAN = 10.0  # from this ratio on, a test of differences would see only the spread of the larger errors
 
 
 @dataclass(frozen=True)
@@ -49,6 +54,10 @@ class Comparison:
         lost_seeds: number of seeds without a value in one of the cells, for example because they diverged.
         untested: why there is no test: "one seed only", "no variance" or "lost seeds"; otherwise "".
         dof: degrees of freedom of the test.
+        factor: for errors that span decades, the geometric mean of the first over that of the second; otherwise None.
+            `p` then tests their logarithms.
+        factor_low: lower end of the factor's 95% confidence interval; None without a test.
+        factor_high: its upper end.
     """
 
     n: int
@@ -60,6 +69,9 @@ class Comparison:
     lost_seeds: int = 0
     untested: str = ""
     dof: float = field(default=0.0, repr=False)
+    factor: float | None = None
+    factor_low: float | None = None
+    factor_high: float | None = None
 
     @property
     def significant(self) -> bool:
@@ -68,7 +80,9 @@ class Comparison:
 
     @property
     def undecided(self) -> bool:
-        """Whether the interval contains 0; False without an interval."""
+        """Whether the interval contains 0, or that of the factor 1; False without an interval."""
+        if self.factor_low is not None and self.factor_high is not None:
+            return self.factor_low <= 1 <= self.factor_high
         return self.low is not None and self.high is not None and self.low <= 0 <= self.high
 
 
@@ -113,7 +127,10 @@ def compare(a: Sample, b: Sample, metric: str) -> Comparison | None:
         The comparison, or None if a cell has no value, or a value that is not finite. There is no p-value with one
         seed, without variance, or if a seed has diverged, raised an error or ended without the metric. For two winners
         of tuning, seeds that were only used for tuning are left out. If all seeds differ by the same amount, the test
-        is Welch's.
+        is Welch's. Positive errors, such as `suboptimality`, are tested in logarithms if they span a factor of ten.
+
+    Warns:
+        ExperimentWarning: if the metric refers to a feasible set, and the two cells have different ones.
     """
     runs = [getattr(sample, "runs", ()) for sample in (a, b)]
     values = [dict(sample.values(metric)) for sample in (a, b)]
@@ -125,18 +142,51 @@ def compare(a: Sample, b: Sample, metric: str) -> Comparison | None:
                 by_seed.pop(run.seed, None)
             elif run.seed not in by_seed:
                 lost.append(run)
-    comparison = compare_values(*values)
+    comparison = _compare_seeds(*values)
     if comparison is None:
         return None
-    if comparison.untested == "no variance" and comparison.difference != 0:
-        # Accuracies count samples, so a few seeds can differ by the same amount by chance.
-        unpaired = _run_welch_test(*values)
-        if unpaired.p is not None:
-            comparison = unpaired
+    resolved = resolve_metric(metric)
+    if not resolved.is_comparable([*runs[0], *runs[1]]):
+        warn_caller([resolved.explain_different_sets()])
+    if logarithms := take_logarithms(values, metric):
+        comparison = _add_factor(comparison, *logarithms)
     if any(run.is_lost(metric) for run in lost):
         # The worst seeds are missing, so a test of the survivors would favor the less stable method.
-        comparison = replace(comparison, low=None, high=None, p=None, untested="lost seeds")
+        comparison = replace(
+            comparison, low=None, high=None, factor_low=None, factor_high=None, p=None, untested="lost seeds"
+        )
     return replace(comparison, lost_seeds=len({run.seed for run in lost}))
+
+
+def take_logarithms(samples: Sequence[Mapping[int, float]], metric: str) -> list[dict[int, float]] | None:
+    """The logarithms of positive errors that span decades; None for other values."""
+    values = [value for sample in samples for value in sample.values()]
+    if not is_never_negative(resolve_metric(metric).field) or not 0 < MIN_LOG_SPAN * min(values) <= max(values):
+        return None
+    return [{seed: math.log(value) for seed, value in sample.items()} for sample in samples]
+
+
+def _add_factor(comparison: Comparison, logs_a: Mapping[int, float], logs_b: Mapping[int, float]) -> Comparison:
+    in_logs = _compare_seeds(logs_a, logs_b)
+    # Tables rank by the means, so a factor that points the other way must not confirm their order.
+    if in_logs is None or in_logs.difference * comparison.difference <= 0:
+        return comparison
+    with np.errstate(over="ignore"):  # the interval of two seeds can exceed the range of floats
+        comparison = replace(comparison, factor=float(np.exp(in_logs.difference)))
+        if in_logs.low is None or in_logs.high is None or comparison.p is None:
+            return comparison
+        low, high = np.exp([in_logs.low, in_logs.high]).tolist()
+    return replace(comparison, p=in_logs.p, factor_low=low, factor_high=high)
+
+
+def _compare_seeds(values_a: Mapping[int, float], values_b: Mapping[int, float]) -> Comparison | None:
+    comparison = compare_values(values_a, values_b)
+    if comparison is not None and comparison.untested == "no variance" and comparison.difference != 0:
+        # Accuracies count samples, so a few seeds can differ by the same amount by chance.
+        unpaired = _run_welch_test(values_a, values_b)
+        if unpaired.p is not None:
+            return unpaired
+    return comparison
 
 
 def compare_values(values_a: Mapping[int, float], values_b: Mapping[int, float]) -> Comparison | None:
@@ -192,6 +242,8 @@ def compute_p_beyond(comparison: Comparison, tolerance: float) -> float | None:
     """The p-value of "the size of the difference is at most `tolerance`"; None without a test."""
     if comparison.high is None:
         return None
+    if tolerance == 0:  # any other tolerance is a difference, which the logarithms cannot test
+        return comparison.p
     error = (comparison.high - comparison.difference) / compute_t_quantile(comparison.dof)
     return _compute_p(max(abs(comparison.difference) - tolerance, 0) / error, comparison.dof)
 

@@ -20,7 +20,7 @@ from gossipsim.results.metrics import (
     is_number,
     select_round_ends,
 )
-from gossipsim.results.recorded_run import RecordedRun
+from gossipsim.results.recorded_run import RecordedRun, find_field
 
 Targets = Mapping[str, Sequence[float]]
 
@@ -37,7 +37,7 @@ def target_columns(targets: Targets, *, timed: bool = True, recorded: Collection
     """
     omitted = {*LATE_COUNTERS}.difference(recorded) | (set() if timed else {"seconds"})
     return [
-        _name_cost_column(cost, metric, value)
+        name_cost_column(cost, metric, value)
         for metric, values in targets.items()
         for value in values
         for cost in COST_COUNTERS
@@ -54,12 +54,13 @@ def get_target_costs(run: RecordedRun, targets: Targets) -> dict[str, float]:
     for metric, values in targets.items():
         history = select_round_ends(run.history_with_costs)
         mode = run.mode(metric)
+        field = find_field(run, metric)
         for value in values:
-            hits = (entry for entry in history if is_reached(metric, value, entry, history[0], mode))
+            hits = (entry for entry in history if is_reached(field, value, entry, history[0], mode))
             record = next(hits, {})
             for cost, counter in COST_COUNTERS.items():
                 if counter in record:
-                    costs[_name_cost_column(cost, metric, value)] = record[counter]
+                    costs[name_cost_column(cost, metric, value)] = record[counter]
     return costs
 
 
@@ -89,5 +90,14 @@ def read_metric(metric: str, record: Mapping[str, Any], start: Mapping[str, Any]
     return value / first if is_number(value) and is_number(first) and first else None
 
 
-def _name_cost_column(cost: str, metric: str, value: float) -> str:
+def name_cost_column(cost: str, metric: str, value: float) -> str:
     return f"{cost}_to_{metric}_{value:g}"
+
+
+def find_target(column: str, targets: Targets) -> tuple[str, float] | None:
+    """The metric and the value of the target whose cost has this name."""
+    for metric, values in targets.items():
+        for value in values:
+            if column in target_columns({metric: [value]}):
+                return metric, value
+    return None

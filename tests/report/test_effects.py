@@ -41,7 +41,7 @@ def test_headline_states_the_largest_significant_difference_with_its_interval(tm
     low, high = stats.ttest_rel(ACCURACIES["ring", "tracking"], ACCURACIES["ring", "gossip"]).confidence_interval()
     assert "M tracking beats gossip by 19 points in test accuracy (ring)." in text
     assert f"by 19 points (ring; 95% interval: {100 * low:.3g} to {100 * high:.3g})." in text
-    assert "A larger difference is not significant: tracking leads gossip by 26.7 points (star; 95% interval: −" in text
+    assert "Larger, but less certain: tracking leads gossip by 26.7 points (star; 95% interval: −" in text
 
 
 @pytest.mark.slow
@@ -65,8 +65,8 @@ def test_one_pair_of_three_is_not_significant_by_itself(tmp_path: Path) -> None:
     assert "c beats a by 22.7 points" in build_headline(tmp_path / "starred", accuracies)
     accuracies["ring", "b"] = (0.7, 0.9, 0.5)
     text = build_headline(tmp_path / "tied", accuracies)
-    assert "No significant difference in test accuracy, although c leads a by 22.7 points" in text
-    assert "can be chance among 3 pairs" in text
+    assert "c leads a by 22.7 points in test accuracy, but 3 seeds are too few to be sure" in text
+    assert "to be sure among 3 pairs" in text
 
 
 def test_analysis_of_variance_equals_the_textbook() -> None:
@@ -84,7 +84,7 @@ def test_equal_differences_of_all_seeds_are_not_taken_for_certainty(tmp_path: Pa
     accuracies = {("ring", "a"): (0.90, 0.92, 0.94), ("ring", "b"): (0.91, 0.93, 0.95)}
     _, high = stats.ttest_ind(*reversed(accuracies.values()), equal_var=False).confidence_interval()
     text = build_headline(tmp_path, accuracies)
-    assert "No significant difference" in text
+    assert "b leads a by 1 point in test accuracy, but 3 seeds are too few to be sure." in text
     assert f"to {100 * high:.3g})" in text
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
@@ -14,8 +15,9 @@ from rich.text import Text
 
 from gossipsim.execution.progress.titles import format_title
 from gossipsim.results import is_finite
-from gossipsim.results.cells import read_local_nodes
-from gossipsim.results.metrics import get_node_prefix, select_headline_metrics
+from gossipsim.results.cells import Run, read_local_nodes
+from gossipsim.results.lead import choose_metric
+from gossipsim.results.metrics import AVERAGED_MODEL, NODE_MODELS, get_node_prefix
 
 STATUS_STYLES = {
     "complete": "green",
@@ -172,12 +174,20 @@ def _render_overall(overall: Overall, width: int) -> Table:
 
 def format_main_metric(metrics: Mapping[str, Any], spec: Mapping[str, Any] | None = None) -> str:
     """The main metric of a record, e.g. `test_accuracy 0.94`. `spec` is the configuration of its run."""
-    name = next(iter(select_headline_metrics(name for name, value in metrics.items() if is_finite(value))), None)
-    if name is None:
+    record = {name: value for name, value in metrics.items() if is_finite(value)}
+    run = Run(Path(), key="", seed=0, labels={}, swept={}, spec=dict(spec or {}), history=[record])
+    lead = choose_metric([run])
+    if lead.metric is None:
         return ""
-    count, honest = read_local_nodes(spec or {})
-    sample = f" ({count} of {honest} nodes)" if get_node_prefix(name) == "local" and 0 < count < honest else ""
-    return f"{name} {metrics[name]:.4g}{sample}"
+    text = f"{lead.averaged or lead.metric} {run.value(lead.metric):.4g}"
+    count, honest = read_local_nodes(run.spec)
+    if get_node_prefix(lead.metric) == "local" and 0 < count < honest:
+        return f"{text} ({count} of {honest} nodes)"
+    if lead.averaged:
+        return f"{text} ({NODE_MODELS})"
+    if lead.note:
+        return f"{text} ({AVERAGED_MODEL})"
+    return text
 
 
 def format_duration(seconds: float | None) -> str:

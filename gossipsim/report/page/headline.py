@@ -16,7 +16,6 @@ from gossipsim.results.methods import compares_topologies
 from gossipsim.results.metrics import NODE_MODELS, format_label
 
 _MAX_CONDITIONS = 3  # more would push the figure off the first screen
-_FEW_SEEDS = 5  # with fewer, an interval reaches more than three standard errors to each side
 
 
 @dataclass(frozen=True)
@@ -71,7 +70,7 @@ def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting], lead:
         if differs := describe_differences(*stated.cells, besides=[*settings, *stated.cells[0].swept]):
             details.append(f"They also differ in {differs}.")
     details += _describe_coverage(effects[0], headline.others + 1)
-    return replace(headline, finding=effects[0].summarize(headline.metric), details=details)
+    return replace(headline, finding=effects[0].describe(headline.metric, with_interval=False), details=details)
 
 
 def _describe_best(cells: Sequence[Cell], lead: Lead) -> Headline:
@@ -113,11 +112,8 @@ def _add_trade_offs(headline: Headline, trade_offs: Sequence[TradeOff]) -> Headl
 
 def _describe_test(effect: Effect, total: int) -> str:
     sentences = [effect.describe()]
-    if stated := effect.stated:
-        if stated is not effect.gaps[0]:
-            sentences.append(f"A larger difference is not significant: {effect.gaps[0].describe('leads')}.")
-        if stated.comparison.undecided and stated.comparison.n < _FEW_SEEDS:
-            sentences.append(f"{stated.comparison.n} seeds may be too few to show a difference.")
+    if effect.gaps and effect.stated is not effect.gaps[0]:
+        sentences.append(f"Larger, but less certain: {effect.gaps[0].describe('leads')}.")
     return " ".join([*sentences, *_describe_coverage(effect, total)])
 
 
