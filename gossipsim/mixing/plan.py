@@ -198,16 +198,15 @@ def _plan_sends(
     rows = W.indices[entries] - hosted.start
 
     # `unique` drops repeated (peer, row) pairs and sorts the others, which is the order of the peer's halo.
-    pairs = np.unique(np.stack([peers, rows], axis=1), axis=0).astype(np.int64)
-    groups = np.split(pairs, np.flatnonzero(np.diff(pairs[:, 0])) + 1)  # one per peer
-    return [(int(group[0, 0]), _select_rows(group[:, 1], device)) for group in groups if len(group)]
+    peers, rows = np.divmod(np.unique(peers * len(hosted) + rows), max(1, len(hosted)))
+    return [(peer, _select_rows(rows[peers == peer], device)) for peer in dict.fromkeys(peers.tolist())]
 
 
 def _select_rows(rows: Integers, device: torch.device) -> RowSelection:
     """A selection of rows. A single one is a slice, which is ten times as fast as an index."""
     if len(rows) == 1:
         return slice(int(rows[0]), int(rows[0]) + 1)
-    return torch.from_numpy(rows.copy()).to(device, non_blocking=True)
+    return torch.from_numpy(rows).to(device, non_blocking=True)
 
 
 # The forms in which the kernel takes the sums of a plan.
@@ -240,7 +239,7 @@ class Sums:
 
         If this many rows fit into the cache, every row is read from memory only once.
         """
-        if len(np.unique(self.positions)) == len(self.positions):
+        if self.count == 1 or len(np.unique(self.positions)) == len(self.positions):
             return 0
         first_terms = self.starts[:-1][np.diff(self.starts) > 0]  # `reduceat` cannot handle an empty sum
         spans = np.maximum.reduceat(self.positions, first_terms) - np.minimum.reduceat(self.positions, first_terms)

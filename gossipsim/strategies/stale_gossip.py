@@ -34,6 +34,7 @@ from torch import Tensor
 
 from gossipsim.mixing import Mix
 from gossipsim.network import Matrix
+from gossipsim.network.clock import list_endpoints
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import NonNegativeInt
@@ -67,9 +68,10 @@ class StaleGossip:
 
     def _split_by_delay(self, nodes: Nodes, mix: Mix) -> list[Matrix]:
         """Splits the matrix W of this round by the delay of its entries: 0, 1, ..., max_delay rounds."""
-        W = mix.matrix.tocoo()
+        W = mix.matrix
+        rows, columns = list_endpoints(W)
         receiver, sender = (nodes.uniform(f"delay, {end}", mix.round) for end in ("receiver", "sender"))
-        delay = np.floor((receiver[W.row] + sender[W.col]) % 1 * (self.max_delay + 1))
-        delay[W.row == W.col] = 0
-        masks = [delay == k for k in range(self.max_delay + 1)]
-        return [sparse.csr_array((W.data[mask], (W.row[mask], W.col[mask])), shape=W.shape) for mask in masks]
+        delay = np.floor((receiver[rows] + sender[columns]) % 1 * (self.max_delay + 1))
+        delay[rows == columns] = 0
+        weights = [np.where(delay == k, W.data, 0) for k in range(self.max_delay + 1)]
+        return [sparse.csr_array((data, W.indices, W.indptr), shape=W.shape) for data in weights]
