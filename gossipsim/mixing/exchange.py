@@ -49,7 +49,9 @@ class Exchange:
         return self._complete(mixed, out)
 
     @staticmethod
-    def finish_together(exchanges: Sequence[Exchange], outs: Sequence[torch.Tensor | None]) -> list[torch.Tensor]:
+    def finish_together(
+        world: World, exchanges: Sequence[Exchange], outs: Sequence[torch.Tensor | None]
+    ) -> list[torch.Tensor]:
         """:meth:`finish` for exchanges that have been counted. Their unsent rows travel side by side, part by part."""
         targets = [exchange._choose_target(out) for exchange, out in zip(exchanges, outs, strict=True)]
         due: list[Callable[[], None]] = []  # the sums, in the order in which their messages have left
@@ -61,7 +63,8 @@ class Exchange:
                 unsent.append(map(partial(exchange._begin_part, target), split_message(exchange.rows)))
 
         def begin_next_parts() -> list[Callable[[], None]]:
-            return [add for parts in unsent for add in islice(parts, 1)]
+            with world.send_together():
+                return [add for parts in unsent for add in islice(parts, 1)]
 
         due += begin_next_parts()
         while due:

@@ -33,7 +33,7 @@ from gossipsim.mixing.state import MixState, RoundState
 from gossipsim.network import Collective, Mask, Matrix, as_matrix, rows_sent
 from gossipsim.network.clock import Seconds
 from gossipsim.utils.streams import draws
-from gossipsim.world import IncomingRows
+from gossipsim.world import IncomingRows, World
 from gossipsim.world.columns import is_long
 
 MAX_TOGETHER = 8
@@ -152,7 +152,7 @@ class Mix(MixState):
         self._uncharged = []
         try:
             if self._waits_for_network():
-                results = list(_run_together(begin, out))
+                results = list(_run_together(self.world, begin, out))
             else:  # this needs less memory, and can take the shortcut of plain sums
                 results = [mix_alone(k) for k in range(len(messages))]
             if self.clock is not None:
@@ -359,7 +359,7 @@ class Mix(MixState):
             return self._begin_by(matrices[k], rows[k], messages=0 if k else None)
 
         if self._waits_for_network():
-            return _run_together(begin, [None] * len(rows))
+            return _run_together(self.world, begin, [None] * len(rows))
         return (begin(k).finish() for k in range(len(rows)))
 
     def _begin_by(self, M: Matrix, X: torch.Tensor, messages: int | None) -> Exchange:
@@ -598,7 +598,9 @@ class Mix(MixState):
             self.catch_up()
 
 
-def _run_together(begin: Callable[[int], Exchange], outs: Sequence[torch.Tensor | None]) -> Iterator[torch.Tensor]:
+def _run_together(
+    world: World, begin: Callable[[int], Exchange], outs: Sequence[torch.Tensor | None]
+) -> Iterator[torch.Tensor]:
     """Yields `begin(k).finish(outs[k])` for each k, but begins the exchanges before it waits for them."""
     for first in range(0, len(outs), MAX_TOGETHER):
         batch = outs[first : first + MAX_TOGETHER]
@@ -607,7 +609,7 @@ def _run_together(begin: Callable[[int], Exchange], outs: Sequence[torch.Tensor 
             exchange = begin(k)
             exchange.count()  # the draws of the next attack depend on the number of exchanges before it
             exchanges.append(exchange)
-        yield from Exchange.finish_together(exchanges, batch)
+        yield from Exchange.finish_together(world, exchanges, batch)
 
 
 def _get_rows(X: torch.Tensor | Compressed) -> torch.Tensor:

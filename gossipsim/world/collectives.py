@@ -212,8 +212,7 @@ class Collectives:
         return total
 
     def _list_others(self, ranks: Iterable[int]) -> list[int]:
-        """The other ranks, from the one after this. If all sent in one order, their messages would queue together."""
-        return sorted(set(ranks) - {self._rank}, key=lambda rank: (rank - self._rank) % self._size)
+        return [rank for rank in ranks if rank != self._rank]
 
     def _sum_as_chain(
         self, X: Tensor, senders: Sequence[int], scaling: Scaling, total: Tensor, *, everywhere: bool

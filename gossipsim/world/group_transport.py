@@ -20,11 +20,11 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -37,12 +37,23 @@ from gossipsim.world.transport import Begin, Messages, Meter, Transfer
 
 T = TypeVar("T")
 
+_Post = Callable[[list[torch.Tensor], int, int], Any]
+"""`send` or `recv` of a process group: tensors, peer and tag -> the pending operation."""
+
 _MAIN_TAG, _SIDE_TAG, _CONTROL_TAG, _UNUSED_TAG, _MAIL_TAG = range(5)
 _CHANNEL_TAGS = {"records": 5, "polls": 6}
 
 MIN_PIECE_BYTES = 1 << 19
 MAX_PIECES = 8
 """A long message travels in pieces, whose arrival shows that a narrow link works. Each piece costs some time."""
+
+
+class _Message(NamedTuple):
+    """A send or a receive that has yet to be posted, and the operations of the transfer that it belongs to."""
+
+    peer: int
+    tensor: torch.Tensor
+    works: list[tuple[Any, int]]
 
 
 class GroupTransport:
@@ -79,6 +90,7 @@ class GroupTransport:
         self._waits = GlooWaits()
         self._tag = _MAIN_TAG
         self._ahead: ReceivesAhead | None = None
+        self._held_sends: list[_Message] | None = None
         self.before_messages: Callable[[], None] = lambda: None
         self.overlaps_on_gpu = True
         if nccl is not None:  # it needs a collective call first
@@ -156,21 +168,45 @@ class GroupTransport:
         self.meter.add(sum(tensor.nbytes for _, tensor in sends), over_network=True, account="algorithm")
         return self._post_messages(sends, receives, _SIDE_TAG)
 
+    @contextmanager
+    def send_together(self) -> Iterator[None]:
+        held: list[_Message] = []
+        self._held_sends = held
+        try:
+            yield
+        finally:
+            self._held_sends = None
+        self._post_sends(held, self._tag)
+
     def _post_messages(self, sends: Messages, receives: Messages, tag: int) -> Transfer:
         works: list[tuple[Any, int]] = []
-        gloo = self._gloo
-        ahead = self._ahead or gloo
-        for post_head, post_piece, messages in ((ahead.recv, gloo.recv, receives), (ahead.send, gloo.send, sends)):
-            for peer, tensor in messages:
-                name = self._names[peer]
-                head, *pieces = _split_into_pieces(tensor)
-                try:
-                    works.append((post_head([head], peer, tag), name))
-                    for piece in pieces:
-                        works.append((post_piece([piece], peer, tag), name))
-                except RuntimeError as error:
-                    raise to_peer_lost(error, name) from error
+        ahead = self._ahead or self._gloo
+        for peer, tensor in receives:
+            self._post_pieces(_Message(peer, tensor, works), ahead.recv, self._gloo.recv, tag)
+        outgoing = [_Message(peer, tensor, works) for peer, tensor in sends]
+        if tag == self._tag and self._held_sends is not None:
+            self._held_sends += outgoing
+        else:
+            self._post_sends(outgoing, tag)
+        if self._ahead is not None:  # last, since no message is waiting for it
+            self._ahead.refill([peer for peer, _ in receives], tag)
         return _PendingTransfer(works, self._wait)
+
+    def _post_sends(self, sends: Sequence[_Message], tag: int) -> None:
+        """Serves the peers from the one after this rank. In one order for all, messages would queue at a receiver."""
+        ahead = self._ahead or self._gloo
+        for message in sorted(sends, key=lambda message: (message.peer - self.rank) % self.size):
+            self._post_pieces(message, ahead.send, self._gloo.send, tag)
+
+    def _post_pieces(self, message: _Message, post_head: _Post, post_piece: _Post, tag: int) -> None:
+        name = self._names[message.peer]
+        head, *pieces = _split_into_pieces(message.tensor)
+        try:
+            message.works.append((post_head([head], message.peer, tag), name))
+            for piece in pieces:
+                message.works.append((post_piece([piece], message.peer, tag), name))
+        except RuntimeError as error:
+            raise to_peer_lost(error, name) from error
 
     def _wait(self, works: Works) -> None:
         self._waits.wait(works, self.watch, self.disconnect)

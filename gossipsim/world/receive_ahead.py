@@ -58,10 +58,15 @@ class ReceivesAhead:
         assert tensor.nbytes <= HEAD_BYTES
         posted = self._posted.setdefault((peer, tag), deque())
         buffer = posted.popleft() if posted else self._post_buffer(peer, tag)
-        with suppress(RuntimeError):  # the peer may have ended after its last message, which is in the buffer
-            while len(posted) < OPEN_RECEIVES:
-                posted.append(self._post_buffer(peer, tag))
         return _Arrival(buffer, tensor, self._free)
+
+    def refill(self, peers: list[int], tag: int) -> None:
+        """Replaces the buffers that :meth:`recv` has taken for these peers."""
+        for peer in peers:
+            posted = self._posted[peer, tag]
+            with suppress(RuntimeError):  # the peer may have ended after its last message, which is in a buffer
+                while len(posted) < OPEN_RECEIVES:
+                    posted.append(self._post_buffer(peer, tag))
 
     def _post_buffer(self, peer: int, tag: int) -> _Buffer:
         try:

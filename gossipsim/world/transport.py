@@ -15,6 +15,7 @@ import math
 import os
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Literal, Protocol
 
 import torch
@@ -90,6 +91,9 @@ class NetworkGroup(Protocol):
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
         """:meth:`Transport.begin` without shared memory, which keeps a copy of each message."""
+
+    def send_together(self) -> AbstractContextManager[None]:
+        """A context whose messages on the CPU leave at its end, as if by one `begin`. Do not wait for them in it."""
 
     def open_channel(self, purpose: Literal["records", "polls"]) -> Transport:
         """A transport on the CPU over the same connections. Its messages never mix with those of another purpose."""

@@ -14,7 +14,7 @@ import json
 import math
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, TypeVar
 
@@ -90,6 +90,11 @@ class World:
         outgoing = [(peer, X[rows]) for peer, rows in sends]
         self.exchanged_bytes += sum([part.nbytes for _, part in outgoing])
         return IncomingRows(self.transport, X, outgoing, receives, self._unfinished)
+
+    def send_together(self) -> AbstractContextManager[None]:
+        """A context for several calls of :meth:`begin`, and nothing else. Their messages leave as one batch."""
+        group = self.transport.group
+        return nullcontext() if group is None else group.send_together()
 
     def exchange(
         self, X: torch.Tensor, sends: Sequence[tuple[int, RowSelection]], receives: Sequence[tuple[int, int]]

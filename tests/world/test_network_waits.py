@@ -20,7 +20,7 @@ from gossipsim.world import PeerLost, World, group_transport, pieces
 from gossipsim.world.collectives import BackgroundExchange
 from gossipsim.world.group_transport import GroupTransport, connect_gloo
 from gossipsim.world.job_store import watch_progress
-from gossipsim.world.receive_ahead import HEAD_BYTES
+from gossipsim.world.receive_ahead import HEAD_BYTES, ReceivesAhead
 from tests.helpers import DIGITS, config, spec
 
 
@@ -240,3 +240,30 @@ def test_pieces_return_to_their_ranks(monkeypatch):
 def test_timeout_names_its_variable():
     with pytest.raises(PeerLost, match="GOSSIPSIM_TIMEOUT"):
         on_gloo(2, lambda transport: transport.rank or transport.gather(torch.zeros(1)), seconds=0.05)
+
+
+def test_messages_leave_in_a_rotated_order_even_across_exchanges(monkeypatch):
+    """In each turn, every rank then receives from one sender."""
+    order = {rank: [] for rank in range(4)}
+    send = ReceivesAhead.send
+
+    def note_and_send(self, tensors, peer, tag):
+        order[int(tensors[0]) // 10].append(peer)
+        return send(self, tensors, peer, tag)
+
+    def exchange(transport):
+        rank = transport.rank
+        world = World(4, transport)
+        with world.receive_ahead():
+            with world.send_together():
+                arriving = [
+                    world.begin(
+                        torch.tensor([[10.0 * rank + k]]), [((rank + hop) % 4, slice(1))], [((rank - hop) % 4, 1)]
+                    )
+                    for k, hop in enumerate([3, 1, 2, 1])
+                ]
+            return [int(rows.wait()) for rows in arriving]
+
+    monkeypatch.setattr(ReceivesAhead, "send", note_and_send)
+    assert on_gloo(4, exchange) == [[10, 31, 22, 33], [20, 1, 32, 3], [30, 11, 2, 13], [0, 21, 12, 23]]
+    assert order == {0: [1, 1, 2, 3], 1: [2, 2, 3, 0], 2: [3, 3, 0, 1], 3: [0, 0, 1, 2]}
