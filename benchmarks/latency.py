@@ -134,6 +134,8 @@ def print_table(size: str, args: argparse.Namespace, folder: Path) -> None:
     steps = rounds * args.local_steps
     train(build_model(hidden), 1)  # imports, before the ranks fork
     with DistantHosts(RANKS, args.latency, args.rate) as hosts:
+        if args.keep_windows:
+            hosts.keep_tcp_windows()
         real, *_ = hosts.call(partial(measure_rounds, hidden, steps, args.local_steps, args.repeats), folder, 1800)
     compute = real["no communication"] / args.local_steps
     links = gs.network.Links(latency=args.latency, uplink=args.rate, compute=compute)
@@ -153,6 +155,7 @@ def main() -> None:
     parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
     parser.add_argument("--local-steps", type=int, default=1)
     parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--keep-windows", action="store_true", help="set tcp_slow_start_after_idle=0 on the hosts")
     args = parser.parse_args()
 
     torch.set_num_threads(1)

@@ -96,6 +96,11 @@ class Hosts:
             _in(name, "sh", "-c", "echo 0 > /proc/sys/net/ipv4/tcp_early_retrans")
             _in(name, "sh", "-c", "echo reno > /proc/sys/net/ipv4/tcp_congestion_control")
 
+    def keep_tcp_windows(self) -> None:
+        """Stops TCP from starting slowly again on a connection that was idle."""
+        for name in self.names:
+            _in(name, "sh", "-c", "echo 0 > /proc/sys/net/ipv4/tcp_slow_start_after_idle")
+
     def cable(self, state: str) -> None:
         """Sets all links "up" or "down"."""
         for host in range(len(self.names)):
