@@ -9,10 +9,9 @@ import itertools
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 
 from gossipsim.config.names import shorten_paths
-from gossipsim.report.facets import Setting, add_dependent
+from gossipsim.report.facets import Setting, add_dependent, locate_cell, match_baselines
 from gossipsim.report.metrics import clamp_rounding_error, is_share, rank_cells
 from gossipsim.report.provenance import format_count
 from gossipsim.report.tables import get_ranking_mean, has_clear_winner
@@ -159,7 +158,7 @@ def measure_effects(cells: Sequence[Cell], settings: Mapping[str, Setting], metr
     for path in reversed(list(settings)):
         varied = add_dependent(cells, settings, [path])
         others = {other: key for other, key in settings.items() if other not in varied}
-        contexts = group_by(cells, partial(_name, others))
+        contexts = _group_contexts(cells, others)
         title = " and ".join(map(short_names.__getitem__, varied))
         effect = _measure_effect(title, contexts, varied, metric, any(name.startswith(methods) for name in varied))
         if effect.pairs:
@@ -168,6 +167,16 @@ def measure_effects(cells: Sequence[Cell], settings: Mapping[str, Setting], metr
     # The headline is the largest of the methods' effects, so these share the level.
     rivals = sum(effect.is_method for effect in effects.values()) or len(effects)
     return sorted((replace(effect, level=LEVEL / rivals) for effect in effects.values()), key=_rank_effect)
+
+
+def _group_contexts(cells: Sequence[Cell], settings: Mapping[str, Setting]) -> dict[str, list[Cell]]:
+    """The cells that agree in these settings. A baseline that lacks one of them joins each group that it fits."""
+    groups = group_by(cells, lambda cell: locate_cell(cell, settings.values()))
+    contexts: dict[str, list[Cell]] = {}
+    for place, matches in match_baselines(groups).items():
+        for match in matches:
+            contexts.setdefault(", ".join(filter(None, match)), []).extend(groups[place])
+    return contexts
 
 
 def _rank_effect(effect: Effect) -> tuple[bool, bool, float]:
@@ -182,7 +191,8 @@ def _measure_effect(
     title: str, contexts: Mapping[str, Sequence[Cell]], varied: Mapping[str, Setting], metric: str, is_method: bool
 ) -> Effect:
     gaps = []
-    pairs = compared = 0
+    pairs = 0
+    compared: set[int] = set()
     p_values = {}
     are_clear = []
     for context, cells in contexts.items():
@@ -191,7 +201,7 @@ def _measure_effect(
             continue
         count = math.comb(len(ranked), 2)
         pairs += count
-        compared += len(ranked)
+        compared.update(map(id, ranked))
         samples = [cell.values(metric) for cell in ranked]
         p_anova = compute_anova_p(take_logarithms(samples, metric) or samples)
         are_clear.append(has_clear_winner(cells, metric))
@@ -204,7 +214,7 @@ def _measure_effect(
         # The analysis of variance is strong with few seeds, and Bonferroni's bound if one cell has a large spread.
         p_values[context] = min([p_anova, *(count * gap.comparison.p for gap in own if gap.comparison.p is not None)])
     gaps.sort(key=lambda gap: (gap.comparison.factor or 1.0, gap.size), reverse=True)
-    return Effect(title, gaps, pairs, compared, p_values, all(are_clear), is_method)
+    return Effect(title, gaps, pairs, len(compared), p_values, all(are_clear), is_method)
 
 
 def measure_gap(context: str, better: Cell, worse: Cell, varied: Mapping[str, Setting], metric: str) -> Gap | None:

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from gossipsim.report.style import Composition, Styles
+from gossipsim.report.style import ONE_NODE, Composition, Styles
 from gossipsim.results import Cell
 from gossipsim.results.coordinates import TOPOLOGY
+from gossipsim.results.lead import is_condition
 from gossipsim.results.methods import METHODS
 
 MAX_UNSPLIT_CURVES = 8  # curves in one panel
@@ -28,6 +29,11 @@ _MIN_REPEATS = 1.5  # panels per line, and lines per panel, on average; settings
 Setting = Callable[[Cell], str]
 """The value of a cell in one setting, as text."""
 
+Place = tuple[str, ...]
+"""The values of a cell in several settings."""
+
+_ABSENT = frozenset({"", ONE_NODE})  # the values of a baseline in a setting that it does not have
+
 
 @dataclass(frozen=True)
 class Facets:
@@ -36,6 +42,7 @@ class Facets:
     styles: Styles
     paths: tuple[str, ...] = ()
     keys: tuple[Setting, ...] = field(default=(), repr=False)
+    shared: Mapping[Place, list[Place]] = field(default_factory=dict, repr=False)
 
     @classmethod
     def split(
@@ -44,10 +51,24 @@ class Facets:
         """A panel per combination of the `titled` settings. Styles show the others, except the paths in `without`."""
         rests = parts.rest([*without, *titled]) if without or titled else styles.rests
         in_titles = {"topology" if path == TOPOLOGY else path for path in titled}
-        return cls(replace(styles, rests=rests, titled=frozenset(in_titles)), tuple(titled), tuple(titled.values()))
+        if "optimizer" in without:
+            in_titles.add("optimizer")
+        styles = replace(styles, rests=rests, topologies=parts.name_topologies(without), titled=frozenset(in_titles))
+        return cls(styles, tuple(titled), tuple(titled.values()))
+
+    def share_baselines(self, cells: Sequence[Cell]) -> Facets:
+        """The same panels, but a cell without their settings is in all that it fits, instead of one of its own."""
+        return replace(self, shared=match_baselines(locate_cell(cell, self.keys) for cell in cells))
 
     def get_title(self, cell: Cell) -> str:
-        return ", ".join(key(cell) for key in self.keys)
+        return self.list_titles(cell)[0]
+
+    def list_titles(self, cell: Cell) -> list[str]:
+        return list(map(_format_title, self._list_places(cell)))
+
+    def _list_places(self, cell: Cell) -> list[Place]:
+        place = locate_cell(cell, self.keys)
+        return self.shared.get(place, [place])
 
     @property
     def splits_by_topology(self) -> bool:
@@ -63,13 +84,54 @@ class Facets:
 
     def arrange(self, cells: Sequence[Cell]) -> tuple[list[str], int]:
         """The titles row by row, and the number of columns. Of two settings, the first has a column per value."""
-        panels = {self.get_title(cell): [key(cell) for key in self.keys] for cell in cells}
-        columns = list(dict.fromkeys(tuple(values[:1]) for values in panels.values()))
-        rows = list(dict.fromkeys(tuple(values[1:]) for values in panels.values()))
+        panels = {_format_title(place): place for cell in cells for place in self._list_places(cell)}
+        columns = list(dict.fromkeys(values[:1] for values in panels.values()))
+        rows = list(dict.fromkeys(values[1:] for values in panels.values()))
         if len(rows) * len(columns) == len(panels) and 1 < len(columns) <= MAX_COLUMNS:
-            return [", ".join(column + row) for row in rows for column in columns], len(columns)
+            return [_format_title(column + row) for row in rows for column in columns], len(columns)
         row_count = -(-len(panels) // MAX_COLUMNS)
         return list(panels), -(-len(panels) // max(row_count, 1))
+
+
+def _format_title(place: Place) -> str:
+    if place and not any(place):
+        return "baseline"
+    return ", ".join(filter(None, place))
+
+
+def locate_cell(cell: Cell, settings: Iterable[Setting]) -> Place:
+    return tuple(setting(cell) for setting in settings)
+
+
+def match_baselines(places: Iterable[Place]) -> dict[Place, list[Place]]:
+    """For each place, the complete ones that agree with the values that it has; itself if there is none.
+
+    >>> match_baselines([("ring", "r=1"), ("ring", "r=2"), ("star", "r=1"), ("ring", "")])["ring", ""]
+    [('ring', 'r=1'), ('ring', 'r=2')]
+    """
+    matches = {place: [place] for place in places}
+    complete = [place for place in matches if _ABSENT.isdisjoint(place)]
+    for place in matches.keys() - complete:
+        known = [index for index, value in enumerate(place) if value not in _ABSENT]
+        fitting = [other for other in complete if all(other[index] == place[index] for index in known)]
+        matches[place] = fitting or [place]
+    return matches
+
+
+def drop_baselines(cells: Sequence[Cell], settings: Collection[Setting]) -> Sequence[Cell]:
+    """The cells that have all these settings; all cells if fewer than two do."""
+    complete = [cell for cell in cells if _ABSENT.isdisjoint(locate_cell(cell, settings))]
+    return complete if len(complete) > 1 else cells
+
+
+def select_varying(cells: Sequence[Cell], settings: Mapping[str, Setting]) -> dict[str, Setting]:
+    return {path: key for path, key in settings.items() if count_values(cells, [key]) > 1}
+
+
+def select_conditions(cells: Sequence[Cell], settings: Mapping[str, Setting]) -> dict[str, Setting]:
+    """The settings that a user cannot choose, such as the links. A baseline's own value does not make one."""
+    varying = select_varying(drop_baselines(cells, settings.values()), settings)
+    return add_dependent(cells, varying, list(filter(is_condition, varying)))
 
 
 def read_setting(path: str, styles: Styles, parts: Composition, cell: Cell) -> str:
@@ -85,8 +147,8 @@ def list_settings(
     cells: Sequence[Cell], styles: Styles, parts: Composition, without: Collection[str] = ()
 ) -> dict[str, Setting]:
     """The settings in which cells differ: conditions, the topology first, then methods; those with few values first."""
-    excluded = {TOPOLOGY if path.startswith(f"{TOPOLOGY}.") else path for path in without}
-    paths = [path for path in (TOPOLOGY, "task", "model", "optimizer", *parts.paths()) if path not in excluded]
+    styles = replace(styles, topologies=parts.name_topologies(without))
+    paths = [path for path in (TOPOLOGY, "task", "model", "optimizer", *parts.paths()) if path not in without]
     settings: dict[str, Setting] = {path: partial(read_setting, path, styles, parts) for path in paths}
     counts = {path: count_values(cells, [setting]) for path, setting in settings.items()}
     methods = (TOPOLOGY,) if styles.compares_topologies else METHODS
@@ -96,12 +158,15 @@ def list_settings(
 
 def count_values(cells: Sequence[Cell], settings: Collection[Setting]) -> int:
     """The number of combinations of these settings among the cells."""
-    return len({tuple(setting(cell) for setting in settings) for cell in cells})
+    return len({locate_cell(cell, settings) for cell in cells})
 
 
 def add_dependent(cells: Sequence[Cell], settings: Mapping[str, Setting], paths: Sequence[str]) -> dict[str, Setting]:
     """The settings at `paths`, and those whose values they determine, as with zip."""
     chosen = {path: settings[path] for path in paths}
+    complete = drop_baselines(cells, chosen.values())
+    if len(complete) < len(cells):  # that a baseline lacks a setting does not tie its method to that setting
+        settings = select_varying(complete, settings)
     count = count_values(cells, chosen.values())
     return chosen | {
         path: key for path, key in settings.items() if count_values(cells, [*chosen.values(), key]) == count
@@ -135,8 +200,9 @@ def choose_facets(
     if only_if_crowded and not crowded:
         return Facets.split(styles, parts, {}, without)
     counts = (1, 2) if only_if_crowded else (2, 1)
+    swept = select_varying(drop_baselines(curves, settings.values()), settings)
     choices = [
-        add_dependent(curves, settings, paths) for count in counts for paths in itertools.combinations(settings, count)
+        add_dependent(curves, settings, paths) for count in counts for paths in itertools.combinations(swept, count)
     ]
     if styles.compares_topologies:
         choices = [titled for titled in choices if TOPOLOGY not in titled]

@@ -55,13 +55,16 @@ def name_lines(rows: Sequence[Coordinates]) -> list[str]:
     names = [_name_line(grid, row, varying) for row in rows]
     counts = Counter(names)
     for index, (name, row) in enumerate(zip(names, rows, strict=True)):
-        if not name or counts[name] > 1:
+        is_baseline = any(path.startswith("optimizer.") and path not in row.swept for path in grid.paths)
+        if not name or counts[name] > 1 or is_baseline:
             names[index] = ", ".join(filter(None, (name, row["optimizer"])))
     return names
 
 
 def _name_line(grid: Grid, row: Coordinates, varying: Collection[str]) -> str:
     labels = dict(row.keep_labels(varying))
+    if grid.is_distinct and row.swept.keys().isdisjoint(grid.varying):
+        labels.pop("cell", None)
     if "cell" in labels:
         named_parts = [path for path in row.swept if is_spec_path(path) and is_name(grid.label(row, path))]
         labels["cell"] = grid.format_varying(row, bare=named_parts)

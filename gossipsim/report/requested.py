@@ -229,7 +229,9 @@ def _build_difference_rows(
         number = None
         if entry is not None:  # its tests are in the row, so the best entry needs no asterisk
             number = replace(entry.to_percent() if scale > 1 else entry, significant=False)
-        yield Row(list(map(format_setting, names.values())), [number], (block,), texts=own)
+        yield Row(
+            ["–" if value is None else format_setting(value) for value in names.values()], [number], (block,), texts=own
+        )
 
 
 def _format_test(difference: Difference, scale: float) -> list[str]:

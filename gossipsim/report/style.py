@@ -23,6 +23,7 @@ from gossipsim.results.cells import build_grid
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Coordinates, Grid, is_name
 from gossipsim.results.labels import Label
 from gossipsim.results.methods import compares_topologies
+from gossipsim.results.recorded_run import has_one_node
 from gossipsim.spec import is_spec
 from gossipsim.spec.topologies import TOPOLOGIES, find_topology_family
 
@@ -42,6 +43,7 @@ DASHES: tuple[Any, ...] = (
     (0, (9, 1.5, 3, 1.5)),
 )
 MARKERS = ("o", "s", "^", "D", "v", "P", "X", "*", "<", ">", "p", "h")
+ONE_NODE = "one node"  # stands for the graph of a single node, if other cells have swept graphs
 _MAX_DASHED = 4  # the first patterns, which are easy to tell apart
 
 # The places of well-known optimizers in PALETTE and topologies in DASHES.
@@ -96,7 +98,7 @@ class Styles:
 
     ``topologies`` and ``rests`` describe each cell: its topology, and its other swept values as text. ``families`` maps
     optimizers and topologies to their well-known names, ``groups`` maps candidates to their tuned optimizer, whose
-    color they share. ``paired`` has the optimizer of each cell, if optimizers are zipped with other values.
+    color they share. ``paired`` has the optimizer of each cell, if its swept values determine it.
     ``titled`` are the dimensions that the titles of panels state.
     """
 
@@ -112,17 +114,20 @@ class Styles:
 
     @classmethod
     def from_results(cls, results: Results) -> Styles:
-        parts = Composition.from_results(results)
-        zipped = results.runs if "optimizer" in results.swept else []
+        return cls.from_cells(results.cells)
+
+    @classmethod
+    def from_cells(cls, cells: Sequence[Cell]) -> Styles:
+        parts = Composition.from_cells(cells)
         return cls(
-            optimizers=list(dict.fromkeys(run.labels["optimizer"] for run in results.runs)),
-            cells=list(dict.fromkeys(run.labels["cell"] for run in results.runs)),
+            optimizers=list(dict.fromkeys(cell.labels["optimizer"] for cell in cells)),
+            cells=list(dict.fromkeys(cell.labels["cell"] for cell in cells)),
             topologies=parts.topologies,
             rests=parts.rest(()),
             families=parts.families,
             groups=parts.groups,
-            paired={run.labels["cell"]: run.labels["optimizer"] for run in zipped},
-            compares_topologies=compares_topologies(results.cells),
+            paired=parts.optimizers,
+            compares_topologies=compares_topologies(cells),
         )
 
     def __call__(self, optimizer: str, cell: str) -> Style:
@@ -155,6 +160,10 @@ class Styles:
 
     def topology(self, cell: str) -> str:
         return self.topologies.get(cell, "")
+
+    def color_topology(self, name: str) -> str:
+        """The color of a topology, in figures whose colors show topologies."""
+        return PALETTE[self._slots["topology"][name] % len(PALETTE)]
 
     def mark_topology(self, name: str) -> str:
         """The marker of a topology, in figures whose markers show topologies."""
@@ -251,7 +260,7 @@ class Composition:
     """``topologies`` has the topology of each cell, ``swept`` its other swept values by path.
 
     ``families`` maps names of optimizers and topologies to the last part of their class path; ``groups`` maps
-    candidates to the name of their tuned optimizer. ``optimizers`` has the optimizer of each cell, if it is swept.
+    candidates to the name of their tuned optimizer. ``optimizers`` has the optimizer of each cell, if it has its own.
     """
 
     topologies: dict[str, str]
@@ -263,12 +272,16 @@ class Composition:
 
     @classmethod
     def from_results(cls, results: Results) -> Composition:
+        return cls.from_cells(results.cells)
+
+    @classmethod
+    def from_cells(cls, cells: Sequence[Cell]) -> Composition:
         topologies: dict[str, str] = {}
         swept: dict[str, dict[str, Any]] = {}
         families: dict[str, str] = {}
         groups: dict[str, str] = {}
-        grid = build_grid(results.cells)
-        for cell in results.cells:
+        grid = build_grid(cells)
+        for cell in cells:
             run = next((run for run in cell.runs if run.spec), cell.runs[0])
             label = cell.labels["cell"]
             values = run.swept | {path: run.labeled_values[path] for path in run.swept_labels}
@@ -283,9 +296,17 @@ class Composition:
                 groups[optimizer] = run.tuned["optimizer"]
             if spec:
                 families.setdefault(groups.get(optimizer, optimizer), _get_family(spec))
-        with_own = [run.labels for run in results.runs if "optimizer" in run.swept]
-        optimizers = {labels["cell"]: groups.get(labels["optimizer"], labels["optimizer"]) for labels in with_own}
-        return cls(topologies, swept, families, groups, optimizers, grid)
+        topologies |= _name_single_nodes(cells, topologies)
+        return cls(topologies, swept, families, groups, _pair_optimizers(cells), grid)
+
+    def name_topologies(self, without: Collection[str]) -> dict[str, str]:
+        """The topology of each cell, without the parameters at these paths."""
+        names = dict(self.topologies)
+        hidden = {path for path in without if path.startswith(f"{TOPOLOGY}.")}
+        for cell in self.grid.cells:
+            if hidden.intersection(cell.swept):
+                names[cell["cell"]] = _name_topology(self.grid, cell, hidden)
+        return names
 
     def paths(self) -> list[str]:
         """The swept paths with several values, in order."""
@@ -316,7 +337,10 @@ class Composition:
             identity = self.topologies.get(cell), self.optimizers.get(cell), self._format_values(all_paths, values)
             counts[identity] += 1
             suffix = f"#{counts[identity]}" if counts[identity] > 1 else ""
-            labels[cell] = " ".join(filter(None, (self._format_values(paths, values), suffix)))
+            text = self._format_values(paths, values)
+            if any(path.startswith("optimizer.") and path not in values for path in paths):
+                text = ", ".join(filter(None, (self.optimizers.get(cell), text)))  # only its name shows a baseline
+            labels[cell] = " ".join(filter(None, (text, suffix)))
         return labels
 
     def value(self, cell: str, path: str) -> str:
@@ -347,13 +371,31 @@ def _is_rest(path: str) -> bool:
     return path not in (TOPOLOGY, *COMPONENTS) and not path.startswith(f"{TOPOLOGY}.")
 
 
-def _name_topology(grid: Grid, cell: Coordinates) -> str:
+def _pair_optimizers(cells: Sequence[Cell]) -> dict[str, str]:
+    """The optimizer of each cell label, if it is swept, or if the swept settings determine it, as for a baseline."""
+    pairs = {(cell.labels["cell"], cell.runs[0].method_labels["optimizer"]) for cell in cells}
+    by_label = dict(sorted(pairs))
+    is_determined = len(by_label) == len(pairs) and len(set(by_label.values())) > 1
+    if is_determined or any("optimizer" in cell.swept for cell in cells):
+        return by_label
+    return {}
+
+
+def _name_single_nodes(cells: Sequence[Cell], topologies: Mapping[str, str]) -> dict[str, str]:
+    """A single node has no graph. Only if a sweep repeats it for each graph does it stay on their lines."""
+    alone = {cell.labels["cell"] for cell in cells if has_one_node(cell.runs[0])}
+    if len({topologies.get(label) for label in alone}) > 1 or len(set(topologies.values())) < 2:
+        return {}
+    return dict.fromkeys(alone, ONE_NODE)
+
+
+def _name_topology(grid: Grid, cell: Coordinates, without: Collection[str] = ()) -> str:
     """What varies about a cell's graph, such as "ring" or "p=0.03"; "" if the graph is not swept."""
     texts = []
     for path in grid.varying:
         if path == TOPOLOGY:
             texts.append(grid.label(cell, path))
-        elif path.startswith(f"{TOPOLOGY}.params.") and path in cell.swept:
+        elif path.startswith(f"{TOPOLOGY}.params.") and path in cell.swept and path not in without:
             texts.append(f"{grid.shorten(path)}={cell.swept[path].short_label}")
     return ", ".join(filter(None, texts))
 

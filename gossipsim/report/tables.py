@@ -13,7 +13,15 @@ from pathlib import Path
 
 from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
-from gossipsim.report.facets import Setting, add_dependent, count_values, is_crossed
+from gossipsim.report.facets import (
+    Place,
+    Setting,
+    add_dependent,
+    count_values,
+    is_crossed,
+    locate_cell,
+    match_baselines,
+)
 from gossipsim.report.labels import format_range, join_labels, split_shared_labels
 from gossipsim.report.remarks import explain_disparities
 from gossipsim.results import (
@@ -340,13 +348,8 @@ def build_pivot_table(cells: Sequence[Cell], rows: Sequence[str], columns: str, 
             row_axes.insert(0, label)
     _check_one_cell_per_entry(grid, [*row_axes, *column_axes])
 
-    headings: dict[str, tuple[str, ...]] = {}
-    lines: dict[tuple[str, ...], dict[str, Cell]] = {}
-    for cell, place in zip(cells, grid.cells, strict=True):
-        values = grid.list_labels(place, column_axes)
-        title = ", ".join(values)
-        headings[title] = values
-        lines.setdefault(grid.list_labels(place, row_axes), {})[title] = cell
+    places = [(grid.list_labels(cell, row_axes), grid.list_labels(cell, column_axes)) for cell in grid.cells]
+    lines, headings = _fill_pivot(cells, places)
     groups = group_by(headings, lambda title: headings[title][0])
     titles = [title for group in groups.values() for title in group]
     return Table(
@@ -361,6 +364,25 @@ def build_pivot_table(cells: Sequence[Cell], rows: Sequence[str], columns: str, 
         explanation=lead.note,
         footnotes=explain_disparities(cells, [*row_axes, *column_axes, metric]),
     )
+
+
+def _fill_pivot(
+    cells: Sequence[Cell], places: Sequence[tuple[Place, Place]]
+) -> tuple[dict[Place, dict[str, Cell]], dict[str, Place]]:
+    """The cells by row and column title, and the values of each title. `places` has each cell's row and column.
+
+    A baseline without the columns' setting stands in each column that it fits, unless another cell is there.
+    """
+    matches = match_baselines(column for _, column in places)
+    lines: dict[Place, dict[str, Cell]] = {}
+    headings = {}
+    for cell, (row, own) in zip(cells, places, strict=True):
+        free = [column for column in matches[own] if (row, column) not in places]
+        for column in free or [own]:
+            title = ", ".join(column)
+            headings[title] = column
+            lines.setdefault(row, {})[title] = cell
+    return lines, headings
 
 
 def _check_one_cell_per_entry(grid: Grid, axes: Sequence[str]) -> None:
@@ -392,13 +414,14 @@ def build_comparison_table(cells: Sequence[Cell], settings: Mapping[str, Setting
         return None
     paths = [path for path in settings if path not in columns]
     heads = shorten_paths(paths)
-    lines: dict[tuple[str, ...], dict[str, Cell]] = {}
+    places = []
     for cell in cells:
         labels = {path: settings[path](cell) for path in paths}
         for path in labels.keys() & cell.coordinates.swept.keys() - {TOPOLOGY}:  # its heading has its name
             labels[path] = cell.coordinates.swept[path].short_label
-        lines.setdefault(tuple(labels.values()), {})[", ".join(key(cell) for key in columns.values())] = cell
-    titles = list(dict.fromkeys(", ".join(key(cell) for key in columns.values()) for cell in cells))
+        places.append((tuple(labels.values()), locate_cell(cell, columns.values())))
+    lines, headings = _fill_pivot(cells, places)
+    titles = list(headings)
     compared = len(add_dependent(cells, settings, paths[-1:]).keys() & {*paths} | {*METHODS} & {*paths})
     rows = _build_pivot_rows(lines, titles, metric, compared)
     shared, _ = split_shared_labels([cell.coordinates for cell in cells])
@@ -418,6 +441,9 @@ def _build_pivot_rows(
     grid: Mapping[tuple[str, ...], Mapping[str, Cell]], titles: Sequence[str], metric: str, compared: int = 1
 ) -> list[Row]:
     """The rows, in blocks that differ only in their last `compared` labels; each column of a block has a best entry."""
+    for labels in grid:
+        if "" in labels:  # a baseline is compared with all values of a setting that it lacks
+            compared = max(compared, len(labels) - labels.index(""))
     rows = []
     for block, members in group_by(grid, lambda labels: labels[:-compared]).items():
         columns = []

@@ -10,9 +10,11 @@ from gossipsim.report.metrics import format_mean, format_price, is_share, rank_c
 from gossipsim.report.tables import get_ranking_mean
 from gossipsim.results.cells import Cell, get_ranking_mode
 from gossipsim.results.coordinates import TOPOLOGY
+from gossipsim.results.differences import COST_TOLERANCE
 from gossipsim.results.frontier import list_frontier, read_cost
-from gossipsim.results.lead import WIDE_COST_RATIO, Lead, group_choices, is_condition, measure_cost_ratio
+from gossipsim.results.lead import WIDE_COST_RATIO, Lead, choose_cost, group_choices, is_condition, measure_cost_ratio
 from gossipsim.results.metrics import is_never_negative
+from gossipsim.results.recorded_run import has_one_node
 
 CLOSE_POINTS = 0.01
 """An accuracy within one point is close, as papers on compression count it."""
@@ -88,17 +90,30 @@ class TradeOff:
         return math.isclose(*values, rel_tol=CLOSE_FRACTION)
 
     def _name(self, cell: Cell) -> str:
-        """Such as "tracking, SGD on ring"."""
-        labels = {path: key(cell) for path, key in self.settings.items()}
-        graph = labels.pop(TOPOLOGY, "")
-        if cell.coordinates.graph_replacement:
-            graph = ""
-        method = ", ".join(filter(None, reversed(labels.values())))
-        return " on ".join(filter(None, (method, graph))) or cell.labels["cell"]
+        return name_choice(cell, self.settings) or cell.labels["cell"]
 
     def _format(self, cell: Cell) -> str:
         """Such as "96.4% for 69.3 MB"."""
         return f"{format_mean(cell, self.metric, self.cells)} {format_price(cell, self.cost)}"
+
+
+def name_choice(cell: Cell, settings: Mapping[str, Setting]) -> str:
+    """Such as "tracking, SGD on ring"."""
+    labels = {path: key(cell) for path, key in settings.items()}
+    graph = labels.pop(TOPOLOGY, "")
+    if cell.coordinates.graph_replacement:
+        graph = ""
+    method = ", ".join(filter(None, reversed(labels.values())))
+    return " on ".join(filter(None, (method, graph)))
+
+
+def find_unequal_cost(cells: Sequence[Cell]) -> str | None:
+    """The cost that these cells pay with, if it differs. That one node sends nothing needs no mention."""
+    cost = choose_cost(cells)
+    prices = [read_cost(cell, cost) or 0.0 for cell in cells if not has_one_node(cell.runs[0])]
+    if prices and max(prices) > (1 + COST_TOLERANCE) * min(prices):
+        return cost
+    return None
 
 
 def list_trade_offs(cells: Sequence[Cell], settings: Mapping[str, Setting], lead: Lead) -> list[TradeOff]:

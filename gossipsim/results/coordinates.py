@@ -179,7 +179,7 @@ class Grid:
         texts = []
         for path, label in self._list_short_labels(cell, self.varying).items():
             texts.append(label if path in bare else f"{self.shorten(path)}={label}")
-        return ", ".join(texts) or UNSWEPT
+        return ", ".join(texts) or "–"  # a baseline has none of them
 
     def format_shared(self) -> str:
         """The swept settings that :meth:`format_varying` leaves out."""

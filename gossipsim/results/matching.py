@@ -10,8 +10,9 @@ from contextlib import suppress
 from enum import IntEnum
 from typing import Any
 
+from gossipsim.config.models import Figure, Line
 from gossipsim.config.names import format_spec, shorten_paths
-from gossipsim.results.cells import Run
+from gossipsim.results.cells import Cell, Run
 from gossipsim.results.coordinates import TOPOLOGY, format_setting
 from gossipsim.results.files import LABELS
 from gossipsim.results.labels import Label
@@ -75,6 +76,17 @@ def run_matches(run: Run, key: str, wanted: str | float, *, numbered: bool = Fal
 def run_matches_all(run: Run, where: Mapping[str, Any], *, numbered: bool = False) -> bool:
     """Whether a run meets all conditions of :func:`run_matches`."""
     return all(run_matches(run, key, value, numbered=numbered) for key, value in where.items())
+
+
+def select_figure_cells(figure: Figure, cells: Sequence[Cell]) -> list[Cell]:
+    """The cells that a figure, or one of its lines, selects."""
+    conditions = [figure.where | line.where for line in figure.lines] or [figure.where]
+    return [cell for cell in cells if any(run_matches_all(cell.runs[0], where, numbered=True) for where in conditions)]
+
+
+def find_line(figure: Figure, cell: Cell) -> Line | None:
+    """The first of a figure's `lines` that selects a cell."""
+    return next((line for line in figure.lines if run_matches_all(cell.runs[0], line.where)), None)
 
 
 def _match(run: Run, path: str, wanted: Any) -> Match:

@@ -342,6 +342,8 @@ def format_label(recorded: str, sample: str = "") -> str:
     >>> format_label("test_accuracy"), format_label("local_val_loss_worst"), format_label("fw_gap")
     ('test accuracy', 'val loss, worst node', 'Frank-Wolfe gap')
     """
+    if is_cost(recorded):
+        return _format_cost_label(recorded, sample)
     if recorded.endswith(AT_BEST_VAL):
         return f"{format_label(recorded.removesuffix(AT_BEST_VAL), sample)}, at the best validation"
     if recorded.startswith(HELD) and _DATASET_METRIC.fullmatch(recorded.removeprefix(HELD)):
@@ -360,6 +362,18 @@ def format_label(recorded: str, sample: str = "") -> str:
     if recorded in KNOWN_METRICS:
         label = KNOWN_METRICS[recorded].label
     return f"{label} ({sample})" if sample else label
+
+
+def _format_cost_label(recorded: str, sample: str) -> str:
+    """
+    >>> _format_cost_label("sim_seconds_to_local_test_accuracy_mean_0.9", "")
+    "simulated seconds to test accuracy 0.9, nodes' models"
+    """
+    cost, _, target = recorded.partition("_to_")
+    metric, _, value = target.rpartition("_")
+    unit = cost.replace("sim_", "simulated ").replace("_", " ")
+    name, comma, models = format_label(metric, sample).partition(", ")
+    return f"{unit} to {name} {value}{comma}{models}"
 
 
 def prefers_log_scale(recorded: str) -> bool:

@@ -110,14 +110,20 @@ class Metric:
         """Whether it belongs to the averaged model, and the nodes' own models have scored differently in some run."""
         if self.source == "held":
             return False
-        return any(_do_nodes_differ(run, self.field) for run in runs)
+        return any(_do_nodes_differ(run, self._find_measured_field(run)) for run in runs)
+
+    def _find_measured_field(self, run: RecordedRun) -> str:
+        """For the cost of a target, the metric that has this target."""
+        if self.source == "target" and (target := find_target(self.name, run.targets)):
+            return target[0]
+        return self.field
 
     def is_comparable(self, runs: Iterable[RecordedRun]) -> bool:
         """Whether it measures the same in these runs. Each feasible set has its own optimum and Frank-Wolfe gap."""
         runs = [run for run in runs if run.history]
-        field = self.field
-        if self.source == "target" and runs and (target := find_target(self.name, runs[0].targets)):
-            field, _ = target
+        if len(runs) < 2:
+            return True
+        field = self._find_measured_field(runs[0])
         known = KNOWN_METRICS.get(field.removeprefix(RELATIVE))
         if known is None or not known.depends_on_set:
             return True

@@ -1,4 +1,4 @@
-"""The figure of final values: a dot per seed, the mean and its interval."""
+"""The figure of final values: a dot per seed, the mean and its standard deviation."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -51,14 +51,14 @@ def read_dots(axes: Axes) -> list[tuple[str, list[float]]]:
 
 
 @pytest.mark.parametrize(("x", "index"), [("optimizer", 0), ("strategy", 1)])
-def test_plot_shows_seeds_means_and_intervals(x: str, index: int) -> None:
+def test_plot_shows_seeds_means_and_deviations(x: str, index: int) -> None:
     axes = plot(VALUES, x)
     assert read_dots(axes) == [(key[index], values) for key, values in VALUES.items()]
     assert {text.get_text() for text in axes.get_legend().texts} == {key[1 - index] for key in VALUES}
     for bar, mean, values in zip(axes.collections, axes.lines[1::2], VALUES.values(), strict=True):
         assert mean.get_ydata() == pytest.approx([np.mean(values)])
-        assert bar.get_segments()[0][:, 1] == pytest.approx(stats.ttest_1samp(values, 0).confidence_interval())
-    assert axes.get_ylim() == pytest.approx((0.941, 0.975), abs=0.001)
+        assert bar.get_segments()[0][:, 1] == pytest.approx(np.mean(values) + stats.tstd(values) * np.array([-1, 1]))
+    assert axes.get_ylim() == pytest.approx((0.943, 0.975), abs=0.001)
 
 
 def test_lost_seeds_are_stated_at_their_cell() -> None:

@@ -6,7 +6,9 @@ import pytest
 from rich.console import Console
 
 import gossipsim as gs
+from gossipsim.execution.progress import format_main_metric
 from gossipsim.execution.summary import print_summary
+from gossipsim.report.curves import build_curve
 from gossipsim.report.facets import list_settings
 from gossipsim.report.figures.frontier import draw_trade_off
 from gossipsim.report.page.headline import build_headline
@@ -56,6 +58,32 @@ def test_nodes_that_end_apart_come_first_in_every_view():
 )
 def test_one_model_has_one_number(run):
     assert choose_lead(make_results(run).cells) == Lead("test_accuracy")
+
+
+def test_pivot_table_and_progress_line_have_the_nodes_value():
+    results = make_results(make_graph_run("ring", 0.78, 0.32), make_graph_run("complete", 0.77, 0.77))
+    assert "0.32" in results.to_markdown(columns="topology")
+    assert results.to_markdown("test_accuracy", columns="topology").startswith("test accuracy, averaged model")
+    assert format_main_metric(results.runs[0].last) == "test_accuracy 0.32 (nodes' models)"
+
+
+def test_model_of_one_node_counts_as_the_nodes_model():
+    run = make_run({"test_accuracy": 0.1}, {"test_accuracy": 0.9}, spec={"network": {"nodes": 1}})
+    (cell,) = make_results(run, targets={LOCAL: [0.8]}).cells
+    assert cell.values(LOCAL) == {0: 0.9}
+    assert cell.values(f"steps_to_{LOCAL}_0.8") == {0: 1}
+    assert build_curve(cell, "step", LOCAL).mean.tolist() == [0.1, 0.9]
+
+
+def test_nodes_with_another_metric_are_not_called_unevaluated():
+    run = make_run({"suboptimality": 1.0, "test_loss": 2.0, "local_test_loss_mean": 3.0, "consensus": 1.0})
+    assert choose_lead(make_results(run).cells).note == "The suboptimality belongs to the averaged model."
+
+
+def test_tables_have_the_simulated_time():
+    results = make_results(make_graph_run("ring", 0.9, 0.9, sim_time=12.34))
+    assert "12.34" in repr(results)
+    assert "12.34" in results.to_markdown()
 
 
 def test_server_is_not_scored_by_its_stale_clients():

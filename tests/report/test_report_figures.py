@@ -55,7 +55,7 @@ def test_every_plot_is_a_png_and_a_pdf_in_its_place(plots: list[Path], directory
     assert {"MLP/final_test_accuracy_vs_nodes.png", "MLP/final_test_accuracy_vs_topology.png"} <= names_of_plots
     assert "MLP/final_test_accuracy_vs_optimizer.png" in names_of_plots
     assert "MLP/final_local_test_accuracy_mean_vs_bytes_sent.png" in names_of_plots
-    assert len(plots) <= 14 + 2 + 4 + 4 + 5  # the last are the final values of the nodes' models
+    assert len(plots) <= 14 + 2 + 5 + 4 + 5  # the last are the final values of the nodes' models
     for path in plots:
         assert path.stat().st_size > 1000
         assert path.with_suffix(".pdf").read_bytes().startswith(b"%PDF")

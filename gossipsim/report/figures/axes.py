@@ -22,7 +22,7 @@ from gossipsim.config.models import Axis as AxisConfig
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve
 from gossipsim.report.scales import add_margin, compute_log_limits, prefers_log_cost, trim_untrained_range
-from gossipsim.results.cells import Cell, label_metric
+from gossipsim.results.cells import Cell, get_metric, label_metric
 from gossipsim.results.metrics import COST_AXES
 
 _MIN_INTEGER_RANGE = 3  # range of whole numbers from which they have whole ticks
@@ -50,6 +50,7 @@ def scale_vertically(
     spread = [line.mean + sign * line.std for line in curves if bands and line.std is not None for sign in (-1, 1)]
     values = np.concatenate([means, *spread])
     axes.set_ylabel(label_metric(metric, cells))
+    unit = EngFormatter(unit="B") if get_metric(cells, metric).unit == "bytes" else None
     if limits := compute_log_limits(means, values, metric, curves):
         axes.set_yscale("log", nonpositive="clip")
         low, high = lowest, _ = limits
@@ -57,7 +58,7 @@ def scale_vertically(
         if has_noise:
             low *= (low / high) ** 0.18  # room for the edge, apart from the lowest value that means something
         axes.set_ylim(low, high)
-        set_log_ticks(axes.yaxis, *limits)
+        set_log_ticks(axes.yaxis, *limits, unit)
         if has_noise:
             _label_zero_edge(axes.yaxis, get_zero_level(axes))
         return lowest
@@ -70,8 +71,11 @@ def scale_vertically(
         high = 1.0
     axes.set_ylim(add_margin(low, high))
     is_integer = high - low >= _MIN_INTEGER_RANGE and bool((means == np.round(means)).all())
-    axes.yaxis.set_major_locator(MaxNLocator(nbins=6, integer=is_integer))
+    axes.yaxis.set_major_locator(MaxNLocator(nbins=7, steps=[1, 2, 5, 10], integer=is_integer))
     largest = max(abs(low), abs(high))
+    if unit:
+        axes.yaxis.set_major_formatter(unit)
+        return -math.inf
     if largest == 0 or 1e-3 < largest < 1e5:
         axes.yaxis.set_major_formatter(ScalarFormatter(useOffset=False))
         return -math.inf
@@ -79,6 +83,18 @@ def scale_vertically(
     axes.set_ylabel(f"{axes.get_ylabel()} (1e{power})")
     axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value / 10.0**power:.3g}"))
     return -math.inf
+
+
+def compute_bars(axes: Axes, curve: Curve) -> NDArray[np.float64]:
+    """How far bars or a band reach below and above the means, (2, points): one standard deviation.
+
+    On a log axis, they reach down by the same factor as up. The mean minus the deviation is often negative there.
+    """
+    above = np.zeros_like(curve.mean) if curve.std is None else curve.std
+    below = above
+    if axes.get_yscale() == "log":
+        below = np.divide(curve.mean * above, curve.mean + above, out=np.zeros_like(above), where=curve.mean > 0)
+    return np.array([below, above])
 
 
 def find_start(line: Curve, lowest: float) -> int:

@@ -1,8 +1,8 @@
 """Draws one figure from its lines: scales, fits, reference slopes, and published points."""
 
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ from gossipsim.report.curves import Curve, is_log_spaced
 from gossipsim.report.facets import Facets, choose_facets, read_setting
 from gossipsim.report.figures.axes import (
     apply_axis_config,
+    compute_bars,
     find_start,
     get_zero_level,
     label_best_so_far,
@@ -34,6 +35,7 @@ from gossipsim.report.figures.dots import (
 )
 from gossipsim.report.figures.final_values import prefers_log_axis, set_numeric_ticks
 from gossipsim.report.figures.frame import MUTED, NEUTRAL, build_frame
+from gossipsim.report.figures.levels import Level, build_level_handles, build_levels, describe_levels, draw_levels
 from gossipsim.report.figures.lines import (
     MIN_SAMPLES,
     AxisPositions,
@@ -51,10 +53,11 @@ from gossipsim.report.figures.lines import (
 )
 from gossipsim.report.figures.settings import FONT_SIZE, Plot, configure_matplotlib, save_plot
 from gossipsim.report.provenance import Provenance
+from gossipsim.report.references import SweptCells, split_references
 from gossipsim.report.scales import spans_decades
 from gossipsim.report.style import MARKERS, Composition, Styles
-from gossipsim.results import COUNTERS, Cell, Results, is_number, unique_names
-from gossipsim.results.matching import run_matches_all
+from gossipsim.results import COUNTERS, Cell, Results, Run, is_number, unique_names
+from gossipsim.results.matching import select_figure_cells
 from gossipsim.results.within_round import advise_on_axis
 
 Numbers = NDArray[np.float64]
@@ -114,7 +117,14 @@ class _Scales:
 
 
 def compose_figure(
-    figure: Figure, lines: Sequence[Line], cells: Sequence[Cell], layout: Facets, title: str = "", note: str = ""
+    figure: Figure,
+    lines: Sequence[Line],
+    cells: Sequence[Cell],
+    layout: Facets,
+    title: str = "",
+    note: str = "",
+    *,
+    levels: Sequence[Level] = (),
 ) -> matplotlib.figure.Figure:
     """Draws the lines, each in its panel.
 
@@ -124,6 +134,7 @@ def compose_figure(
     """
     published = _collect_published(figure, lines)
     all_curves = [line.curve for line in lines] + [points.curve for points in published]
+    all_curves += [replace(level.curve, x=lines[0].x[:1]) for level in levels]  # which extend only the vertical axis
     scales = _choose_scales(figure, all_curves, cells)
     figure_frame = build_frame(
         cells,
@@ -132,6 +143,7 @@ def compose_figure(
         note=note if figure.note is None else figure.note,
         handles=list(_iter_legend_handles(figure, lines, published, scales)),
         width=figure.width,
+        baselines=build_level_handles(levels),
     )
     for panel, axes in figure_frame.panels.items():
         _scale_axes(axes, figure, all_curves, cells, scales)
@@ -144,6 +156,7 @@ def compose_figure(
         for points in published:
             if panel in points.panels or not points.panels:
                 axes.plot(points.x, points.y, color=points.color, marker=points.marker, zorder=4, **_RING_STYLE)
+    draw_levels(figure_frame.panels, levels)
     figure_frame.label()
     return figure_frame.figure
 
@@ -201,7 +214,8 @@ def _draw_curves(axes: Axes, lines: Sequence[Line], *, bands: bool = True, lowes
         )
         if bands and line.spread is not None:
             opacity = 0.1 if crowded else 0.15
-            axes.fill_between(line.x, mean - line.spread, mean + line.spread, color=color, alpha=opacity, linewidth=0)
+            below, above = compute_bars(axes, line.curve)
+            axes.fill_between(line.x, mean - below, mean + above, color=color, alpha=opacity, linewidth=0)
 
 
 def _collect_published(figure: Figure, figure_lines: Sequence[Line]) -> list[_PublishedPoints]:
@@ -246,14 +260,13 @@ def _scale_axes(axes: Axes, figure: Figure, curves: Sequence[Curve], cells: Sequ
 
 
 def _draw_line(axes: Axes, line: Line, fit: tuple[float, float] | None, scales: _Scales) -> None:
-    """The points of a swept number with their intervals, joined unless a fit goes through them; the fit of a curve."""
+    """The points of a swept number with their bars, joined unless a fit goes through them; the fit of a curve."""
     line_style: dict[str, Any] = {"color": line.style.color, "linewidth": 0.9}
     if line.dotted:
         linestyle = "" if fit else line.style.dash
         bars: dict[str, Any] = {"markersize": 3.4, "capsize": 1.5, "elinewidth": 0.9}
-        axes.errorbar(
-            line.x, line.mean, line.spread, marker=line.style.marker, linestyle=linestyle, **line_style, **bars
-        )
+        spread = compute_bars(axes, line.curve)
+        axes.errorbar(line.x, line.mean, spread, marker=line.style.marker, linestyle=linestyle, **line_style, **bars)
     if fit is not None:
         visible_x = line.x[line.x > 0] if scales.log_x else line.x
         positions = scales.space_evenly(float(visible_x.min()), float(visible_x.max()))
@@ -335,7 +348,7 @@ def draw_custom_figures(results: Results, styles: Styles, parts: Composition, pr
         if composed is None:
             text = f"figure {figure.name!r} is not drawn: no complete run has {figure.metric} over {figure.over}"
             text += ", or its direction for best_so_far is unknown" * figure.best_so_far
-            advice = advise_on_axis(_select_cells(results, figure), figure.over)
+            advice = advise_on_axis(select_figure_cells(figure, results.selected_cells), figure.over)
             warnings.warn(NothingToDraw("; ".join([text, *advice])), stacklevel=2)
         else:
             image, notes = composed
@@ -363,17 +376,18 @@ def _compose_with_notes(
     results: Results, figure: Figure, styles: Styles, parts: Composition, *, captioned: bool = False
 ) -> tuple[matplotlib.figure.Figure, list[str]] | None:
     """The figure, and the sentences of its caption."""
-    cells = _select_cells(results, figure)
-    counted, measure = figure.over in COUNTERS, build_measure(figure, results.targets)
-    if not (counted or figure.list_line_options()) and not all(
-        is_number(cell.swept.get(figure.over)) for cell in results.cells
-    ):
-        return _compose_side_by_side(results, figure, captioned=captioned)
+    counted = figure.over in COUNTERS
+    measure = build_measure(figure, results.targets)
+    axis = split_references(select_figure_cells(figure, results.selected_cells), figure.over, styles, parts)
+    is_numeric = all(is_number(cell.swept.get(figure.over)) for cell in axis.cells)
+    if not (counted or is_numeric or figure.list_line_options()):
+        return _compose_side_by_side(axis, figure, measure, captioned=captioned)
+    cells = [cell for cell in axis.cells if cell.complete]
     with_values = cells if counted else [cell for cell in cells if measure_seeds(cell, measure)]
     if not with_values:
         return None
     positions = AxisPositions.for_curves(with_values) if counted else position_cells(with_values, figure.over, parts)
-    layout = _choose_facets(with_values, figure, styles, parts)
+    layout = _choose_facets(with_values, figure, axis.styles, axis.parts).share_baselines(with_values)
     groups = (
         list(group_custom_lines(with_values, positions, layout, figure))
         if figure.lines
@@ -385,35 +399,26 @@ def _compose_with_notes(
     notes = format_notes(figure, lines, with_values, len(cells) - len(with_values))
     notes += format_axis_notes(cells, figure.over) if counted else []
     notes += _warn_of_namesakes(figure, with_values, groups)
+    notes += describe_levels(axis.references, measure)
+    levels = build_levels(axis.references, layout, measure, figure)
     texts = (figure.name, " ".join(notes)) if captioned else ()
-    return compose_figure(figure, lines, with_values, layout, *texts), notes
+    return compose_figure(figure, lines, with_values, layout, *texts, levels=levels), notes
 
 
 def _compose_side_by_side(
-    results: Results, figure: Figure, *, captioned: bool
+    axis: SweptCells, figure: Figure, measure: Callable[[Run], float | None], *, captioned: bool
 ) -> tuple[matplotlib.figure.Figure, list[str]] | None:
     """The figure over a setting that is not a number, and its caption."""
-    cells = [cell for cell in results.selected_cells if run_matches_all(cell.runs[0], figure.where, numbered=True)]
-    parts = Composition.from_results(results)
-    layout = _choose_facets(cells, figure, Styles.from_results(results), parts)
-    strips = build_strips(cells, figure.over, layout, parts, build_measure(figure, results.targets))
+    layout = _choose_facets(axis.cells, figure, axis.styles, axis.parts).share_baselines(axis.cells)
+    strips = build_strips(axis.cells, figure.over, layout, axis.parts, measure)
     if not any(strip.values for strip in strips):
         return None
     if figure.panels is None:
         strips, layout = merge_sparse_panels(strips, layout)
-    note = describe_strips(strips)
+    note = " ".join([describe_strips(strips), *describe_levels(axis.references, measure)])
     if captioned:
         figure = figure.model_copy(update={"title": figure.title or figure.name, "note": figure.note or note})
-    return compose_strips(figure, strips, layout), [note]
-
-
-def _select_cells(results: Results, figure: Figure) -> list[Cell]:
-    """The cells that a figure, or one of its lines, selects."""
-    conditions = [figure.where | line.where for line in figure.lines] or [figure.where]
-    complete = [cell for cell in results.selected_cells if cell.complete]
-    return [
-        cell for cell in complete if any(run_matches_all(cell.runs[0], where, numbered=True) for where in conditions)
-    ]
+    return compose_strips(figure, strips, layout, build_levels(axis.references, layout, measure)), [note]
 
 
 def _warn_of_namesakes(figure: Figure, cells: Sequence[Cell], groups: Sequence[LineGroup]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Final values side by side: a dot for each seed, next to the mean and its 95% confidence interval.
+"""Final values side by side: a dot for each seed, next to the mean with a bar of one standard deviation.
 
 One setting forms the horizontal axis, and the others get colors or panels. A cell that has lost seeds keeps its place,
 has a hollow mean, and says how many it has lost.
@@ -21,19 +21,19 @@ from matplotlib.markers import CARETDOWN, CARETUP
 from gossipsim.config import Figure
 from gossipsim.report.curves import Curve
 from gossipsim.report.facets import Facets, count_values, list_settings
-from gossipsim.report.figures.axes import LABEL_GAP, apply_axis_config, measure_width, scale_vertically
+from gossipsim.report.figures.axes import LABEL_GAP, apply_axis_config, compute_bars, measure_width, scale_vertically
 from gossipsim.report.figures.frame import build_frame
-from gossipsim.report.figures.lines import MIN_SAMPLES
+from gossipsim.report.figures.levels import Level, build_level_handles, draw_levels
 from gossipsim.report.figures.names import fit_names
 from gossipsim.report.figures.settings import FONT_SIZE
 from gossipsim.report.labels import format_range
 from gossipsim.report.metrics import clamp_rounding_error
 from gossipsim.report.provenance import format_count
 from gossipsim.report.style import MARKERS, Composition, Style, make_distinct
-from gossipsim.results import Cell, Run, is_number, summarize
+from gossipsim.results import Cell, Run, is_number
 from gossipsim.results.cells import format_tuned_values
 from gossipsim.results.coordinates import Grid
-from gossipsim.results.metrics import is_finite
+from gossipsim.results.metrics import is_cost, is_finite
 from gossipsim.utils.containers import group_by
 
 _STRIP_WIDTH = 0.14  # inches, for the mean and the dots of a cell
@@ -62,12 +62,10 @@ class Strip:
         return len(self.cell.runs) - len(self.values)
 
     @property
-    def interval(self) -> list[float]:
-        """The ends of the interval. [] for two seeds, whose interval is 13 times as long as their distance."""
-        summary = summarize(self.values)
-        if summary is None or summary.n < MIN_SAMPLES or not summary.ci95:
-            return []
-        return [summary.mean - summary.ci95, summary.mean + summary.ci95]
+    def curve(self) -> Curve:
+        """Its mean and standard deviation, as a single point."""
+        std = np.std(self.values, ddof=1, keepdims=True) if len(self.values) > 1 else None
+        return Curve("", "", np.ones(1), np.mean(self.values, keepdims=True), std)
 
 
 def read_place(cell: Cell, path: str, grid: Grid) -> str:
@@ -96,9 +94,11 @@ def build_strips(
     strips = []
     for cell, name in zip(cells, names, strict=True):
         values = [float(value) for value in map(measure, cell.complete) if is_finite(value)]
-        strips.append(
-            Strip(cell, facets.get_title(cell), read_place(cell, path, parts.grid), name, styles[name], values)
-        )
+        style = styles[name]
+        if len(styles) == 1:  # without a legend, each graph keeps the color that it has in other figures
+            style = replace(style, color=facets.styles.of(cell).color)
+        place = read_place(cell, path, parts.grid)
+        strips += [Strip(cell, title, place, name, style, values) for title in facets.list_titles(cell)]
     return strips
 
 
@@ -166,15 +166,15 @@ def describe_strips(strips: Sequence[Strip]) -> str:
     counts = {len(strip.cell.runs) for strip in strips}
     text = "One seed"
     if max(counts) > 1:
-        text = f"Small dots: {format_range(counts)} seeds; large: their mean"
-    if any(strip.interval for strip in strips):
-        text += "; bar: its 95% confidence interval (Student's t)"
+        text = f"Small dots: {format_range(counts)} seeds; large: their mean, with one standard deviation"
     if any(strip.lost and strip.values for strip in strips):
         text += ". A hollow mean leaves out the seeds without a value"
     return f"{text}."
 
 
-def compose_strips(figure: Figure, strips: Sequence[Strip], facets: Facets) -> matplotlib.figure.Figure:
+def compose_strips(
+    figure: Figure, strips: Sequence[Strip], facets: Facets, levels: Sequence[Level] = ()
+) -> matplotlib.figure.Figure:
     """A figure for one or two columns of a paper."""
     frame = build_frame(
         [strip.cell for strip in strips],
@@ -184,8 +184,9 @@ def compose_strips(figure: Figure, strips: Sequence[Strip], facets: Facets) -> m
         handles=build_handles(strips),
         width=figure.width,
         panel_width=estimate_panel_width(strips),
+        baselines=build_level_handles(levels),
     )
-    draw_strips(frame.panels, strips, figure)
+    draw_strips(frame.panels, strips, figure, levels)
     for axes in frame.panels.values():
         if any("\n" in label.get_text() for label in axes.get_xticklabels()) and not figure.x.label:
             next(iter(frame.panels.values())).set_xlabel("")  # further lines need its room
@@ -193,7 +194,9 @@ def compose_strips(figure: Figure, strips: Sequence[Strip], facets: Facets) -> m
     return frame.figure
 
 
-def draw_strips(panels: Mapping[str, Axes], strips: Sequence[Strip], figure: Figure) -> None:
+def draw_strips(
+    panels: Mapping[str, Axes], strips: Sequence[Strip], figure: Figure, levels: Sequence[Level] = ()
+) -> None:
     """Draws the strips, at least one of which has a value, on the axes of their panels."""
     strips = [
         replace(strip, values=[clamp_rounding_error(value, figure.metric) for value in strip.values])
@@ -205,7 +208,7 @@ def draw_strips(panels: Mapping[str, Axes], strips: Sequence[Strip], figure: Fig
     remarks: dict[Axes, list[_Remark]] = {}
     for title, members in group_by(strips, lambda strip: strip.panel).items():
         axes = panels[title]
-        _scale_values(axes, strips, figure)
+        _scale_values(axes, strips, figure, levels)
         _label_places(axes, places)
         axes.set_xlabel(figure.x.label or figure.over.rpartition(".")[2].replace("_", " "))
         if step < 1 / 2:
@@ -216,26 +219,23 @@ def draw_strips(panels: Mapping[str, Axes], strips: Sequence[Strip], figure: Fig
             neighbors = names[strip.place]
             x = places.index(strip.place) + (neighbors.index(strip.name) - (len(neighbors) - 1) / 2) * step
             _draw_strip(axes, strip, x, step)
-            remarks[axes] += _list_remarks(axes, strip, x)
+            remarks[axes] += _list_remarks(axes, strip, x, figure.metric)
+    draw_levels(panels, levels)
     _write_remarks(remarks)
 
 
-def _scale_values(axes: Axes, strips: Sequence[Strip], figure: Figure) -> None:
-    """Fits the vertical axis to the dots and intervals. A linear axis leaves out values that are far worse."""
+def _scale_values(axes: Axes, strips: Sequence[Strip], figure: Figure, levels: Sequence[Level]) -> None:
+    """Fits the vertical axis to the dots and bars. A linear axis leaves out values that are far worse."""
     cells = [strip.cell for strip in strips]
-    values = np.sort(np.concatenate([strip.values for strip in strips]))
+    values = np.sort(np.concatenate([*(strip.values for strip in strips), [level.summary.mean for level in levels]]))
     scale_vertically(axes, [Curve("", "", values, values, None)], figure.metric, cells, bands=False)
     if axes.get_yscale() == "linear":
         outliers = _find_outliers(strips, figure.metric)
         kept = np.array([value for value in values if value not in outliers])
         curves = [Curve("", "", kept, kept, None)]
-        for strip in strips:
-            if strip.interval and outliers.isdisjoint(strip.values):
-                mean = np.mean(strip.values, keepdims=True)
-                curves.append(Curve("", "", mean, mean, strip.interval[1] - mean))
+        curves += [strip.curve for strip in strips if strip.values and outliers.isdisjoint(strip.values)]
+        curves += [level.curve for level in levels]
         scale_vertically(axes, curves, figure.metric, cells, bands=True)
-    if axes.get_yscale() == "linear":
-        axes.locator_params(axis="y", nbins=7, steps=[1, 2, 5, 10])  # differences are read off round numbers
     apply_axis_config(axes, "y", figure.y, values, logarithmic=(figure.y.scale or axes.get_yscale()) == "log")
 
 
@@ -270,15 +270,14 @@ def _draw_strip(axes: Axes, strip: Strip, x: float, step: float) -> None:
     size = mpl.rcParams["font.size"] / FONT_SIZE  # marks grow with the user's text
     color = strip.style.color
     bottom, top = axes.get_ylim()
+    mean = np.mean(strip.values)
     if len(strip.values) > 1:
         # Each seed has its own offset, so that equal values stay visible.
         offsets = min(step, 0.25) * np.linspace(0.25, 0.55, len(strip.values))
         dots = [value if bottom <= value <= top else np.nan for value in strip.values]
         axes.plot(x + offsets, dots, ".", color=color, markersize=4 * size, markeredgewidth=0, alpha=0.6)
-    if strip.interval:
-        low, high = np.clip(strip.interval, bottom, top)
-        axes.vlines(x, low, high, color=color, linewidth=size)
-    mean = np.mean(strip.values)
+        below, above = compute_bars(axes, strip.curve)[:, 0]
+        axes.vlines(x, *np.clip([mean - below, mean + above], bottom, top), color=color, linewidth=size)
     if not bottom <= mean <= top:  # an arrowhead points to it
         arrow: Any = CARETDOWN if mean < bottom else CARETUP
         axes.plot([x], [np.clip(mean, bottom, top)], marker=arrow, color=color, markersize=5 * size)
@@ -305,13 +304,16 @@ class _Remark(NamedTuple):
     is_above: bool
 
 
-def _list_remarks(axes: Axes, strip: Strip, x: float) -> list[_Remark]:
+def _list_remarks(axes: Axes, strip: Strip, x: float, metric: str) -> list[_Remark]:
     """The seeds without a value, and those beyond the axis."""
     low, high = axes.get_ylim()
     texts = {}
     if strip.lost:
         reason = "diverged" if strip.lost == strip.cell.diverged else "missing"
-        texts[f"{strip.lost}/{len(strip.cell.runs)} {reason}"] = False
+        misses_target = is_cost(metric) and len(strip.cell.complete) == len(strip.cell.runs)
+        if misses_target:
+            reason = "not reached"
+        texts[f"{strip.lost}/{len(strip.cell.runs)} {reason}"] = misses_target
     if below := [value for value in strip.values if value < low]:
         texts[f"{format_count(len(below), 'seed')} ≤ {max(below):.3g}"] = False
     if above := [value for value in strip.values if value > high]:

@@ -23,6 +23,7 @@ from gossipsim.report.figures.final_values import draw_finals
 from gossipsim.report.figures.frame import GUIDE_DASH, MUTED, Frame, build_frame
 from gossipsim.report.figures.frontier import draw_trade_off
 from gossipsim.report.figures.graph_properties import draw_spectral_gap
+from gossipsim.report.figures.levels import build_levels, describe_levels
 from gossipsim.report.figures.lines import (
     MIN_SAMPLES,
     AxisPositions,
@@ -36,12 +37,15 @@ from gossipsim.report.figures.lines import (
     measure_seeds,
     position_cells,
 )
+from gossipsim.report.figures.opening import draw_opening
 from gossipsim.report.figures.partition import collect_placements, draw_heat_map, format_caption, select_drawable
 from gossipsim.report.figures.settings import Plot, configure_matplotlib, save_plot
 from gossipsim.report.figures.theory import GUIDE_LABEL, build_guides, has_guide
 from gossipsim.report.figures.topology import draw_networks
 from gossipsim.report.labels import format_range
+from gossipsim.report.opening import choose_opening
 from gossipsim.report.provenance import Provenance, format_count
+from gossipsim.report.references import split_references
 from gossipsim.report.style import Composition, Styles
 from gossipsim.report.tables import group_by_folder
 from gossipsim.report.tuning import sweep_candidates
@@ -72,8 +76,10 @@ def _iter_plots(results: Results, provenance: Provenance, requested: str | None)
     if not {*METHODS} & {*settings}:  # optimizers can be listed without a sweep
         settings.append("optimizer")
     for directory, cells in group_by_folder(results.winners, "plots").items():
-        yield from _draw_metrics(directory, cells, styles, parts, provenance)
         lead = choose_lead(cells, requested)
+        yield from _draw_metrics(directory, cells, styles, parts, provenance)
+        if opening := choose_opening(cells, lead, results.figures if requested is None else ()):
+            yield from draw_opening(directory, opening, styles, parts, provenance)
         yield from draw_trade_off(directory, cells, styles, parts, provenance, lead)
         for metric in filter(None, (lead.metric, lead.averaged)):
             yield from draw_finals(directory, cells, styles, parts, settings, provenance, metric)
@@ -128,9 +134,9 @@ def _draw_metrics(
     """The curves of the cells of one task and model."""
     labels = cells[0].labels
     plotted = [cell for cell in cells if cell.plotted]
-    facets = choose_facets(plotted, styles, parts)
+    facets = choose_facets(plotted, styles, parts).share_baselines(plotted)
     groups, not_shown = limit_lines(group_lines(plotted, AxisPositions.for_curves(plotted), facets))
-    visible = [cell for group in groups for _, cell in group.members]
+    visible = list({id(cell): cell for group in groups for _, cell in group.members}.values())
     main_axis = choose_x_axis(run for cell in cells for run in cell.plotted)
     frames: dict[tuple[object, ...], Frame] = {}  # by their cells: not every cell has every metric
     for section, metric, x, records in _plan_figures(cells, main_axis):
@@ -179,11 +185,13 @@ def _plan_figures(cells: Sequence[Cell], main_axis: str) -> Iterator[tuple[str, 
     """(section, metric, horizontal axis, kind of records) of each figure."""
     runs = [run for cell in cells for run in cell.plotted]
     metrics = report_metrics.select_curve_metrics(list_plotted_metrics(cells), COUNTERS, MAX_METRICS, cells[0].modes)
-    for metric in metrics:
+    main_metrics = report_metrics.select_main_metrics(metrics, cells[0].modes)
+    leading = list(filter(None, [choose_lead(cells).metric]))
+    for metric in dict.fromkeys([*leading, *metrics]):
         yield "curves", metric, main_axis, "history"
     for axis in list_extra_axes(runs, main_axis):
         count = 2 if axis in _MINOR_AXES else report_metrics.MAX_MAIN_METRICS
-        for metric in report_metrics.select_main_metrics(metrics, cells[0].modes)[:count]:
+        for metric in dict.fromkeys([*leading, *main_metrics[:count]]):
             yield "curves", metric, axis, "history"
     for metric in report_metrics.list_step_metrics(cells)[:MAX_STEP_METRICS]:
         yield "steps", metric, "step", "steps"
@@ -196,8 +204,8 @@ def _draw_curves(figure_frame: Frame, cell_curves: Sequence[tuple[Cell, Curve]],
         for artist in [*axes.lines, *axes.collections, *axes.texts]:
             artist.remove()
     for cell, curve in cell_curves:
-        line = Line.from_curve("", facets.get_title(cell), facets.styles.of(cell), curve)
-        panels[figure_frame.panels[line.panel]].append(line)
+        for title in facets.list_titles(cell):
+            panels[figure_frame.panels[title]].append(Line.from_curve("", title, facets.styles.of(cell), curve))
     draw_panels(panels, [cell for cell, _ in cell_curves], metric, x)
     if figure_frame.guided:
         for title, axes in figure_frame.panels.items():
@@ -218,7 +226,7 @@ def _draw_guides(axes: Axes, cell_curves: Sequence[tuple[Cell, Curve]], styles: 
 
 # Rounds to a target against a swept number, on log axes: ``rounds_to_<metric>_<target>_vs_<path>``.
 #
-# Each point is a cell: the mean over its seeds with the 95% confidence interval. Cells that differ only in the number
+# Each point is a cell: the mean over its seeds with one standard deviation. Cells that differ only in the number
 # are fitted by cost = c number^slope (least squares of the logarithms).
 
 
@@ -238,16 +246,19 @@ def draw_costs(
             title = f"rounds to {target.replace('_', ' ')} against {short}"
             figure = Figure(name=title[:48], metric=f"rounds_to_{target}", over=path, fit=True, x=log, y=log)
             measure = build_measure(figure, targets)
-            with_values = [cell for cell in cells if measure_seeds(cell, measure)]
+            axis = split_references(cells, path, styles, parts)
+            with_values = [cell for cell in axis.cells if measure_seeds(cell, measure)]
             positions = position_cells(with_values, path, parts)
             if not positions.numeric or len(set(positions.values)) < MIN_SAMPLES or min(positions.values) <= 0:
                 continue
-            without = (path, *parts.find_dependent_paths(path))
-            layout = choose_facets(with_values, styles, parts, without=without)
+            without = (path, *axis.parts.find_dependent_paths(path))
+            layout = choose_facets(with_values, axis.styles, axis.parts, without=without)
             groups, not_shown = limit_lines(group_lines(with_values, positions, layout))
             lines = build_sweep_lines(groups, measure)
-            notes = [*format_notes(figure, lines, with_values, len(cells) - len(with_values)), *not_shown]
+            notes = [*format_notes(figure, lines, with_values, len(axis.cells) - len(with_values)), *not_shown]
+            notes += describe_levels(axis.references, measure)
+            levels = build_levels(axis.references, layout, measure)
             png = directory / f"rounds_to_{safe_name(target)}_vs_{safe_name(short)}.png"
             plot = Plot(labels["task"], labels["model"], "final", title, short, png, " ".join(notes))
-            save_plot(compose_figure(figure, lines, with_values, layout), plot, provenance)
+            save_plot(compose_figure(figure, lines, with_values, layout, levels=levels), plot, provenance)
             yield plot

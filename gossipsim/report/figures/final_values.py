@@ -6,7 +6,7 @@ Files: ``final_<metric>_vs_<path>``.
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -24,7 +24,9 @@ from gossipsim.report.facets import MAX_LINES, Facets, choose_facets
 from gossipsim.report.figures.axes import (
     LABEL_GAP,
     OVERHANG,
+    compute_bars,
     estimate_label_widths,
+    get_zero_level,
     measure_width,
     scale_vertically,
     set_log_ticks,
@@ -39,6 +41,7 @@ from gossipsim.report.figures.dots import (
     read_place,
 )
 from gossipsim.report.figures.frame import build_frame
+from gossipsim.report.figures.levels import Level, build_level_handles, build_levels, describe_levels, draw_levels
 from gossipsim.report.figures.lines import (
     LineGroup,
     format_missing_note,
@@ -49,9 +52,11 @@ from gossipsim.report.figures.lines import (
 from gossipsim.report.figures.settings import Plot, save_plot
 from gossipsim.report.labels import format_range
 from gossipsim.report.provenance import Provenance, format_count
+from gossipsim.report.references import split_references
 from gossipsim.report.style import Composition, Style, Styles
-from gossipsim.results import Cell, safe_name
+from gossipsim.results import Cell, Run, safe_name
 from gossipsim.results.cells import count_seeds, label_metric
+from gossipsim.results.metrics import is_cost
 
 _MIN_LOG_RATIO = 7.0  # ratio of the largest to the smallest value from which the small ones need a log axis
 
@@ -89,55 +94,65 @@ def draw_finals(
         is_tuning: Whether the cells are candidates, among which the metric selects.
     """
     kind = "tuning" if is_tuning else "final"
-    with_values = [cell for cell in cells if cell.summary(metric) is not None]
     labels = cells[0].labels
+    measure = partial(Run.value, metric=metric)
     for path, short in zip(swept, shorten_paths(swept), strict=True):
-        positions = position_cells(with_values, path, parts)
-        place_count = len({read_place(cell, path, parts.grid) for cell in cells})
+        axis = split_references(cells, path, styles, parts)
+        with_values = [cell for cell in axis.cells if cell.values(metric)]
+        if is_cost(metric):  # the seeds that have reached a target are the fastest, so their mean would be too good
+            with_values = [cell for cell in with_values if not cell.is_biased(metric)]
+        positions = position_cells(with_values, path, axis.parts)
+        without = (path, *axis.parts.find_dependent_paths(path))
+        place_count = len({read_place(cell, path, parts.grid) for cell in axis.cells})
         if positions.numeric and len(set(positions.words)) > 1:
-            layout = choose_facets(with_values, styles, parts, without=(path, *parts.find_dependent_paths(path)))
+            layout = choose_facets(with_values, axis.styles, axis.parts, without=without).share_baselines(with_values)
             groups, not_shown = limit_lines(group_lines(with_values, positions, layout))
-            image = _compose_series(groups, layout, metric, short, is_tuning=is_tuning)
-            notes = [
-                describe_seeds(with_values, metric),
-                *format_missing_note(len(cells) - len(with_values)),
-                *not_shown,
-            ]
+            levels = build_levels(axis.references, layout, measure)
+            image = _compose_series(groups, levels, layout, metric, short, is_tuning=is_tuning)
+            missing = format_missing_note(len(axis.cells) - len(with_values))
+            notes = [describe_seeds(with_values, metric), *missing, *not_shown]
         elif 1 < place_count <= MAX_PLACES:
-            layout = choose_facets(cells, styles, parts, without=(path, *parts.find_dependent_paths(path)))
-            strips = build_strips(cells, path, layout, parts, lambda run: run.value(metric))
+            layout = choose_facets(axis.cells, axis.styles, axis.parts, without=without).share_baselines(axis.cells)
+            strips = build_strips(axis.cells, path, layout, axis.parts, measure)
             if not any(strip.values for strip in strips) or len({strip.name for strip in strips}) > MAX_LINES:
                 continue
             strips, layout = merge_sparse_panels(strips, layout)
-            image = compose_strips(Figure(name=kind, metric=metric, over=path), strips, layout)
+            levels = build_levels(axis.references, layout, measure)
+            image = compose_strips(Figure(name=kind, metric=metric, over=path), strips, layout, levels)
             notes = [describe_strips(strips)]
         else:
             continue
+        notes += describe_levels(axis.references, measure)
         png = directory / f"{kind}_{safe_name(metric)}_vs_{safe_name(short)}.png"
-        title = f"final {label_metric(metric, with_values)} against {short}"
-        plot = Plot(labels["task"], labels["model"], kind, title, short, png, " ".join(notes))
+        title = f"{label_metric(metric, with_values)} against {short}"
+        if not is_cost(metric):
+            title = f"final {title}"
+        plot = Plot(labels["task"], labels["model"], kind, title, short, png, " ".join(notes), (metric, path))
         save_plot(image, plot, provenance)
         yield plot
 
 
 def _compose_series(
-    groups: Sequence[LineGroup], layout: Facets, metric: str, label: str, *, is_tuning: bool
+    groups: Sequence[LineGroup], levels: Sequence[Level], layout: Facets, metric: str, label: str, *, is_tuning: bool
 ) -> matplotlib.figure.Figure:
     """The figure over a swept number."""
     lines = build_series(groups, metric)
     cells = [cell for group in groups for _, cell in group.members]
     values = np.sort(np.concatenate([seed_values for series in lines for seed_values in series.seeds]))
-    curves = [*(series.curve for series in lines), Curve("", "", values, values, None)]
-    frame = build_frame(cells, layout)
+    # The seeds count in descending order, since zeros at the start of a curve get no room on a log axis.
+    curves = [*(series.curve for series in lines), Curve("", "", values, values[::-1], None)]
+    curves += [level.curve for level in levels]
+    frame = build_frame(cells, layout, baselines=build_level_handles(levels))
     for axes in frame.panels.values():
         scale_vertically(axes, curves, metric, cells, bands=True)
-        axes.set_xlabel(label)
+        axes.set_xlabel(report_metrics.format_label(label))
         set_numeric_ticks(axes, sorted({float(value) for series in lines for value in series.values}))
         if is_tuning and axes.get_xscale() == "log":  # the methods' grids interleave, so their values are poor ticks
             set_log_ticks(axes.xaxis, *axes.get_xlim())
             thin_ticks(axes)
     for series in lines:
         _draw_series(frame.panels[series.panel], series)
+    draw_levels(frame.panels, levels)
     frame.label()
     return frame.figure
 
@@ -202,8 +217,17 @@ def set_numeric_ticks(axes: Axes, values: list[float], *, logarithmic: bool | No
 
 def _draw_series(axes: Axes, series: Series) -> None:
     style = series.style
+    if axes.get_yscale() == "log":  # errors that are zero up to rounding stand at its edge
+        is_zero = series.mean < axes.get_ylim()[0]
+        series = replace(series, mean=np.where(is_zero, get_zero_level(axes), series.mean), std=series.std * ~is_zero)
     bars = axes.errorbar(
-        series.values, series.mean, series.std, color=style.color, fmt="none", linewidth=0.8, capsize=1.5
+        series.values,
+        series.mean,
+        compute_bars(axes, series.curve),
+        color=style.color,
+        fmt="none",
+        linewidth=0.8,
+        capsize=1.5,
     )
     bars.lines[2][0].set_alpha(0.6)
     axes.plot(series.values, series.mean, color=style.color, linestyle=style.dash, linewidth=1.1, marker=style.marker)

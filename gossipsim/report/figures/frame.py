@@ -61,6 +61,7 @@ class Frame:
         for panel in axes:
             panel.set_xlabel("")
             panel.set_ylabel("")
+            panel.tick_params(axis="y", pad=0.5 if "\n" in lines else 3.5)  # a second line needs the room
 
 
 @dataclass(frozen=True)
@@ -124,6 +125,7 @@ def build_frame(
     panel_width: float | None = None,
     handles: list[Line2D] | None = None,
     width: float | None = None,
+    baselines: Sequence[Line2D] = (),
 ) -> Frame:
     """An empty figure, tall enough for its legend.
 
@@ -133,9 +135,12 @@ def build_frame(
         panel_width: inches that each panel needs; default: as for curves.
         handles: legend entries; default: the meaning of colors, dashes and markers.
         width: width of the figure in inches; default: one or two columns of a paper, as the panels need.
+        baselines: further legend entries, in rows of their own.
     """
     names, columns, width = _choose_layout(cells, facets, width, panel_width)
     blocks = _build_legend_blocks(cells, facets, handles, guide, width)
+    if baselines:
+        blocks.append(_LegendBlock(list(baselines), width))
     lines = textwrap.wrap(note, int(_NOTE_LETTERS * width / WIDTH))
 
     # Heights in inches, from the bottom: note, legend and axis, then the panels, then the title.
@@ -268,7 +273,8 @@ def build_legend_handles(cells: Sequence[Cell], facets: Facets) -> list[list[Lin
         for cell in cells:
             used.setdefault(styles.describe(cell.labels["optimizer"], cell.labels["cell"])[dimension], styles.of(cell))
         names_method = dimension == "optimizer" or (bool(styles.paired) and dimension == styles.color_dimension)
-        if dimension not in styles.titled and (len(used) > 1 or names_method):
+        names_graph = dimension == styles.color_dimension == "topology"  # the other graphs may be baselines
+        if dimension not in styles.titled and (len(used) > 1 or names_method or names_graph):
             short = fit_names(styles.names(dimension))  # the same in all figures, whichever names are in them
             present = [name for name in short if name in used]
             blocks.append([_build_handle(dimension, short[name], used[name], styles) for name in present])

@@ -16,8 +16,15 @@ from matplotlib.lines import Line2D
 
 from gossipsim.config.names import format_spec, shorten_paths
 from gossipsim.report.curves import Curve
-from gossipsim.report.facets import MAX_LINES, MAX_PANELS, Facets, add_dependent, count_values, list_settings
-from gossipsim.report.figures.axes import scale_horizontally, scale_vertically
+from gossipsim.report.facets import (
+    MAX_LINES,
+    MAX_PANELS,
+    Facets,
+    add_dependent,
+    count_values,
+    list_settings,
+)
+from gossipsim.report.figures.axes import compute_bars, get_zero_level, scale_horizontally, scale_vertically
 from gossipsim.report.figures.frame import build_frame
 from gossipsim.report.figures.names import fit_names
 from gossipsim.report.figures.settings import Plot, save_plot
@@ -31,7 +38,7 @@ from gossipsim.results.files import safe_name
 from gossipsim.results.frontier import is_entry, list_frontier, read_cost
 from gossipsim.results.lead import Lead, is_condition
 from gossipsim.results.methods import METHODS
-from gossipsim.results.metrics import format_label, is_finite
+from gossipsim.results.metrics import format_label, is_finite, is_number
 from gossipsim.utils.containers import group_by
 
 _BUDGET_PATHS = ("strategy.params", "network.compression")
@@ -76,22 +83,40 @@ def build_cost_handles(
     cells: Sequence[Cell], facets: Facets, metric: str, first_experiment: Path | None = None
 ) -> list[Line2D]:
     """The entries of the legend."""
-    methods = _group_methods(cells, facets)
-    labels = fit_names(list(methods))
-    handles = []
-    for index, (name, members) in enumerate(methods.items()):
-        handles.append(Line2D([], [], label=labels[name], **_choose_look(index, members, first_experiment)))
+    looks = _choose_looks(_group_methods(cells, facets), facets.styles, first_experiment)
+    labels = fit_names(looks)
+    handles = [Line2D([], [], label=labels[name], **look) for name, look in looks.items()]
     handles.append(Line2D([], [], label="best within budget", **_FRONTIER_LOOK))
     if any(cell.is_biased(metric) for cell in cells):
         handles.append(Line2D([], [], label="has lost seeds", **_LOST_LOOK))
     return handles
 
 
-def _choose_look(index: int, members: Sequence[Cell], first_experiment: Path | None) -> dict[str, Any]:
-    look = _LINE_LOOK | {"color": PALETTE[index % len(PALETTE)], "marker": _MARKERS[index % len(_MARKERS)]}
-    if all(is_entry(cell, first_experiment) for cell in members):
-        look |= _ENTRY_LOOK
-    return look
+def _choose_looks(
+    methods: Mapping[str, Sequence[Cell]], styles: Styles, first_experiment: Path | None
+) -> dict[str, dict[str, Any]]:
+    """The colors and markers of the other figures. Only if these do not identify the lines does each get new ones."""
+    options = [{_get_mark(cell, styles) for cell in members} for members in methods.values()]
+    marks = [mark for own in options for mark in own]
+    graphs = [styles.topology(members[0].labels["cell"]) for members in methods.values()]
+    if len(set(marks)) != len(marks) or len(marks) != len(methods):
+        marks = [(PALETTE[index % len(PALETTE)], _MARKERS[index % len(_MARKERS)]) for index in range(len(methods))]
+        if len(set(graphs)) == len(graphs):
+            marks = [(styles.color_topology(graph), styles.mark_topology(graph)) for graph in graphs]
+    looks = {}
+    for (name, members), (color, marker) in zip(methods.items(), marks, strict=True):
+        looks[name] = _LINE_LOOK | {"color": color, "marker": marker}
+        if all(is_entry(cell, first_experiment) for cell in members):
+            looks[name] |= _ENTRY_LOOK
+    return looks
+
+
+def _get_mark(cell: Cell, styles: Styles) -> tuple[str, str]:
+    """A cell's color and marker. A point has no dashes, so its marker shows the graph."""
+    style = styles.of(cell)
+    if styles.color_dimension != "topology" and len(styles.names("topology")) > 1:
+        return style.color, styles.mark_topology(styles.topology(cell.labels["cell"]))
+    return style.color, style.marker
 
 
 def draw_over_cost(
@@ -103,18 +128,17 @@ def draw_over_cost(
     first_experiment: Path | None = None,
 ) -> None:
     """Draws cells that have both values on the axes of their panels."""
-    for index, members in enumerate(_group_methods(cells, facets).values()):
-        look = _choose_look(index, members, first_experiment)
-        for title, line in group_by(members, facets.get_title).items():
-            curve = _build_curve(line, metric, x)
-            panels[title].errorbar(curve.x, curve.mean, curve.std, elinewidth=0.8, **look)
-
     points = [_build_curve([cell], metric, x) for cell in cells]
     for axes in panels.values():
         scale_horizontally(axes, points, x)
         if axes.get_xscale() == "log":  # room for the markers at both ends
             axes.set_xlim(*np.exp(add_margin(*np.log(axes.get_xlim()))))
         scale_vertically(axes, points, metric, cells, bands=True)
+
+    methods = _group_methods(cells, facets)
+    for name, look in _choose_looks(methods, facets.styles, first_experiment).items():
+        for title, line in group_by(methods[name], facets.get_title).items():
+            _draw_method(panels[title], line, metric, x, look)
 
     baselines = [cell for cell in cells if not is_entry(cell, first_experiment)]
     for title, members in group_by(baselines, facets.get_title).items():
@@ -124,10 +148,23 @@ def draw_over_cost(
             panels[facets.get_title(cell)].plot(point.x, point.mean, **_LOST_LOOK)
 
 
+def _draw_method(axes: Axes, cells: Sequence[Cell], metric: str, x: str, look: Mapping[str, Any]) -> None:
+    """A line through its budgets. Those that are swept numbers, such as local steps, stand at their points."""
+    curve = _build_curve(cells, metric, x)
+    heights = np.where(curve.mean < axes.get_ylim()[0], get_zero_level(axes), curve.mean)  # zero, up to rounding
+    axes.errorbar(curve.x, heights, compute_bars(axes, curve), elinewidth=0.8, **look)
+    in_order = sorted(cells, key=lambda cell: read_cost(cell, x) or 0.0)
+    for cell, price, height in zip(in_order, curve.x, heights, strict=True):
+        numbers = [value for path, value in cell.swept.items() if path.startswith(_BUDGET_PATHS) and is_number(value)]
+        if numbers and len(cells) > 1:
+            text = ", ".join(f"{number:g}" for number in numbers)
+            axes.annotate(text, (price, height), (3, -7), textcoords="offset points", color=look["color"], size="small")
+
+
 def _build_curve(cells: Sequence[Cell], metric: str, x: str) -> Curve:
     """A point per cell, in the order of their costs."""
     points = np.array([(read_cost(cell, x), *cell.statistics(metric)) for cell in cells], dtype=np.float64)
-    cost, mean, std = points[np.argsort(points[:, 0])].T
+    cost, mean, std = points[np.argsort(points[:, 0], kind="stable")].T
     return Curve("", "", cost, mean, np.nan_to_num(std))
 
 

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve
 from gossipsim.report.facets import Facets, choose_facets
-from gossipsim.report.figures.axes import scale_vertically, set_log_ticks, thin_ticks
+from gossipsim.report.figures.axes import compute_bars, scale_vertically, set_log_ticks, thin_ticks
 from gossipsim.report.figures.final_values import describe_seeds, prefers_log_axis
 from gossipsim.report.figures.frame import MUTED, build_frame
 from gossipsim.report.figures.names import fit_names
@@ -79,19 +79,23 @@ def draw_over_property(panels: Mapping[str, Axes], cells: Sequence[Cell], facets
             means = sorted(tuple(seeds[id(cell)].mean(axis=0)) for cell in line)
             color = _find_shared_color(members, facets.styles)
             panels[title].plot(*zip(*means, strict=True), color=color, linestyle=_pick_dash(index), linewidth=0.8)
-    for cell in cells:
-        axes = panels[facets.get_title(cell)]
-        points = seeds[id(cell)]
-        position, mean = points.mean(axis=0, keepdims=True).T
-        std = points[:, 1].std(ddof=1, keepdims=True) if len(points) > 1 else None
-        curves.append(Curve("", "", np.ones(1), mean, std))
-        color = facets.styles.of(cell).color
-        marker = facets.styles.mark_topology(facets.styles.topology(cell.labels["cell"]))
-        axes.errorbar(position, mean, std, color=color, marker=marker, markersize=4.2, elinewidth=0.8, zorder=3)
-        axes.scatter(points[:, 0], points[:, 1], s=4, color=color, linewidths=0, alpha=0.6)
+    centers = [_summarize_seeds(seeds[id(cell)]) for cell in cells]
     for axes in panels.values():
         _scale_positions(axes, all_positions, x)
-        scale_vertically(axes, curves, metric, cells, bands=True)
+        scale_vertically(axes, [*curves, *centers], metric, cells, bands=True)
+    for cell, center in zip(cells, centers, strict=True):
+        axes = panels[facets.get_title(cell)]
+        color = facets.styles.of(cell).color
+        marker = facets.styles.mark_topology(facets.styles.topology(cell.labels["cell"]))
+        bars = compute_bars(axes, center)
+        axes.errorbar(center.x, center.mean, bars, color=color, marker=marker, markersize=4.2, elinewidth=0.8, zorder=3)
+        axes.scatter(*seeds[id(cell)].T, s=4, color=color, linewidths=0, alpha=0.6)
+
+
+def _summarize_seeds(points: NDArray[np.float64]) -> Curve:
+    position, mean = points.mean(axis=0, keepdims=True).T
+    std = points[:, 1].std(ddof=1, keepdims=True) if len(points) > 1 else None
+    return Curve("", "", position, mean, std)
 
 
 def _scale_positions(axes: Axes, positions: NDArray[np.float64], x: str) -> None:

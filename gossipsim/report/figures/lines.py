@@ -1,7 +1,7 @@
 """The lines of a figure: a metric over a counter or a swept number.
 
 Over a counter, each line is the curve of a cell. Over a swept number, a line joins the cells that differ only in it;
-each point is the mean over the seeds of a cell, with its 95% confidence interval.
+each point is the mean over the seeds of a cell, with one standard deviation.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from gossipsim.results.within_round import advise_on_axis
 from gossipsim.utils.containers import group_by
 
 MAX_LEGEND_LENGTH = 39  # characters of a name in the legend, before its slope
-MIN_SAMPLES = 3  # points for a slope, seeds for an interval
+MIN_SAMPLES = 3  # points for a slope
 MAX_LISTED = 40  # names in a note
 
 
@@ -45,7 +45,7 @@ class LineGroup(NamedTuple):
 
 @dataclass(frozen=True)
 class Line:
-    """The data of one line; ``spread`` is half the interval around each mean, or the band of a curve."""
+    """The data of one line; ``spread`` is the standard deviation over the seeds."""
 
     name: str
     panel: str
@@ -88,7 +88,7 @@ def position_cells(cells: Sequence[Cell], path: str, parts: Composition) -> Axis
     """Cells in order; those without a value at the path are a word of their own."""
     values = [cell.swept.get(path) for cell in cells]
     topology = path == TOPOLOGY or path.startswith(f"{TOPOLOGY}.")
-    if not topology and all(map(is_number, values)):
+    if all(map(is_number, values)):
         numbers = [float(value) for value in values if is_number(value)]
         return AxisPositions(True, numbers, [f"{number:g}" for number in numbers])
     if topology:
@@ -115,7 +115,10 @@ def _join_cells(
         names = styles.describe(cell.labels["optimizer"], cell.labels["cell"])
         if not positions.numeric:
             names["topology"] = ""
-        groups.setdefault((layout.get_title(cell), *look, *names.values()), []).append((value, cell))
+        if styles.color_dimension == "rest" and styles.paired and "optimizer" not in cell.swept:  # the rest names it
+            names["optimizer"] = ""
+        for title in layout.list_titles(cell):
+            groups.setdefault((title, *look, *names.values()), []).append((value, cell))
     return {key: sorted(members, key=lambda member: member[0]) for key, members in groups.items()}
 
 
@@ -185,7 +188,9 @@ def _place_cells(
 
     A cell whose name was numbered fills a position without an exact match, unless another line names it.
     """
-    places = [((layout.get_title(cell), x), cell) for x, cell in zip(positions.values, cells, strict=True)]
+    places = []
+    for x, cell in zip(positions.values, cells, strict=True):
+        places += [((title, x), cell) for title in layout.list_titles(cell)]
     chosen: dict[tuple[str, float], Cell] = {}
     for place, cell in places:
         if run_matches_all(cell.runs[0], where):
@@ -216,8 +221,8 @@ def build_sweep_lines(groups: Sequence[LineGroup], measure: Callable[[Run], floa
         points = [(position, summary) for position, values in seeds if (summary := summarize(values)) is not None]
         if points:
             means = np.array([summary.mean for _, summary in points])
-            halves = np.array([summary.ci95 or 0.0 if summary.n >= MIN_SAMPLES else 0.0 for _, summary in points])
-            lines.append(Line(name, panel, style, np.array([x for x, _ in points]), means, halves, dotted=True))
+            stds = np.array([summary.std or 0.0 for _, summary in points])
+            lines.append(Line(name, panel, style, np.array([x for x, _ in points]), means, stds, dotted=True))
     return lines
 
 
@@ -251,17 +256,15 @@ def format_axis_notes(cells: Sequence[Cell], x: str) -> list[str]:
 
 
 def format_notes(figure: Figure, lines: Sequence[Line], cells: Sequence[Cell], left_out: int) -> list[str]:
-    """The caption of a figure: number of seeds and kind of interval.
+    """The caption of a figure: number of seeds and meaning of the bars.
 
     Args:
         cells: those shown.
         left_out: number of cells not shown.
     """
     max_seeds = max(len(cell.complete) for cell in cells)
-    spread = ""
-    if max_seeds >= MIN_SAMPLES:
-        spread = "; bars: 95% confidence interval" if lines[0].dotted else "; band: one standard deviation"
-    notes = ["One seed." if max_seeds == 1 else f"Mean over {max_seeds} seeds{spread}."]
+    spread = "bars" if lines[0].dotted else "band"
+    notes = ["One seed." if max_seeds == 1 else f"Mean over {max_seeds} seeds; {spread}: one standard deviation."]
     notes += format_missing_note(left_out)
     if figure.fit and lines[0].dotted:
         notes.append("Lines: fitted.")

@@ -148,6 +148,8 @@ class Plot:
     png: Path
     note: str = ""
     """The caption: the meaning of points and bands, and what is left out."""
+    subject: tuple[str, str] | None = None
+    """Its metric and the path or counter on its horizontal axis, if a report can open with it."""
 
 
 def is_wide(png: Path) -> bool:

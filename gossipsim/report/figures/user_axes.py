@@ -3,6 +3,8 @@
 import itertools
 import warnings
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from matplotlib.artist import Artist
@@ -29,12 +31,14 @@ from gossipsim.report.figures.dots import (
 )
 from gossipsim.report.figures.frontier import build_cost_handles, draw_over_cost, select_priced_cells
 from gossipsim.report.figures.graph_properties import build_property_handles, draw_over_property, select_drawable_cells
+from gossipsim.report.figures.levels import build_level_handles, build_levels
 from gossipsim.report.figures.lines import Line
 from gossipsim.report.figures.names import fit_names
 from gossipsim.report.labels import name_lines
 from gossipsim.report.provenance import format_count
+from gossipsim.report.references import split_references
 from gossipsim.report.style import DASHES, MARKERS, PALETTE, Composition, Style, Styles, make_distinct
-from gossipsim.results import COUNTERS, Cell, Results
+from gossipsim.results import COUNTERS, Cell, Results, Run
 from gossipsim.results.cells import build_grid
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Coordinates
 from gossipsim.results.files import LABELS
@@ -102,7 +106,7 @@ def _plot_curves(
     cells = results.cells
     if best_so_far and all(cell.mode(metric) is None for cell in cells):
         raise ValueError(f"best_so_far: {format_unknown_mode(metric)}")
-    facets = _choose_panels(results, panels)
+    facets = _choose_panels(results, panels).share_baselines(cells)
     lines, remarks = _build_lines(cells, facets, x, metric, colors, best_so_far=best_so_far)
     advice = advise_on_axis(cells, x)
     if not lines:
@@ -163,9 +167,11 @@ def _plot_over_cost(results: Results, metric: str, x: str, ax: Axes | None, pane
 
 
 def _plot_final_values(results: Results, metric: str, path: str, ax: Axes | None, panels: Panels) -> Axes:
-    facets = _choose_panels(results, panels, without=[path])
-    parts = Composition.from_results(results)
-    strips = build_strips(results.cells, path, facets, parts, lambda run: run.value(metric))
+    axis = split_references(results.cells, path, Styles.from_results(results), Composition.from_results(results))
+    results = replace(results, runs=[run for cell in axis.cells for run in cell.runs])
+    facets = _choose_panels(results, panels, without=[path]).share_baselines(axis.cells)
+    measure = partial(Run.value, metric=metric)
+    strips = build_strips(axis.cells, path, facets, axis.parts, measure)
     if not any(strip.values for strip in strips):
         raise ValueError(f"no complete run has a final value of {metric}")
     if panels is True:
@@ -176,17 +182,19 @@ def _plot_final_values(results: Results, metric: str, path: str, ax: Axes | None
         all_axes = _create_axes(titles, min(columns, int(_MAX_WIDTH / width)), width)
     else:
         all_axes = {"": ax}
-    draw_strips(all_axes, strips, FigureConfig(name="final", metric=metric, over=path))
+    levels = build_levels(axis.references, facets, measure)
+    draw_strips(all_axes, strips, FigureConfig(name="final", metric=metric, over=path), levels)
     first = _keep_outer_labels(all_axes)
-    if handles := build_handles(strips):
-        _add_legend(first, handles, below=ax is None, handle_length=1.0)  # inside, its marks would look like data
+    if handles := build_handles(strips) + build_level_handles(levels):
+        length = 2.0 if levels else 1.0
+        _add_legend(first, handles, below=ax is None, handle_length=length)  # inside, its marks would look like data
     return first
 
 
 def _choose_panels(results: Results, panels: Panels, without: Sequence[str] = ()) -> Facets:
     styles, parts = Styles.from_results(results), Composition.from_results(results)
     if not panels:
-        return Facets(styles)
+        return Facets.split(styles, parts, {}, without)
     if panels is True:
         return choose_facets(results.cells, styles, parts, without=without)
     settings = list_settings(results.cells, styles, parts)
@@ -200,7 +208,7 @@ def _choose_panels(results: Results, panels: Panels, without: Sequence[str] = ()
             raise ValueError(f"panels: {name!r} is not swept{did_you_mean(name, names)}; {choices}")
         paths.append(TOPOLOGY if path.startswith(TOPOLOGY) else path)  # the title of a graph includes its parameters
     varying = [path for path in paths if path in settings]  # `where` may have left a single value
-    return Facets.split(styles, parts, add_dependent(results.cells, settings, varying))
+    return Facets.split(styles, parts, add_dependent(results.cells, settings, varying), without)
 
 
 def _build_lines(
@@ -212,26 +220,33 @@ def _build_lines(
     styles = {name: facets.styles.of(cell) for name, cell in zip(names, cells, strict=True)}
     looks = dict(zip(styles, make_distinct(list(styles.values())), strict=True))
     if colors is not None:
-        looks = _color_by_setting(cells, names, colors)
+        looks = _color_by_setting(cells, names, colors, facets.styles)
     lines = []
     remarks = []
     for cell, name in zip(cells, names, strict=True):
         curve, panel = build_curve(cell, x, metric, best_so_far=best_so_far), facets.get_title(cell)
         if curve is not None and (curve.advances or x not in COUNTERS):
-            lines.append(Line.from_curve(short_names[name], panel, looks[name], curve))
+            lines += [
+                Line.from_curve(short_names[name], title, looks[name], curve) for title in facets.list_titles(cell)
+            ]
         else:
             full_name = ", ".join(filter(None, (panel, short_names[name])))
             remarks.append(f"{full_name} ({_explain_missing_curve(cell, x, metric)})")
     return lines, remarks
 
 
-def _color_by_setting(cells: Sequence[Cell], names: Sequence[str], setting: str) -> dict[str, Style]:
+def _color_by_setting(cells: Sequence[Cell], names: Sequence[str], setting: str, styles: Styles) -> dict[str, Style]:
     """The style of each name: a color per value of the setting, and a pattern for each of its lines."""
     grid = build_grid(cells)
     path = grid.resolve(setting)
     values = {name: grid.label(cell, path) for name, cell in zip(names, grid.cells, strict=True)}
+    groups = list(group_by(values, values.get).values())
+    colors = list(PALETTE)
+    if path == TOPOLOGY:
+        firsts = [cells[names.index(group[0])] for group in groups]
+        colors = [styles.color_topology(styles.topology(cell.labels["cell"])) for cell in firsts]
     looks = {}
-    for color, group in zip(itertools.cycle(PALETTE), group_by(values, values.get).values()):
+    for color, group in zip(itertools.cycle(colors), groups):
         for name, dash, marker in zip(group, itertools.cycle(DASHES), itertools.cycle(MARKERS)):
             looks[name] = Style(color, dash, marker)
     return looks

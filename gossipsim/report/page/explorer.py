@@ -157,12 +157,12 @@ def build_explorer(cells: Sequence[Cell], facets: Facets, lead: Lead, *, max_num
     filters = _build_filters(cells)
     groups = _build_legend(plotted_cells, cell_styles, filters, facets)
     panels, columns = facets.arrange(plotted_cells)
-    curves_json = [
-        _style_to_json(style) | {"panel": panels.index(facets.get_title(cell)), "seeds": len(cell.plotted)}
-        for style, cell in zip(cell_styles, plotted_cells, strict=True)
-    ]
+    curves_json = [_describe_curve(cell, facets, panels) for cell in plotted_cells]
+    graph_filter = next((index for index, each in enumerate(filters) if each.path == TOPOLOGY), None)
     looks = [_style_to_json(Style(*look)) for look in zip(PALETTE, itertools.cycle(DASHES), itertools.cycle(MARKERS))]
-    data = format_script_json(arrays=pool.arrays, metrics=payload, curves=curves_json, looks=looks)
+    data = format_script_json(
+        arrays=pool.arrays, metrics=payload, curves=curves_json, looks=looks, graphFilter=graph_filter
+    )
     return Explorer(
         choices,
         axes,
@@ -175,6 +175,15 @@ def build_explorer(cells: Sequence[Cell], facets: Facets, lead: Lead, *, max_num
         count_incomplete_plotted(cells),
         _list_panel_settings(facets, filters),
     )
+
+
+def _describe_curve(cell: Cell, facets: Facets, panels: Sequence[str]) -> dict[str, Any]:
+    styles = facets.styles
+    return _style_to_json(styles.of(cell)) | {
+        "panel": panels.index(facets.get_title(cell)),
+        "seeds": len(cell.plotted),
+        "graphColour": svg.to_css_color(styles.color_topology(styles.topology(cell.labels["cell"]))),
+    }
 
 
 def _list_panel_settings(facets: Facets, filters: Sequence[Filter]) -> list[str]:

@@ -1,4 +1,4 @@
-"""The summary of a task and model at the top of report.html: the trade with cost, or else the largest difference."""
+"""The summary of a task and model at the top of report.html. It speaks of what the first figure shows."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -7,13 +7,17 @@ from gossipsim.report import metrics as report_metrics
 from gossipsim.report.effects import Effect, Gap, measure_effects
 from gossipsim.report.facets import Setting
 from gossipsim.report.labels import join_labels, split_shared_labels
-from gossipsim.report.trade_offs import TradeOff, list_trade_offs
+from gossipsim.report.metrics import format_mean, format_price
+from gossipsim.report.opening import Opening
+from gossipsim.report.standings import list_standings
+from gossipsim.report.trade_offs import TradeOff, find_unequal_cost, list_trade_offs
 from gossipsim.results import Cell
-from gossipsim.results.cells import describe_node_sample, label_metric
-from gossipsim.results.differences import describe_differences
+from gossipsim.results.cells import describe_node_sample, get_metric, label_metric
+from gossipsim.results.differences import format_disparities, list_disparities
 from gossipsim.results.lead import Lead
 from gossipsim.results.methods import compares_topologies
 from gossipsim.results.metrics import NODE_MODELS, format_label
+from gossipsim.results.targets import find_target
 
 _MAX_CONDITIONS = 3  # more would push the figure off the first screen
 
@@ -50,8 +54,10 @@ class Headline:
     effects: Sequence[tuple[str, str]] = ()
 
 
-def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting], lead: Lead) -> Headline:
-    """The finding, the effects of the `settings` and the best cell, in the leading metric."""
+def build_headline(
+    cells: Sequence[Cell], settings: Mapping[str, Setting], lead: Lead, opening: Opening | None = None
+) -> Headline:
+    """The finding about the `opening`; without one, the trade with cost or the largest effect of the `settings`."""
     metric = lead.metric or ""
     headline = _describe_best(cells, lead)
     if headline.best is None:
@@ -60,24 +66,22 @@ def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting], lead:
     headline = replace(
         headline, effects=[(each.setting, _describe_test(each, headline.others + 1)) for each in effects]
     )
+    if opening is not None:
+        return _add_standings(headline, opening, lead)
+    if not get_metric(cells, metric).is_comparable(run for cell in cells for run in cell.runs):
+        return replace(headline, finding=f"The {headline.metric} does not rank different feasible sets.")
     if trade_offs := list_trade_offs(cells, settings, lead):
         return _add_trade_offs(headline, trade_offs)
     if not effects:
         return headline
-    details = []
-    if stated := effects[0].stated:
-        details.append(_describe_means(stated, metric, with_spectral_gaps=compares_topologies(cells)))
-        if differs := describe_differences(*stated.cells, besides=[*settings, *stated.cells[0].swept]):
-            details.append(f"They also differ in {differs}.")
-    details += _describe_coverage(effects[0], headline.others + 1)
-    return replace(headline, finding=effects[0].describe(headline.metric, with_interval=False), details=details)
+    return _add_effect(headline, effects[0], cells, settings, metric)
 
 
 def _describe_best(cells: Sequence[Cell], lead: Lead) -> Headline:
     metric = lead.metric or ""
     label = label_metric(metric, cells)
     if lead.averaged is not None:
-        sample = describe_node_sample(metric, cells[0].runs)
+        sample = describe_node_sample(metric, [run for cell in cells for run in cell.complete])
         label = f"{format_label(lead.averaged)} of {sample or f'the {NODE_MODELS}'}"
     extreme = "highest" if cells[0].mode(metric) == "max" else "lowest"
     headline = Headline(label, extreme, sum(cell.is_biased() for cell in cells))
@@ -97,6 +101,44 @@ def _describe_best(cells: Sequence[Cell], lead: Lead) -> Headline:
     return replace(
         headline, best=best, value=value, spread=spread or None, seeds=summary.n, others=len(ranked) - 1, shared=shared
     )
+
+
+def _add_standings(headline: Headline, opening: Opening, lead: Lead) -> Headline:
+    label = headline.metric if opening.metric == lead.metric else label_metric(opening.metric, opening.cells)
+    standings = list_standings(opening)
+    if not standings:
+        return replace(headline, finding=f"The first figure shows the {label}.")
+    first, *others = standings
+    finding = first.describe()
+    if first.condition:
+        finding = f"With {first.condition}, {finding}"
+    subject = f"Values are the {label}."
+    if target := find_target(opening.metric, opening.cells[0].runs[0].targets):
+        metric, value = target
+        subject = f"The target is {value:g} in {label_metric(metric, opening.cells)}."
+    details = [subject, *first.list_details()]
+    if not get_metric(opening.cells, opening.metric).is_comparable(run for cell in first.cells for run in cell.runs):
+        details.append("They do not rank different feasible sets.")
+    conditions = [(each.condition, each.describe()) for each in others[:_MAX_CONDITIONS]]
+    return replace(headline, finding=finding, details=details, conditions=conditions)
+
+
+def _add_effect(
+    headline: Headline, effect: Effect, cells: Sequence[Cell], settings: Mapping[str, Setting], metric: str
+) -> Headline:
+    details = []
+    costs = ""
+    if stated := effect.stated:
+        better, worse = stated.cells
+        cost = find_unequal_cost(stated.cells)
+        if cost is not None:
+            costs = f"{format_price(better, cost)} against {format_mean(worse, cost, cells)}"
+        details.append(_describe_means(stated, metric, with_spectral_gaps=compares_topologies(cells)))
+        disparities = list_disparities(better, worse, besides=[*settings, *better.swept])
+        if differs := format_disparities(each for each in disparities if each.name != cost):
+            details.append(f"They also differ in {differs}.")
+    details += _describe_coverage(effect, headline.others + 1)
+    return replace(headline, finding=effect.describe(headline.metric, costs, with_interval=False), details=details)
 
 
 def _add_trade_offs(headline: Headline, trade_offs: Sequence[TradeOff]) -> Headline:
@@ -125,7 +167,7 @@ def _describe_coverage(effect: Effect, total: int) -> list[str]:
 
 
 def _describe_means(gap: Gap, metric: str, *, with_spectral_gaps: bool) -> str:
-    means = [report_metrics.format_mean(cell, metric, gap.cells) for cell in gap.cells]
+    means = [format_mean(cell, metric, gap.cells) for cell in gap.cells]
     text = f"The two end at {means[0]} and {means[1]}"
     first, second = (cell.statistics("spectral_gap")[0] for cell in gap.cells)
     if with_spectral_gaps and first is not None and second is not None:

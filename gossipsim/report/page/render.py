@@ -21,6 +21,7 @@ from gossipsim.report.facets import choose_facets, list_settings
 from gossipsim.report.figures.partition import Placement, collect_placements
 from gossipsim.report.figures.settings import Plot, is_wide
 from gossipsim.report.labels import join_labels, split_shared_labels
+from gossipsim.report.opening import Opening, choose_opening
 from gossipsim.report.page import sections, svg
 from gossipsim.report.page.explorer import MAX_NUMBERS, Explorer, build_explorer
 from gossipsim.report.page.headline import Headline, build_headline
@@ -43,6 +44,7 @@ from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.metrics import COST_AXES
 from gossipsim.results.selection import format_edge_warnings
+from gossipsim.results.statistics import ROUNDING
 from gossipsim.results.within_round import advise_on_axis, advise_on_targets
 from gossipsim.utils.containers import flatten_nested
 
@@ -126,7 +128,7 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance,
         tuning_pictures=by_section["tuning"],
         edges=format_edge_warnings(results.selections),
         networks=sections.build_networks(results.runs),
-        asked_pictures=by_section["asked"],
+        asked_pictures=[each for each in by_section["asked"] if not any(each is part.opening for part in parts)],
         network_pictures=by_section["network"],
         shards=_build_shards(results, pictures),
         failures=sections.list_failures(results.runs),
@@ -182,6 +184,8 @@ def _format_entry(entry: Entry | None, metric: str) -> str:
         return ""
     if metric == TRAIN_SECONDS:
         return f"{entry.summary.mean:.3g}"
+    if metric == "sim_time" and (entry.summary.std or 0.0) <= ROUNDING * entry.summary.mean:
+        return f"{entry.summary.mean:.4g}"
     return (
         _format_summary(entry.summary, metric)
         + " †" * entry.within_round
@@ -190,9 +194,9 @@ def _format_entry(entry: Entry | None, metric: str) -> str:
 
 
 def _embed_pictures(directory: Path, plots: Sequence[Plot]) -> dict[Path, Picture]:
-    """Every figure by its file; embedded as far as space allows, final values first and plots against cost last."""
+    """Every figure by its file; embedded while there is space: the user's own, final values, then curves."""
     bytes_left, pictures = MAX_EMBEDDED_BYTES, {}
-    for plot in sorted(plots, key=lambda plot: (plot.section != "final", plot.x in COST_AXES)):
+    for plot in sorted(plots, key=lambda plot: (plot.section != "asked", plot.section != "final", plot.x in COST_AXES)):
         bytes_left -= plot.png.stat().st_size
         data = "data:image/png;base64," + base64.b64encode(plot.png.read_bytes()).decode() if bytes_left >= 0 else None
         path = plot.png.relative_to(directory).as_posix()
@@ -205,6 +209,7 @@ def _build_sections(
 ) -> list[Section]:
     styles, parts = Styles.from_results(results), Composition.from_results(results)
     groups = group_by_folder(results, "tables")
+    asked = [plot for plot in plots if plot.section == "asked"]
     page_sections = []
     for index, (files, cells) in enumerate(groups.items()):
         task, model = get_task_and_model(cells[0])
@@ -213,7 +218,9 @@ def _build_sections(
         settings = list_settings(cells, styles, parts)
         facets = choose_facets([cell for cell in cells if cell.plotted], styles, parts)
         own_plots = [plot for plot in plots if (plot.task, plot.model) == (task, model)]
-        opening = _choose_opening(own_plots, styles, lead)
+        opening = choose_opening(cells, lead, results.figures if metric is None else ())
+        first_plot = _find_plot(opening, [*own_plots, *asked]) if opening else _choose_plot(own_plots, styles, lead)
+        asked = [plot for plot in asked if plot is not first_plot]  # a figure of several models is shown once
         first_table = None
         if lead.averaged or (lead.metric and len(cells) > 1):
             # Tuned values would push the numbers out of view.
@@ -223,8 +230,8 @@ def _build_sections(
                 anchor=f"section-{index}",
                 title=f"{task} · {model}",
                 lead=lead,
-                headline=build_headline(cells, settings, lead),
-                opening=pictures[opening.png] if opening else None,
+                headline=build_headline(cells, settings, lead, opening),
+                opening=pictures[first_plot.png] if first_plot else None,
                 explorer=build_explorer(cells, facets, lead, max_numbers=MAX_NUMBERS // len(groups)),
                 comparison=first_table,
                 table=table.drop_shared_labels().split_cell_labels(),
@@ -232,7 +239,7 @@ def _build_sections(
                 traffic=build_traffic_table(cells),
                 used_network=has_network_traffic(cells),
                 colors=[facets.styles.of(row.cell).color for row in table.rows if row.cell],
-                pictures=[pictures[plot.png] for plot in own_plots if plot is not opening],
+                pictures=[pictures[plot.png] for plot in own_plots if plot is not first_plot],
                 advice=advise_on_axis(cells, "round") + advise_on_targets(cells, results.targets),
                 files=files.relative_to(results.directory).as_posix(),
                 shares_random_graph=any(map(sections.shares_random_graph, cells)),
@@ -241,8 +248,14 @@ def _build_sections(
     return page_sections
 
 
-def _choose_opening(plots: Sequence[Plot], styles: Styles, lead: Lead) -> Plot | None:
-    """The figure next to the first table: the final values over their cost, or else by method."""
+def _find_plot(opening: Opening, plots: Sequence[Plot]) -> Plot | None:
+    if opening.figure is not None:
+        return next((plot for plot in plots if (plot.section, plot.title) == ("asked", opening.figure.name)), None)
+    return next((plot for plot in plots if plot.subject == (opening.metric, opening.over)), None)
+
+
+def _choose_plot(plots: Sequence[Plot], styles: Styles, lead: Lead) -> Plot | None:
+    """The first figure of an experiment without a question: the final values over their cost, or else by method."""
     axes = ("spectral_gap", "topology") if styles.compares_topologies else ("strategy", "optimizer")
     finals = [plot for plot in plots if plot.section == "final"]
     return min(finals, key=lambda plot: [plot.x != axis for axis in (lead.cost, *axes)], default=None)

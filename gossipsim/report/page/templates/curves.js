@@ -3,7 +3,7 @@
 function explorer(element) {
   const find = (selector) => element.querySelector(selector);
   const all = (selector) => [...element.querySelectorAll(selector)];
-  const { arrays, metrics, curves, looks } = JSON.parse(find(".numbers").textContent);
+  const { arrays, metrics, curves, looks, graphFilter } = JSON.parse(find(".numbers").textContent);
   const [metric, axis, band, logX, chart] = [".metric", ".axis", ".band", ".log-x", ".chart"].map(find);
   const section = element.closest("section");
   const opening = section.querySelector(".opening");
@@ -79,7 +79,9 @@ function explorer(element) {
       const distinct = [...new Set(keys)];
       return keys.map((key) => looks[distinct.indexOf(key) % looks.length]);
     };
-    const colours = number(paint === "auto" ? free : [Number(paint)]);
+    const painted = paint === "auto" ? free : [Number(paint)];
+    const byGraph = painted.length === 1 && painted[0] === graphFilter;
+    const colours = byGraph ? items.map((item) => ({ colour: curves[item.curve].graphColour })) : number(painted);
     const patterns = number(paint === "auto" ? [] : free.filter((k) => k !== Number(paint)));
     items.forEach((item, index) => {
       item.look = split === "auto" && paint === "auto" ? curves[item.curve] : { ...patterns[index], colour: colours[index].colour };
@@ -160,11 +162,12 @@ function explorer(element) {
       // Nodes begin equal, up to rounding. An untrained model beyond a linear axis would give a vertical line.
       const start = log ? means.findIndex((value) => value >= own[4]) : Number(xs[0] === 0 && (means[0] < limits[0] || means[0] > limits[1]));
       if (bands && stds) {
-        const floor = log && limits ? 10 ** (limits[0] - 2) : -Infinity;
+        // On a log axis, a band reaches down by the same factor as up.
+        const lower = (mean, std) => (log ? mean / (1 + std / mean) : mean - std);
         const known = means.map((_, k) => k).filter((k) => means[k] !== null && k >= start && !(log && means[k] <= 0) && !(logX.checked && xs[k] <= 0));
         areas.push({
           x: [...known.map((k) => xs[k]), ...known.toReversed().map((k) => xs[k])],
-          y: [...known.map((k) => means[k] + (stds[k] ?? 0)), ...known.toReversed().map((k) => Math.max(floor, means[k] - (stds[k] ?? 0)))],
+          y: [...known.map((k) => means[k] + (stds[k] ?? 0)), ...known.toReversed().map((k) => lower(means[k], stds[k] ?? 0))],
           type: "scatter", mode: "lines", line: { width: 0 }, fill: "toself", fillcolor: faded(colour, 0.14), hoverinfo: "skip", ...axes,
         });
       }

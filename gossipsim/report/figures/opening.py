@@ -1,0 +1,74 @@
+"""The first figure of an experiment with `targets` or a `budget`. It has a panel per condition, such as the links."""
+
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from gossipsim.config import Figure
+from gossipsim.report.facets import MAX_PANELS, Facets, count_values, list_settings, select_conditions
+from gossipsim.report.figures.compose import compose_figure
+from gossipsim.report.figures.dots import build_strips, compose_strips, describe_strips
+from gossipsim.report.figures.final_values import draw_finals
+from gossipsim.report.figures.levels import build_levels, describe_levels
+from gossipsim.report.figures.lines import (
+    AxisPositions,
+    build_curve_lines,
+    format_axis_notes,
+    format_notes,
+    group_lines,
+)
+from gossipsim.report.figures.settings import Plot, save_plot
+from gossipsim.report.opening import Opening
+from gossipsim.report.provenance import Provenance
+from gossipsim.report.references import SweptCells, split_references
+from gossipsim.report.style import Composition, Styles
+from gossipsim.results import COUNTERS, Run
+from gossipsim.results.cells import label_metric
+
+
+def draw_opening(
+    directory: Path, opening: Opening, styles: Styles, parts: Composition, provenance: Provenance
+) -> Iterator[Plot]:
+    """Draws it, unless it is one of the `figures` or the quality over a number, which every report has."""
+    metric = opening.metric
+    over = opening.over
+    if opening.kind == "target" and opening.is_over_number:
+        yield from draw_finals(directory, opening.cells, styles, parts, [over], provenance, metric)
+    if opening.kind == "figure" or opening.is_over_number:
+        return
+
+    figure = Figure(name=opening.kind, metric=metric, over=over)
+    axis = split_references(opening.cells, over, styles, parts)
+    facets = _split_by_condition(axis, over)
+    if over in COUNTERS:
+        lines = build_curve_lines(group_lines(axis.cells, AxisPositions.for_curves(axis.cells), facets), figure)
+        if not lines:
+            return
+        image = compose_figure(figure, lines, axis.cells, facets)
+        lost = sum(not cell.complete for cell in axis.cells)
+        notes = [*format_notes(figure, lines, axis.cells, lost), *format_axis_notes(axis.cells, over)]
+    else:
+        measure = partial(Run.value, metric=metric)
+        strips = build_strips(axis.cells, over, facets, axis.parts, measure)
+        if not any(strip.values for strip in strips):
+            return
+        image = compose_strips(figure, strips, facets, build_levels(axis.references, facets, measure))
+        notes = [describe_strips(strips), *describe_levels(axis.references, measure)]
+
+    labels = opening.cells[0].labels
+    title = label_metric(metric, opening.cells)
+    if opening.kind == "budget":
+        title += ", within the budget"
+    png = directory / f"{opening.kind}.png"
+    plot = Plot(labels["task"], labels["model"], "final", title, "", png, " ".join(notes), (metric, over))
+    save_plot(image, plot, provenance)
+    yield plot
+
+
+def _split_by_condition(axis: SweptCells, over: str) -> Facets:
+    without = [] if over in COUNTERS else [over, *axis.parts.find_dependent_paths(over)]
+    conditions = select_conditions(axis.cells, list_settings(axis.cells, axis.styles, axis.parts, without))
+    panels = count_values(axis.cells, conditions.values())
+    if panels > MAX_PANELS or panels == len(axis.cells):  # a panel with one cell compares nothing
+        conditions = {}
+    return Facets.split(axis.styles, axis.parts, conditions, without).share_baselines(axis.cells)

@@ -1,0 +1,106 @@
+"""The question with which a report opens. Its first figure and its headline both answer it.
+
+It is the first of these that the experiment has:
+
+1. the first entry of `figures`;
+2. the cost of its `targets`;
+3. the quality within its `budget`;
+4. the quality over a swept number.
+
+Without any, the report opens with the trade between quality and cost, or with the largest difference.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from gossipsim.config import Figure
+from gossipsim.report.facets import MAX_UNSPLIT_CURVES
+from gossipsim.report.metrics import list_step_metrics
+from gossipsim.results import Cell, is_number
+from gossipsim.results.cells import build_grid, get_metric
+from gossipsim.results.coordinates import Grid
+from gossipsim.results.lead import Lead, group_choices, is_condition
+from gossipsim.results.matching import select_figure_cells
+from gossipsim.utils.containers import get_nested, group_by
+
+
+@dataclass(frozen=True)
+class Opening:
+    """A `metric` of some cells of one task and model, `over` a setting or a counter."""
+
+    kind: Literal["figure", "target", "budget", "number"]
+    cells: Sequence[Cell]
+    metric: str
+    over: str
+    figure: Figure | None = None
+
+    @property
+    def is_over_number(self) -> bool:
+        return _is_numeric(self.cells, self.over)
+
+
+def choose_opening(cells: Sequence[Cell], lead: Lead, figures: Sequence[Figure]) -> Opening | None:
+    """None if the experiment states no question about these cells."""
+    if figures and (opening := _open_with_figure(cells, figures[0])):
+        return opening
+    if lead.metric is None or len(cells) < 2:
+        return None
+    number = _choose_number(cells)
+    if lead.target is not None:
+        return Opening("target", cells, lead.target, number or _choose_setting(cells))
+    budgets = [read_budget(cell) for cell in cells if cell.complete]
+    if all(budgets):
+        has_curves = not get_metric(cells, lead.metric).is_summary
+        is_crowded = max(map(len, group_choices(cells).values())) > MAX_UNSPLIT_CURVES
+        axis = next(iter(budgets[0])) if has_curves and not is_crowded else _choose_setting(cells)
+        return Opening("budget", cells, lead.metric, number or axis)
+    if number is not None:
+        return Opening("number", cells, lead.metric, number)
+    return None
+
+
+def read_budget(cell: Cell) -> dict[str, float]:
+    """The limits of a cell that has a complete run, by counter."""
+    budget = get_nested(cell.complete[0].spec, "trainer.params.budget") or {}
+    return {counter: budget[counter] for counter in ("sim_time", "bytes_sent") if is_number(budget.get(counter))}
+
+
+def _open_with_figure(cells: Sequence[Cell], figure: Figure) -> Opening | None:
+    cells = select_figure_cells(figure, cells)
+    metric = figure.metric
+    if (figure.best_so_far or figure.value == "best") and get_metric(cells, metric).has_curve:
+        metric = f"best_{metric}"
+    if any(cell.values(metric) for cell in cells) or figure.metric in list_step_metrics(cells):
+        return Opening("figure", cells, metric, figure.over, figure)
+    return None
+
+
+def _is_numeric(cells: Sequence[Cell], path: str) -> bool:
+    values = [cell.swept[path] for cell in cells if path in cell.swept]
+    return all(map(is_number, values)) and len(set(values)) > 1
+
+
+def _choose_number(cells: Sequence[Cell]) -> str | None:
+    """The swept number with the most values on one line. In a tie, a user's choice comes before a condition."""
+    cells = [cell for cell in cells if cell.complete]
+    grid = build_grid(cells)
+    numbers = [path for path in grid.varying if _is_numeric(cells, path)]
+    names = [path for path in ("optimizer", *grid.varying) if path not in numbers]
+    lines = group_by(grid.cells, lambda cell: grid.list_labels(cell, names)).values()
+    conditions = list(filter(is_condition, numbers))
+    ranks = {}
+    for path in numbers:
+        points = max(Grid(cell for cell in line if path in cell.swept).count([path]) for line in lines)
+        is_choice = grid.count([*conditions, path]) > grid.count(conditions)
+        # A number that follows from the method has one point, and one that follows from the nodes is not the subject.
+        if points > 1 and (is_choice or path in conditions):
+            ranks[path] = (points, is_choice)
+    return max(ranks, key=ranks.__getitem__, default=None)
+
+
+def _choose_setting(cells: Sequence[Cell]) -> str:
+    """The user's choice with the most values, or else such a condition."""
+    grid = build_grid(cells)
+    paths = [path for path in (*grid.paths, "optimizer") if grid.count([path]) > 1]
+    return max(paths, key=lambda path: (not is_condition(path), grid.count([path])), default="cell")
