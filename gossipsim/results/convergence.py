@@ -106,13 +106,21 @@ class Evidence:
 
     @cached_property
     def _start(self) -> Record:
-        """The first record, or the second one if only the start has a negative gap, and so is outside the set."""
-        first, *later = self.history
-        # An oracle that maximizes also starts with a negative gap, but its gaps never exceed zero.
-        rounding = -math.sqrt(self.epsilon) * _read(first, "fw_gap")
-        if later and 0 < rounding < _read(later[0], "fw_gap"):
-            return later[0]
-        return first
+        """The first record, or the second one if the run has started outside the set."""
+        if len(self.history) > 1 and self._starts_outside():
+            return self.history[1]
+        return self.history[0]
+
+    def _starts_outside(self) -> bool:
+        first, second = self.history[:2]
+        gap = _read(first, "fw_gap")
+        if gap < 0:  # an oracle that maximizes also starts like this, but its gaps never exceed zero
+            return _read(second, "fw_gap") > -math.sqrt(self.epsilon) * gap
+        if first.get("feasibility") is not None:
+            return _read(first, "feasibility") > math.sqrt(self.epsilon) * self.size
+        # A set with only an oracle: for a convex f, none of its points has a loss below f(x) - fw_gap.
+        lower_bound = self._last("train_loss") - abs(self._last("fw_gap"))
+        return _read(first, "train_loss") < lower_bound - self._loss_rounding
 
     @property
     def _decrease(self) -> float:

@@ -48,6 +48,12 @@ CASES = {
     "negative gap within tol": ("still improving", {"train_loss": FAST, "fw_gap": -FAST, "tol": 1e-3}),
     "infeasible": ("still improving", {"train_loss": FAST, "fw_gap": FAST, "feasibility": 0.1 + 0 * K}),
     "only the start infeasible": ("converged", {"train_loss": [-5, *FAST[1:]], "fw_gap": [-3, *FAST[1:]]}),
+    "start below the bound of the gap": ("converged", {"train_loss": [-5, *FAST[1:]], "fw_gap": FAST}),
+    "start within the gap": ("worse than its start", {"train_loss": 2 - FAST, "fw_gap": 3 * ONE}),
+    "feasible start below a local minimum": (
+        "worse than its start",
+        {"train_loss": [-5, *FAST[1:]], "fw_gap": FAST, "feasibility": 0 * ONE},
+    ),
     "tol reached": ("converged", {"train_loss": 0.8**K, "grad_norm": 0.9**K, "tol": 0.2}),
     "feasible within tol": ("converged", {"train_loss": FAST, "fw_gap": FAST, "feasibility": FAST, "tol": 1e-3}),
     "infeasible beyond tol": (
