@@ -6,7 +6,7 @@ import copy
 import inspect
 import math
 import os
-from collections.abc import Mapping, Sequence, Sized
+from collections.abc import Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path as FilePath
@@ -104,6 +104,7 @@ from gossipsim.spec.formulas import (
 from gossipsim.spec.kinds import KINDS, Kind
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import describe_unknown_name, expand_short_name
+from gossipsim.spec.topologies import suggest_sized_topology
 
 MAX_RUNS = 100_000
 _OTHER_KEYS = tuple(
@@ -368,8 +369,14 @@ class _Planner(_SectionPlanner):
             figures=figures,
             own_files=own_files,
             study=Study(experiment.seeds, candidates) if is_study else None,
-            notes=set(self.scope.describe(grid)),
+            notes={*self.scope.describe(grid), *self.explain_single_seed()},
         )
+
+    def explain_single_seed(self) -> Iterator[str]:
+        """A line of the header for `--seeds 5`, which is often meant as five seeds."""
+        if self.seeds is not None and len(self.seeds) == 1 and self.seeds[0] > 1:
+            (seed,) = self.seeds
+            yield f"--seeds {seed} is the single seed {seed}; for {seed} seeds, pass --seeds 0:{seed}"
 
     def apply_overrides(self) -> None:
         """Applies the overrides to the document. Those below a swept path are applied to the cells."""
@@ -419,7 +426,11 @@ class _Planner(_SectionPlanner):
     def check_shape(self) -> None:
         """Checks the experiment file. Its sections are checked in each cell, with the swept values."""
         document = self.document
-        self.errors.add_all(document.origins, (), find_shape_errors(EXPERIMENT_ADAPTER, document.value))
+        for path, message in find_shape_errors(EXPERIMENT_ADAPTER, document.value):
+            problems = [(path, message)]
+            if path and path[0] in SECTION_ADAPTERS:  # other keys cannot be swept
+                problems = add_grid_remedy(problems)
+            self.errors.add_all(document.origins, (), problems)
         if not document.value.get("task_dirs") and not document.value.get("tasks"):
             message = "missing: give at least one directory with task.json, models.json and optimizers.json"
             self.errors.add(document.origins.anchor(("task_dirs",)), f"{message} (or 'tasks' written in place)")
@@ -735,6 +746,8 @@ def find_spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
     problems = find_signature_problems(
         spec, offered=kind.offered, leading=leading, inside=inside, suggest_elsewhere=elsewhere
     )
+    if kind_name == "topology" and (hint := suggest_sized_topology(spec["class"])):
+        problems = [(path, message + hint) for path, message in problems]
     if spec.get("schedule") is not None:
         inner = find_spec_problems("schedule", spec["schedule"])
         problems += [(("schedule", *path), message) for path, message in inner]

@@ -27,6 +27,8 @@ _MAX_LISTED_NAMES = 12
 
 _USUAL_LIBRARIES = ("gossipsim", "torch", "torchvision", "torchmetrics", "networkx", "transformers", "timm", "numpy")
 
+_USUAL_ALIASES = {"nx": "networkx", "gs": "gossipsim", "nn": "torch.nn", "np": "numpy"}
+
 _MIN_SIMILARITY = 0.75
 """Two swapped letters in a name of four are just within it."""
 
@@ -89,6 +91,8 @@ def _resolve_path(path: str) -> Any:
 def _describe_missing_module(path: str) -> str:
     """Suggests a module of the user or a usual library. Among all installed modules, some name is always similar."""
     module, *_, name = path.split(".")
+    if module in _USUAL_ALIASES:
+        return f"no module '{module}'; write its full name: '{_USUAL_ALIASES[module]}{path.removeprefix(module)}'"
     own = [found.name for found in pkgutil.iter_modules(get_import_path())]
     if hint := did_you_mean(module, [*own, *_USUAL_LIBRARIES], similarity=_MIN_SIMILARITY):
         return f"no module '{module}'{hint}"

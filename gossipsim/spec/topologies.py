@@ -93,6 +93,13 @@ def find_topology_family(path: str) -> Topology | None:
     return _BY_LAST_PART.get(path.rpartition(".")[2])
 
 
+def suggest_sized_topology(path: str) -> str:
+    """The end of an error about a lattice of networkx, which takes its sides; "" for other class paths."""
+    if path in ("networkx.grid_2d_graph", "networkx.grid_graph"):
+        return f"; it takes the lengths of the sides, so use {PACKAGE}grid, which takes the number of nodes"
+    return ""
+
+
 def get_topology_path(name: str) -> str:
     """The class path of a topology with a short name.
 
