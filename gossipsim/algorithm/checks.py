@@ -156,7 +156,7 @@ def warn_algorithm(
 
     Args:
         has_given_weights: Whether the user has chosen the mixing weights for this strategy.
-        is_homogeneous: Whether the data of all nodes are known to have the same distribution.
+        is_homogeneous: Whether the gradients of all nodes are known to have about the same distribution.
     """
     claims = algorithm.claims
     links = algorithm.links
@@ -212,7 +212,7 @@ def _warn_optimizer(
         yield Issue.at(
             "strategy",
             f"{optimizer.path} with {algorithm.name} converges to the wrong point if the nodes' data differ, even on "
-            f"a complete graph; {remedy}",
+            f"a complete graph (with full batches, random shards differ enough); {remedy}",
         )
     may_be_published = optimizer.lmo_based and not optimizer.is_built_in  # the user's own form of the same oracle
     if algorithm.name in COMPANIONS and not may_be_published:

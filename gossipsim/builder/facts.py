@@ -74,6 +74,7 @@ class ShardFacts:
         overlap: Whether a sample is in two shards, or twice in one.
         are_transformed: Whether the partition changes the inputs.
         are_homogeneous: Whether all are known to have the same distribution.
+        are_drawn: Whether a partition has made them, and not the task.
         are_remote: Whether this rank has only its own samples.
     """
 
@@ -81,6 +82,7 @@ class ShardFacts:
     overlap: bool
     are_transformed: bool
     are_homogeneous: bool
+    are_drawn: bool
     are_remote: bool
 
 

@@ -26,13 +26,15 @@ from gossipsim.builder.optimum import explain_unused_optimum
 from gossipsim.builder.probe import RunObjects, build_trainer, depends_on_length, get_budget, probe, probe_seed
 from gossipsim.builder.shared_draws import list_shared_draws
 from gossipsim.builder.trials import run_seed_trials, run_trials, try_reading_in_fork
-from gossipsim.builder.warnings import warn_mean_metrics, warn_seed
+from gossipsim.builder.warnings import warn_seed, warn_targets
 from gossipsim.config import NETWORK, ConfigError, Figure, Issue, Plan, RunSpec
 from gossipsim.config.build_errors import BuildErrors, config_error, config_errors_at, locate_errors
 from gossipsim.config.origins import sort_issues
 from gossipsim.introspection.identity import identify_object
 from gossipsim.results import COUNTERS, LABELS, Run, is_number, run_matches, target_columns
+from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.metrics import KNOWN_METRICS, RELATIVE, get_base_metric, is_cost
+from gossipsim.results.run_warnings import list_settings, merge_warnings
 from gossipsim.spec import did_you_mean
 from gossipsim.spec.formulas import uses_seed
 from gossipsim.trainers import SupervisedTrainer
@@ -96,18 +98,28 @@ def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
             if loaded := errors.attempt(loader.load_task, run):
                 outcome = errors.attempt(checker.check, loaded)
             checked.append(outcome or _CheckedRun(loaded or run, ()))
-            warnings += checked[-1].warnings
         plan = _complete_plan(plan, checked, checker.fork_problem)
         if plan.figures:
             errors.extend(errors.attempt(find_figure_errors, plan) or ())
     if errors:
         raise errors.to_error(sort_issues)
+    return CheckedPlan(plan, warnings + _merge_run_warnings(checked, plan.expected_warnings))
 
-    distinct: dict[tuple[object, str], Issue] = {}
-    for warning in warnings:
-        if warning.message not in plan.expected_warnings:
-            distinct.setdefault((warning.path, warning.message), warning)
-    return CheckedPlan(plan, list(distinct.values()))
+
+def _merge_run_warnings(outcomes: Sequence[_CheckedRun], expected: set[str]) -> list[Issue]:
+    """Each warning once, with the cells that it concerns."""
+    issues: dict[str, Issue] = {}
+    warned = []
+    for outcome in outcomes:
+        texts = []
+        for warning in outcome.warnings:
+            if warning.message not in expected:
+                text = str(replace(warning, origin=None))
+                issues.setdefault(text, warning)
+                texts.append(text)
+        run = outcome.run
+        warned.append((list_settings(Coordinates.of(run.labels, run.cell, run.swept_labels), run.tuned), texts))
+    return [replace(issues[text], remark=remark) for text, remark in merge_warnings(warned)]
 
 
 def _complete_plan(plan: Plan, outcomes: Sequence[_CheckedRun], fork_problem: str | None) -> Plan:
@@ -207,7 +219,7 @@ def _check_run(plan: Plan, objects: RunObjects, facts: Facts) -> list[Issue]:
     errors.attempt(run_seed_trials, objects, facts)
     with locate_errors(run.origins):
         errors.raise_if_any()
-        about_targets = map(run.origins.locate, warn_mean_metrics("targets", plan.targets, facts))
+        about_targets = map(run.origins.locate, warn_targets("targets", plan.targets, facts))
         return [*collect_warnings(objects, facts), *about_targets]
 
 

@@ -400,6 +400,7 @@ def _probe_shards(data: RunData) -> ShardFacts:
         overlap=bool((samples[1:] == samples[:-1]).any()),
         are_transformed=hasattr(data.partition, "transform"),
         are_homogeneous=are_homogeneous(data.partition, data.task),
+        are_drawn=data.partition is not None,
         are_remote=data.hosting.rows is not None,
     )
 

@@ -19,7 +19,7 @@ from gossipsim.builder.schedules import ScheduleTrace
 from gossipsim.config import Issue, RunSpec
 from gossipsim.config.build_errors import abbreviate_names
 from gossipsim.network import Network
-from gossipsim.results.metrics import get_node_prefix
+from gossipsim.results.metrics import get_base_metric, get_node_prefix
 from gossipsim.strategies import AllReduce, Claims, PowerSGD, convergence_rate, stability_limit
 from gossipsim.tasks.signatures import warn_vocabularies
 from gossipsim.trainers.checkpoints import keeps_nodes
@@ -48,7 +48,7 @@ def warn_cell(run: RunSpec, algorithm: Algorithm, facts: Facts) -> Iterator[Issu
         facts.optimizer,
         facts.settings,
         has_given_weights=run.origins.is_written(("network", "weights")) and not is_swept,
-        is_homogeneous=facts.shards.are_homogeneous,
+        is_homogeneous=_has_alike_gradients(facts),
     )
     # Baselines in a sweep of strategies share the graph of the others.
     if algorithm.claims.over != "graph" and not (is_swept or algorithm.has_default("topology")):
@@ -71,11 +71,23 @@ def warn_cell(run: RunSpec, algorithm: Algorithm, facts: Facts) -> Iterator[Issu
         )
     yield from _warn_data(run, facts)
     yield from _warn_personal_models(run, facts)
+    if isinstance(until := run.trainer["params"].get("until"), Mapping):  # the user's trainer may mean something else
+        yield from warn_targets("trainer.params.until", {metric: [until[metric]] for metric in until}, facts)
     yield from _warn_model(run, facts)
     yield from _warn_emulated_types(facts)
     yield from _warn_outputs(run.model["class"], facts)
     for text in (*facts.optimizer.warnings, *_warn_learning_rate(algorithm, run.optimizer, facts.curvature)):
         yield Issue.at("optimizer", text)
+
+
+def _has_alike_gradients(facts: Facts) -> bool:
+    """Random shards differ a little. The noise of small batches hides that, but Frank-Wolfe on full ones stalls."""
+    size = facts.config.batch_size
+    has_full_batches = facts.task.loaders is None and (size is None or size >= max(facts.shards.sizes))
+    has_random_shards = facts.shards.are_drawn and not facts.shards.overlap
+    if has_full_batches and has_random_shards and facts.optimizer.oracles.is_constrained:
+        return False
+    return facts.shards.are_homogeneous
 
 
 def warn_seed(run: RunSpec, trainer: Any, algorithm: Algorithm, facts: Facts) -> Iterator[Issue]:
@@ -132,11 +144,21 @@ def _warn_personal_models(run: RunSpec, facts: Facts) -> Iterator[Issue]:
         )
     if facts.watched and get_node_prefix(facts.watched) and params.get("watch") is None:
         yield Issue.at("trainer", f"{facts.watched} is watched, because no node has the mean model; or set watch")
-    yield from warn_mean_metrics("trainer.params.watch", [facts.watched or ""], facts)
-    yield from warn_mean_metrics("trainer.params.until", params.get("until") or (), facts)
+    yield from _warn_mean_metrics("trainer.params.watch", [facts.watched or ""], facts)
 
 
-def warn_mean_metrics(path: str, metrics: Iterable[str], facts: Facts) -> Iterator[Issue]:
+def warn_targets(path: str, targets: Mapping[str, list[float]], facts: Facts) -> Iterator[Issue]:
+    """Targets for a model that no node has, and accuracies in percent."""
+    yield from _warn_mean_metrics(path, targets, facts)
+    for metric, values in targets.items():
+        highest = max(values, default=0)
+        # The user's own accuracy may be in percent.
+        if get_base_metric(metric) == "accuracy" and highest > 1 and not facts.task.has_own_metrics:
+            remedy = f"for {highest:g}%, write {highest / 100:g}"
+            yield Issue.at(path, f"{metric} never reaches {highest:g} if it is a share from 0 to 1; {remedy}")
+
+
+def _warn_mean_metrics(path: str, metrics: Iterable[str], facts: Facts) -> Iterator[Issue]:
     """Metrics of the mean model that decide something, although no node has that model."""
     for metric in metrics:
         if facts.has_personal_models and metric.startswith(("train_", "val_", "test_")):

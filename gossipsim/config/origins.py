@@ -54,6 +54,7 @@ class Issue:
         origin: None if the setting was not written anywhere.
         frames: The lines of the user's code that have raised the error.
         kind: A name for code that treats this issue in a special way, whatever its wording.
+        remark: For a warning of several runs, which of them it concerns.
     """
 
     path: Path
@@ -61,6 +62,7 @@ class Issue:
     origin: Origin | None = None
     frames: str = field(default="", compare=False)
     kind: str = field(default="", compare=False)
+    remark: str = field(default="", compare=False)
 
     @classmethod
     def at(cls, path: str, message: str) -> Issue:
@@ -69,7 +71,8 @@ class Issue:
 
     def __str__(self) -> str:
         location = format_dotted_path(self.path) if self.origin is None else str(self.origin)
-        return f"{location}: {self.message}" if location else self.message
+        text = f"{self.message} ({self.remark})" if self.remark else self.message
+        return f"{location}: {text}" if location else text
 
 
 def sort_issues(issues: Iterable[Issue]) -> list[Issue]:

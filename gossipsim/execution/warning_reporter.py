@@ -13,9 +13,9 @@ from gossipsim.execution.convergence import warn_not_converged
 from gossipsim.execution.display import print_warnings, warn_undefined_metrics
 from gossipsim.execution.terminal import is_main_process
 from gossipsim.results import Results
+from gossipsim.results.run_warnings import mask_numbers, merge_stored_warnings
 from gossipsim.results.selection import format_edge_warnings, warn_about_missing_winners
 from gossipsim.results.within_round import advise_on_targets
-from gossipsim.trainers.evaluation import describe_projection
 
 
 class WarningReporter:
@@ -36,8 +36,8 @@ class WarningReporter:
     def add(self, warnings: Sequence[Issue | str]) -> None:
         """Prints new warnings."""
         issues = [Issue((), warning) if isinstance(warning, str) else warning for warning in warnings]
-        unseen = [issue for issue in issues if (issue.path, issue.message) not in self._seen]
-        self._seen.update((issue.path, issue.message) for issue in unseen)
+        unseen = [issue for issue in issues if _identify_warning(issue) not in self._seen]
+        self._seen.update(map(_identify_warning, unseen))
         lines = list(dict.fromkeys(str(self._render(issue)) for issue in unseen))
         self._pending += lines
         print_warnings(self._console, lines)
@@ -45,8 +45,10 @@ class WarningReporter:
     def add_from_results(self, results: Results, plan: Plan) -> None:
         """Prints the new warnings of runs, targets and selections."""
         # Stored runs repeat the warnings of their plan, after the file and line of that time.
-        known = (*(message for _, message in self._seen), *plan.expected_warnings)
-        self.add([text for text in _list_stored_warnings(results) if not text.endswith(known)])
+        messages = plan.expected_warnings | {message for _, message in self._seen}
+        known = tuple(map(mask_numbers, messages))
+        stored = merge_stored_warnings(results.runs)
+        self.add([str(warning) for warning in stored if not mask_numbers(warning.text).endswith(known)])
         self.add(
             warn_undefined_metrics(results) + format_edge_warnings(results.selections) + warn_not_converged(results)
         )
@@ -67,12 +69,6 @@ class WarningReporter:
             warn_caller(messages, show=self._console.quiet and is_main_process())
 
 
-def _list_stored_warnings(results: Results) -> list[str]:
-    """The warnings of all runs. Each seed has its own about a projected start, so the largest stands for them."""
-    texts = [text for run in results.runs for text in run.summary.get("warnings", ())]
-    distances = [run.summary["start_moved"] for run in results.runs if run.summary.get("start_moved")]
-    projections = set(map(describe_projection, distances))
-    if len(projections) < 2:
-        return texts
-    largest = describe_projection(max(distances), is_maximum=True)
-    return [largest if text in projections else text for text in texts]
+def _identify_warning(issue: Issue) -> tuple[object, str]:
+    """The later stages of a study repeat the warnings about a setting, with the numbers of other seeds."""
+    return issue.path, mask_numbers(issue.message) if issue.path else issue.message

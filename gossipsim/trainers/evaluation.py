@@ -29,6 +29,7 @@ from gossipsim.nodes.objective import COUNTED_ORACLES
 from gossipsim.results import mode_of
 from gossipsim.results.convergence import GRADIENT_MEASURES
 from gossipsim.results.metrics import COUNTERS, MEAN_SQUARE_DISTANCE, PERSONAL_SPREAD, get_base_metric
+from gossipsim.results.run_warnings import describe_projection
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.metrics import build_metrics, resolve_metric_modes
 from gossipsim.tasks.signatures import choose_eval_batch_size
@@ -280,11 +281,6 @@ class Evaluator:
         if 0 < evaluated < honest:
             description["evaluated_nodes"] = {"local": evaluated, "own": honest}
         return description
-
-
-def describe_projection(distance: float, *, is_maximum: bool = False) -> str:
-    amount = f"up to {distance:.3g}" if is_maximum else f"{distance:.3g}"
-    return f"the initial model was infeasible and was projected: its parameters moved by {amount} (L2 norm)"
 
 
 def _has_collapsed(model: nn.Module, moved: float) -> bool:

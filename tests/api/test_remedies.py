@@ -1,5 +1,6 @@
 """Common slips get a message that leads to the remedy."""
 
+import json
 import re
 import warnings
 from pathlib import Path
@@ -12,6 +13,7 @@ from torch import nn
 from typer.testing import CliRunner
 
 import gossipsim as gs
+from gossipsim.builder.preflight import preflight
 from gossipsim.cli import app
 from gossipsim.config import plan
 from tests.helpers import config
@@ -51,6 +53,42 @@ def test_missing_module_is_not_guessed_among_all_installed_ones():
     assert "working directory" in message
     assert "did you mean" not in message
     assert "did you mean 'gossipsim.models.MLP'" in read_refusal("net.MLP")
+
+
+@pytest.mark.parametrize(
+    ("topology", "remedy"),
+    [("nx.cycle_graph", "'networkx.cycle_graph'"), ("networkx.grid_2d_graph", "use gossipsim.network.grid")],
+)
+def test_slip_with_networkx_gets_its_remedy(topology, remedy):
+    assert remedy in read_refusal(network={"nodes": 4, "topology": topology})
+
+
+def test_list_of_graphs_in_a_file_leads_to_the_grid():
+    Path("slip.json").write_text(json.dumps(config(topology=["ring", "star"])))
+    with pytest.raises(gs.ConfigError, match='list them in "grid"'):
+        plan("slip.json")
+
+
+def test_header_explains_a_single_seed():
+    assert "--seeds 0:5" in plan(config(), seeds=[5]).notes.pop()
+    assert not plan(config(seeds=[5]), seeds=[0]).notes
+
+
+def list_warnings(optimizer, **keys):
+    planned = plan(config("DigitsSupervisedTask", "LogisticRegression", optimizer, **keys))
+    return list(map(str, preflight(planned).warnings))
+
+
+def test_accuracy_in_percent_is_pointed_out():
+    (warning,) = list_warnings("Adam", targets={"test_accuracy": 90, "val_accuracy": 1, "test_loss": 2})
+    assert warning.endswith("for 90%, write 0.9")
+
+
+def test_frank_wolfe_on_random_shards_warns_only_for_full_batches():
+    optimizer = {"class": "FrankWolfe", "params": {"constraint": {"class": "L2", "params": {"radius": 10}}}}
+    (warning,) = list_warnings(optimizer, grid={"trainer.params.batch_size": [8, None]})
+    assert "converges to the wrong point" in warning
+    assert warning.endswith("(only for batch_size=null)")
 
 
 class LossPerSample(gs.tasks.DigitsSupervisedTask):

@@ -43,6 +43,7 @@ from gossipsim.results.cells import format_seeds, format_verdicts, label_metric
 from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.metrics import COST_AXES
+from gossipsim.results.run_warnings import merge_stored_warnings
 from gossipsim.results.selection import format_edge_warnings
 from gossipsim.results.statistics import ROUNDING
 from gossipsim.results.within_round import advise_on_axis, advise_on_targets
@@ -132,7 +133,7 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance,
         network_pictures=by_section["network"],
         shards=_build_shards(results, pictures),
         failures=sections.list_failures(results.runs),
-        warnings=sections.count_warnings(results.runs),
+        warnings=list(map(str, merge_stored_warnings(results.runs))),
         environment={path: sections.format_property(value) for path, value in environment.items()},
         config=None if config is None else _format_configuration(config),
         runs=results.runs[:MAX_RUNS],

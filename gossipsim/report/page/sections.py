@@ -1,7 +1,6 @@
 """The text sections of report.html: setup, networks, data, and problems."""
 
 import json
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -180,11 +179,6 @@ def shares_random_graph(cell: Cell) -> bool:
     """Whether several seeds of a cell have trained on the same draw of a random graph."""
     runs = [run for run in cell.runs if run.graph_properties.get("random")]
     return len(runs) > 1 and all(run.summary.get("graph") == runs[0].summary.get("graph") for run in runs)
-
-
-def count_warnings(runs: Sequence[Run]) -> list[tuple[str, int]]:
-    """Each distinct warning with its number of runs."""
-    return Counter(text for run in runs for text in dict.fromkeys(run.summary.get("warnings", ()))).most_common()
 
 
 def format_property(value: object) -> str:

@@ -1,0 +1,110 @@
+"""Merges the warnings of many runs, so that each appears once and names the cells that it concerns."""
+
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from gossipsim.config.names import shorten_paths
+from gossipsim.results.cells import Run, format_tuned_value
+from gossipsim.results.coordinates import COMPONENTS, Coordinates
+
+Settings = Mapping[str, str]
+"""The labels of a run's parts, and of its swept and tuned values, by path."""
+
+MAX_NAMED_CELLS = 3
+
+# summary.json has warnings only as texts, each after the place in the configuration that it is about.
+_ORIGIN = re.compile(r"^(<config>|[^:]+:\d+): [^:]+: ")
+_NUMBER = re.compile(r"(?<!\w)(?<!seed )-?\d+(\.\d+)?(e[+-]?\d+)?")  # a seed names the run to look at
+
+
+class MergedWarning(NamedTuple):
+    """The text of the first run with a warning, and a remark such as "only for radius=1", or ""."""
+
+    text: str
+    remark: str
+
+    def __str__(self) -> str:
+        return f"{self.text} ({self.remark})" if self.remark else self.text
+
+
+def list_settings(coordinates: Coordinates, tuned: Mapping[str, Any] | None) -> Settings:
+    settings = {name: coordinates[name] for name in COMPONENTS}
+    settings |= {path: coordinate.short_label for path, coordinate in coordinates.swept.items()}
+    if tuned:
+        settings["optimizer"] = tuned["optimizer"]
+        settings |= {path: format_tuned_value(value) for path, value in tuned["params"].items()}
+    return settings
+
+
+def mask_numbers(text: str) -> str:
+    """A text that is equal for warnings that differ only in their numbers."""
+    return _NUMBER.sub("#", text)
+
+
+def merge_warnings(runs: Sequence[tuple[Settings, Sequence[str]]]) -> list[MergedWarning]:
+    """One entry for the warnings of different runs that are equal apart from their numbers and their origin."""
+    groups: dict[tuple[str, int], list[tuple[Settings, str]]] = {}
+    for settings, texts in runs:
+        counts: Counter[str] = Counter()  # similar warnings of one run are about different things, such as two layers
+        for text in dict.fromkeys(texts):
+            pattern = mask_numbers(_ORIGIN.sub("", text))
+            counts[pattern] += 1
+            groups.setdefault((pattern, counts[pattern]), []).append((settings, text))
+    all_cells = list({frozenset(settings.items()): settings for settings, _ in runs}.values())
+    merged = []
+    for group in groups.values():
+        concerned, texts = zip(*group, strict=True)
+        remarks = []
+        if cells := _name_cells(concerned, all_cells):
+            remarks.append(f"only for {cells}")
+        if len({_ORIGIN.sub("", text) for text in texts}) > 1:
+            remarks.append("with the numbers of the first such run")
+        merged.append(MergedWarning(texts[0], "; ".join(remarks)))
+    return merged
+
+
+def merge_stored_warnings(runs: Sequence[Run]) -> list[MergedWarning]:
+    """The warnings of finished runs. The largest projection of a start stands for all."""
+    finished = [run for run in runs if run.summary]
+    distances = [run.summary["start_moved"] for run in finished if run.summary.get("start_moved")]
+    projections = set(map(describe_projection, distances))
+    replacements = {}
+    if len(projections) > 1:
+        replacements = dict.fromkeys(projections, describe_projection(max(distances), is_maximum=True))
+    warned = []
+    for run in finished:
+        texts = [replacements.get(text, text) for text in run.summary.get("warnings", ())]
+        warned.append((list_settings(run.coordinates, run.tuned), texts))
+    return merge_warnings(warned)
+
+
+def describe_projection(distance: float, *, is_maximum: bool = False) -> str:
+    amount = f"up to {distance:.3g}" if is_maximum else f"{distance:.3g}"
+    return f"the initial model was infeasible and was projected: its parameters moved by {amount} (L2 norm)"
+
+
+def _name_cells(concerned: Sequence[Settings], cells: Sequence[Settings]) -> str:
+    """Names some of the cells by the settings that tell them from the others; "" if there are no others."""
+    paths = list(dict.fromkeys(path for cell in cells for path in cell))
+    short = dict(zip(paths, shorten_paths(paths), strict=True))
+    identities = {frozenset(cell.items()) for cell in concerned}
+    others = [cell for cell in cells if frozenset(cell.items()) not in identities]
+    if not others:
+        return ""
+
+    def format_cell(cell: Settings, shown: Sequence[str]) -> str:
+        return ", ".join(f"{short[path]}={cell[path]}" for path in shown if path in cell)
+
+    # The last settings go first: "optimizer=FW" is shorter than all radii, which select the same cells.
+    needed = paths
+    for path in reversed(paths):
+        rest = [other for other in needed if other != path]
+        labels = {format_cell(cell, rest) for cell in concerned}
+        if "" not in labels and labels.isdisjoint(format_cell(cell, rest) for cell in others):
+            needed = rest
+    names = list(dict.fromkeys(format_cell(cell, needed) for cell in concerned))
+    if len(names) > MAX_NAMED_CELLS:
+        names = [*names[:MAX_NAMED_CELLS], f"{len(names) - MAX_NAMED_CELLS} more"]
+    return " and ".join(names)
