@@ -3,11 +3,13 @@
 Nothing that trains is imported here, and matplotlib only once something is drawn.
 """
 
+from dataclasses import replace
 from pathlib import Path
 
 from gossipsim.caller import warn_caller
 from gossipsim.report.provenance import Provenance, write_readme
 from gossipsim.results import Results, write_text
+from gossipsim.results.private_paths import hide_paths
 from gossipsim.results.reading import load_whole
 from gossipsim.results.run_metrics import find_metric
 from gossipsim.utils.waiting import explain_wait
@@ -19,7 +21,7 @@ def plots(source: Path | str | Results) -> list[Path]:
     """Draws ``plots/`` of an experiment and returns the PNG files; each has a PDF of the same name."""
     from gossipsim.report.figures.draw import draw_plots
 
-    results = load_whole(source)
+    results = _hide_paths_in_labels(load_whole(source))
     return [plot.png for plot in draw_plots(results, Provenance.of(results))]
 
 
@@ -42,7 +44,7 @@ def build(source: Path | str | Results, *, figures: bool = True, metric: str | N
     from gossipsim.report.page.render import render_page
     from gossipsim.report.typesetting import write_paper_tables
 
-    results = load_whole(source)
+    results = _hide_paths_in_labels(load_whole(source))
     provenance = Provenance.of(results)
     if metric is not None:
         resolved = find_metric(metric, results.runs)
@@ -54,3 +56,9 @@ def build(source: Path | str | Results, *, figures: bool = True, metric: str | N
     drawn = draw_plots(results, provenance, metric) if figures else []
     write_text(page, render_page(results, drawn, provenance, metric))
     return page
+
+
+def _hide_paths_in_labels(results: Results) -> Results:
+    """People send reports to others, and the name of a task or a cell can have the absolute path of its file."""
+    runs = [replace(run, labels=hide_paths(run.labels), swept=hide_paths(run.swept)) for run in results.runs]
+    return replace(results, runs=runs)

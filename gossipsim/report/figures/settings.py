@@ -16,6 +16,7 @@ from matplotlib.ft2font import FT2Font
 
 from gossipsim.report.provenance import Provenance
 from gossipsim.results.files import write_bytes
+from gossipsim.results.private_paths import hide_paths
 from gossipsim.utils.progress import note_progress
 
 FONT = "gossipsim sans"
@@ -161,12 +162,13 @@ def is_wide(png: Path) -> bool:
 def save_plot(figure: Figure, plot: Plot, provenance: Provenance) -> None:
     """Writes both files; the same results give the same bytes."""
     title = ": ".join(filter(None, (", ".join(filter(None, (plot.task, plot.model))), plot.title)))
-    origin = f"{provenance.command}; key {provenance.key}; gossipsim {provenance.version}"
-    png: dict[str, Any] = {"Title": title, "Description": origin, "Command": provenance.command}
+    command = hide_paths(provenance.command)
+    origin = f"{command}; key {provenance.key}; gossipsim {provenance.version}"
+    png: dict[str, Any] = {"Title": title, "Description": origin, "Command": command}
     png |= {"Key": provenance.key, "Software": f"gossipsim {provenance.version}"}
     png |= {"Comment": plot.note} if plot.note else {}
     pdf = {"Title": title, "Subject": origin, "Creator": f"gossipsim {provenance.version}"}
-    pdf |= {"Keywords": f"command={provenance.command} key={provenance.key} version={provenance.version}"}
+    pdf |= {"Keywords": f"command={command} key={provenance.key} version={provenance.version}"}
     plot.png.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(plot.png, dpi=_DPI, metadata=png, pil_kwargs={"compress_level": 4})
     figure.savefig(plot.png.with_suffix(".pdf"), dpi=2 * _DPI, metadata={**pdf, "CreationDate": None})

@@ -43,6 +43,7 @@ from gossipsim.results.cells import format_seeds, format_verdicts, label_metric
 from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.metrics import COST_AXES
+from gossipsim.results.private_paths import hide_paths
 from gossipsim.results.run_warnings import merge_stored_warnings
 from gossipsim.results.selection import format_edge_warnings
 from gossipsim.results.statistics import ROUNDING
@@ -158,6 +159,7 @@ def _load_template() -> Template:
     environment = Environment(
         loader=FileSystemLoader(_TEMPLATES),
         autoescape=True,
+        finalize=_hide_paths_in_text,
         undefined=StrictUndefined,
         trim_blocks=True,
         lstrip_blocks=True,
@@ -173,6 +175,13 @@ def _load_template() -> Template:
         "verdicts": format_verdicts,
     }
     return environment.get_template("report.html")
+
+
+def _hide_paths_in_text(value: object) -> object:
+    """People send the page to others. Its scripts and images only look as if they had paths."""
+    if isinstance(value, str) and not isinstance(value, Markup) and not value.startswith("data:image/"):
+        return hide_paths(value)
+    return value
 
 
 def _format_summary(summary: Summary | None, metric: str | None) -> str:

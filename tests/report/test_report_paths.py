@@ -1,0 +1,33 @@
+"""A report can be sent to others without the folders of its author."""
+
+import pytest
+from matplotlib.figure import Figure
+
+import gossipsim as gs
+from gossipsim.report import Provenance, build
+from gossipsim.report.figures.settings import Plot, save_plot
+from gossipsim.results import write_json
+from tests.helpers import config
+
+
+@pytest.mark.slow
+def test_page_has_no_absolute_path(tmp_path):
+    files = [tmp_path / "first.txt", tmp_path / "second.txt"]
+    for file in files:
+        file.write_text("0 1\n1 2\n2 3\n")
+    grid = {"network.topology.params.path": list(map(str, files))}
+    trainer = {"steps": 1, "engine": "loop"}
+    settings = config(optimizer="SGD", topology="edge_list", trainer=trainer, grid=grid, workflow=str(tmp_path / "wf"))
+    write_json(tmp_path / "sweep.json", settings)
+    page = build(gs.run(tmp_path / "sweep.json"), figures=False).read_text()
+    assert str(tmp_path)[:10] not in page  # labels are cut off
+    assert "second.txt" in page
+    assert page.count("SGD has no lr") == 1
+
+
+def test_figure_has_no_absolute_path(tmp_path):
+    plot = Plot(png=tmp_path / "loss.png", title="loss", task="", model="", section="curves", x="step")
+    save_plot(Figure((1, 1)), plot, Provenance("gossipsim run /home/ada/sweep.json", "key", "1", "", {}))
+    for file in (plot.png, plot.png.with_suffix(".pdf")):
+        assert b"sweep.json" in file.read_bytes()
+        assert b"/home/ada" not in file.read_bytes()
