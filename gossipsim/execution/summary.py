@@ -22,6 +22,7 @@ from gossipsim.results.coordinates import Grid
 from gossipsim.results.files import LABELS
 from gossipsim.results.lead import MAX_TERMINAL_METRICS, Lead, choose_lead, select_terminal_metrics
 from gossipsim.results.methods import group_rivals
+from gossipsim.results.short_rounds import explain_short_rounds
 from gossipsim.utils.text_table import Column
 
 
@@ -42,6 +43,8 @@ def print_summary(console: Console, results: Results) -> None:
     if note := lead.explain_columns(reported.cells, metrics):
         print_plain(console, note)
     if note := explain_cut_rounds(reported.cells):
+        print_plain(console, note)
+    if note := explain_short_rounds(reported.cells):
         print_plain(console, note)
     if note := explain_test_division(reported.cells, metrics):
         print_plain(console, note)

@@ -8,6 +8,7 @@ from gossipsim.results import Cell
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.differences import list_disparities
 from gossipsim.results.methods import METHODS, compares_topologies
+from gossipsim.results.short_rounds import explain_short_rounds
 from gossipsim.utils.containers import group_by
 
 
@@ -18,7 +19,7 @@ class _Value(NamedTuple):
 
 
 def explain_disparities(cells: Sequence[Cell], shown: Collection[str]) -> list[str]:
-    """One sentence with the extremes of everything that differs between methods under equal conditions; [] if nothing.
+    """Notes with the extremes of all that differs between methods under equal conditions, and on short last rounds.
 
     Args:
         shown: The swept paths and the metrics that the table has as labels or columns.
@@ -37,9 +38,12 @@ def explain_disparities(cells: Sequence[Cell], shown: Collection[str]) -> list[s
     parts = [
         f"{name} from {low.text} ({low.cell}) to {high.text} ({high.cell})"
         for name, (low, high) in widest.items()
-        if name not in (*shown, "within_round")  # which has its own mark
+        if name not in (*shown, "within_round", "last round")  # which have their own notes
     ]
-    return [f"Compared entries also differ: {'; '.join(parts)}."] if parts else []
+    notes = [f"Compared entries also differ: {'; '.join(parts)}."] if parts else []
+    if short_rounds := explain_short_rounds(cells):
+        notes.append(short_rounds)
+    return notes
 
 
 def _find_extremes(cells: Sequence[Cell], besides: Collection[str]) -> Iterator[tuple[str, tuple[_Value, _Value]]]:

@@ -17,6 +17,7 @@ from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.existing import align_specs
 from gossipsim.results.methods import METHODS
 from gossipsim.results.run_record import RunRecord
+from gossipsim.results.short_rounds import find_short_round
 from gossipsim.spec import is_spec
 from gossipsim.utils.containers import get_nested
 
@@ -36,7 +37,7 @@ _CONDITIONS = {
 _IGNORED = {"steps", "epochs", *list_options("recording", "speed")}
 """Settings of the trainer that are not compared. The records have the true length."""
 
-_COSTS = {"steps": "step", **{name: name for name in ("bytes_sent", "sample_gradients", "function_evals", "hvp_evals")}}
+_COSTS = ("step", "bytes_sent", "sim_time", "sample_gradients", "function_evals", "hvp_evals")
 _OBJECT = re.compile(r"gossipsim\.given\.\w+_([0-9a-f]{6})[0-9a-f]*")
 
 
@@ -156,15 +157,11 @@ def _read_record(cell: Cell) -> RunRecord:
 def _compare_costs(a: Cell, b: Cell) -> Iterator[Disparity]:
     if not (a.complete and b.complete):
         return
-    costs = dict(_COSTS)
-    if not (a.values("sample_gradients") and b.values("sample_gradients")):
-        del costs["sample_gradients"]
-        costs["gradient_evals"] = "gradient_evals"
-    for name, metric in costs.items():
+    for metric in _list_compared_costs(a, b):
         first, second = (cell.statistics(metric)[0] or 0.0 for cell in (a, b))
         if abs(first - second) > COST_TOLERANCE * max(first, second):
-            to_text = format_bytes if name == "bytes_sent" else "{:,.0f}".format
-            yield Disparity(name, to_text(first), to_text(second), (first, second))
+            name = "steps" if metric == "step" else metric
+            yield Disparity(name, _format_cost(metric, first), _format_cost(metric, second), (first, second))
     flags = {
         "within_round": [cell.ends_within_round for cell in (a, b)],
         "uncounted_means": [any(run.summary.get("uncounted_means") for run in cell.runs) for cell in (a, b)],
@@ -172,6 +169,29 @@ def _compare_costs(a: Cell, b: Cell) -> Iterator[Disparity]:
     for name, (has_first, has_second) in flags.items():
         if has_first != has_second:
             yield Disparity(name, "yes" if has_first else "no", "yes" if has_second else "no")
+    last_rounds = [str(find_short_round(cell) or "whole") for cell in (a, b)]
+    if last_rounds[0] != last_rounds[1] and not any(flags["within_round"]):
+        yield Disparity("last round", last_rounds[0], last_rounds[1])
+
+
+def _list_compared_costs(a: Cell, b: Cell) -> list[str]:
+    costs = list(_COSTS)
+    if all(get_nested(cell.complete[0].spec, "trainer.params.budget") for cell in (a, b)):
+        costs = ["bytes_sent", "sim_time"]  # how much it computes within a budget belongs to the method
+    elif not (a.values("sample_gradients") and b.values("sample_gradients")):
+        costs.remove("sample_gradients")
+        costs.append("gradient_evals")
+    if not (a.values("sim_time") and b.values("sim_time")):  # without a clock, the time is unknown
+        costs.remove("sim_time")
+    return costs
+
+
+def _format_cost(metric: str, cost: float) -> str:
+    if metric == "bytes_sent":
+        return format_bytes(cost)
+    if metric == "sim_time":
+        return f"{cost:.3g} s" if cost < 100 else f"{cost:,.0f} s"
+    return f"{cost:,.0f}"
 
 
 def _compare_protocols(a: Cell, b: Cell) -> Iterator[Disparity]:

@@ -69,6 +69,7 @@ from gossipsim.results.selection import (
     select_candidates,
     select_cells,
 )
+from gossipsim.results.short_rounds import explain_short_rounds
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.targets import target_columns
 from gossipsim.results.versions import describe_version_differences
@@ -479,7 +480,12 @@ class Results:
         cells = self._select_shown().cells
         lead = choose_lead(cells)
         metrics = select_terminal_metrics(cells, lead)
-        notes = lead.explain_columns(cells, metrics), explain_cut_rounds(cells), explain_test_division(cells, metrics)
+        notes = (
+            lead.explain_columns(cells, metrics),
+            explain_cut_rounds(cells),
+            explain_short_rounds(cells),
+            explain_test_division(cells, metrics),
+        )
         return [note for note in notes if note]
 
     def overview(self) -> list[list[str]]:
