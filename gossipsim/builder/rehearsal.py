@@ -14,11 +14,13 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from typing import Any, Literal
 
+from gossipsim.algorithm import Algorithm
 from gossipsim.algorithm.building import build_strategy
 from gossipsim.algorithm.rounds import RoundRunner
 from gossipsim.builder.build import read_samples
@@ -31,12 +33,14 @@ from gossipsim.builder.probe import RunObjects
 from gossipsim.config import RunSpec
 from gossipsim.config.runs import strip_names
 from gossipsim.engines.rehearsal import OptimizersRehearsal
+from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.buffers import read_persistent_buffers
 from gossipsim.nodes.rehearsal import RehearsalNodes
 from gossipsim.spec import format_error_line
 from gossipsim.trainers.budget import Costs, read_costs
 from gossipsim.trainers.merging import COLLECTIVE
+from gossipsim.utils.meta_shapes import QuickShapes
 from gossipsim.utils.streams import seeded
 from gossipsim.world import SingleProcessTransport, World, single_thread_mode
 from gossipsim.world.isolation import call_isolated
@@ -49,13 +53,15 @@ Director = Callable[[RoundRunner], dict[str, Any]]
 FEW_ENTRIES = 1 << 17
 """Up to this number of parameters on all nodes, torch computes values faster than it infers their shapes."""
 
+_LINKS_WITHOUT_DRAWS = frozenset({"Links", "Constant", "PerNode", "PerEdge", "Trace"})
+
 
 class RehearsalFailed(Exception):
     """A strategy cannot run without training."""
 
 
 def rehearse(objects: RunObjects, facts: Facts, purpose: str, direct: Director) -> dict[str, Any]:
-    """The findings of `direct`. Runs with the same purpose and :func:`compute_rehearsal_key` share them.
+    """The findings of `direct`. Runs that must have the same ones for this `purpose` share them.
 
     Raises:
         RehearsalFailed: with the reason.
@@ -65,11 +71,12 @@ def rehearse(objects: RunObjects, facts: Facts, purpose: str, direct: Director) 
     problem = "its costs depend on the optimizers"
     for detail in _list_details(objects, facts, entries):
         optimizer = run.optimizer if detail == "optimizers" else None
-        key = [compute_rehearsal_key(run), purpose, detail, optimizer]
+        seed = run.seed if detail == "optimizers" or _may_depend_on_seed(objects.algorithm) else None
+        key = [compute_rehearsal_key(run), objects.algorithm.steps, purpose, detail, optimizer, seed]
         attempt = partial(_try_rehearsal, objects, facts, detail, direct)
         if has_user_code([run.strategy, run.network, optimizer]):  # it may print, or change its global variables
             attempt = partial(_try_in_fork, attempt, may_fork=run.fork_problem is None)
-        outcome = cached("rehearsal", key, attempt, lambda _: FACT_BYTES // 16)  # there is one for every seed
+        outcome = cached("rehearsal", key, attempt, lambda _: FACT_BYTES // 16)  # there can be one for every seed
         if not isinstance(outcome, str):
             return outcome
         problem = outcome
@@ -83,9 +90,9 @@ def rehearse(objects: RunObjects, facts: Facts, purpose: str, direct: Director) 
 
 
 def compute_rehearsal_key(run: RunSpec) -> str:
-    """A text that is equal for runs that differ only in the size of their steps."""
+    """A text that is equal for runs that differ only in their seed and the size of their steps."""
     params = {name: value for name, value in run.optimizer["params"].items() if name not in ("lr", "step_size")}
-    specs = select_specs(run, "model", "trainer", "network", "strategy", "partition", "seed")
+    specs = select_specs(run, "model", "trainer", "network", "strategy", "partition")
     return cache_key(strip_names([specs, run.optimizer["class"], params]))
 
 
@@ -99,6 +106,23 @@ def read_final_costs(runner: RoundRunner, *, merges: bool) -> Costs:
     costs = read_costs(mix)
     mix.load_state_dict(before)
     return costs
+
+
+def _may_depend_on_seed(algorithm: Algorithm) -> bool:
+    """False only for built-in parts whose costs involve neither random numbers nor the sizes of the shards.
+
+    With a small model, the clock takes a third of a run, so a rehearsal for every seed would not be cheap.
+    """
+    if has_user_code([algorithm.strategy_spec, algorithm.network_spec]):
+        return True
+    if algorithm.links is not None:
+        classes = {path.rpartition(".")[2] for path in iter_class_paths(algorithm.network_spec["links"])}
+        if algorithm.links.loses or not classes <= _LINKS_WITHOUT_DRAWS:
+            return True
+    claims = algorithm.claims
+    has_random_rounds = claims.random_traffic or hasattr(algorithm.strategy, "rounds_within")
+    reads_shards = claims.sarah or getattr(algorithm.strategy, "local_epochs", None)
+    return bool(has_random_rounds or reads_shards or not claims.full_participation)
 
 
 def _list_details(objects: RunObjects, facts: Facts, entries: int) -> list[Detail]:
@@ -130,8 +154,9 @@ def _try_rehearsal(objects: RunObjects, facts: Facts, detail: Detail, direct: Di
             nodes = _build_rehearsal_nodes(objects, facts, detail)
             mix = algorithm.connect(nodes)
             mix.conservation.is_enabled = False
-            runner = algorithm.start(nodes, facts.optimizer.personal, mixes_state=facts.config.mixes_state, mix=mix)
-            return direct(runner)
+            with QuickShapes() if detail == "shapes" else nullcontext():
+                personal = facts.optimizer.personal
+                return direct(algorithm.start(nodes, personal, mixes_state=facts.config.mixes_state, mix=mix))
     except Exception as error:  # user code can raise anything
         return f"{type(error).__name__}: {format_error_line(error)}"
 

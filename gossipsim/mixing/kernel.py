@@ -170,7 +170,7 @@ def _get_scratch_address(dtype: torch.dtype, elements: int) -> int:
 
 def _combine_in_blocks(plan: MixingPlan, X: torch.Tensor, received: torch.Tensor, out: torch.Tensor) -> None:
     """The sums without machine code, one block of columns at a time."""
-    if not len(X):
+    if not len(X) or X.is_meta:  # the rows of a rehearsal may have no values
         return
     for columns in split_columns(X, len(X) + len(received)):
         available = X[:, columns]

@@ -17,13 +17,13 @@ class RowsMark:
         self._norms = self._measure_norms()
 
     def _measure_norms(self) -> torch.Tensor:
+        if self._nodes.X.is_meta:  # the rows of a rehearsal may have no values
+            return torch.zeros(0)
         norms: torch.Tensor = torch.linalg.vector_norm(self._nodes.X.detach(), dim=1).nan_to_num()
         return norms
 
     def has_change(self) -> bool:
         """Whether the row of any node has other values."""
-        if self._norms.is_meta:  # the rows of a rehearsal may have none
-            return False
         return self._nodes.holds_anywhere(not torch.equal(self._measure_norms(), self._norms))
 
     def has_write(self) -> bool:

@@ -102,6 +102,20 @@ def test_rehearsal_has_the_costs_of_training(strategy, detail):
     check_against_training(document)
 
 
+@pytest.mark.sampled(1, slow=10)
+@pytest.mark.parametrize("strategy", subjects.STRATEGIES | subjects.OWN_STEPS)
+def test_seed_does_not_get_the_costs_of_another(strategy):
+    document = classify(strategy) | {"seeds": [0, 1]}
+    document["trainer"]["params"] |= {"steps": 50, "budget": {"sim_time": 100}}
+    uneven = spec("gossipsim.network.PerNode", values=[0.1, 0.2, 0.3, 0.7])
+    document["network"]["links"] = spec("Links", compute=uneven, latency=1.0)
+    first, second = plan(document).runs
+    alone = probe(second)[0].trainer.cost_budget
+    clear_caches("rehearsal")
+    probe(first)
+    assert probe(second)[0].trainer.cost_budget == alone
+
+
 def normalized_network():
     return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.BatchNorm1d(64), torch.nn.Linear(64, 10))
 
@@ -149,7 +163,8 @@ def test_seeds_have_their_own_steps_with_the_bits_of_these_and_form_one_curve():
     assert with_steps.summary["params_sha256"] == second.summary["params_sha256"]
 
 
-def test_candidates_share_the_rehearsal_of_a_seed(monkeypatch):
+@pytest.mark.parametrize(("links", "rehearsed"), [(EVEN, [0]), (JITTER, [0, 1])])
+def test_candidates_share_a_rehearsal_and_so_do_seeds_without_draws(links, rehearsed, monkeypatch):
     seeds = []
     original = rehearsal._try_rehearsal
 
@@ -159,8 +174,8 @@ def test_candidates_share_the_rehearsal_of_a_seed(monkeypatch):
 
     monkeypatch.setattr(rehearsal, "_try_rehearsal", note_seed)
     optimizer = {"class": "SGD", "tune": {"lr": [0.01, 0.02, 0.04]}}
-    preflight(plan(small({"budget": {"sim_time": 1}}, optimizer=optimizer, seeds=[0, 1])))
-    assert seeds == [0, 1]
+    preflight(plan(small({"budget": {"sim_time": 5}}, links, optimizer=optimizer, seeds=[0, 1])))
+    assert seeds == rehearsed
 
 
 SECOND = {"budget": {"sim_time": 1}}
