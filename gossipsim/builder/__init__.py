@@ -5,7 +5,7 @@ checks       errors and `warnings`: functions of the run and these facts
 preflight    the probe, the checks and further `trials` for all runs of a plan, before anything is written
 build        the frozen components of one run, with its `node_config`, `optimum` and `summary`, after `trimming`
 dry_run      nodes and rounds outside of a run
-rehearsal    the traffic and the simulated time of a run without training, which turn a `budget` into steps
+rehearsal    the traffic and the simulated time of a run without training, for its `budget` and its `forecast`
 cache        what the runs of an experiment share
 """
 

@@ -20,9 +20,11 @@ from gossipsim.builder.devices import choose_probe_device
 from gossipsim.builder.dry_run import build_nodes, start_dry_run
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.fingerprints import warn_about_failed_trials
+from gossipsim.builder.forecast import Forecast, forecast_run
 from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.probe import RunObjects, probe
+from gossipsim.builder.rehearsal import RehearsalFailed, compute_rehearsal_key
 from gossipsim.builder.warnings import find_stability_eigenvalues, find_stability_limit
 from gossipsim.config import Plan, RunSpec
 from gossipsim.config.names import format_phases, format_spec
@@ -38,17 +40,15 @@ from gossipsim.execution.preparation import warn_about_decisions
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.summary import list_label_columns
 from gossipsim.execution.terminal import print_plain, print_table
-from gossipsim.network import rows_sent
 from gossipsim.nodes import Nodes
 from gossipsim.optim.roles import record_assignments
 from gossipsim.results import LABELS
 from gossipsim.results.coordinates import Coordinates, Grid
-from gossipsim.strategies import rounds_within, steps_after_rounds
+from gossipsim.strategies import rounds_within
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.evaluation_plan import EvaluationPlan, select_evaluated_nodes
-from gossipsim.trainers.merging import COLLECTIVE
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.text_table import Column
 from gossipsim.utils.torch_private import defer_compiler
@@ -102,10 +102,11 @@ def survey_cells(experiment: Experiment, pending: list[RunEntry], options: Optio
     """All cells as JSON values, with their finished runs and estimated costs."""
     cells = group_by(experiment.entries, lambda entry: entry.directory.parent)
     cost_keys = {compute_cost_key(entries[0].run) for entries in cells.values()}
+    rehearsal_keys = {compute_rehearsal_key(entries[0].run) for entries in cells.values()}
     to_do = set(pending)
     with defer_compiler():
         jobs, layout, cores = choose_layout([entry.run for entry in pending], options)
-        estimator = Estimator(len(cost_keys), timed=timed, jobs=jobs)
+        estimator = Estimator(len(cost_keys), timed=timed, jobs=jobs, rehearsals=len(rehearsal_keys))
         executor = LocalExecutor(options.processes, jobs, cores=cores)
         rows = [_survey_cell(entries, to_do, estimator, executor) for entries in cells.values()]
     families = group_by(experiment.plan.runs, lambda run: run.method[-1])
@@ -136,6 +137,10 @@ def _survey_cell(
     missing = sum(entry in to_do for entry in entries)
     certificate = algorithm.network.certificate() if algorithm.claims.over == "graph" else {}
     measurement = estimator.measure(run)
+    forecast = estimator.forecast(objects, facts)
+    bytes_per_round = forecast.bytes_per_round
+    if bytes_per_round is None:  # no round was rehearsed, so only the claims can tell
+        bytes_per_round = costs["bytes_per_round"]
     return {
         **{name: run.labels[name] for name in LABELS},
         "method": run.method[-1],
@@ -149,8 +154,8 @@ def _survey_cell(
         "slem": costs["slem"],
         **({"phases": certificate["phases"]} if "phases" in certificate else {}),
         "parameters": costs["parameters"],
-        "bytes_per_round": costs["bytes_per_round"],
-        "sim_seconds_per_round": algorithm.simulate_round(facts.optimizer),
+        "bytes_per_round": bytes_per_round,
+        "sim_seconds_per_round": forecast.sim_seconds_per_round,
         "claims": _describe_claims(algorithm, facts),
         "stability_limit": _describe_stability_limit(algorithm),
         "cost": vars(estimator.cost(objects, facts, processes)),
@@ -309,7 +314,7 @@ def _print_pending(console: Console, plan: Plan, pending: int, runs: int) -> Non
     print_plain(console, f"{pending} of {runs} runs pending. Nothing was run or written.")
 
 
-# Estimates the cost of a run (steps, rounds, bytes, memory, seconds) from a few real rounds.
+# Estimates the cost of a run: rounds and bytes from a rehearsal, memory and seconds from a few real rounds.
 #
 # Runs that differ only in topology, partition, seed, length, or numbers of their optimizer are of the same kind and
 # share a measurement. Memory of a process that hosts n nodes of d parameters, in addition to Python and torch:
@@ -323,6 +328,9 @@ def _print_pending(console: Console, plan: Plan, pending: int, runs: int) -> Non
 
 SECONDS_PER_KIND, TOTAL_SECONDS = 2.0, 20.0
 """Maximum time for measuring one kind of run, and all kinds. The current round is always finished."""
+
+REHEARSAL_SECONDS = 0.5
+"""Processor time for the rehearsals of all cells. It suffices for a few thousand rounds of a small network."""
 
 MAX_ROUNDS = 200
 LOCAL_STEPS = 5
@@ -340,7 +348,6 @@ class Measurement:
     """Cost of one kind of run, in one process that hosts all nodes. Times are in seconds.
 
     Attributes:
-        rounds_per_step: Exchanges per local step.
         state, optimizers, data: Bytes of the strategy's state, of all optimizers' states, and of the data sets.
         engine: The engine, and why it was selected.
         setup: Time to build a run. None: times were not measured.
@@ -349,7 +356,6 @@ class Measurement:
         roles: The roles that Muon or Scion give the parameters; empty for other optimizers.
     """
 
-    rounds_per_step: float
     state: int
     optimizers: int
     data: int
@@ -376,7 +382,7 @@ def compute_cost_key(run: RunSpec) -> str:
     return json.dumps([subject, extras], sort_keys=True)
 
 
-_LENGTH_PARAMS = ("epochs", "steps", "log_every", "log", "eval_every")
+_LENGTH_PARAMS = ("epochs", "steps", "budget", "log_every", "log", "eval_every")
 
 
 def _mask_numbers(value: object) -> object:
@@ -400,7 +406,11 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
         # A path works with most strategies.
         parts = {"topology": "gossipsim.network.path", "weights": "gossipsim.network.MetropolisHastings"}
         network = {"nodes": max_nodes, **{name: finalize_spec(spec) for name, spec in parts.items()}}
-        measurement = measure_run(replace(run, network=network), seconds)
+        smaller = replace(run, network=network)
+        if trainer.cost_budget is not None:  # it needs the run's own network
+            params = run.trainer["params"] | {"budget": None, "steps": trainer.steps}
+            smaller = replace(smaller, trainer=run.trainer | {"params": params})
+        measurement = measure_run(smaller, seconds)
         return None if measurement is None else measurement.scale_nodes(algorithm.nodes / max_nodes)
     if rounds_within(algorithm.strategy, LOCAL_STEPS, run.seed) == 0 and hasattr(algorithm.strategy, "local_steps"):
         algorithm.strategy.local_steps = LOCAL_STEPS
@@ -412,14 +422,13 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
         config = build_node_config(objects, facts)
         nodes, (train, held_out) = build_nodes(objects, config, range(algorithm.nodes), facts.config.device)
         runner = start_dry_run(replace(objects, algorithm=algorithm), facts, nodes)
-        mix = runner.mix
         max_rounds = min(MAX_ROUNDS, (algorithm.rounds or 1) - 1) if algorithm.is_scheduled else MAX_ROUNDS
         setup = clock() - started
         runner.run_round()  # the first is slower and not timed
         sets = [tensor for pair in (train, *held_out.values()) for tensor in pair]
         data = sum(tensor.nbytes for tensor in sets)
         if seconds is None:
-            return Measurement(mix.round / max(nodes.step, 1), *nodes.state_bytes(), data, nodes.engine_choice)
+            return Measurement(*nodes.state_bytes(), data, nodes.engine_choice)
         first_step, started, deadline = nodes.step, clock(), time.perf_counter() + seconds / 2
         for _ in range(max_rounds):
             runner.run_round()
@@ -427,8 +436,7 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
                 break
         step = (clock() - started) / max(nodes.step - first_step, 1)
         evaluations = _time_evaluations(objects, nodes, train, held_out, clock)
-        rounds_per_step = mix.round / max(nodes.step, 1)
-        return Measurement(rounds_per_step, *nodes.state_bytes(), data, nodes.engine_choice, setup, step, *evaluations)
+        return Measurement(*nodes.state_bytes(), data, nodes.engine_choice, setup, step, *evaluations)
 
 
 def _time_evaluations(
@@ -483,9 +491,11 @@ class Estimator:
         kinds: Number of kinds of runs.
         timed: Whether to measure times.
         jobs: Concurrent runs, or "auto".
+        rehearsals: Number of different rehearsals.
     """
 
-    def __init__(self, kinds: int, *, timed: bool, jobs: int | str) -> None:
+    def __init__(self, kinds: int, *, timed: bool, jobs: int | str, rehearsals: int = 1) -> None:
+        self._rehearsal_seconds = REHEARSAL_SECONDS / rehearsals
         self._seconds = min(SECONDS_PER_KIND, TOTAL_SECONDS / max(kinds, 1)) if timed else None
         self._jobs = jobs
         self._measured: dict[str, Measurement | None] = {}
@@ -494,18 +504,16 @@ class Estimator:
 
     def cost(self, objects: RunObjects, facts: Facts, processes: int) -> Cost:
         """The cost of a probed run on a number of processes."""
-        run, trainer, algorithm = objects.run, objects.trainer, objects.algorithm
+        run, trainer, algorithm = objects.stored_run, objects.trainer, objects.algorithm
         measurement = self.measure(run)
         if not isinstance(trainer, SupervisedTrainer):
             return Cost(None, None, None, None, None)
         length = facts.epoch_length
         assert length is not None
         steps = trainer.total(length)
+        forecast = self.forecast(objects, facts)
         if measurement is None:
-            return Cost(steps, None, None, None, None)
-        rounds = rounds_within(algorithm.strategy, steps, run.seed, shortens_last_round=algorithm.shortens_last_round)
-        if rounds is None:
-            rounds = int(steps * measurement.rounds_per_step + 1e-9)  # an unfinished last round does not count
+            return Cost(steps, forecast.rounds, forecast.bytes_sent, None, None)
         hosted = math.ceil(algorithm.nodes / processes)
         row = facts.optimizer.parameters * facts.optimizer.itemsize
         node_bytes = 4 * row + (measurement.state + measurement.optimizers) / algorithm.nodes
@@ -515,10 +523,19 @@ class Estimator:
             work = self._estimate_seconds(trainer, measurement, steps, length) * hosted / algorithm.nodes
             processes_per_core = count_concurrent_runs(self._jobs, processes) * processes / count_cores()
             seconds = measurement.setup + work * max(1.0, processes_per_core)
-        begun = not algorithm.shortens_last_round and steps_after_rounds(algorithm.strategy, steps) > 0
-        sent = algorithm.count_bytes_sent(facts.optimizer, rounds, begun=begun)
-        sent += rows_sent(COLLECTIVE, algorithm.nodes) * row if trainer.merge else 0
-        return Cost(steps, rounds, sent, memory, seconds)
+        return Cost(steps, forecast.rounds, forecast.bytes_sent, memory, seconds)
+
+    def forecast(self, objects: RunObjects, facts: Facts) -> Forecast:
+        """The rounds, bytes and simulated seconds of a probed run, as far as a rehearsal shows them."""
+        if not isinstance(objects.trainer, SupervisedTrainer):
+            return Forecast()
+        try:
+            return forecast_run(objects, facts, self._rehearsal_seconds)
+        except RehearsalFailed as failure:
+            is_reported = self.measure(objects.stored_run) is None or str(failure) in self.failures
+            if not is_reported:
+                self.failures.append(str(failure))
+            return Forecast()
 
     def _estimate_seconds(self, trainer: SupervisedTrainer, measurement: Measurement, steps: int, length: int) -> float:
         unit = 1 if trainer.steps is not None else length

@@ -51,7 +51,7 @@ class DstoFW:
         default = "2/(t+2)" if convex else "1/sqrt(t+1)"
         self._rule = parse_open_loop(default if step_size is None else step_size)
         self.step_size, self.period, self.convex = step_size, period, convex
-        self.claims = Claims(exact_lmo=True, sends=2, stages=1, sarah=period or 1, keeps_feasible=True, oracle="lmo")
+        self.claims = Claims(exact_lmo=True, sends=2, sarah=period or 1, keeps_feasible=True, oracle="lmo")
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
         samples, power = nodes.samples(), 5 if self.convex else 4

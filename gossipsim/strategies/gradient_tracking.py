@@ -65,7 +65,6 @@ class GradientTracking:
             exact=True,
             exact_lmo=True,
             sends=2,  # X and Y
-            stages=1 if variant == "diging" else 2,
             single_node_update=self._average if momentum > 0 else None,
             sarah=sarah,
             characteristic=self._characteristic,

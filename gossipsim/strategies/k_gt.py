@@ -46,7 +46,6 @@ class KGT:
             exact=True,
             exact_lmo=True,
             sends=2,
-            stages=1,
             outer=self._outer,
             characteristic=self._characteristic if isinstance(local_steps, int) else None,
             keeps_feasible=self._outer.interpolates,

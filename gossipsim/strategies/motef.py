@@ -42,7 +42,6 @@ class MoTEF:
             exact=True,
             needs=NEEDS,
             sends=2,
-            stages=1,
             compressor=self._gossip.compressor,
             single_node_update=self._average,
             single_node_start=self._start,

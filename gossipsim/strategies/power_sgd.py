@@ -52,7 +52,6 @@ class PowerSGD:
             needs=frozenset({"reliable"}),
             over="complete",
             collective=collective,
-            stages=2,
             compressor=self._format,
             keeps_feasible=local_steps == 1,
         )

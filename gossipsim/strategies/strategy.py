@@ -109,8 +109,6 @@ class Claims:
             `Decentralized`. It may then only mix `nodes.X` and `nodes.rows(name)`, and must write the result back.
         server_model: The name of the vector of `nodes.server` that is the model to evaluate and store. None: that is
             the mean of the nodes.
-        stages: Exchanges or all-reduces per round that wait for each other, for the time that `gossipsim plan`
-            predicts. None: `sends` exchanges, or one all-reduce.
     """
 
     # Programs may give claims by position, so a new one goes to the end.
@@ -145,7 +143,6 @@ class Claims:
     attackable_uplink: bool = False
     tolerates_delays: bool = False
     server_model: str | None = None
-    stages: int | None = None
 
     def count_message_bytes(
         self, shapes: Sequence[Size], itemsize: int, compressor: Compressor | None

@@ -12,6 +12,7 @@ import pytest
 
 import gossipsim
 from gossipsim.builder import Parts
+from gossipsim.builder.forecast import forecast_run
 from gossipsim.builder.probe import probe
 from gossipsim.config import plan
 from gossipsim.execution.preview import Estimator
@@ -87,6 +88,13 @@ def test_predicted_rounds_and_bytes_match_the_run(config: dict[str, Any], rounds
     (run,) = gossipsim.run(config, workflow=tmp_path).runs
     assert (planned.rounds, planned.bytes_sent) == (run.last["round"], run.last["bytes_sent"])
     assert rounds in (None, planned.rounds)
+
+
+def test_long_run_is_extrapolated_with_its_later_graphs() -> None:
+    config = _config(2000, local_steps=2)
+    config["network"]["topology"] = helpers.spec("Schedule", phases=[[0, None], [20, "ring"], [100, "complete"]])
+    forecast = forecast_run(*probe(plan(config).runs[0]), seconds=0)
+    assert (forecast.rounds, forecast.bytes_sent) == (1000, (80 * 12 + 900 * 30) * 4 * DIM)
 
 
 def _warnings(config: dict[str, Any]) -> list[str]:

@@ -41,7 +41,8 @@ def test_plan_matches_known_memory_rounds_and_bytes(place: Workplace) -> None:
     assert cell["cost"]["memory"] == 2 * own + row + data
     assert (cell["parameters"], cell["processes"]) == (dim, 2)
     assert (cell["cost"]["steps"], cell["cost"]["rounds"]) == (6, 6)
-    assert cell["cost"]["bytes_sent"] == 6 * 2 * (2 * count) * row == found["bytes_sent"]
+    exchanges = 6 * 2 - 1  # the first tracker is not sent
+    assert cell["cost"]["bytes_sent"] == exchanges * (2 * count) * row == found["bytes_sent"]
     assert cell["cost"]["seconds"] is found["seconds"] is None
 
 

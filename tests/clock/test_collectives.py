@@ -3,6 +3,7 @@
 import pytest
 
 import gossipsim as gs
+from gossipsim.builder.forecast import forecast_run
 from gossipsim.builder.link_notes import list_link_notes
 from gossipsim.builder.probe import probe
 from gossipsim.config import plan
@@ -22,7 +23,7 @@ def simulate(strategy, **sections):
     document = config(strategy=strategy, trainer=FULL_BATCHES | {"engine": "loop"}, **sections)
     (run,) = gs.run(document, overrides=LINKS, on_error="raise").runs
     objects, facts = probe(plan(document, overrides=LINKS).runs[0])
-    return run, objects.algorithm.simulate_round(facts.optimizer)
+    return run, forecast_run(objects, facts, seconds=1).sim_seconds_per_round
 
 
 METHODS = {
@@ -54,7 +55,7 @@ def test_collective_changes_the_cost_and_not_the_result(name, collective):
     assert run.summary["params_sha256"] == default.summary["params_sha256"]
     assert run.last["bytes_sent"] == rounds * rows * nbytes
     assert run.last["sim_time"] == pytest.approx(6 * COMPUTE + rounds * seconds)
-    assert name in ("FedProx", "Scaffnew") or predicted == pytest.approx(run.last["sim_time"] / rounds)
+    assert predicted == pytest.approx(run.last["sim_time"] / rounds)
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ import torch
 from gossipsim import strategies
 from gossipsim.builder.build import read_samples
 from gossipsim.builder.dry_run import build_trial_config
+from gossipsim.builder.forecast import forecast_run
 from gossipsim.builder.probe import probe
 from gossipsim.compat.corrections import list_corrections
 from gossipsim.config import plan
@@ -75,7 +76,18 @@ def measure_rounds(run, waited):
         return clock.now
 
     (seconds,) = set(on_threads(N, N, run_rank))
-    return max(waited) / ROUNDS, seconds / ROUNDS, objects.algorithm.simulate_round(facts.optimizer)
+    return max(waited) / ROUNDS, seconds / ROUNDS, plan_later_rounds(objects, facts)
+
+
+def plan_later_rounds(objects, facts):
+    """The planned seconds per round after the first; None if they are random."""
+    if not objects.algorithm.claims.full_participation or hasattr(objects.algorithm.strategy, "rounds_within"):
+        return None
+    totals = []
+    for steps in (1, 1 + ROUNDS):
+        forecast = forecast_run(replace(objects, algorithm=replace(objects.algorithm, steps=steps)), facts, seconds=1)
+        totals.append(forecast.rounds * forecast.sim_seconds_per_round)
+    return (totals[1] - totals[0]) / ROUNDS
 
 
 def list_cases():

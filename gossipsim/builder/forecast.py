@@ -1,0 +1,112 @@
+"""The rounds, bytes and simulated seconds of a run for `gossipsim plan`, from a rehearsal."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+from gossipsim.algorithm import Algorithm
+from gossipsim.algorithm.rounds import RoundRunner
+from gossipsim.builder.facts import Facts
+from gossipsim.builder.probe import RunObjects, get_budget
+from gossipsim.builder.rehearsal import read_final_costs, rehearse
+from gossipsim.network.schedule import ScheduledNetwork
+from gossipsim.nodes import OutOfSteps
+from gossipsim.strategies import rounds_within
+from gossipsim.trainers.budget import Costs, read_costs
+
+ROUNDS_AT_A_TIME = 12
+"""Extrapolations use a multiple of this: whole periods of the usual graphs and numbers of fragments."""
+
+MAX_STEPS = 10_000
+"""Steps after which a rehearsal is cut in any case, even within its first round."""
+
+
+class Forecast(NamedTuple):
+    """Unknown values are None. Rounds include only those that end with an exchange."""
+
+    rounds: int | None = None
+    bytes_sent: int | None = None
+    bytes_per_round: int | None = None
+    sim_seconds_per_round: float | None = None
+
+
+def forecast_run(objects: RunObjects, facts: Facts, seconds: float) -> Forecast:
+    """The forecast for a run of a SupervisedTrainer.
+
+    Args:
+        seconds: Processor time after which the remaining rounds are extrapolated.
+
+    Raises:
+        RehearsalFailed: with the reason.
+    """
+    budget = get_budget(objects.trainer)
+    if budget is not None:
+        assert budget.rehearsed is not None
+        return Forecast(budget.rounds, int(budget.rehearsed["bytes_sent"]), *_average(budget.rehearsed, budget.rounds))
+    direct = partial(_run_first_rounds, algorithm=objects.algorithm, seconds=seconds, merges=objects.trainer.merge)
+    return Forecast(**rehearse(objects, facts, "forecast", direct))
+
+
+def _run_first_rounds(runner: RoundRunner, algorithm: Algorithm, seconds: float, *, merges: bool) -> dict[str, Any]:
+    """The fields of a :class:`Forecast`."""
+    assert algorithm.steps is not None
+    mix = runner.mix
+    clock = runner.nodes.step_clock
+    clock.total = min(algorithm.steps, MAX_STEPS)
+    clock.begin_closing = lambda: lambda: None  # the last round may end with a gradient, and no rows need restoring
+    if algorithm.shortens_last_round:
+        clock.last_exchange = algorithm.steps
+
+    ends = [read_costs(mix)]  # after 0, 1, ... rounds
+    steps = 0  # of these rounds
+    deadline = time.process_time() + seconds
+    with suppress(OutOfSteps):
+        while clock.step < clock.total:
+            runner.run_round()
+            steps = clock.step
+            ends.append(read_costs(mix))
+            if _can_extrapolate(algorithm, ends) and time.process_time() > deadline:
+                break
+    final_bytes = int(read_final_costs(runner, merges=merges)["bytes_sent"])
+    if clock.step >= algorithm.steps:
+        return Forecast(mix.round, final_bytes, *_average(ends[-1], mix.round))._asdict()
+
+    shortens = algorithm.shortens_last_round
+    rounds = rounds_within(algorithm.strategy, algorithm.steps, algorithm.seed, shortens_last_round=shortens)
+    if not steps:
+        return Forecast(rounds)._asdict()
+    rounds = rounds or algorithm.steps * mix.round // steps
+    costs = _extrapolate(algorithm, ends, rounds)
+    merge_bytes = final_bytes - mix.traffic.bytes_sent
+    return Forecast(rounds, round(costs["bytes_sent"]) + merge_bytes, *_average(costs, rounds))._asdict()
+
+
+def _can_extrapolate(algorithm: Algorithm, ends: list[Costs]) -> bool:
+    """Whether the rounds after the first one can stand for the remaining ones."""
+    later_rounds = len(ends) - 2
+    is_silent_phase = algorithm.is_scheduled and ends[-1]["bytes_sent"] == ends[1]["bytes_sent"]
+    return later_rounds > 0 and later_rounds % ROUNDS_AT_A_TIME == 0 and not is_silent_phase
+
+
+def _extrapolate(algorithm: Algorithm, ends: list[Costs], rounds: int) -> Costs:
+    """The costs of all rounds. The first round can have other messages, so it counts only for itself."""
+    last = len(ends) - 1
+    first = min(1, last - 1)
+    growth = dict.fromkeys(ends[0], (rounds - first) / (last - first))
+    network = algorithm.network
+    if algorithm.uses_graph and (network.period is not None or isinstance(network, ScheduledNetwork)):
+        before, rehearsed, total = map(network.messages_within, (first, last, rounds))
+        if rehearsed > before:  # later graphs may have other numbers of edges
+            growth["bytes_sent"] = (total - before) / (rehearsed - before)
+    return {name: start + (ends[last][name] - start) * growth[name] for name, start in ends[first].items()}
+
+
+def _average(costs: Costs, rounds: int) -> tuple[int | None, float | None]:
+    """The bytes and the simulated seconds per round."""
+    if not rounds:
+        return None, None
+    seconds = costs["sim_time"] / rounds if "sim_time" in costs else None
+    return round(costs["bytes_sent"] / rounds), seconds
