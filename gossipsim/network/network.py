@@ -44,6 +44,7 @@ from gossipsim.network.spectrum import (
     compute_properties,
     contraction,
     exact_after,
+    restore_float32_sums,
     spectrum,
 )
 from gossipsim.network.topologies import Graph, build_directed, build_undirected, number_nodes
@@ -439,7 +440,7 @@ class Network:
             return False
         try:
             with self._seed_user_code(self._base_weights, "weights", 0):
-                return bool((as_matrix(self.weights(self.graph(0).copy())) - W).nnz)
+                return bool((restore_float32_sums(as_matrix(self.weights(self.graph(0).copy()))) - W).nnz)
         except Exception:  # the user's function needs the attributes
             return True
 
@@ -544,7 +545,7 @@ class Network:
     def _build_matrix(self, round: int) -> Matrix:  # noqa: A002
         graph = self.graph(round)
         try:
-            W = as_matrix(self._read_raw_matrix(round))
+            W = restore_float32_sums(as_matrix(self._read_raw_matrix(round)))
         except ValueError as error:
             raise ValueError(self._describe_field("weights") + f": {error}") from error
         if W.shape != (self.nodes, self.nodes):

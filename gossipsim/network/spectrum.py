@@ -234,9 +234,18 @@ def restore_unit_sums(W: Matrix) -> tuple[Matrix, list[str]]:
     ]
 
 
+def restore_float32_sums(W: Matrix) -> Matrix:
+    """W with sums of one, if only the rounding to float32 has changed them. Otherwise W itself."""
+    return restore_unit_sums(W)[0] if _fits_float32(W.data) else W
+
+
+def _fits_float32(entries: Vector) -> bool:
+    return bool((entries.astype(np.float32) == entries).all())
+
+
 def _estimate_rounding_error(entries: Vector) -> float:
     """Largest rounding error of entries stored as float32 or with three to eleven decimals; 0 for other entries."""
-    if (entries.astype(np.float32) == entries).all():
+    if _fits_float32(entries):
         return float(np.finfo(np.float32).eps)
     return next((0.5 * 10.0**-decimals for decimals in range(3, 12) if (entries.round(decimals) == entries).all()), 0.0)
 

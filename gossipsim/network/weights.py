@@ -34,6 +34,7 @@ from gossipsim.network.spectrum import (
     add_self_weights,
     as_matrix,
     find_extreme_eigenvalues,
+    restore_float32_sums,
     restore_unit_sums,
 )
 from gossipsim.network.topologies import Graph
@@ -166,7 +167,7 @@ class Lazy:
         return claims
 
     def __call__(self, graph: Graph, /) -> Matrix:
-        W = as_matrix(self.base(graph))
+        W = restore_float32_sums(as_matrix(self.base(graph)))
         return as_matrix((W + sparse.eye_array(W.shape[0])) * 0.5)
 
 
