@@ -208,7 +208,7 @@ def _instance_to_spec(value: Any) -> dict[str, Any] | None:
         return None
     params = {name: param for name, param in arguments.items() if param is not parameters[name].default}
     is_unchanged = check_unchanged(value)
-    if is_unchanged is False or any(map(_has_infinity, params.values())):  # JSON has no infinity
+    if is_unchanged is False or any(map(_has_non_finite, params.values())):  # JSON has neither infinity nor NaN
         return None
     if not hasattr(value, RECORDED_ARGUMENTS) and not any(hasattr(param, "tolist") for param in params.values()):
         if is_unchanged:
@@ -230,7 +230,7 @@ def _convert_arguments(value: Any, path: str, arguments: dict[str, Any]) -> dict
     params = arguments | {name: array.tolist() for name, array in arrays.items()}
     plain = {name: param for name, param in params.items() if isinstance(param, int | float | str)}
     problems = find_signature_problems({"class": path, "params": plain}, offered=params)  # such as 1 for True
-    if problems or _has_infinity([*params.values()]) or not _builds_equal_object(value, params, as_written=False):
+    if problems or _has_non_finite([*params.values()]) or not _builds_equal_object(value, params, as_written=False):
         return None
     part_path = PartPath(path)
     part_path.params = params
@@ -238,10 +238,10 @@ def _convert_arguments(value: Any, path: str, arguments: dict[str, Any]) -> dict
     return {"class": part_path, "params": params, **_find_label(value)}
 
 
-def _has_infinity(value: object) -> bool:
+def _has_non_finite(value: object) -> bool:
     if isinstance(value, tuple | list):
-        return any(map(_has_infinity, value))
-    return isinstance(value, float) and math.isinf(value)
+        return any(map(_has_non_finite, value))
+    return isinstance(value, float) and not math.isfinite(value)
 
 
 def _builds_equal_object(value: Any, params: dict[str, Any], *, as_written: bool = True) -> bool:

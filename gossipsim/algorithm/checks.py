@@ -15,6 +15,7 @@ from gossipsim.algorithm.advice import recommend_for_directed_graph, recommend_f
 from gossipsim.algorithm.algorithm import Algorithm
 from gossipsim.algorithm.building import network_errors, to_network_issue
 from gossipsim.algorithm.feasibility import WRONG_ORACLE
+from gossipsim.algorithm.link_checks import check_links, warn_server_links
 from gossipsim.algorithm.optimizers import OptimizerFacts
 from gossipsim.algorithm.requirements import Setting, find_unsupported_settings
 from gossipsim.config import ConfigError, Issue
@@ -50,7 +51,7 @@ def check_algorithm(algorithm: Algorithm, optimizer: OptimizerFacts | None) -> N
         ConfigError: listing all errors.
     """
     errors = BuildErrors()
-    for check in (_check_network, _check_links, _check_gamma):
+    for check in (_check_network, check_links, _check_gamma):
         errors.attempt(check, algorithm)
     if optimizer is not None:
         errors.attempt(_check_compression, algorithm, optimizer)
@@ -90,23 +91,6 @@ def _list_other_strategies(algorithm: Algorithm) -> Iterator[str]:
         yield f"to keep this graph, use {path} with the weights gossipsim.network.Push (one step per round)"
     if properties["row_stochastic"]:
         yield 'a strategy of your own accepts it with claims = {"needs": "row_stochastic"}'
-
-
-def _check_links(algorithm: Algorithm) -> None:
-    """Checks that the clock can time a step and an exchange."""
-    if algorithm.links is None or (clock := algorithm.links.clock(algorithm.nodes, algorithm.seed)) is None:
-        return
-    all_nodes = np.ones(algorithm.nodes, dtype=bool)
-    with network_errors():
-        W = algorithm.network.matrix(0)
-    with config_errors_at("network.links"):
-        clock.work(all_nodes)
-        if algorithm.claims.over == "graph":
-            clock.exchange(W, nbytes=1)
-        elif algorithm.claims.over == "server":
-            clock.to_server(all_nodes, nbytes=1)
-        elif algorithm.claims.over != "none":
-            clock.meet(all_nodes, 1, algorithm.claims.collective)
 
 
 def _check_gamma(algorithm: Algorithm) -> None:
@@ -164,6 +148,7 @@ def warn_algorithm(
         cautions = () if links is None else links.cautions(algorithm.network.certificate(), claims.needs, claims.over)
         return [
             *(Issue.at("network.links", text) for text in cautions),
+            *warn_server_links(algorithm),
             *_warn_ignored_settings(algorithm, has_given_weights=has_given_weights),
             *find_unsupported_settings(algorithm, optimizer, settings, fatal=False),
             *_warn_optimizer(algorithm, optimizer, settings, is_homogeneous=is_homogeneous),

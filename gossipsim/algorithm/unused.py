@@ -14,7 +14,7 @@ from gossipsim.algorithm.global_draws import is_built_in
 from gossipsim.algorithm.optimizers import OptimizerFacts, inspect_optimizer
 from gossipsim.algorithm.rounds import RoundRunner
 from gossipsim.config.models import NetworkConfig
-from gossipsim.utils.spelling import spell_setting
+from gossipsim.utils.spelling import spell_setting, spell_value
 
 
 def warn_unused_settings(algorithm: Algorithm, runner: RoundRunner, optimizer_spec: Mapping[str, Any]) -> list[str]:
@@ -30,6 +30,12 @@ def _warn_network(algorithm: Algorithm, runner: RoundRunner, used: Set[str]) -> 
     mix = runner.mix
     links = algorithm.links
     uses_edges = mix.exchanges > 0
+    could_overlap = algorithm.nodes > 1 and getattr(mix.clock, "could_overlap", False)
+    if could_overlap and getattr(links, "prevents_overlap", False):
+        yield (
+            f"{spell_setting('network.links')}: {name} computes while its messages travel, but without `uplink` the "
+            f"two times are added; set `overlap` to {spell_value(True)}, or to {spell_value(False)} to keep that"
+        )
     if is_built_in(runner.strategy) and algorithm.nodes > 1 and algorithm.claims.over != "none":
         return  # their claims are tested, and a run that ends before their first exchange has a warning
 

@@ -16,7 +16,6 @@ from gossipsim.builder.clients import explain_renumbering, list_node_names
 from gossipsim.builder.devices import choose_probe_device, move_loss
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.models import CPU
-from gossipsim.builder.named_graphs import explain_unmatched_graph
 from gossipsim.builder.node_config import (
     build_node_config,
 )
@@ -104,8 +103,7 @@ def _warn_clients(objects: RunObjects) -> Iterator[Issue]:
     """Warnings about samples whose node is unknown or in doubt."""
     if renumbering := explain_renumbering(objects.run, objects.data.partition):
         yield Issue.at("partition", renumbering)
-    if unmatched := explain_unmatched_graph(objects.run, objects.data, objects.algorithm):
-        yield Issue.at("network.topology", unmatched)
+    yield from objects.alignment.warnings
     if getattr(objects.trainer, "local_eval", False) and objects.data.lacks_test_owners():
         yield Issue.at(
             "task.params.test",
@@ -118,6 +116,8 @@ def _describe_run(objects: RunObjects, facts: Facts) -> dict[str, Any]:
     description = describe_data(objects.data)
     if names := list_node_names(objects.run, objects.data.task, objects.data.partition):
         description["node_names"] = names
+    elif objects.alignment.names:
+        description.setdefault("node_names", list(objects.alignment.names))
     if objects.data.assumes_label_skew():
         description["assumes_label_skew"] = True
     description |= objects.algorithm.describe_network()

@@ -25,6 +25,11 @@ def list_node_names(run: RunSpec, task: Any, partition: Any) -> list[str]:
     for spec in iter_specs(run.task):
         if is_per_node_path(path := spec["params"].get("path", spec["params"].get("train"))):
             return [path.replace(PLACEHOLDER, str(node)) for node in range(nodes)]
+    return list_client_names(task, partition)
+
+
+def list_client_names(task: Any, partition: Any) -> list[str]:
+    """The names that the user has given to the clients."""
     return list(map(str, Problem(task).node_names or _find_listed_clients(partition) or ()))
 
 

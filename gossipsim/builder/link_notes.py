@@ -8,9 +8,12 @@ import numpy as np
 from rich.filesize import decimal
 
 from gossipsim.algorithm import Algorithm
+from gossipsim.algorithm.link_checks import may_have_server
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.probe import RunObjects
+from gossipsim.network import Links
 from gossipsim.network.clock import list_endpoints
+from gossipsim.network.speeds import describe_speeds
 from gossipsim.strategies.round_lengths import steps_per_round
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.monitoring_plan import MonitoringPlan
@@ -20,8 +23,35 @@ from gossipsim.world import blocks
 
 def list_link_notes(objects: RunObjects, facts: Facts) -> list[str]:
     """The lines about one run."""
-    notes = [_describe_charged_mean(objects.algorithm), _describe_monitoring(objects, facts)]
+    notes = [
+        _describe_speeds(objects.algorithm),
+        _describe_server_site(objects),
+        _describe_charged_mean(objects.algorithm),
+        _describe_monitoring(objects, facts),
+        *objects.alignment.notes,
+    ]
     return [note for note in notes if note is not None]
+
+
+def _describe_speeds(algorithm: Algorithm) -> str | None:
+    links = algorithm.links
+    if algorithm.nodes == 1 or not isinstance(links, Links) or not links.speeds:
+        return None
+    return f"links: {describe_speeds(links.speeds)}"
+
+
+def _describe_server_site(objects: RunObjects) -> str | None:
+    links = objects.algorithm.links
+    if not isinstance(links, Links) or not may_have_server(objects.algorithm):
+        return None
+    if (site := links.find_server_site()) is None:
+        return None
+    names = objects.alignment.names
+    table = next(iter(links.pair_tables.values()))
+    name = names[site] if site < len(names) else table.name_site(site)
+    if links.server is not None:
+        return f"the server stands at {name}"
+    return f"the server stands at {name}, the most central site; `server` of the links chooses another"
 
 
 def _describe_charged_mean(algorithm: Algorithm) -> str | None:

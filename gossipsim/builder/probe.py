@@ -50,7 +50,7 @@ from gossipsim.builder.facts import Facts, LoaderFacts, ModelFacts, ShardFacts, 
 from gossipsim.builder.inspection import check_loss, has_user_code
 from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer, follow_optimizer
 from gossipsim.builder.models import CPU, find_loss_path, pick_trial_samples, try_model
-from gossipsim.builder.named_graphs import match_graph_to_clients
+from gossipsim.builder.node_names import Alignment, align_by_names
 from gossipsim.builder.schedules import ScheduleTrace, simulate_schedule, warn_replaced_rate
 from gossipsim.builder.warnings import MAX_SPECTRUM_NODES
 from gossipsim.config import ConfigError, Issue, RunSpec
@@ -95,6 +95,7 @@ class RunObjects:
     algorithm: Algorithm
     data: RunData
     models: ModelFactory
+    alignment: Alignment
     stored_run: RunSpec
 
 
@@ -132,7 +133,7 @@ def probe_seed(run: RunSpec, objects: RunObjects, facts: Facts) -> tuple[RunObje
     if not has_same_length or list_shard_settings(shards) != list_shard_settings(facts.shards):
         return None
     algorithm = replace(objects.algorithm, seed=run.seed)
-    return RunObjects(run, objects.trainer, algorithm, data, objects.models, run), replace(facts, shards=shards)
+    return replace(objects, run=run, algorithm=algorithm, data=data, stored_run=run), replace(facts, shards=shards)
 
 
 def _probe(given: RunSpec, device: torch.device, *, is_draft: bool = False) -> tuple[RunObjects, Facts]:
@@ -156,8 +157,9 @@ def _probe(given: RunSpec, device: torch.device, *, is_draft: bool = False) -> t
         run = resolved
     build_for_length = partial(build_algorithm, shortens_last_round=shortens)
     algorithm = errors.attempt(build_for_length, run.strategy, run.network, run.seed, steps, load_network)
+    alignment = Alignment()
     if algorithm and data:
-        algorithm = match_graph_to_clients(run, data, algorithm)
+        algorithm, alignment = errors.attempt(align_by_names, data, algorithm) or (None, alignment)
 
     task = errors.attempt(_probe_task, run, models) if models else None
     shards = _probe_shards(data) if data else None
@@ -182,7 +184,7 @@ def _probe(given: RunSpec, device: torch.device, *, is_draft: bool = False) -> t
     facts = Facts(
         config, task, shards, model, optimizer, epoch_length, schedule, watched, is_personal, curvature, settings
     )
-    return RunObjects(run, trainer, algorithm, data, models, stored_run=given if has_budget else run), facts
+    return RunObjects(run, trainer, algorithm, data, models, alignment, stored_run=given if has_budget else run), facts
 
 
 def _load_models_and_data(

@@ -10,6 +10,7 @@ import torch
 
 from gossipsim.algorithm.building import seeded_build
 from gossipsim.algorithm.checks import try_outer_optimizer
+from gossipsim.algorithm.link_checks import check_final_merge
 from gossipsim.algorithm.requirements import PRIVACY
 from gossipsim.builder.build import CELL, read_samples
 from gossipsim.builder.cache import cached, select_specs
@@ -34,6 +35,7 @@ from gossipsim.spec import format_error_line
 from gossipsim.tasks.classification import SoftCrossEntropy
 from gossipsim.tasks.metrics import Adapted, build_metrics
 from gossipsim.trainers.components import cast_samples
+from gossipsim.trainers.merging import COLLECTIVE
 from gossipsim.trainers.metrics import flatten_metrics
 from gossipsim.utils.streams import seeded
 from gossipsim.world import hide_process_group, is_gpu
@@ -58,6 +60,8 @@ def run_trials(objects: RunObjects, facts: Facts) -> None:
     errors = BuildErrors()
     for trial, specs in trials:
         errors.attempt(cached, trial.__name__, select_specs(objects.run, *specs), partial(trial, objects, facts))
+    if getattr(objects.trainer, "merge", False):
+        errors.attempt(check_final_merge, objects.algorithm, COLLECTIVE)
     errors.raise_if_any()
 
 

@@ -390,6 +390,44 @@ CORRECTIONS = (
         detector="times_joint_messages",
         changes_training=False,
     ),
+    Correction(
+        "site_times",
+        revision=6,
+        text="the speeds of links stay with their sites",
+        condition=lambda run: _may_have_clock(run.spec) and _may_tell_nodes_apart(run.spec),
+        detector="moves_speeds",
+        changes_training=False,
+    ),
+    Correction(
+        "site_losses",
+        revision=6,
+        text="drops and absences stay with their sites",
+        condition=lambda run: _may_set_links(run.spec, "drop", "absences") and _may_tell_nodes_apart(run.spec),
+        detector="moves_losses",
+    ),
+    Correction(
+        "server_site",
+        revision=6,
+        text="on a table of latencies with a zero diagonal, a server stands at the most central site",
+        condition=lambda run: _may_set_links(run.spec, "latency") and _may_tell_nodes_apart(run.spec),
+        detector="places_server",
+        changes_training=False,
+    ),
+    Correction(
+        "dropped_bytes",
+        revision=6,
+        text="a dropped message takes simulated time to leave its sender",
+        condition=lambda run: _may_set_links(run.spec, "drop") and _may_set_links(run.spec, "bandwidth", "uplink"),
+        detector="times_dropped_messages",
+        changes_training=False,
+    ),
+    Correction(
+        "graph_labels",
+        revision=6,
+        text="the labels of a data frame or a GML file name the nodes of a graph",
+        condition=lambda run: _may_follow_labels(run.spec),
+        detector="follows_graph_labels",
+    ),
 )
 
 
@@ -399,11 +437,25 @@ def _may_send_together(run: Settings) -> bool:
 
 
 def _may_have_clock(run: RunSpec) -> bool:
+    return _may_set_links(run, "compute", "latency", "bandwidth", "uplink", "downlink")
+
+
+def _may_set_links(run: RunSpec, *parameters: str) -> bool:
+    """Whether the links may have one of these parameters."""
     links = run.network.get("links")
     if not links:
         return False
-    speeds = ("compute", "latency", "bandwidth", "uplink", "downlink")
-    return _is_foreign(links) or any(links.get("params", {}).get(name) is not None for name in speeds)
+    return _is_foreign(links) or any(links.get("params", {}).get(name) is not None for name in parameters)
+
+
+def _may_tell_nodes_apart(run: RunSpec) -> bool:
+    """Whether the links may have a table, or positions in a graph with names."""
+    links = run.network["links"]
+    kinds = {spec["class"].rpartition(".")[2] for spec in iter_specs(links)}
+    if _is_foreign(links) or kinds & {"PerEdge", "Trace"}:
+        return True
+    has_positions = bool(kinds & {"PerNode", "Stragglers"}) or _may_set_links(run, "absences")
+    return has_positions and _may_name_nodes(run)
 
 
 def _is_foreign(spec: Mapping[str, Any]) -> bool:
@@ -422,6 +474,12 @@ def _may_differ_beyond_labels(run: RunSpec) -> bool:
 def _may_name_nodes(run: RunSpec) -> bool:
     """Whether the graph comes from the user's code or file."""
     return bool(list_graph_files(run)) or _is_foreign({"topology": run.network.get("topology")})
+
+
+def _may_follow_labels(run: RunSpec) -> bool:
+    """Whether labels may reorder the columns of an adjacency matrix, or pair a graph with the clients."""
+    has_matrix = any(spec["class"].endswith(".adjacency") for spec in iter_specs(run.network.get("topology")))
+    return has_matrix or (_may_name_nodes(run) and _may_differ_beyond_labels(run))
 
 
 def _may_round_optimum(run: RunSpec) -> bool:

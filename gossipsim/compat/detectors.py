@@ -13,11 +13,14 @@ from dataclasses import replace
 from itertools import chain
 from typing import Any
 
+import networkx as nx
+import numpy as np
 import torch
 from torch import Tensor
 
 from gossipsim.algorithm.building import build_network
 from gossipsim.algorithm.feasibility import finish_optimizer
+from gossipsim.algorithm.link_checks import may_have_server
 from gossipsim.builder.data import needs_groups
 from gossipsim.builder.dry_run import build_nodes, build_trial_config, can_try_all_nodes, run_first_steps
 from gossipsim.builder.facts import Facts
@@ -30,11 +33,14 @@ from gossipsim.builder.probe import probe
 from gossipsim.compat.corrections import list_graph_files
 from gossipsim.config import ConfigError, RunSpec
 from gossipsim.data.columns import Entries
+from gossipsim.data.forms import is_frame
 from gossipsim.data.problem import Problem
 from gossipsim.engines.layout import have_same_values
+from gossipsim.files.numbers import read_numbers
 from gossipsim.given import find_object_paths
 from gossipsim.mixing.messages import Compressed, Compression
 from gossipsim.models.lora import skips_tied_layers
+from gossipsim.network import Links, PerEdge
 from gossipsim.network.graph_files.contents import is_edge
 from gossipsim.network.graph_files.reading import read_edges
 from gossipsim.network.renumbered import RenumberedNetwork
@@ -53,7 +59,7 @@ from gossipsim.optim.roles import (
 )
 from gossipsim.results.metrics import get_node_prefix
 from gossipsim.spec import is_spec
-from gossipsim.strategies import KGT, DstoFW, GradientTracking, MoTEF, PushDIGing, PushSum
+from gossipsim.strategies import ADPSGD, KGT, DstoFW, GradientTracking, MoTEF, PushDIGing, PushSum
 from gossipsim.strategies.round_lengths import steps_per_round, takes_local_steps
 from gossipsim.tasks.chats import is_chat
 from gossipsim.tasks.dataset import DatasetTask
@@ -588,6 +594,60 @@ def times_joint_messages(run: RunSpec) -> bool:
         if isinstance(part, GradientTracking) and part.variant == "diging":
             return True
     return False
+
+
+def moves_speeds(run: RunSpec) -> bool:
+    """Whether a time or a bandwidth belongs to another node than the one at its position."""
+    return bool(_list_moved_links(run) - {"drop", "absences"})
+
+
+def moves_losses(run: RunSpec) -> bool:
+    """Whether a drop or an absence belongs to another node than the one at its position."""
+    return bool(_list_moved_links(run) & {"drop", "absences"})
+
+
+def _list_moved_links(run: RunSpec) -> set[str]:
+    """The parameters of the links that the run has reordered, or whose file has two orders for rows and columns."""
+    objects, _ = probe(run)
+    moved = set(objects.alignment.moved)
+    if not isinstance(objects.algorithm.links, Links):
+        return moved
+    for parameter, model in objects.algorithm.links.models.items():
+        if isinstance(model, PerEdge) and (path := getattr(model, "arguments", {}).get("path")):
+            with suppress(ValueError):  # earlier versions have refused the file
+                if not np.array_equal(read_numbers(path, square=True), model.matrix):
+                    moved.add(parameter)
+    return moved
+
+
+def places_server(run: RunSpec) -> bool:
+    """Whether the strategy may have a server, which stands at a site."""
+    algorithm = probe(run)[0].algorithm
+    links = algorithm.links
+    return isinstance(links, Links) and may_have_server(algorithm) and links.find_server_site() is not None
+
+
+def times_dropped_messages(run: RunSpec) -> bool:
+    """Whether messages that take time to leave a node can be dropped. AD-PSGD sends only on edges that work."""
+    algorithm = probe(run)[0].algorithm
+    links = algorithm.links
+    if links is None or not algorithm.uses_graph or type(algorithm.strategy) is ADPSGD:
+        return False
+    if type(links) is not Links:  # the user's class may drop in its own way
+        return links.loses and links.clock(algorithm.nodes, run.seed) is not None
+    return links.drops and bool(links.speeds.keys() & {"bandwidth", "uplink"})
+
+
+def follows_graph_labels(run: RunSpec) -> bool:
+    """Whether labels reorder the columns of an adjacency matrix, or pair the graph's nodes with the clients."""
+    for path in find_object_paths(run.network["topology"]):
+        if is_frame(path.value) and list(path.value.index) != list(path.value.columns):
+            return True
+    network = probe(run)[0].algorithm.network
+    if not isinstance(network, RenumberedNetwork):
+        return False
+    graph = network.topology if isinstance(network.topology, nx.Graph) else network.topology.graph(0)
+    return bool(nx.get_node_attributes(graph, "label"))
 
 
 def _run_trial(run: RunSpec, check: Callable[[], bool]) -> bool:

@@ -32,18 +32,29 @@ def read_numbers(path: str, *, square: bool = False) -> Numbers:
     Raises:
         FileError: if the file does not exist or has no such matrix.
     """
+    return read_named_numbers(path, square=square)[0]
+
+
+def read_named_numbers(path: str, *, square: bool = False) -> tuple[Numbers, list[str]]:
+    """Like :func:`read_numbers`, with the names of the columns if the file has any."""
+    if is_array_file(path):
+        return read_array(path), []
+    table = read_text_table(path, read_input_file(path), matrix=True, square=square)
+    matrix = _table_to_matrix(table, square)
+    return matrix, table.names[-matrix.shape[1] :] if table.has_header else []
+
+
+def is_array_file(path: str) -> bool:
+    """Whether a path names a ``.npy`` file and not a text table. Raises FileError if it names neither."""
     suffix = Path(path).suffix.lower()
     if suffix not in (*TEXT_SUFFIXES, ".npy"):
         remedy = "; save the sheet as CSV" if suffix in (".xls", ".xlsx", ".ods", ".numbers") else ""
         raise FileError(f"{path}: the name must end in .npy or {', '.join(TEXT_SUFFIXES)}{remedy}")
-    if suffix == ".npy":
-        return read_array(path)
-    table = read_text_table(path, read_input_file(path), matrix=True, square=square)
-    return _table_to_matrix(table, square)
+    return suffix == ".npy"
 
 
-def read_array(path: str) -> Numbers:
-    """The numbers of a ``.npy`` file, of any shape.
+def read_array(path: str, *, has_gaps: bool = False) -> Numbers:
+    """The numbers of a ``.npy`` file, of any shape. They must be finite unless it `has_gaps`.
 
     Raises:
         FileError: if the file does not exist or has anything else.
@@ -55,7 +66,7 @@ def read_array(path: str) -> Numbers:
         numbers: Numbers = (values / np.timedelta64(1, "s") if values.dtype.kind == "m" else values).astype(np.float64)
     except (TypeError, ValueError) as error:
         raise FileError(f"{path}: {error}") from error
-    if not np.isfinite(numbers).all():
+    if not has_gaps and not np.isfinite(numbers).all():
         position = ", ".join(map(str, np.argwhere(~np.isfinite(numbers))[0]))
         raise FileError(f"{path}: entry [{position}] is missing or infinite; finite numbers are needed")
     return numbers
@@ -81,7 +92,7 @@ def load_numpy(path: str | Path) -> Any:
 
 def _table_to_matrix(table: Columns, square: bool) -> Numbers:
     """The numbers of a table, without a column that names the rows."""
-    index = int(_has_index(table, square))
+    index = int(has_index(table, square))
     values = table.values[index:]
     invalid_rows = [_find_invalid_row(column, table.normalize_cell) for column in values]
     if invalid_cells := [(row, column) for column, row in enumerate(invalid_rows, index) if row is not None]:
@@ -94,9 +105,9 @@ def _table_to_matrix(table: Columns, square: bool) -> Numbers:
     if square and len(values) != len(values[0]):
         shape = f"{len(values[0])} rows of {len(values)}"
         raise FileError(f"{table.path}: a square table is needed, a row and a column for each node, got {shape}")
-    _check_order(table.names[index:], "columns", lambda _: table.locate_row(-1))
+    check_order(table.names[index:], "columns", lambda _: table.locate_row(-1))
     if index:
-        _check_order(to_text_column(table.values[0]).tolist(), "rows", table.locate_row)
+        check_order(to_text_column(table.values[0]).tolist(), "rows", table.locate_row)
     return np.stack(values, axis=1)
 
 
@@ -108,7 +119,8 @@ def _find_invalid_row(column: Column, normalize_cell: Callable[[str], str]) -> i
     return next(row for row, cell in enumerate(column) if parse_number(normalize_cell(cell)) is None)
 
 
-def _has_index(table: Columns, square: bool) -> bool:
+def has_index(table: Columns, square: bool) -> bool:
+    """Whether the first column labels the rows."""
     first, rows = table.values[0], len(table.values[0])
     if len(table.values) < 2 or rows < 2:
         return False
@@ -121,7 +133,7 @@ def _has_index(table: Columns, square: bool) -> bool:
     return counted and find_count_start(labels) is not None
 
 
-def _check_order(labels: Sequence[str], axis: str, locate: Callable[[int], str]) -> None:
+def check_order(labels: Sequence[str], axis: str, locate: Callable[[int], str]) -> None:
     """Checks that numbered labels are ascending: column n10 before n2 would belong to another node.
 
     Raises:

@@ -405,7 +405,7 @@ def find_header(lines: Lines, has_header: bool | None, *, matrix: bool = False, 
     except ValueError as error:
         raise FileError(f"{lines.path}:{line}: {error}") from None
     if has_names:
-        return _read_names(lines, index, below, is_detected=has_header is None, matrix=matrix)
+        return _read_names(lines, index, below, is_detected=has_header is None, matrix=matrix, square=square)
     if index == 0:
         return Header([], 0)
     above, start = head[index - 1]
@@ -413,11 +413,15 @@ def find_header(lines: Lines, has_header: bool | None, *, matrix: bool = False, 
     return Header(names, start)
 
 
-def _read_names(lines: Lines, index: int, below: Sequence[Row], *, is_detected: bool, matrix: bool) -> Header:
+def _read_names(
+    lines: Lines, index: int, below: Sequence[Row], *, is_detected: bool, matrix: bool, square: bool
+) -> Header:
     """The header that begins at ``lines.head[index]``. It includes a second row of units or names."""
     row, start = lines.head[index]
     names = [" ".join(cell.split()) for cell in row]
     has_second_row = len(below) > 1 and (_has_units(below) or (matrix and _is_second_header(below[0])))
+    if square and below and below[0][0] in names[1:]:  # the row of a site, which may have dashes for missing values
+        has_second_row = False
     if has_second_row:
         _, start = lines.head[index + 1]
         # Split at blanks, a title can have one word per column. Long words below it are the names, not units.

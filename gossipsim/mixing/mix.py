@@ -156,7 +156,7 @@ class Mix(MixState):
             else:  # this needs less memory, and can take the shortcut of plain sums
                 results = [mix_alone(k) for k in range(len(messages))]
             if self.clock is not None:
-                self.clock.exchange_together(self.matrix, self._uncharged)
+                self.clock.exchange_together(self.matrix, self._uncharged, self.get_round_state().sent)
         finally:
             self._uncharged = None
         return results

@@ -21,7 +21,7 @@ from gossipsim.mixing.edges import Edges
 from gossipsim.mixing.messages import Compressed
 from gossipsim.mixing.neighborhoods import Neighborhoods
 from gossipsim.mixing.plan import MixingPlan, build_mixing_plan
-from gossipsim.network import Byzantine, Clock, Collective, Delivery, Links, Mask, Matrix, Network, messages
+from gossipsim.network import Byzantine, Clock, Collective, Delivery, Links, Mask, Matrix, Network, among, messages
 from gossipsim.network.clock import Ids, Seconds
 from gossipsim.utils.streams import draws
 from gossipsim.world import World
@@ -64,6 +64,13 @@ class RoundState:
     plan: MixingPlan
     differences: tuple[Matrix, MixingPlan] | None = None
     edges: tuple[Edges, Edges] | None = None
+
+    @cached_property
+    def sent(self) -> Matrix | None:
+        """W among the nodes that are online, before messages were dropped. None if all have arrived."""
+        if self.delivery.messages == messages(self.delivery.W):
+            return None
+        return self.graph if self.present is None else among(self.graph, self.present)
 
 
 @dataclass
@@ -248,14 +255,14 @@ class MixState:
             nbytes: Size of each message.
             departures: Simulated time at which each node sent its messages. Default: now.
         """
-        delivery = self.get_round_state().delivery
+        state = self.get_round_state()
         self.used.add("weights")
         self.exchanges += 1
-        self.traffic.count(delivery.messages, nbytes)
+        self.traffic.count(state.delivery.messages, nbytes)
         if self._uncharged is not None:
             self._uncharged.append((nbytes, departures))
         elif self.clock is not None:
-            self.clock.exchange(delivery.W, nbytes, departures)
+            self.clock.exchange(state.delivery.W, nbytes, departures, state.sent)
 
     def record_messages(self, sent: Edges, arrived: Edges, nbytes: int | Ids) -> None:
         """Records an exchange along any edges.
@@ -264,15 +271,16 @@ class MixState:
             nbytes: Size of each message, or of the messages of each node (N,).
         """
         self.exchanges += 1
-        # Traffic counts what was sent, but nodes wait only for what arrives.
         if isinstance(nbytes, np.ndarray):
             self.traffic.messages += len(sent.senders)
-            self.traffic.bytes_sent += int(nbytes[sent.senders].sum())
-            nbytes = nbytes[arrived.senders]
+            nbytes = nbytes[sent.senders]
+            self.traffic.bytes_sent += int(nbytes.sum())
         else:
             self.traffic.count(len(sent.senders), nbytes)
         if self.clock is not None:
-            self.clock.deliver(arrived.senders, arrived.receivers, nbytes)
+            pairs = sent.senders * self.nodes + sent.receivers
+            arrives = np.isin(pairs, arrived.senders * self.nodes + arrived.receivers)
+            self.clock.deliver(sent.senders, sent.receivers, nbytes, arrives=arrives)
 
     # Between rounds: deferred updates and checkpoints.
 

@@ -3,12 +3,13 @@
     a batch         t_i <- t_i + c_i                        c_i: computing time of node i
     gossip          t_i <- max(t_i, max_j (t_j + m_ji))     over the neighbors j that send to i
     all-reduce      t_i <- max_jk (t_j + m_jk)              over all pairs of participants
-    from a server   t_i <- max(t_i, s) + m_ii               s: time of the server
-    to a server     s <- max_j (t_j + m_jj)                 over the participants
+    from a server   t_i <- max(t_i, s) + m_si               s: time of the server
+    to a server     s <- max_j (t_j + m_js)                 over the participants
 
 A node waits for its neighbors only: after k exchanges a straggler has delayed the nodes within k hops. Nobody waits
-for dropped messages. The clock of an absent node is never behind those of all nodes online. Asynchronous algorithms ask
-for the next node to finish instead, and no node waits.
+for the arrival of a dropped message, but the nodes at both its ends wait until their own messages have left. The clock
+of an absent node is never behind those of all nodes online. Asynchronous algorithms ask for the next node to finish
+instead, and no node waits.
 
 **Messages.** m_ij is the travel time of a message of b bytes, one of k_i that node i sends at once in equal shares:
 
@@ -84,6 +85,7 @@ class Clock:
     Attributes:
         seconds: Time of each node, (N,).
         server: Time of the server.
+        could_overlap: Whether nodes have computed between the beginning and the end of an exchange.
     """
 
     def __init__(
@@ -108,6 +110,8 @@ class Clock:
         self._draws = 0
         self._finish: Seconds | None = None
         self._links_busy: Seconds = np.zeros(nodes)  # end of the last swap on each link
+        self.could_overlap = False
+        self._begun_at: int | None = None  # the number of finished exchanges when the last one began
 
     def state_dict(self) -> dict[str, Any]:
         """The state for :meth:`load_state_dict`."""
@@ -159,6 +163,8 @@ class Clock:
         Args:
             in_step: False for a pass that may not belong to any step.
         """
+        if self._begun_at == self._transfers.exchanges:
+            self.could_overlap = True
         if in_step and not self.overlaps:
             is_first = self._unpaid == 0
             self._unpaid = np.where(is_first, batches, self._unpaid)
@@ -181,21 +187,26 @@ class Clock:
 
     def departures(self) -> Seconds | None:
         """Departure times (N,) of messages sent now, for :meth:`exchange`; None without overlap."""
+        self._begun_at = self._transfers.exchanges
         return self.seconds.copy() if self.overlaps else None
 
-    def exchange(self, W: Matrix, nbytes: int, departures: Seconds | None = None) -> None:
+    def exchange(self, W: Matrix, nbytes: int, departures: Seconds | None = None, sent: Matrix | None = None) -> None:
         """Gossip: every node waits for the messages that it receives by W.
 
         Args:
             W: Mixing matrix (N, N).
             nbytes: Size of a message.
             departures: Departure times (N,). None: messages leave now.
+            sent: W before messages were dropped. None: all arrive.
         """
-        receivers, senders = list_endpoints(W)
+        receivers, senders = list_endpoints(W if sent is None else sent)
         off_diagonal = receivers != senders
-        self.deliver(senders[off_diagonal], receivers[off_diagonal], nbytes, departures)
+        arrives = None if sent is None else (W[receivers, senders] != 0)[off_diagonal]
+        self.deliver(senders[off_diagonal], receivers[off_diagonal], nbytes, departures, arrives)
 
-    def exchange_together(self, W: Matrix, messages: Sequence[tuple[int, Seconds | None]]) -> None:
+    def exchange_together(
+        self, W: Matrix, messages: Sequence[tuple[int, Seconds | None]], sent: Matrix | None = None
+    ) -> None:
         """:meth:`exchange` for messages that share the links, but do not wait for each other's arrival.
 
         Args:
@@ -208,19 +219,45 @@ class Clock:
             sent_at = now if departures is None else departures
             # All later bytes queue behind a message. Those that leave at the same time also share its random latency.
             if previous is None or not np.array_equal(sent_at, previous):
-                self.exchange(W, remaining_bytes, sent_at)
+                self.exchange(W, remaining_bytes, sent_at, sent)
             previous = sent_at
             remaining_bytes -= nbytes
 
-    def deliver(self, senders: Ids, receivers: Ids, nbytes: int | Ids, departures: Seconds | None = None) -> None:
+    def deliver(
+        self,
+        senders: Ids,
+        receivers: Ids,
+        nbytes: int | Ids,
+        departures: Seconds | None = None,
+        arrives: Mask | None = None,
+    ) -> None:
         """Every receiver waits for its messages.
 
         Args:
             nbytes: Size of all messages, or of each. Those of one sender have the same size.
             departures: Departure times (N,). None: messages leave now.
+            arrives: Which messages are not dropped. None: all.
         """
         sent_at = (self.seconds if departures is None else departures)[senders]
-        np.maximum.at(self.seconds, receivers, self._transfers.draw_arrivals(sent_at, senders, receivers, nbytes))
+        if arrives is None or arrives.all():
+            np.maximum.at(self.seconds, receivers, self._transfers.draw_arrivals(sent_at, senders, receivers, nbytes))
+        elif self._transfers.limits_senders:
+            self._deliver_with_drops(sent_at, senders, receivers, nbytes, arrives)
+        else:
+            self.deliver(senders[arrives], receivers[arrives], _select(nbytes, arrives), departures)
+
+    def _deliver_with_drops(
+        self, sent_at: Seconds, senders: Ids, receivers: Ids, nbytes: int | Ids, arrives: Mask
+    ) -> None:
+        """All messages share the links of their senders, but only those that arrive share the receivers' links."""
+        delays, leaving, entering = self._transfers.draw_times(senders, receivers, nbytes)
+        times = (_select(delays, arrives), _select(leaving, arrives), _select(entering, arrives))
+        arrivals = compute_arrivals(sent_at[arrives], receivers[arrives], times, equal_sizes=np.ndim(nbytes) == 0)
+        np.maximum.at(self.seconds, receivers[arrives], arrivals)
+
+        # With fewer messages to wait for, a node could otherwise send faster than its link allows.
+        waits = np.isin(senders, [senders[~arrives], receivers[~arrives]])
+        np.maximum.at(self.seconds, senders[waits], (sent_at + leaving)[waits])
 
     def meet(
         self, taking_part: Mask, nbytes: int, collective: Collective | None = None, departures: Seconds | None = None
@@ -303,6 +340,11 @@ class Clock:
         return check_model_values("compute", durations, len(self.seconds), durations >= 0)
 
 
+def _select(values: Any, messages: Mask) -> Any:
+    """The values of some messages, from one value per message or one for all."""
+    return values[messages] if np.ndim(values) else values
+
+
 def list_endpoints(W: Matrix) -> tuple[Ids, Ids]:
     """Receiver and sender of each entry of W, in the order of `W.data`, the diagonal included."""
     return np.repeat(np.arange(W.shape[0]), np.diff(W.indptr)), W.indices.astype(np.int64)
@@ -329,6 +371,11 @@ class Transfers:
         self._seed, self._latency, self._bandwidth = seed, latency, bandwidth
         self._uplink, self._downlink, self._server_width = uplink, downlink, server
 
+    @property
+    def limits_senders(self) -> bool:
+        """Whether a message takes time to leave a node."""
+        return self._bandwidth is not None or self._uplink is not None
+
     def draw_times(self, senders: Ids, receivers: Ids, nbytes: float | Ids) -> Times:
         """Times of messages that are sent at once, each as if it were the only one that its receiver gets.
 
@@ -337,17 +384,14 @@ class Transfers:
         rng, exchange = draws(self._seed, "travel", self.exchanges), self.exchanges
         self.exchanges += 1
         count = len(senders)
-        ends = senders, receivers
-        if self.server in (*senders[:1], *receivers[:1]):
-            ends = (receivers if senders[0] == self.server else senders,) * 2
         delays: Seconds | float = 0.0
         leaving: Seconds | float = 0.0
         entering: Seconds | float = 0.0
         if self._latency is not None:
-            delays = self._latency.of_edges(*ends, exchange, rng)
+            delays = self._latency.of_edges(*self._find_ends(self._latency, senders, receivers), exchange, rng)
             check_model_values("latency", delays, count, delays >= 0)
         if self._bandwidth is not None:
-            widths = self._bandwidth.of_edges(*ends, exchange, rng)
+            widths = self._bandwidth.of_edges(*self._find_ends(self._bandwidth, senders, receivers), exchange, rng)
             leaving = nbytes / check_model_values("bandwidth", widths, count, widths > 0)
         if self._uplink is not None or self._server_width is not None:
             widths = self._draw_bandwidths("uplink", self._uplink, exchange, rng)
@@ -360,6 +404,13 @@ class Transfers:
         """Arrival time of each message, see :func:`compute_arrivals`."""
         times = self.draw_times(senders, receivers, nbytes)
         return compute_arrivals(departures, receivers, times, equal_sizes=np.ndim(nbytes) == 0)
+
+    def _find_ends(self, model: EdgeModel, senders: Ids, receivers: Ids) -> tuple[Ids, Ids]:
+        """The ends of messages for a model. Unless it knows the server, a link to that has the node at both ends."""
+        if getattr(model, "has_server", False) or self.server not in (*senders[:1], *receivers[:1]):
+            return senders, receivers
+        nodes = receivers if senders[0] == self.server else senders
+        return nodes, nodes
 
     def _draw_bandwidths(self, name: str, model: EdgeModel | None, exchange: int, rng: np.random.Generator) -> Seconds:
         """Bandwidths (N + 1,), the server's last."""

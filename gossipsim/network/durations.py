@@ -7,11 +7,12 @@ bytes per second). Messages have the value of their sender if a model has one pe
 
 from __future__ import annotations
 
+import copy
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, Literal, Self, TypeVar
 
 import numpy as np
 
@@ -22,6 +23,9 @@ from gossipsim.utils.spelling import spell_value
 from gossipsim.utils.streams import draws
 
 _Model = TypeVar("_Model", NodeModel, EdgeModel)
+
+UNITS = {"s": 1.0, "ms": 1e-3, "Mbit/s": 1e6 / 8, "Gbit/s": 1e9 / 8}
+"""The size of each unit in seconds, or in bytes per second."""
 
 
 @checked
@@ -79,19 +83,64 @@ class Exponential:
         return rng.exponential(self.mean, len(senders))
 
 
+class Table:
+    """The base of models with values for each site.
+
+    Attributes:
+        names: The names of the sites, by which a run finds its nodes. Empty: node i has position i.
+        had_gaps: Whether it was given with empty cells.
+    """
+
+    # Objects set these only if they differ, since all attributes enter the keys of runs.
+    names: tuple[str, ...] = ()
+    had_gaps = False
+
+    def select(self, sites: list[int]) -> Self:
+        """A copy whose site i is ``sites[i]``."""
+        selected = copy.copy(self)
+        if self.names:
+            selected.names = tuple(self.names[site] for site in sites)
+        selected._keep_values(sites)
+        return selected
+
+    def list_values(self) -> Seconds:
+        """All values of nodes, or between them, as a vector."""
+        raise NotImplementedError
+
+    def _keep_values(self, sites: list[int]) -> None:
+        raise NotImplementedError
+
+    def _set_names(self, labels: Iterable[object]) -> None:
+        names = to_names(labels)
+        if names and len(set(names)) == len(names):  # labels that repeat, such as regions, identify no site
+            self.names = names
+
+
 @keeps_arguments
-class PerNode:
+class PerNode(Table):
     """One value per node. Messages have the value of their sender.
 
     Args:
-        values: One value per node, >= 0.
+        values: One value per node, >= 0: a list, an array or a tensor, or a dict or Series with the nodes' names.
     """
 
-    def __init__(self, values: Sequence[float]) -> None:
-        self._values: Seconds = np.array([_check_number("values", value) for value in values])
+    def __init__(self, values: Sequence[float] | Mapping[str, float]) -> None:
+        if isinstance(values, Mapping):
+            names = sorted(values)  # the keys of runs ignore the order of a dict
+            self._set_names(names)
+            values = [values[name] for name in names]
+        elif hasattr(values, "keys") and all(isinstance(label, str) for label in values.keys()):  # noqa: SIM118
+            self._set_names(values.keys())  # numbers in the index of a Series are usually those of its rows
+        self._values: Seconds = np.array([_check_number("values", _to_python(value)) for value in values])
+
+    def list_values(self) -> Seconds:
+        return self._values
+
+    def _keep_values(self, sites: list[int]) -> None:
+        self._values = self._values[sites]
 
     def check(self, nodes: int) -> None:
-        if len(self._values) != nodes:
+        if not self.names and len(self._values) != nodes:
             raise ValueError(f"PerNode has {len(self._values)} values for {nodes} nodes; give one per node")
 
     def of_nodes(self, steps: Ids, rng: np.random.Generator) -> Seconds:
@@ -102,37 +151,106 @@ class PerNode:
 
 
 @keeps_arguments
-class PerEdge:
+@checked
+class PerEdge(Table):
     """One value per direction of an edge: entry [u, v] of a matrix applies to messages from node u to node v.
 
-    The diagonal applies to the link between a node and a server. Entries without an edge in the graph are ignored.
+    Labels are matched with the names of the nodes. Pairs that no message uses may be missing. If no pair has both
+    directions, each value applies to both. A filled diagonal is the link between each node and a server.
 
     Args:
-        matrix: N rows of N numbers >= 0.
-        path: File with the matrix, instead of `matrix`: ``.npy``, or a text table such as ``.csv`` with one row per
-            line. Relative paths start in the working directory.
+        matrix: N rows of N numbers >= 0, or a data frame: a labeled matrix, or one row per pair with the columns
+            sender, receiver and value.
+        path: File with such a table, instead of `matrix`: ``.npy``, or text such as ``.csv``. Relative paths start in
+            the working directory.
+        unit: Unit of the values. null: seconds, or bytes per second.
+        round_trip: Whether the values are pings, of which a message takes half.
     """
 
-    def __init__(self, matrix: Sequence[Sequence[float]] | None = None, path: str | None = None) -> None:
+    unit: str | None = None
+    round_trip = False
+    is_mirrored = False
+    has_server = False  # whether row and column N belong to a server
+
+    def __init__(
+        self,
+        matrix: Sequence[Sequence[float | None]] | None = None,
+        path: str | None = None,
+        unit: Literal["s", "ms", "Mbit/s", "Gbit/s"] | None = None,
+        round_trip: bool = False,
+    ) -> None:
         if (matrix is None) == (path is None):
             raise ValueError("PerEdge takes one of matrix and path")
-        self.matrix = _to_table("matrix", matrix) if path is None else _read_table(path, square=True)
+        values, labels = _read_matrix(matrix) if path is None else _read_file(path, by_pairs=True)
+        self.matrix = _to_table("matrix" if path is None else "path", values)
+        self._set_names(labels)
+        if np.isnan(self.matrix).any():
+            self._fill_gaps()
+        if unit is not None:
+            self.unit = unit
+            self.matrix *= UNITS[unit]
+        if round_trip:
+            self.round_trip = True
+            self.matrix /= 2
+
+    def _fill_gaps(self) -> None:
+        """Sets an incomplete diagonal to zero, and mirrors a table that has each pair in one direction only."""
+        if self.matrix.shape[0] != self.matrix.shape[1]:
+            return  # `check` reports it
+        self.had_gaps = True
+        if np.isnan(self.matrix.diagonal()).any():
+            np.fill_diagonal(self.matrix, 0)
+        is_known = ~np.isnan(self.matrix)
+        if not np.triu(is_known & is_known.T, 1).any():
+            self.is_mirrored = True
+            self.matrix = np.where(is_known, self.matrix, self.matrix.T)
+
+    def __key_state__(self) -> dict[str, Any]:
+        """The attributes that enter the keys of runs. A data frame among the arguments already has the names."""
+        state = dict(vars(self))
+        if state.get("arguments", {}).get("matrix") is not None:
+            state.pop("names", None)
+        return state
+
+    def list_values(self) -> Seconds:
+        values: Seconds = self.matrix[np.eye(*self.matrix.shape) == 0]
+        return values[~np.isnan(values)]
+
+    def _keep_values(self, sites: list[int]) -> None:
+        self.matrix = self.matrix[np.ix_(sites, sites)]
 
     def check(self, nodes: int) -> None:
-        if self.matrix.shape != (nodes, nodes):
+        if not self.names and self.matrix.shape != (nodes, nodes):
             raise ValueError(
                 f"PerEdge has a matrix of shape {self.matrix.shape} for {nodes} nodes; give a row and a column per node"
             )
 
     def of_edges(self, senders: Ids, receivers: Ids, exchange: int, rng: np.random.Generator) -> Seconds:
-        return self.matrix[senders, receivers]
+        return self.look_up(senders, receivers)
+
+    def look_up(self, senders: Ids, receivers: Ids) -> Seconds:
+        """The value of each message. Raises ValueError if one is missing."""
+        values = self.matrix[senders, receivers]
+        missing = np.flatnonzero(np.isnan(values))
+        if missing.size:
+            pair = f"from {self.name_site(senders[missing[0]])} to {self.name_site(receivers[missing[0]])}"
+            others = f", nor for {missing.size - 1} more" if missing.size > 1 else ""
+            raise ValueError(f"PerEdge has no value for the message {pair}{others}; add the pairs that the method uses")
+        return values
+
+    def name_site(self, site: int) -> str:
+        """A site in a message."""
+        if self.names:
+            return self.names[site]
+        return "the server" if self.has_server and site == len(self.matrix) - 1 else f"node {site}"
 
 
 @keeps_arguments
-class Trace:
+class Trace(Table):
     """Measured values: column i belongs to node i, row k to the node's k-th step or to the k-th exchange.
 
-    The rows repeat after the last one. Messages have the value of their sender.
+    The rows repeat after the last one. Messages have the value of their sender. Headings are matched with the names of
+    the nodes.
 
     Args:
         path: File with numbers >= 0: ``.npy`` (timedelta64 is converted to seconds), or a text table such as ``.csv``
@@ -140,10 +258,18 @@ class Trace:
     """
 
     def __init__(self, path: str) -> None:
-        self.matrix = _read_table(path, square=False)
+        values, labels = _read_file(path, by_pairs=False)
+        self.matrix = _to_table("path", values)
+        self._set_names(labels)
+
+    def list_values(self) -> Seconds:
+        return self.matrix.ravel()
+
+    def _keep_values(self, sites: list[int]) -> None:
+        self.matrix = self.matrix[:, sites]
 
     def check(self, nodes: int) -> None:
-        if self.matrix.shape[1] != nodes:
+        if not self.names and self.matrix.shape[1] != nodes:
             raise ValueError(f"Trace has {self.matrix.shape[1]} columns for {nodes} nodes; give one per node")
 
     def of_nodes(self, steps: Ids, rng: np.random.Generator) -> Seconds:
@@ -182,6 +308,19 @@ class Stragglers:
         self._base, self._nodes, self._fraction = to_node_model("base", base), nodes, fraction
         self._slowdown, self._probability, self._seed = slowdown, probability, seed
 
+    @property
+    def base_model(self) -> NodeModel:
+        """The model of normal steps."""
+        return self._base
+
+    def renumber(self, base: NodeModel, find_node: Callable[[int], int]) -> Self:
+        """A copy with this model of normal steps, in which the slow node i is ``find_node(i)``."""
+        renumbered = copy.copy(self)
+        renumbered._base = base
+        if self._nodes is not None:
+            renumbered._nodes = list(map(find_node, self._nodes))
+        return renumbered
+
     def check(self, nodes: int) -> None:
         for node in self._nodes or ():
             if not 0 <= node < nodes:
@@ -197,6 +336,12 @@ class Stragglers:
             stragglers[list(self._nodes)] = True
         slow = stragglers & (rng.random(len(steps)) < self._probability)
         return np.where(slow, self._slowdown * seconds, seconds)
+
+
+def to_names(labels: Iterable[object]) -> tuple[str, ...]:
+    """Labels as the names of nodes. Empty for 0, 1, 2, ..., which are their numbers."""
+    names = tuple(map(str, labels))
+    return () if names == tuple(map(str, range(len(names)))) else names
 
 
 def to_node_model(name: str, value: float | NodeModel) -> NodeModel:
@@ -264,35 +409,56 @@ def _check_number(name: str, value: float) -> float:
     return float(value)
 
 
-def _read_table(path: str, *, square: bool) -> Seconds:
+def _to_python(value: Any) -> Any:
+    """An array, a tensor or one of their entries as Python's numbers."""
+    return value.tolist() if hasattr(value, "tolist") else value
+
+
+def _read_matrix(matrix: Any) -> tuple[object, Sequence[str]]:
+    """The values and the labels of a matrix or a data frame."""
+    if isinstance(matrix, str | Path):
+        raise ValueError(f"matrix: expected a table; for a file, write path={str(matrix)!r}")
+    if hasattr(matrix, "iloc"):
+        from gossipsim.network.graph_files.measurements import read_frame
+
+        return read_frame(matrix)
+    if hasattr(matrix, "detach"):  # a tensor, which may be on a GPU or of a type that numpy lacks
+        return matrix.detach().cpu().double().numpy(), ()
+    return matrix, ()
+
+
+def _read_file(path: str, *, by_pairs: bool) -> tuple[Seconds, Sequence[str]]:
+    """The values and the labels in a file."""
     from gossipsim.files.paths import resolve_spelling
 
     file = Path(resolve_spelling(path))
     stat = file.stat() if file.is_file() else None
     state = () if stat is None else (stat.st_ino, stat.st_size, stat.st_mtime_ns)
     try:
-        values = _read_cached(path, square, state)
+        return _read_cached(str(path), by_pairs, state)
     except ValueError as error:
         raise ValueError(f"path: no table of numbers in {error}") from error
-    return _to_table("path", values)
 
 
 @functools.lru_cache(maxsize=4)
-def _read_cached(path: str, square: bool, state: tuple[int, ...]) -> Seconds:
-    """The numbers in a file, cached per process while the `state` of the file does not change."""
-    from gossipsim.files.numbers import read_numbers
+def _read_cached(path: str, by_pairs: bool, state: tuple[int, ...]) -> tuple[Seconds, Sequence[str]]:
+    """The contents of a file, cached per process while the `state` of the file does not change."""
+    from gossipsim.files.numbers import read_named_numbers
+    from gossipsim.network.graph_files.measurements import read_file
 
-    return read_numbers(path, square=square)
+    return read_file(path) if by_pairs else read_named_numbers(path)
 
 
 def _to_table(name: str, values: object) -> Seconds:
+    """A new matrix of numbers >= 0, with NaN for missing and infinite ones."""
     try:
         table = np.array(values, dtype=np.float64)
     except (TypeError, ValueError) as error:
         raise ValueError(f"{name}: expected rows of equal length: {error}") from error
     if table.ndim != 2 or not table.size:
         raise ValueError(f"{name}: expected a table with two dimensions, got shape {table.shape}")
-    if not (np.isfinite(table) & (table >= 0)).all():
-        row, column = np.argwhere(~(np.isfinite(table) & (table >= 0)))[0]
+    if (table < 0).any():
+        row, column = np.argwhere(table < 0)[0]
         raise ValueError(f"{name}: row {row}, column {column} is {table[row, column]}, expected numbers >= 0")
+    table[np.isinf(table)] = np.nan
     return table

@@ -20,6 +20,7 @@ def adjacency(matrix: Any) -> Graph:
 
     Args:
         matrix: (n, n), dense or sparse. As in networkx, entry [u, v] is the `weight` of the edge on which u sends to v.
+            The labels of a data frame name the nodes.
 
     Raises:
         ValueError: If it is not a square matrix of finite, non-negative numbers.
@@ -27,6 +28,9 @@ def adjacency(matrix: Any) -> Graph:
     >>> list(adjacency([[0, 1], [0, 0]]).edges)
     [(0, 1)]
     """
+    labels = _list_labels(matrix)
+    if labels:
+        matrix = matrix[labels]
     try:
         A = as_matrix(matrix, "an adjacency matrix")
     except ValueError as error:
@@ -35,7 +39,17 @@ def adjacency(matrix: Any) -> Graph:
         raise ValueError("an adjacency matrix has no negative entries; for the edges alone, write matrix != 0")
     empty: Graph = nx.DiGraph() if (A - A.T).nnz else nx.Graph()
     graph: Graph = nx.from_scipy_sparse_array(A, create_using=empty)
+    nx.set_node_attributes(graph, dict(enumerate(labels)), "label")
     return graph
+
+
+def _list_labels(matrix: Any) -> list[str]:
+    """The names of the rows of a data frame, if its columns have the same names in any order."""
+    if not hasattr(matrix, "columns") or not hasattr(matrix, "index"):
+        return []
+    labels = list(matrix.index)
+    are_names = matrix.index.is_unique and all(isinstance(label, str) for label in labels)
+    return labels if are_names and set(labels) == set(matrix.columns) else []
 
 
 class Periodic:

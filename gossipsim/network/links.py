@@ -16,16 +16,20 @@ position in the data do not change until it returns. In rounds without drops and
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import copy
+import operator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, Self, TypedDict
 
 import numpy as np
 from scipy import sparse
 
 from gossipsim.network.clock import Clock, EdgeModel, Ids, Mask, NodeModel, list_endpoints
-from gossipsim.network.durations import PerEdge, check_size, to_bandwidth_model, to_edge_model, to_node_model
+from gossipsim.network.durations import Constant, PerEdge, check_size, to_bandwidth_model, to_edge_model, to_node_model
+from gossipsim.network.server_site import find_central_site, is_diagonal_a_shortcut, place_server
 from gossipsim.network.spectrum import Matrix, as_matrix
+from gossipsim.network.speeds import warn_about_units
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import ProperFraction
 from gossipsim.spec.signature import records_arguments
@@ -85,7 +89,7 @@ class Links:
     """Drops messages, takes nodes offline, and simulates time.
 
     Time is simulated if any of `compute`, `latency`, `bandwidth`, `uplink`, `downlink` and `server_bandwidth` is given.
-    Nodes do not wait for dropped messages, which use no bandwidth.
+    A dropped message takes its time to leave the sender, but nobody waits for its arrival.
 
     Args:
         drop: Probability in [0, 1) that a message is dropped, per edge and round. A number, or one per edge as
@@ -107,10 +111,18 @@ class Links:
             the largest `uplink` and `downlink` of a node.
         overlap: Whether communication and computation overlap if the algorithm allows it. null: only if `uplink`,
             `downlink` or `server_bandwidth` is given.
+        server: Name or number of a server's site, if `latency` or `bandwidth` is a :class:`gossipsim.network.PerEdge`.
+            null: the most central node, unless the table's diagonal is filled.
 
     Raises:
         ValueError: For an argument out of range.
     """
+
+    # A subclass need not call the constructor.
+    server: str | int | None = None
+    _server: float | None = None
+    _absences: tuple[Absence, ...] = ()
+    _has_default_overlap = False
 
     def __init__(
         self,
@@ -126,6 +138,7 @@ class Links:
         downlink: float | EdgeModel | None = None,
         server_bandwidth: float | None = None,
         overlap: bool | None = None,
+        server: str | int | None = None,
     ) -> None:
         self._drop = _check_drop(drop, symmetric=symmetric)
         self.symmetric, self.renormalise = symmetric, renormalise
@@ -143,6 +156,68 @@ class Links:
         self._shared = any(width is not None for width in (uplink, downlink, server_bandwidth))
         self._overlap = self._shared if overlap is None else overlap
         self._chains: dict[tuple[int, int], tuple[int, Mask]] = {}  # churn: last computed round, nodes online
+        self._has_default_overlap = overlap is None
+        if server is not None:  # as an attribute, the default would enter the keys of runs
+            self.server = server if isinstance(server, str) else operator.index(server)
+        for parameter, model in self.models.items():
+            if isinstance(model, PerEdge):
+                _check_table(parameter, model)
+
+    def __key_state__(self) -> dict[str, Any]:
+        """The attributes that enter the keys of runs."""
+        return {name: value for name, value in vars(self).items() if name != "_has_default_overlap"}
+
+    @property
+    def models(self) -> dict[str, Any]:
+        """The models by their parameters. `downlink` is left out if it is the `uplink`."""
+        models = {}
+        for parameter in ("latency", "bandwidth", "uplink", "downlink", "compute", "drop"):
+            model = getattr(self, f"_{parameter}", None)
+            if not isinstance(model, int | float | None):
+                models[parameter] = model
+        if "downlink" in models and self._downlink is self._uplink:
+            del models["downlink"]
+        return models
+
+    @property
+    def speeds(self) -> dict[str, Any]:
+        """The models of times and bandwidths by their parameters."""
+        speeds = self.models
+        speeds.pop("drop", None)
+        if self._server is not None:
+            speeds["server_bandwidth"] = Constant(self._server)
+        return speeds
+
+    @property
+    def pair_tables(self) -> dict[str, PerEdge]:
+        """Those of `latency` and `bandwidth` that are tables of pairs."""
+        models = self.models
+        return {name: models[name] for name in ("latency", "bandwidth") if isinstance(models.get(name), PerEdge)}
+
+    @property
+    def lacks_pairs(self) -> bool:
+        """Whether a table has no value for some pair of nodes."""
+        return any(isinstance(model, PerEdge) and np.isnan(model.matrix).any() for model in self.models.values())
+
+    @property
+    def prevents_overlap(self) -> bool:
+        """Whether steps and messages both take time, and only the default of `overlap` keeps them apart."""
+        if not self._has_default_overlap or self._overlap:
+            return False
+        timed = {name for name, model in self.speeds.items() if not isinstance(model, Constant) or model.value}
+        return "compute" in timed and len(timed) > 1
+
+    def renumber(self, models: Mapping[str, Any], find_node: Callable[[int], int], server: int | None) -> Self:
+        """A copy with these :attr:`models` and this server's site, in which the absent node i is ``find_node(i)``."""
+        links = copy.copy(self)
+        for parameter, model in models.items():
+            setattr(links, f"_{parameter}", model)
+        links._downlink = models.get("downlink", models.get("uplink"))
+        links._absences = copy.deepcopy(self._absences)
+        for absence in links._absences:
+            absence["nodes"] = list(map(find_node, absence["nodes"]))
+        links.server = server
+        return links
 
     @property
     def drops(self) -> bool:
@@ -214,18 +289,59 @@ class Links:
             cause = "messages of a node do not slow each other down with `bandwidth`"
             if over != "graph":
                 effect = "simulated time does not grow with the number of nodes"
-                yield f"{cause}, so {effect}; use `uplink` instead to compare strategies"
+                yield f"{cause}, so {effect}; add `uplink` per node to compare strategies"
             elif max_degree > 2:
-                yield f"{cause}, so even a complete graph is as fast as a ring; use `uplink` instead to compare graphs"
+                yield f"{cause}, so even a complete graph is as fast as a ring; add `uplink` per node to compare graphs"
         if self.times_messages and self._compute is None:
             yield "local steps are free in simulated time; set `compute` to the seconds per gradient, or to 0"
+        for parameter in ("uplink", "downlink"):
+            if isinstance(self.models.get(parameter), PerEdge):
+                yield f"only the diagonal of the matrix is used: {_advise_per_node(parameter)}"
+        yield from warn_about_units(self.speeds)
+
+    def warn_about_server(self) -> Iterator[str]:
+        """Warnings for a strategy that has a server."""
+        if self.server is not None:
+            if not self.pair_tables:
+                yield "server has no effect: only a PerEdge as latency or bandwidth tells the sites apart"
+            return
+        for parameter, table in self.pair_tables.items():
+            if table.matrix.diagonal().any() and is_diagonal_a_shortcut(parameter, table):
+                yield (
+                    f"the diagonal of {parameter} counts as the link to the server, so the way through the server is "
+                    "far faster than the direct one; if it holds values within a site, set `server` to a site"
+                )
+
+    def find_server_site(self) -> int | None:
+        """The number of the site at which a server stands; None if its links do not depend on a site."""
+        tables = self._select_server_tables()
+        if not tables:
+            return None
+        parameter, table = next(iter(tables.items()))
+        if self.server is None:
+            return find_central_site(parameter, table)
+        if isinstance(self.server, int):
+            return self.server
+        if self.server not in table.names:
+            raise ValueError(f"server: {parameter} has no site {self.server!r}")
+        return table.names.index(self.server)
+
+    def _select_server_tables(self) -> dict[str, PerEdge]:
+        """The tables in which a server has the links of its site, and not those on the diagonal."""
+        if self.server is not None:
+            return self.pair_tables
+        return {name: table for name, table in self.pair_tables.items() if not table.matrix.diagonal().any()}
 
     def clock(self, nodes: int, seed: int) -> Clock | None:
         """The clock of a run; None if time is not simulated."""
-        models = (self._compute, self._latency, self._bandwidth, self._uplink, self._downlink, self._server)
-        if all(model is None for model in models):
+        models = self.speeds
+        if not models:
             return None
-        return Clock(nodes, seed, *models, overlaps=self._overlap)
+        if (site := self.find_server_site()) is not None:
+            for parameter, table in self._select_server_tables().items():
+                models[parameter] = place_server(parameter, table, site, nodes)
+        of_edges = (models.get("latency"), models.get("bandwidth"), self._uplink, self._downlink)
+        return Clock(nodes, seed, self._compute, *of_edges, self._server, overlaps=self._overlap)
 
     def present(self, round: int, nodes: int, seed: int) -> Mask | None:  # noqa: A002  the protocol's name
         """Mask (N,) of the nodes that are online in a round; None if all always are."""
@@ -275,7 +391,7 @@ class Links:
         off_graph = edges[positions] != pairs
         if off_graph.any():
             numbers[off_graph] = draw_by_key(seed, f"links {round}", pairs[off_graph])
-        drop = self._drop.matrix[senders, receivers] if isinstance(self._drop, PerEdge) else self._drop
+        drop = self._drop.look_up(senders, receivers) if isinstance(self._drop, PerEdge) else self._drop
         delivered: Mask = numbers >= drop
         return delivered
 
@@ -286,12 +402,27 @@ class Links:
         return receivers * n + senders
 
 
+def _check_table(parameter: str, table: PerEdge) -> None:
+    """Checks that a table measures what the parameter needs."""
+    if parameter in ("uplink", "downlink") and not table.matrix.diagonal().all():
+        raise ValueError(_advise_per_node(parameter))
+    units = {"latency": ["s", "ms"], "drop": []}.get(parameter, ["Mbit/s", "Gbit/s"])
+    if table.unit is not None and table.unit not in units:
+        raise ValueError(f"{parameter} cannot be in {table.unit}; it takes {' or '.join(units) or 'no unit'}")
+    if table.round_trip and parameter != "latency":
+        raise ValueError(f"{parameter} is not a ping; round_trip applies only to latency")
+
+
+def _advise_per_node(parameter: str) -> str:
+    return f"{parameter} takes one value per node, as a number or PerNode; pass a table of pairs as `bandwidth`"
+
+
 def _check_drop(drop: float | PerEdge, *, symmetric: bool) -> float | PerEdge:
     if isinstance(drop, PerEdge):
-        if drop.matrix.max() >= 1:
-            raise ValueError(f"drop must lie in [0, 1), got {drop.matrix.max():g}")
-        if symmetric and not np.array_equal(drop.matrix, drop.matrix.T):
-            u, v = np.argwhere(drop.matrix != drop.matrix.T)[0]
+        if (drop.matrix >= 1).any():
+            raise ValueError(f"drop must lie in [0, 1), got {np.nanmax(drop.matrix):g}")
+        if symmetric and (drop.matrix > drop.matrix.T).any():
+            u, v = sorted(np.argwhere(drop.matrix > drop.matrix.T)[0])
             raise ValueError(
                 f"drop differs between the directions of edge {u}-{v}; set symmetric to {spell_value(False)}"
             )

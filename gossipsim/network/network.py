@@ -652,8 +652,14 @@ def _format_near_one(total: float) -> str:
 
 def _list_node_names(graph: Graph, numbers: dict[Hashable, int]) -> list[str]:
     """The name of each node, by its number. Empty if the numbers are the names."""
-    names = [str(graph.nodes[node].get("name", node)) for node in sorted(numbers, key=numbers.__getitem__)]
-    return [] if names == list(map(str, range(len(names)))) else names
+    nodes = sorted(numbers, key=numbers.__getitem__)
+    names = [str(graph.nodes[node].get("name", node)) for node in nodes]
+    if names != list(map(str, range(len(names)))):
+        return names
+    # GML numbers its nodes, and has their names as labels. Labels that repeat are classes.
+    labels = [graph.nodes[node].get("label") for node in nodes]
+    words = [label for label in labels if isinstance(label, str) and not label.isdecimal()]
+    return words if len(set(words)) == len(nodes) else []
 
 
 def _normalize_graph(graph: Graph, numbers: dict[Hashable, int]) -> Graph:

@@ -1,9 +1,13 @@
-"""A network whose nodes have other numbers, so that a node with a client's name gets that client's data."""
+"""A network and models of links whose nodes have other numbers, so that each named node gets its client's data."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
+import numpy as np
+
+from gossipsim.network.clock import Ids, Seconds
 from gossipsim.network.network import Network
 from gossipsim.network.spectrum import Matrix, as_matrix
 from gossipsim.network.topologies import Graph
@@ -29,3 +33,22 @@ class RenumberedNetwork(Network):
 
     def _build_matrix(self, round: int) -> Matrix:  # noqa: A002
         return as_matrix(self._original.matrix(round)[self._order][:, self._order])
+
+    def _describe_ignored_attributes(self) -> list[str]:
+        return self._original._describe_ignored_attributes()
+
+
+class RenumberedModel:
+    """Its node i is the node `order[i]` of the user's own model of steps or messages."""
+
+    def __init__(self, original: Any, order: Sequence[int]) -> None:
+        self.original = original
+        self._order = np.array(order)
+
+    def of_nodes(self, steps: Ids, rng: np.random.Generator) -> Seconds:
+        seconds: Seconds = self.original.of_nodes(steps[np.argsort(self._order)], rng)[self._order]
+        return seconds
+
+    def of_edges(self, senders: Ids, receivers: Ids, exchange: int, rng: np.random.Generator) -> Seconds:
+        values: Seconds = self.original.of_edges(self._order[senders], self._order[receivers], exchange, rng)
+        return values

@@ -127,6 +127,10 @@ class ScheduledNetwork(Network):
     def calls_user_code(self) -> bool:
         return any(phase.calls_user_code for phase in self._phases)
 
+    def list_phase_names(self) -> list[list[str]]:
+        """The names of the nodes in each phase, which numbers its own graph."""
+        return [phase.node_names for phase in self._phases]
+
     def _build_phase(self, nodes: int, seed: int, topology: Any, weights: Any, phase_seed: int) -> Network:
         if topology is None:
             return self._silence

@@ -62,10 +62,11 @@ class RandomParticipation:
         awake = self._draw_awake_nodes(nodes, mix)
         with nodes.only(awake):
             nodes.descend()
-        W, sent = among(mix.matrix, awake), messages(among(mix.network.matrix(mix.round), awake))
-        nodes.X[:] = mix.by(W, nodes.X, messages=sent)
+        W = among(mix.matrix, awake)
+        sent = among(mix.network.matrix(mix.round), awake)
+        nodes.X[:] = mix.by(W, nodes.X, messages=messages(sent))
         if mix.clock is not None:
-            mix.clock.exchange(W, row_bytes(nodes.X))
+            mix.clock.exchange(W, row_bytes(nodes.X), sent=sent)
 
     def _draw_awake_nodes(self, nodes: Nodes, mix: Mix) -> Mask:
         """Boolean mask (N,) of the online nodes that take part."""

@@ -1,0 +1,178 @@
+"""Reads measurements between sites from a file or a data frame: a matrix, or one row per pair."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from gossipsim.files.cells import is_missing, parse_number
+from gossipsim.files.columns import Column, Columns, find_count_start, is_text, to_column, to_text_column
+from gossipsim.files.numbers import Numbers, check_order, has_index, is_array_file, read_array
+from gossipsim.files.paths import FileError, read_input_file
+from gossipsim.files.text_table import read_text_table
+from gossipsim.network.graph_files.contents import sort_nodes
+from gossipsim.network.graph_files.edge_columns import find_named_ends
+
+_PAIR_ADVICE = "for one row per pair, name the columns sender, receiver and value"
+
+
+class Measurements(NamedTuple):
+    """Entry [u, v] is the value from site u to site v, or NaN. `names` is empty if the sites have none."""
+
+    matrix: Numbers
+    names: Sequence[str]
+
+
+def read_file(path: str) -> Measurements:
+    """The measurements in a ``.npy`` file or a text table. Raises FileError for anything else."""
+    if is_array_file(path):
+        return Measurements(read_array(path, has_gaps=True), [])
+    table = read_text_table(path, read_input_file(path), matrix=True, square=True)
+    if ends := _find_ends(table):
+        return _read_pairs(table, *ends)
+    # A row that leaves out its diagonal would pass for one with an empty last cell. `cells` refuses it.
+    for row in np.flatnonzero(np.isnan(_read_values(table, -1))):
+        table.cells(int(row))
+    return _read_matrix(table, index=[])
+
+
+def read_frame(frame: Any) -> Measurements:
+    """The measurements in a DataFrame, or in a Series with a pair in its index. Raises ValueError for anything else."""
+    if frame.index.nlevels > 1 or frame.ndim == 1:  # the result of groupby or stack
+        frame = frame.reset_index()
+    if frame.empty:
+        raise ValueError("matrix: the data frame is empty")
+    table = Columns(
+        "matrix",
+        names=[str(name).strip() for name in frame.columns.get_level_values(-1)],
+        values=[to_column(column) for _, column in frame.items()],
+        locate_row=lambda row: "matrix" if row < 0 else f"matrix: row {frame.index[row]}",
+    )
+    if ends := _find_ends(table):
+        return _read_pairs(table, *ends)
+    return _read_matrix(table, index=[str(label).strip() for label in frame.index])
+
+
+def _find_ends(table: Columns) -> tuple[int, int] | None:
+    """The columns of senders and receivers; None for a matrix, which has names in one column at most."""
+    if ends := find_named_ends(table.names):
+        return ends
+    with_names = [k for k, column in enumerate(table.values) if _holds_names(column, table)]
+    if len(with_names) < 2:
+        return None
+    if len(with_names) > 2:
+        raise FileError(f"{table.path}: {_PAIR_ADVICE}; {table.describe_columns()}")
+    return with_names[0], with_names[1]
+
+
+def _holds_names(column: Column, table: Columns) -> bool:
+    if not is_text(column):
+        return False
+    cells = [cell for cell in column.categories if not _is_empty(cell)]
+    return bool(cells) and all(parse_number(table.normalize_cell(cell)) is None for cell in cells)
+
+
+def _read_pairs(table: Columns, sender_column: int, receiver_column: int) -> Measurements:
+    senders = _read_names(table, sender_column)
+    receivers = _read_names(table, receiver_column)
+    values = _read_values(table, _find_value_column(table, (sender_column, receiver_column)))
+    names = sort_nodes(sorted({*senders, *receivers}))  # the order of the rows must not matter
+    numbers = {name: number for number, name in enumerate(names)}
+    matrix = np.full((len(names), len(names)), np.nan)
+    for row in np.flatnonzero(~np.isnan(values)).tolist():
+        pair = numbers[senders[row]], numbers[receivers[row]]
+        if not np.isnan(matrix[pair]) and matrix[pair] != values[row]:
+            raise FileError(
+                f"{table.locate_row(row)}: a second value from {senders[row]} to {receivers[row]}; keep one row per "
+                "pair, such as the median"
+            )
+        matrix[pair] = values[row]
+    return Measurements(matrix, names)
+
+
+def _find_value_column(table: Columns, ends: tuple[int, int]) -> int:
+    others = [k for k in range(len(table.names)) if k not in (*ends, table.index)]
+    candidates = [k for k in others if table.names[k].lower() == "value"] or others
+    if len(candidates) != 1:
+        raise FileError(f"{table.path}: {_PAIR_ADVICE}; {table.describe_columns()}")
+    return candidates[0]
+
+
+def _read_matrix(table: Columns, index: list[str]) -> Measurements:
+    """`index` labels the rows, unless the first column does."""
+    rows = index
+    if _has_row_labels(table):
+        rows = _read_names(table, 0)
+        if table.names == rows:  # between blanks, the empty corner and diagonal are not cells
+            raise FileError(f"{table.path}: the rows are one cell short; write 0 on the diagonal")
+        table = replace(table, names=table.names[1:], values=table.values[1:])
+    columns = table.names if all(table.names) else []
+    values = np.stack([_read_values(table, k) for k in range(len(table.values))], axis=1)
+
+    # Numbers that overlap only in part may count from 0 on one axis, and from 1 on the other.
+    shared = set(rows) & set(columns)
+    if shared and (set(rows) == set(columns) or not all(map(str.isdecimal, shared))):
+        if len(set(rows)) == len(rows) and len(set(columns)) == len(columns):
+            return _match_axes(values, rows, columns)
+        if rows != columns:
+            repeated = next(name for name in rows + columns if max(rows.count(name), columns.count(name)) > 1)
+            raise FileError(f"{table.path}: {repeated} names several rows or columns; keep one")
+
+    if values.shape[0] != values.shape[1]:
+        raise FileError(
+            f"{table.path}: a square table is needed, a row and a column for each node, got {values.shape[0]} rows of "
+            f"{values.shape[1]}; {_PAIR_ADVICE}"
+        )
+    if rows != columns:
+        check_order(columns, "columns", lambda _: table.locate_row(-1))
+        check_order(rows, "rows", table.locate_row)
+    return Measurements(values, rows if find_count_start(rows) is None else columns)
+
+
+def _has_row_labels(table: Columns) -> bool:
+    if len(table.values) < 2:
+        return False
+    first = table.values[0]
+    repeats_header = set(to_text_column(first)) == set(table.names[1:]) and len(first) == len(table.names) - 1
+    return repeats_header or _holds_names(first, table) or has_index(table, square=True)
+
+
+def _match_axes(values: Numbers, rows: list[str], columns: list[str]) -> Measurements:
+    """The matrix with one order on both axes. A triangle may lack a row and a column."""
+    names = sort_nodes(rows + columns)
+    matrix = np.full((len(names), len(names)), np.nan)
+    matrix[np.ix_(list(map(names.index, rows)), list(map(names.index, columns)))] = values
+    return Measurements(matrix, names)
+
+
+def _read_names(table: Columns, column: int) -> list[str]:
+    names: list[str] = to_text_column(table.values[column]).tolist()
+    for row in range(len(names)):
+        if not names[row] and (cells := table.cells(row)):
+            names[row] = cells[column]  # NA is North America here
+        if not names[row]:
+            raise FileError(f"{table.locate_row(row)}: the name of a site is missing")
+    return names
+
+
+def _read_values(table: Columns, column: int) -> Numbers:
+    """The numbers of a column, with NaN for empty cells."""
+    cells = table.values[column]
+    if not is_text(cells):
+        return np.asarray(cells)
+    values = np.full(len(cells), np.nan)
+    for row, cell in enumerate(cells):
+        if _is_empty(cell):
+            continue
+        text = table.normalize_cell(cell)
+        if (value := parse_number(text)) is None:
+            raise FileError(f"{table.locate_row(row)}: {text!r} is not a number; write one, or leave the cell empty")
+        values[row] = value
+    return values
+
+
+def _is_empty(cell: str) -> bool:
+    return cell == "-" or is_missing(cell)

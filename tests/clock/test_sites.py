@@ -1,0 +1,294 @@
+"""Runs on a network of named sites: their times against max-plus algebra, two properties, and their messages."""
+
+import copy
+import warnings
+from dataclasses import replace
+
+import networkx as nx
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+
+import gossipsim as gs
+from gossipsim.algorithm.unused import warn_unused_settings
+from gossipsim.builder.dry_run import build_nodes, build_trial_config, start_dry_run
+from gossipsim.builder.link_notes import list_link_notes
+from gossipsim.builder.probe import probe
+from gossipsim.compat.corrections import list_corrections
+from gossipsim.config import plan
+from gossipsim.network import Links, PerEdge, PerNode, Stragglers, Trace
+from tests.clock.test_latencies import list_cases
+from tests.helpers import SGD, config, spec
+
+SITES = ["Oslo", "Bern", "Rome", "Gozo", "Kiel"]
+N = len(SITES)
+ROUNDS = 4
+LINE = nx.path_graph(SITES)
+DISTANCES = pd.DataFrame(abs(np.arange(N)[:, None] - np.arange(N)) / 8, SITES, SITES)
+NEIGHBORS = DISTANCES.where(DISTANCES == 1 / 8)
+
+
+@pytest.fixture(autouse=True)
+def _work_in_temporary_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+class Clients(gs.tasks.LogisticTask):
+    def __init__(self, names):
+        super().__init__()
+        self.node_names = names
+
+
+def plan_run(links, name="LocalThenGossip", params=None, graph=LINE, clients=SITES):
+    optimizer = spec("FrankWolfe", constraint=spec("L2", radius=9.0)) if name.endswith("FW") else SGD
+    task = spec(f"{__name__}.Clients", names=clients)
+    document = config(optimizer=optimizer, task=task, model="LogisticRegression", strategy=spec(name, **params or {}))
+    document["network"] = {"nodes": N, "topology": "CECA" if name == "CECA" else graph, "links": links}
+    return plan(document).runs[0]
+
+
+def run_rounds(run):
+    return run_probed(*probe(run))
+
+
+def run_probed(objects, facts):
+    nodes, _ = build_nodes(objects, build_trial_config(objects, facts), range(N), "cpu")
+    runner = start_dry_run(objects, facts, nodes)
+    for _ in range(ROUNDS):
+        runner.run_round()
+    return runner
+
+
+def measure(*arguments, **keywords):
+    return run_rounds(plan_run(*arguments, **keywords)).mix.clock.now
+
+
+def train(links, clients=SITES, **options):
+    """A whole run, whose messages have 40 bytes."""
+    data = gs.per_node({name: (torch.eye(4), torch.arange(4) % 2) for name in clients})
+    options |= {"steps": ROUNDS, "batch_size": None, "engine": "loop", "eval_every": None, "processes": 1}
+    with warnings.catch_warnings(action="ignore"):
+        return gs.train(torch.nn.Linear(4, 2), data, links=links, **options).runs[0]
+
+
+def draw_table(rng, low, high):
+    return pd.DataFrame(rng.uniform(low, high, (N, N)), SITES, SITES).mask(np.eye(N, dtype=bool))
+
+
+def draw_speeds(rng):
+    return {
+        "latency": draw_table(rng, 0.01, 0.2),
+        "bandwidth": draw_table(rng, 100, 2000),
+        "uplink": pd.Series(rng.uniform(200, 4000, N), SITES),
+        "compute": pd.Series(rng.uniform(0.01, 0.2, N), SITES),
+    }
+
+
+def build_links(speeds, **options):
+    models = {name: (PerEdge if table.ndim == 2 else PerNode)(table) for name, table in speeds.items()}
+    return Links(**models, **options)
+
+
+def shuffle_sites(rng):
+    return rng.permutation(SITES).tolist()
+
+
+@pytest.mark.parametrize("overlay", ["ring", "tree", "central server", "Gozo"])
+def test_times_equal_max_plus_products(overlay):
+    rng = np.random.default_rng(1)
+    pings = draw_table(rng, 20, 300)
+    rates = draw_table(rng, 0.002, 0.02)
+    compute = pd.Series(rng.uniform(0.01, 0.1, N), SITES)
+    delay = (pings / 2000 + 40 * 8 / (rates * 1e6)).fillna(0)
+    server = overlay if overlay in SITES else None
+
+    if overlay in ("ring", "tree"):
+        tree = nx.minimum_spanning_tree(nx.from_pandas_adjacency(delay))
+        graph = tree if overlay == "tree" else nx.cycle_graph(shuffle_sites(rng))
+        options = {"topology": graph}
+        times = dict.fromkeys(SITES, 0.0)
+        for _ in range(ROUNDS):
+            times = {v: max(times[u] + compute[u] + delay.loc[u, v] for u in [v, *graph[v]]) for v in SITES}
+        expected = max(times.values())
+    else:
+        options = {"strategy": gs.strategies.LocalSGD(1)}
+        site = server or (pings + pings.T).max().idxmin()
+        expected = ROUNDS * max(delay.loc[site, u] + compute[u] + delay.loc[u, site] for u in SITES)
+
+    pings.sort_index().to_csv("pings.csv")
+    latency = PerEdge(path="pings.csv", unit="ms", round_trip=True)
+    links = Links(latency=latency, bandwidth=PerEdge(rates, unit="Mbit/s"), compute=PerNode(compute), server=server)
+    assert train(links, shuffle_sites(rng), **options).last["sim_time"] == pytest.approx(expected, rel=1e-12)
+
+
+STRATEGIES = [
+    *(pytest.param("AllReduce", {"collective": kind}, id=str(kind)) for kind in (None, "ring", "tree", "server")),
+    *(pytest.param(name, {}, id=f"{name}-server") for name in ("FedAvg", "SCAFFOLD", "FedFW")),
+    pytest.param("StreamingDiLoCo", {"local_steps": 2, "delay": 1}, id="delayed-server"),
+    *list_cases(),
+]
+
+
+@pytest.mark.sampled(3, slow=10)
+@pytest.mark.parametrize(("name", "params"), STRATEGIES)
+def test_order_of_tables_and_graph_changes_no_time(name, params):
+    rng = np.random.default_rng(list(f"{name}{params}".encode()))
+    speeds = draw_speeds(rng)
+    reordered = {parameter: table.loc[shuffle_sites(rng)] for parameter, table in speeds.items()}
+    reordered["latency"] = reordered["latency"][shuffle_sites(rng)]
+    reordered["bandwidth"] = reordered["bandwidth"].stack().reset_index().sample(frac=1, random_state=rng)
+    graph = nx.empty_graph(shuffle_sites(rng))
+    graph.add_edges_from(LINE.edges)
+    assert measure(build_links(reordered), name, params, graph) == measure(build_links(speeds), name, params) > 0
+
+
+@pytest.mark.parametrize("name", ["LocalAndGossip", "FedAvg", "AllReduce"])
+def test_order_of_clients_changes_no_time(name):
+    links = build_links(draw_speeds(np.random.default_rng(2)))
+    assert measure(links, name, clients=sorted(SITES)) == measure(links, name, clients=None)
+
+
+@pytest.mark.sampled(3, slow=10)
+@pytest.mark.parametrize(("name", "params"), [case for case in STRATEGIES if case.id != "ADPSGD"])
+@pytest.mark.parametrize("overlap", [False, True])
+def test_slower_link_never_shortens_a_run(name, params, overlap):
+    rng = np.random.default_rng(list(f"{name}{params}{overlap}".encode()))
+    speeds = draw_speeds(rng)
+    uplink = speeds.pop("uplink")
+    options = {"overlap": overlap, "server": shuffle_sites(rng)[0]}
+    objects, facts = probe(plan_run(None, name, params))  # once, since it takes longer than the rounds
+
+    def measure_speeds():
+        strategy = copy.deepcopy(objects.algorithm.strategy)
+        algorithm = replace(objects.algorithm, strategy=strategy, links=build_links(speeds, **options))
+        return run_probed(replace(objects, algorithm=algorithm), facts).mix.clock.now
+
+    times = [measure_speeds()]
+    speeds["uplink"] = uplink
+    for parameter, factor in [("uplink", 1), ("latency", 3), ("bandwidth", 0.3), ("uplink", 0.3)]:
+        table = speeds[parameter]
+        speeds[parameter] = table.mask(rng.random(table.shape) < 0.3, factor * table)
+        times.append(measure_speeds())
+    assert times == sorted(times)
+    assert times[0] > 0
+
+
+@pytest.mark.parametrize("name", ["LocalThenGossip", "PushSum", "Median", "RandomParticipation"])
+def test_drops_free_no_uplink(name):
+    params = {"probability": 1.0} if name == "RandomParticipation" else {}
+    mix = run_rounds(plan_run(Links(uplink=100, drop=0.8, symmetric=False), name, params, "complete")).mix
+    assert mix.clock.now == pytest.approx(mix.traffic.bytes_sent / N / 100)
+
+
+class ByPosition:
+    def of_edges(self, senders, receivers, exchange, rng):
+        return abs(senders - receivers) / 8
+
+    def of_nodes(self, steps, rng):
+        return np.arange(N) / 4
+
+
+@pytest.mark.parametrize(
+    "links",
+    [
+        Links(latency=PerEdge(DISTANCES.to_numpy()), compute=Stragglers(PerNode([1, 2, 3, 4, 5]), nodes=[0])),
+        Links(latency=ByPosition(), compute=ByPosition(), absences=[{"nodes": [4], "leave": 1}]),
+    ],
+)
+def test_positional_links_stay_with_the_graph(links):
+    expected = run_rounds(plan_run(links)).mix.clock.seconds[np.argsort(SITES)]
+    renumbered = plan_run(links, clients=sorted(SITES))
+    np.testing.assert_array_equal(run_rounds(renumbered).mix.clock.seconds, expected)
+    assert sum("graph's order" in note for note in list_link_notes(*probe(renumbered))) == 1
+
+
+def test_labels_of_traces_frames_and_gml_are_names():
+    pd.DataFrame([[1, 2, 3, 4, 5]], columns=SITES[::-1]).to_csv("trace.csv", index=False)
+    clock = run_rounds(plan_run(Links(compute=Trace("trace.csv")), "LocalOnly")).mix.clock
+    assert (clock.seconds / ROUNDS).tolist() == [5, 4, 3, 2, 1]
+    nx.write_gml(LINE, "line.gml")
+    for graph in ("line.gml", nx.to_pandas_adjacency(LINE)[sorted(SITES)]):
+        run = plan_run(Links(latency=PerEdge(NEIGHBORS)), graph=graph, clients=sorted(SITES))
+        assert run_rounds(run).mix.clock.now == ROUNDS / 8
+        assert "graph_labels" in list_corrections(run, since=5)
+
+
+def test_server_can_stand_at_a_site_without_a_node():
+    run = train(Links(latency=PerEdge(DISTANCES), server="Kiel"), SITES[:3], strategy=gs.strategies.LocalSGD(1))
+    assert run.last["sim_time"] == ROUNDS * 2 * 4 / 8
+
+
+def test_array_with_an_empty_diagonal_trains():
+    assert train(Links(latency=PerEdge(NEIGHBORS.to_numpy())), topology="path").last["sim_time"] == ROUNDS / 8
+
+
+@pytest.mark.parametrize(
+    ("table", "options", "message"),
+    [
+        (DISTANCES, {"clients": [*SITES[:4], "Köln"]}, "lacks Köln, and has Kiel"),
+        (DISTANCES, {"topology": nx.path_graph(["Köln", *SITES[:4]])}, "only one of the two has Kiel, Köln"),
+        (DISTANCES, {"topology": gs.network.Schedule([[0, nx.path_graph(sorted(SITES))]])}, "order Oslo, Bern"),
+        (NEIGHBORS, {"topology": ["path", "ring"]}, "no value for the message from Kiel to Oslo"),
+        (NEIGHBORS, {"topology": "path", "merge": True}, "from Kiel to Oslo"),
+        (NEIGHBORS, {"strategy": "FedAvg"}, "no value for the message"),
+    ],
+)
+def test_missing_name_or_pair_is_an_error_before_training(table, options, message):
+    with pytest.raises(gs.ConfigError, match=message):
+        train(Links(latency=PerEdge(table)), **options)
+
+
+@pytest.mark.parametrize("server", ["Köln", N])
+def test_unknown_server_site_is_an_error(server):
+    with pytest.raises(gs.ConfigError, match="there is no site"):
+        probe(plan_run(Links(latency=PerEdge(DISTANCES), server=server), "FedAvg"))
+
+
+def test_table_with_mere_headings_is_paired_by_position():
+    run = plan_run(Links(latency=PerEdge(pd.DataFrame(DISTANCES.to_numpy()).add_prefix("V"))))
+    assert run_rounds(run).mix.clock.now == ROUNDS / 8
+    assert "by position" in probe(run)[0].alignment.warnings[0].message
+
+
+def test_header_has_the_speeds_and_the_site_of_the_server():
+    links = Links(latency=PerEdge(DISTANCES), uplink=12.5e6, compute=2)
+    speeds, server, *_ = list_link_notes(*probe(plan_run(links, "FedAvg", graph="ring", clients=None)))
+    assert speeds == "links: latency 125 ms to 500 ms, uplink 100 Mbit/s, compute 2 s"
+    assert "at Rome, the most central site" in server
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "warns"),
+    [
+        ("LocalAndGossip", {}, True),
+        ("DIGing", {}, True),
+        ("LocalAndGossip", {"overlap": False}, False),
+        ("LocalAndGossip", {"uplink": 1e6}, False),
+        ("LocalAndGossip", {"compute": 0}, False),
+        ("LocalThenGossip", {}, False),
+    ],
+)
+def test_default_that_prevents_overlap_warns(name, options, warns):
+    run = plan_run(Links(**{"compute": 0.1, "latency": 0.1} | options), name)
+    told = warn_unused_settings(probe(run)[0].algorithm, run_rounds(run), {})
+    assert ["overlap" in text for text in told] == [True] * warns
+
+
+@pytest.mark.parametrize(
+    ("links", "options", "expected"),
+    [
+        (Links(latency=PerEdge(DISTANCES)), {}, []),
+        (Links(latency=PerEdge(DISTANCES)), {"clients": sorted(SITES)}, ["site_times"]),
+        (spec("Links", latency=spec("PerEdge", path="sorted.csv")), {}, ["site_times"]),
+        (Links(compute=PerNode([1, 2, 3, 4, 5])), {"clients": sorted(SITES)}, ["site_times"]),
+        (Links(latency=0.1, drop=0.1), {"clients": sorted(SITES)}, []),
+        (Links(absences=[{"nodes": [0]}]), {"clients": sorted(SITES)}, ["site_losses"]),
+        (Links(latency=PerEdge(DISTANCES)), {"name": "FedAvg"}, ["server_site"]),
+        (Links(latency=PerEdge(DISTANCES + 1)), {"name": "FedAvg"}, []),
+        (Links(uplink=1e6, drop=0.1), {}, ["dropped_bytes"]),
+    ],
+)
+def test_changed_times_are_corrections(links, options, expected):
+    DISTANCES[sorted(SITES)].to_csv("sorted.csv")
+    assert list_corrections(plan_run(links, **options), since=5) == expected
