@@ -26,6 +26,7 @@ from gossipsim.data.splits import Split
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.objective import COUNTED_ORACLES
+from gossipsim.optim.constraints.base import NormBall
 from gossipsim.results import mode_of
 from gossipsim.results.convergence import GRADIENT_MEASURES
 from gossipsim.results.metrics import COUNTERS, MEAN_SQUARE_DISTANCE, PERSONAL_SPREAD, get_base_metric
@@ -42,6 +43,8 @@ from gossipsim.trainers.held_out import HeldOutSets, LocalMetrics
 from gossipsim.trainers.metrics import MetricValues, Objective, SetMetrics, all_gather_json, flatten_metrics
 from gossipsim.trainers.model_metrics import (
     PARAMETER_METRICS,
+    compute_radius_share,
+    count_nonzeros,
     parse_pruned_metric,
     prune_by_magnitude,
     select_model_metrics,
@@ -215,9 +218,23 @@ class Evaluator:
         # If the task has a metric of that name, its entry in `metrics` only gave the direction.
         taken = {get_base_metric(name) for name in metrics}.difference(self.plan.logged)
         names = [name for name in self._model_metrics if name not in metrics and name not in taken]
-        values = self._measure_model(mean, names)
+        values = self._measure_model(mean, names) | self._measure_nodes(names)
         self._undefined = [name for name in names if name not in values]
         return values
+
+    def _measure_nodes(self, names: Sequence[str]) -> MetricValues:
+        """Those of `names` that are means over the honest nodes, and are defined for this run."""
+        sets = self._oracles.sets
+        hosted: dict[str, list[float]] = {}
+        if "nonzeros_per_node" in names:
+            hosted["nonzeros_per_node"] = [count_nonzeros(row) for row in self.nodes.X]
+        if "radius_share" in names and any(isinstance(ball, NormBall) for ball in sets):
+            hosted["radius_share"] = [compute_radius_share(self.nodes.layout.views(row), sets) for row in self.nodes.X]
+        means: MetricValues = {}
+        for name, values in hosted.items():
+            by_node = self.reported.gather_per_node(torch.tensor(values, dtype=torch.float64))
+            means[name] = compute_mean(self.reported.select_honest(by_node).numpy())
+        return means
 
     def _measure_model(self, row: torch.Tensor, names: Sequence[str]) -> MetricValues:
         """Those of `names` that :mod:`~gossipsim.trainers.model_metrics` defines for this model, at a row (d,)."""

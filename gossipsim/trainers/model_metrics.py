@@ -1,8 +1,13 @@
-"""Metrics of the structure of the mean model, recorded on request.
+"""Metrics of the structure of a model, recorded on request. These describe the mean model:
 
     nonzeros                   number of trainable parameters that are not exactly zero
     rank                       sum of the ranks of the weight matrices; a convolution has one row per output channel
     test_accuracy_pruned_0.9   any held-out metric after the smallest 90% of all weights are set to zero
+
+These are means over the nodes' own models:
+
+    nonzeros_per_node          their nonzeros
+    radius_share               the largest ratio of a weight's norm to the radius of its ball
 
 Weights are the trainable parameters with two or more dimensions. Pruning is that of
 ``torch.nn.utils.prune.global_unstructured`` with ``L1Unstructured``. In a model without weights, it covers all
@@ -17,6 +22,8 @@ from collections.abc import Callable, Iterable, Sequence
 
 import torch
 from torch import Tensor
+
+from gossipsim.optim.constraints.base import ConstraintSet, NormBall
 
 _PRUNED = re.compile(r"(?P<metric>.+)_pruned_(?P<sparsity>0(?:\.\d+)?)")
 
@@ -38,8 +45,20 @@ def compute_rank(*parameters: Tensor) -> float:
     return float(sum(int(torch.linalg.matrix_rank(matrix)) for matrix in matrices))
 
 
+def compute_radius_share(parameters: Sequence[Tensor], sets: Sequence[ConstraintSet | None]) -> float:
+    """The largest ratio of a weight's norm to the radius of its ball. NaN without a ball, or if it is not finite."""
+    in_balls = [(x, ball) for x, ball in zip(parameters, sets, strict=True) if isinstance(ball, NormBall)]
+    # A bias at its boundary says little about the model.
+    weights = [(x, ball) for x, ball in in_balls if x.dim() > 1] or in_balls
+    if not all(x.isfinite().all() for x, _ in weights):
+        return math.nan
+    return max((float(ball.norm(x.clone())) / ball.r for x, ball in weights), default=math.nan)
+
+
 PARAMETER_METRICS: dict[str, Callable[..., float]] = {"nonzeros": count_nonzeros, "rank": compute_rank}
 """Name -> function of the parameters."""
+
+NODE_METRICS = ("nonzeros_per_node", "radius_share")
 
 
 def parse_pruned_metric(name: str) -> tuple[str, float] | None:
@@ -60,7 +79,7 @@ def select_model_metrics(names: Iterable[str], splits: Iterable[str]) -> list[st
     """
     selected, prefixes = [], [f"{split}_" for split in splits]
     for name in names:
-        if name in PARAMETER_METRICS:
+        if name in PARAMETER_METRICS or name in NODE_METRICS:
             selected.append(name)
         elif parse_pruned_metric(name):
             selected += [name] if name.startswith(("val_", "test_")) else [prefix + name for prefix in prefixes]
