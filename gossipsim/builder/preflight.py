@@ -119,7 +119,7 @@ def _merge_run_warnings(outcomes: Sequence[_CheckedRun], expected: set[str]) -> 
                 texts.append(text)
         run = outcome.run
         warned.append((list_settings(Coordinates.of(run.labels, run.cell, run.swept_labels), run.tuned), texts))
-    return [replace(issues[text], remark=remark) for text, remark in merge_warnings(warned)]
+    return [replace(issues[text], remark=remark) for text, remark, _ in merge_warnings(warned)]
 
 
 def _complete_plan(plan: Plan, outcomes: Sequence[_CheckedRun], fork_problem: str | None) -> Plan:

@@ -24,6 +24,7 @@ class MergedWarning(NamedTuple):
 
     text: str
     remark: str
+    run_count: int
 
     def __str__(self) -> str:
         return f"{self.text} ({self.remark})" if self.remark else self.text
@@ -61,7 +62,7 @@ def merge_warnings(runs: Sequence[tuple[Settings, Sequence[str]]]) -> list[Merge
             remarks.append(f"only for {cells}")
         if len({_ORIGIN.sub("", text) for text in texts}) > 1:
             remarks.append("with the numbers of the first such run")
-        merged.append(MergedWarning(texts[0], "; ".join(remarks)))
+        merged.append(MergedWarning(texts[0], "; ".join(remarks), len(texts)))
     return merged
 
 

@@ -23,13 +23,13 @@ CELLS = [
 )
 def test_cells_are_named_by_what_tells_them_from_the_others(concerned, remark):
     runs = [(cell, ["slow"] if index in concerned else []) for index, cell in enumerate(CELLS)]
-    assert merge_warnings(runs * 2) == [("slow", remark)]
+    assert merge_warnings(runs * 2) == [("slow", remark, 2 * len(concerned))]
 
 
 def test_numbers_and_origins_do_not_repeat_a_warning():
     texts = ["a.json:3: grid.strategy.one: 0.5 is too large", "a.json:4: grid.strategy.two: 1e+03 is too large"]
     merged = merge_warnings([(CELLS[0], [text]) for text in texts])
-    assert merged == [(texts[0], "with the numbers of the first such run")]
+    assert merged == [(texts[0], "with the numbers of the first such run", 2)]
 
 
 def test_similar_warnings_of_one_run_stay_apart():

@@ -134,7 +134,7 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance,
         network_pictures=by_section["network"],
         shards=_build_shards(results, pictures),
         failures=sections.list_failures(results.runs),
-        warnings=list(map(str, merge_stored_warnings(results.runs))),
+        warnings=merge_stored_warnings(results.runs),
         environment={path: sections.format_property(value) for path, value in environment.items()},
         config=None if config is None else _format_configuration(config),
         runs=results.runs[:MAX_RUNS],
@@ -178,10 +178,10 @@ def _load_template() -> Template:
 
 
 def _hide_paths_in_text(value: object) -> object:
-    """People send the page to others. Its scripts and images only look as if they had paths."""
-    if isinstance(value, str) and not isinstance(value, Markup) and not value.startswith("data:image/"):
-        return hide_paths(value)
-    return value
+    """People send the page to others. Scripts, images and links such as plots/C++/MLP/ only seem to have paths."""
+    if not isinstance(value, str) or isinstance(value, Markup):
+        return value
+    return value if value.startswith(("data:image/", "plots/", "tables/")) else hide_paths(value)
 
 
 def _format_summary(summary: Summary | None, metric: str | None) -> str:
