@@ -17,11 +17,13 @@ from typing import Literal
 from gossipsim.config import Figure
 from gossipsim.report.facets import MAX_UNSPLIT_CURVES
 from gossipsim.report.metrics import list_step_metrics
+from gossipsim.report.style import ONE_NODE, Styles
 from gossipsim.results import Cell, is_number
 from gossipsim.results.cells import build_grid, get_metric
-from gossipsim.results.coordinates import Grid
+from gossipsim.results.coordinates import TOPOLOGY, Grid
 from gossipsim.results.lead import Lead, group_choices, is_condition
 from gossipsim.results.matching import select_figure_cells
+from gossipsim.results.recorded_run import has_one_node
 from gossipsim.utils.containers import get_nested, group_by
 
 
@@ -49,11 +51,10 @@ def choose_opening(cells: Sequence[Cell], lead: Lead, figures: Sequence[Figure])
     number = _choose_number(cells)
     if lead.target is not None:
         return Opening("target", cells, lead.target, number or _choose_setting(cells))
-    budgets = [read_budget(cell) for cell in cells if cell.complete]
-    if all(budgets):
+    if counter := _find_budget_counter(cells):
         has_curves = not get_metric(cells, lead.metric).is_summary
         is_crowded = max(map(len, group_choices(cells).values())) > MAX_UNSPLIT_CURVES
-        axis = next(iter(budgets[0])) if has_curves and not is_crowded else _choose_setting(cells)
+        axis = counter if has_curves and not is_crowded else _choose_setting(cells)
         return Opening("budget", cells, lead.metric, number or axis)
     if number is not None:
         return Opening("number", cells, lead.metric, number)
@@ -64,6 +65,16 @@ def read_budget(cell: Cell) -> dict[str, float]:
     """The limits of a cell that has a complete run, by counter."""
     budget = get_nested(cell.complete[0].spec, "trainer.params.budget") or {}
     return {counter: budget[counter] for counter in ("sim_time", "bytes_sent") if is_number(budget.get(counter))}
+
+
+def _find_budget_counter(cells: Sequence[Cell]) -> str | None:
+    """The counter that limits all cells. A single node sends no bytes, so it may have a length instead."""
+    complete = [cell for cell in cells if cell.complete]
+    linked = [cell for cell in complete if not has_one_node(cell.runs[0])] or complete
+    for counter in read_budget(linked[0]):
+        if all(counter in read_budget(cell) for cell in linked):
+            return counter
+    return None
 
 
 def _open_with_figure(cells: Sequence[Cell], figure: Figure) -> Opening | None:
@@ -83,7 +94,8 @@ def _is_numeric(cells: Sequence[Cell], path: str) -> bool:
 
 def _choose_number(cells: Sequence[Cell]) -> str | None:
     """The swept number with the most values on one line. In a tie, a user's choice comes before a condition."""
-    cells = [cell for cell in cells if cell.complete]
+    styles = Styles.from_cells(cells)
+    cells = [cell for cell in cells if cell.complete and styles.topology(cell.labels["cell"]) != ONE_NODE]
     grid = build_grid(cells)
     numbers = [path for path in grid.varying if _is_numeric(cells, path)]
     names = [path for path in ("optimizer", *grid.varying) if path not in numbers]
@@ -100,7 +112,7 @@ def _choose_number(cells: Sequence[Cell]) -> str | None:
 
 
 def _choose_setting(cells: Sequence[Cell]) -> str:
-    """The user's choice with the most values, or else such a condition."""
+    """The user's choice with the most values, or else such a condition. In a tie, the graph."""
     grid = build_grid(cells)
     paths = [path for path in (*grid.paths, "optimizer") if grid.count([path]) > 1]
-    return max(paths, key=lambda path: (not is_condition(path), grid.count([path])), default="cell")
+    return max(paths, key=lambda path: (not is_condition(path), grid.count([path]), path == TOPOLOGY), default="cell")

@@ -3,9 +3,10 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from gossipsim.report.facets import Setting, list_settings, locate_cell
+from gossipsim.report.facets import Setting, list_settings, locate_cell, select_varying
 from gossipsim.report.style import ONE_NODE, Composition, Styles
-from gossipsim.results import Cell
+from gossipsim.results import COUNTERS, Cell
+from gossipsim.results.cells import build_grid
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.methods import METHODS
 from gossipsim.results.recorded_run import has_one_node
@@ -36,12 +37,14 @@ class SweptCells:
 
 def split_references(cells: Sequence[Cell], path: str, styles: Styles, parts: Composition) -> SweptCells:
     """Separates the baselines from the cells that have the setting at `path`."""
-    swept = [cell for cell in cells if _has_place(cell, path, styles)]
-    if len(swept) in (0, len(cells)):
+    baselines = _select_baselines(cells, path, styles)
+    if len(baselines) in (0, len(cells)):
         return SweptCells(list(cells), [], styles, parts)
-    settings = list_settings(cells, styles, parts)
-    references = [match_reference(cell, swept, settings) for cell in cells if not _has_place(cell, path, styles)]
-    if path.startswith(TOPOLOGY) and styles.color_dimension == "topology":  # the baselines are graphs, with colors
+    swept = [cell for cell in cells if not any(cell is baseline for baseline in baselines)]
+    references = match_references(baselines, swept, list_settings(cells, styles, parts))
+    if (
+        path.startswith(f"{TOPOLOGY}.") and styles.color_dimension == "topology"
+    ):  # the baselines are graphs, with colors
         return SweptCells(swept, references, styles, parts)
     # Other baselines need no color of their own, which leaves the colors to what the lines differ in.
     styles = Styles.from_cells(swept)
@@ -59,19 +62,34 @@ def name_owner(cell: Cell, path: str) -> str:
     return cell.runs[0].method_labels["optimizer"]
 
 
-def _has_place(cell: Cell, path: str, styles: Styles) -> bool:
-    if path == "network.nodes" and styles.topology(cell.labels["cell"]) == ONE_NODE:
-        return False  # it lies on the line of no graph
-    return path in cell.labels or path in cell.swept
+def _select_baselines(cells: Sequence[Cell], path: str, styles: Styles) -> list[Cell]:
+    """The cells without the setting, and a single node unless it has a line of its own along this axis."""
+    if path in ("bytes_sent", "bits_sent"):
+        return [cell for cell in cells if has_one_node(cell.runs[0])]
+    if path in COUNTERS:
+        return []
+    placed = [cell for cell in cells if path in cell.labels or path in cell.swept]
+    alone = [cell for cell in placed if styles.topology(cell.labels["cell"]) == ONE_NODE]
+    if build_grid(alone).count([path]) > 1:
+        alone = []
+    return [cell for cell in cells if path not in cell.labels and path not in cell.swept] + alone
 
 
-def match_reference(cell: Cell, others: Sequence[Cell], settings: Mapping[str, Setting]) -> ReferenceCell:
-    """A cell as the baseline of some others."""
-    values = {path: key(cell) for path, key in settings.items() if key(cell)}
-    context = {path: value for path, value in values.items() if value in map(settings[path], others)}
-    own = {path: value for path, value in values.items() if path not in context}
-    if "network.nodes" in own and has_one_node(cell.runs[0]):
-        own = {TOPOLOGY: ONE_NODE} | {path: own[path] for path in METHODS if path in own}
-    keys = [settings[path] for path in context]
-    rivals = [other for other in others if locate_cell(other, keys) == tuple(context.values())]
-    return ReferenceCell(cell, ", ".join(own.values()) or "baseline", context, rivals or list(others))
+def match_references(
+    baselines: Sequence[Cell], others: Sequence[Cell], settings: Mapping[str, Setting]
+) -> list[ReferenceCell]:
+    """Names each baseline, and finds its rivals among the other cells."""
+    varying = select_varying(baselines, settings)
+    references = []
+    for cell in baselines:
+        values = {path: key(cell) for path, key in settings.items() if key(cell)}
+        own = {path: value for path, value in values.items() if value not in map(settings[path], others)}
+        context = {path: value for path, value in values.items() if path not in own}
+        if "network.nodes" in own and has_one_node(cell.runs[0]):
+            own = {TOPOLOGY: ONE_NODE} | {path: own[path] for path in METHODS if path in own}
+            # A zip must give it some strategy and links, which do not tie it to the cells that have them.
+            context = {path: value for path, value in context.items() if path in varying}
+        keys = [settings[path] for path in context]
+        rivals = [other for other in others if locate_cell(other, keys) == tuple(context.values())]
+        references.append(ReferenceCell(cell, ", ".join(own.values()) or "baseline", context, rivals or list(others)))
+    return references

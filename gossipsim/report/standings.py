@@ -7,11 +7,11 @@ from functools import cached_property
 from typing import NamedTuple
 
 from gossipsim.report.effects import explain_doubt, measure_gap
-from gossipsim.report.facets import Setting, list_settings, select_varying
+from gossipsim.report.facets import Setting, list_settings, locate_cell, select_varying
 from gossipsim.report.labels import join_words
 from gossipsim.report.metrics import format_cost, format_mean, format_price, rank_cells
 from gossipsim.report.opening import Opening, read_budget
-from gossipsim.report.references import ReferenceCell, match_reference, name_owner, split_references
+from gossipsim.report.references import ReferenceCell, match_references, name_owner, split_references
 from gossipsim.report.style import Composition, Styles
 from gossipsim.report.tables import get_ranking_mean
 from gossipsim.report.trade_offs import find_unequal_cost, name_choice
@@ -39,8 +39,7 @@ class Standing:
 
     Attributes:
         settings: The settings that name a cell, apart from a number on the horizontal axis.
-        references: The horizontal lines of the figure.
-        alone: The cells of a single node. They are mentioned, but are no rivals.
+        references: The baselines of the figure, including single nodes.
         limit: The cost within which all values were reached, such as "8 s"; "" if there is none.
     """
 
@@ -49,7 +48,6 @@ class Standing:
     cells: Sequence[Cell]
     settings: Mapping[str, Setting]
     references: Sequence[ReferenceCell]
-    alone: Sequence[ReferenceCell]
     limit: str
 
     @property
@@ -72,17 +70,19 @@ class Standing:
         # Over a condition such as the nodes, the figure shows how far the lines part.
         if self.opening.is_over_number and not self._varies_number and len(self.ranked) > 1:
             return _Named(self._name(self.ranked[-1]), self.ranked[-1])
-        if baselines := self._rank_references(self.references):
-            return baselines[0]
         if len(self.ranked) < 2:
-            return None
+            return next(iter(self._baselines), None)
+        for baseline in self._baselines:
+            # A user with many nodes cannot choose to have one.
+            if has_one_node(baseline.cell.runs[0]) == has_one_node(self.ranked[0].runs[0]):
+                return baseline
         cell = self.lines[1][0] if len(self.lines) > 1 else self.ranked[-1]
         return _Named(self._name(cell), cell)
 
     @property
     def spread(self) -> float:
         """How much the choice matters."""
-        cells = [*self.ranked, *(each.cell for each in self._rank_references(self.references))]
+        cells = [*self.ranked, self.rival.cell] if self.rival else self.ranked
         means = [cell.statistics(self.metric)[0] or 0.0 for cell in cells]
         if prefers_log_scale(self.metric) and min(means) > 0:
             return math.log(max(means) / min(means))
@@ -97,7 +97,7 @@ class Standing:
         if self._varies_number and (self.references or len(self.lines) > 1):
             line = self._name_line(best) or name_owner(best, self.opening.over)
             subject = f"{line} at its best, {self._name_number(best)},"
-        within = f" within {self.limit}" if self.limit else ""
+        within = f" within {self.limit}" if self.limit and not is_cost(self.metric) else ""
         if self.rival is None:
             return f"{subject} {self._describe_value(best)}{within}."
 
@@ -119,7 +119,7 @@ class Standing:
         best = self.ranked[0]
         stated = self.rival.cell if self.rival else None
         others = [cell for cell in self.ranked[1:] if cell is not stated]
-        further = [each for each in self._rank_references([*self.references, *self.alone]) if each.cell is not stated]
+        further = [each for each in self._baselines if each.cell is not stated]
         further += [_Named(self._name(cell), cell) for cell in others[-1:]]
         if further:
             cost = self._choose_cost([best, *(each.cell for each in further)])
@@ -165,9 +165,10 @@ class Standing:
             return ""
         return explain_doubt(gap.comparison)
 
-    def _rank_references(self, references: Sequence[ReferenceCell]) -> list[_Named]:
+    @cached_property
+    def _baselines(self) -> list[_Named]:
         """The first few baselines of the best cell, best first."""
-        fitting = {id(each.cell): each for each in references if each.fits(self.ranked[0])}
+        fitting = {id(each.cell): each for each in self.references if each.fits(self.ranked[0])}
         named = []
         for cell in rank_cells([each.cell for each in fitting.values()], self.metric):
             if get_ranking_mean(cell, self.metric) is not None:
@@ -223,6 +224,7 @@ def list_standings(opening: Opening) -> list[Standing]:
     names = list_settings(axis.cells, axis.styles, axis.parts, without)
     settings = list_settings(axis.cells, axis.styles, axis.parts)
     groups = _group_by_condition(opening, axis.cells, settings)
+    alone = [cell for cell in axis.cells if has_one_node(cell.runs[0])]
     linked = [cell for cell in axis.cells if not has_one_node(cell.runs[0])]
     standings = []
     for condition, group in groups.items():
@@ -230,10 +232,10 @@ def list_standings(opening: Opening) -> list[Standing]:
         limit = _format_budget(group)
         if opening.over in COUNTERS and not limit:
             cells, limit = _cut_at_common_cost(group, opening.over)
-        alone = []
+        references = axis.references
         if not any(has_one_node(cell.runs[0]) for cell in group):
-            alone = [match_reference(cell, linked, settings) for cell in axis.cells if has_one_node(cell.runs[0])]
-        standing = Standing(opening, condition, cells, select_varying(cells, names), axis.references, alone, limit)
+            references = references + match_references(alone, linked, settings)
+        standing = Standing(opening, condition, cells, select_varying(cells, names), references, limit)
         if standing.ranked:
             standings.append(standing)
     standings.sort(key=lambda standing: -standing.spread)
@@ -247,11 +249,10 @@ def _group_by_condition(opening: Opening, cells: list[Cell], settings: Mapping[s
     if (figure := opening.figure) is not None:
         if figure.lines:  # the user compares these, whatever they differ in
             paths = [path for path in paths if path == figure.over]
-        if figure.panels is not None and figure.panels in settings:
+        if figure.panels is not None:
             paths.append(figure.panels)
-    groups = group_by(
-        cells, lambda cell: ", ".join(filter(None, (settings[path](cell) for path in dict.fromkeys(paths))))
-    )
+    keys = [key for path, key in settings.items() if path in paths]
+    groups = group_by(cells, lambda cell: ", ".join(filter(None, locate_cell(cell, keys))))
     return {name: group for name, group in groups.items() if len(group) > 1} or {"": cells}
 
 

@@ -133,6 +133,22 @@ def test_budget_has_a_panel_and_a_winner_per_network(tmp_path, saved):
     np.testing.assert_allclose(ends, [[0.8, 0.5], [0.85, 0.9]])
 
 
+def test_one_node_is_a_line_beside_a_budget_of_bytes(tmp_path, saved):
+    runs = []
+    for graph, nodes, value in ("ring", 8, 0.7), ("star", 8, 0.8), ("ring", 1, 0.9):
+        budget = {"bytes_sent": 700} if nodes > 1 else None
+        spec = {"network": {"nodes": nodes}, "trainer": {"params": {"budget": budget}}}
+        swept = {GRAPH: graph, "network.nodes": nodes}
+        history = {METRIC: 0.1, "bytes_sent": 0}, {METRIC: value, "bytes_sent": 100 * (nodes - 1)}
+        runs.append(make_run(*history, cell=str(swept), swept=swept, spec=spec))
+    results = make_results(*runs)
+    headline = read_headline(results)
+    assert headline.finding.startswith("star leads ring by 10 points within 700 B")
+    assert "For comparison: 90.0% with one node." in headline.details
+    list(draw_opening(tmp_path, find_opening(results), *get_looks(results), None))
+    assert read_levels(saved[0].axes[0]) == [0.9]
+
+
 def test_baseline_is_a_line_in_the_color_of_its_rivals(tmp_path, saved):
     results = sweep_radius()
     list(draw_finals(tmp_path, results.cells, *get_looks(results), [RADIUS], None, METRIC))

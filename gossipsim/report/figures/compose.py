@@ -134,7 +134,7 @@ def compose_figure(
     """
     published = _collect_published(figure, lines)
     all_curves = [line.curve for line in lines] + [points.curve for points in published]
-    all_curves += [replace(level.curve, x=lines[0].x[:1]) for level in levels]  # which extend only the vertical axis
+    all_curves += [replace(level.curve, x=lines[0].x[-1:]) for level in levels]  # which extend only the vertical axis
     scales = _choose_scales(figure, all_curves, cells)
     figure_frame = build_frame(
         cells,
@@ -434,7 +434,10 @@ def _warn_of_namesakes(figure: Figure, cells: Sequence[Cell], groups: Sequence[L
 
 def _choose_facets(cells: list[Cell], figure: Figure, styles: Styles, parts: Composition) -> Facets:
     """The panels given in the configuration, else as many as the lines need."""
-    without = () if figure.over in COUNTERS else (figure.over, *parts.find_dependent_paths(figure.over))
+    without = [] if figure.over in COUNTERS else [figure.over, *parts.find_dependent_paths(figure.over)]
+    optimizers = {styles.group(cell.labels["optimizer"]) for cell in cells}
+    if len(optimizers) == 1 and len(styles.names("optimizer")) > 1 and not figure.lines:
+        without.append("optimizer")  # or all lines would have its color
     if figure.panels is not None:
         titled = {figure.panels: partial(read_setting, figure.panels, styles, parts)}
         return Facets.split(styles, parts, titled, without)

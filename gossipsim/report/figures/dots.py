@@ -90,7 +90,9 @@ def build_strips(
     styles: dict[str, Style] = {}
     for cell, name in zip(cells, names, strict=True):
         styles.setdefault(name, replace(facets.styles.of(cell), marker=MARKERS[len(styles) % len(MARKERS)]))
-    styles = dict(zip(styles, make_distinct(list(styles.values())), strict=True))
+    colors = {style.color for style in styles.values()}
+    if facets.styles.color_dimension != "topology" or len(colors) == 1:  # graphs keep their colors
+        styles = dict(zip(styles, make_distinct(list(styles.values())), strict=True))
     strips = []
     for cell, name in zip(cells, names, strict=True):
         values = [float(value) for value in map(measure, cell.complete) if is_finite(value)]

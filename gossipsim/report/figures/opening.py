@@ -40,20 +40,22 @@ def draw_opening(
     figure = Figure(name=opening.kind, metric=metric, over=over)
     axis = split_references(opening.cells, over, styles, parts)
     facets = _split_by_condition(axis, over)
+    measure = partial(Run.value, metric=metric)
+    levels = build_levels(axis.references, facets, measure)
     if over in COUNTERS:
         lines = build_curve_lines(group_lines(axis.cells, AxisPositions.for_curves(axis.cells), facets), figure)
         if not lines:
             return
-        image = compose_figure(figure, lines, axis.cells, facets)
+        image = compose_figure(figure, lines, axis.cells, facets, levels=levels)
         lost = sum(not cell.complete for cell in axis.cells)
         notes = [*format_notes(figure, lines, axis.cells, lost), *format_axis_notes(axis.cells, over)]
     else:
-        measure = partial(Run.value, metric=metric)
         strips = build_strips(axis.cells, over, facets, axis.parts, measure)
         if not any(strip.values for strip in strips):
             return
-        image = compose_strips(figure, strips, facets, build_levels(axis.references, facets, measure))
-        notes = [describe_strips(strips), *describe_levels(axis.references, measure)]
+        image = compose_strips(figure, strips, facets, levels)
+        notes = [describe_strips(strips)]
+    notes += describe_levels(axis.references, measure)
 
     labels = opening.cells[0].labels
     title = label_metric(metric, opening.cells)
