@@ -48,9 +48,10 @@ def choose_opening(cells: Sequence[Cell], lead: Lead, figures: Sequence[Figure])
         return opening
     if lead.metric is None or len(cells) < 2:
         return None
-    number = _choose_number(cells)
     if lead.target is not None:
-        return Opening("target", cells, lead.target, number or _choose_setting(cells))
+        reached = [cell for cell in cells if not cell.is_biased(lead.target)]
+        return Opening("target", cells, lead.target, _choose_number(reached) or _choose_setting(cells))
+    number = _choose_number(cells)
     if counter := _find_budget_counter(cells):
         has_curves = not get_metric(cells, lead.metric).is_summary
         is_crowded = max(map(len, group_choices(cells).values())) > MAX_UNSPLIT_CURVES
@@ -115,4 +116,5 @@ def _choose_setting(cells: Sequence[Cell]) -> str:
     """The user's choice with the most values, or else such a condition. In a tie, the graph."""
     grid = build_grid(cells)
     paths = [path for path in (*grid.paths, "optimizer") if grid.count([path]) > 1]
+    paths = [path for path in paths if all(grid.label(cell, path) for cell in grid.cells)]  # baselines get a place, too
     return max(paths, key=lambda path: (not is_condition(path), grid.count([path]), path == TOPOLOGY), default="cell")

@@ -177,7 +177,8 @@ class Standing:
 
     def _choose_cost(self, cells: Sequence[Cell]) -> str | None:
         """The cost that a fair sentence about these cells must state."""
-        if self.limit or is_cost(self.metric):
+        is_cut_at_cost = bool(self.limit) and self.opening.over in ("sim_time", "bytes_sent", "bits_sent")
+        if is_cut_at_cost or _format_budget(self.cells) or is_cost(self.metric):
             return None
         return find_unequal_cost(cells)
 

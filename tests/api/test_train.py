@@ -226,7 +226,7 @@ def test_results_convert_to_table_frame_and_figure() -> None:
     assert len(frame) == sum(len(run.history) for run in results.runs)
     axes = results.plot("test_accuracy")
     assert len(axes.lines) == 2
-    assert axes.get_ylabel() == "test accuracy"
+    assert axes.get_ylabel() == "test accuracy, averaged model"
     with pytest.raises(ValueError, match="did you mean 'test_accuracy'"):
         results.plot("test_acuracy")
     assert isinstance(results.model(), Net)

@@ -113,6 +113,11 @@ def test_cell_with_a_seed_that_misses_the_target_does_not_win():
     assert headline.details[-1] == "Not every seed reaches the target with ring."
 
 
+def test_baseline_wins_if_only_it_reaches_the_target():
+    results = replace(sweep_radius(), targets={METRIC: [0.93]})
+    assert read_headline(results).finding == "SGD on star reaches the target after 1 s."
+
+
 def test_curves_are_compared_at_equal_cost():
     headline = read_headline(race(figures=[Figure(name="f", metric=METRIC, over="sim_time")]))
     assert headline.finding == "ring leads complete by 20 points within 3 s: 80.0% against 60.0%."

@@ -76,9 +76,11 @@ def test_a_random_graph_is_shared_if_all_seeds_have_its_edges(sweep):
 
 
 @pytest.mark.slow
-def test_report_opens_with_the_spectral_gap_and_links_files_that_exist(sweep):
+def test_report_opens_with_the_swept_number_and_links_files_that_exist(sweep):
     page = report.build(sweep).read_text()
-    assert "final_test_accuracy_vs_spectral_gap.png" in page.partition('class="explorer"')[0]
+    top, _, rest = page.partition('class="explorer"')
+    assert "final_test_accuracy_vs_nodes.png" in top
+    assert "final_test_accuracy_vs_spectral_gap.png" in rest
     links = set(re.findall(r'href="((?:plots|tables)/[^"]+)"', page))
     assert {Path(link).suffix for link in links} == {".png", ".pdf", ".tex", ".md"}
     assert [link for link in links if not (sweep.directory / link).is_file()] == []

@@ -115,8 +115,8 @@ def _join_cells(
         names = styles.describe(cell.labels["optimizer"], cell.labels["cell"])
         if not positions.numeric:
             names["topology"] = ""
-        if styles.color_dimension == "rest" and styles.paired and "optimizer" not in cell.swept:  # the rest names it
-            names["optimizer"] = ""
+        if styles.color_dimension == "rest" and styles.paired and "optimizer" not in cell.swept:
+            names["optimizer"] = ""  # the rest of a baseline already begins with its optimizer
         for title in layout.list_titles(cell):
             groups.setdefault((title, *look, *names.values()), []).append((value, cell))
     return {key: sorted(members, key=lambda member: member[0]) for key, members in groups.items()}
