@@ -14,6 +14,7 @@ import math
 from abc import abstractmethod
 from collections.abc import Callable
 
+import numpy as np
 import scipy  # loads subpackages on first use
 import torch
 from torch import Tensor
@@ -97,11 +98,13 @@ def clip_to_sum(x: Tensor, high: float, total: float) -> Tensor:
 
 def _find_threshold(z: Tensor, high: float, total: float) -> Tensor:
     """theta in [-high, 0] with sum clip(z - theta, 0, high) = total, for -high < z < high."""
-    ends = torch.tensor([-high, 0.0], dtype=z.dtype, device=z.device)
-    points = torch.cat([z, z - high, ends]).clamp(-high, 0).sort().values
-    ordered = z.sort().values
+    # An entry up to 0 reaches `high` only at the lower end, and one further point stands for all of them.
+    ends = torch.tensor([-high, -high, 0.0], dtype=z.dtype, device=z.device)
+    points = _sort(torch.cat([z, z[z > 0] - high, ends]).clamp(-high, 0))
+    ordered = _sort(z)
     sums = torch.cat([ordered.new_zeros(1), ordered.cumsum(0)])
-    below, at_top = torch.searchsorted(ordered, points), torch.searchsorted(ordered, points + high)
+    below = _count_smaller(ordered, points)
+    at_top = _count_smaller(ordered, points + high)
     totals = sums[at_top] - sums[below] - points * (at_top - below) + high * (len(z) - at_top)
     right = (totals > total).sum().clamp(1, len(points) - 1)  # the sum decreases from left to right
     middle = (points[right - 1] + points[right]) / 2
@@ -111,6 +114,20 @@ def _find_threshold(z: Tensor, high: float, total: float) -> Tensor:
     above = int((z >= middle + high).sum())
     theta: Tensor = (free.sum() - (total - high * above)) / len(free)
     return theta.clamp(points[right - 1], points[right])
+
+
+def _sort(values: Tensor) -> Tensor:
+    """The values in ascending order. numpy is much faster than torch, which also sorts their indices."""
+    if not values.is_cpu:
+        return values.sort().values
+    return torch.from_numpy(np.sort(values.numpy()))
+
+
+def _count_smaller(ordered: Tensor, points: Tensor) -> Tensor:
+    """The number of ordered values below each point. numpy makes use of ascending points."""
+    if not ordered.is_cpu:
+        return torch.searchsorted(ordered, points)
+    return torch.from_numpy(np.searchsorted(ordered.numpy(), points.numpy()))
 
 
 def find_root(residual: Callable[[float], float], low: float, high: float) -> float:
