@@ -53,7 +53,7 @@ def draw_panel(axes: Axes, winners: Results) -> None:
         for x, y, deviation, marker in zip(seconds, means, deviations, MARKERS.values(), strict=True):
             axes.errorbar(x, y, deviation, marker=marker, color=color, elinewidth=0.7)
     axes.set(xscale="log", xlabel="simulated seconds for three epochs", ylim=(0.82, 0.97))
-    axes.set_xticks([5, 10, 20, 50], ["5", "10", "20", "50"])
+    axes.set_xticks([5, 10, 20], ["5", "10", "20"])
     axes.minorticks_off()
     axes.yaxis.set_major_formatter("{x:.0%}")
     axes.spines[["top", "right"]].set_visible(False)

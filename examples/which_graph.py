@@ -1,4 +1,7 @@
-"""Names the best graph for your links, from the stored study of docs/which_graph.md. It trains nothing."""
+"""Times the stored study of docs/which_graph.md on your links. It trains nothing.
+
+It compares equal steps, so a faster method gets no further training. For equal time, pass `budget=` to `gs.train`.
+"""
 
 import argparse
 
@@ -10,6 +13,7 @@ from gossipsim.spec import build
 
 LINE_STYLES = {1: "-", 4: "--", 12: ":"}  # by local steps
 RECURSIVE = ("recursive doubling", "halving and doubling")
+COLLECTIVES = ("direct", "ring", "tree", "server", None, *RECURSIVE)
 
 
 def reduce_recursively(clock, nodes, model_bytes, collective):
@@ -48,7 +52,7 @@ def time_network(run, links):
     if run.graph_replacement is None:
         method = run.labeled_values["strategy"].partition(",")[0]
         return f"{method}, {run.labeled_values['network.topology']}", simulate_round(run, links)
-    seconds = {name: simulate_round(run, links, name) for name in ("ring", "tree", "server", None, *RECURSIVE)}
+    seconds = {name: simulate_round(run, links, name) for name in COLLECTIVES}
     fastest = min(seconds, key=seconds.get)
     return f"all-reduce, {fastest or 'all to all'}", seconds[fastest]
 
@@ -92,6 +96,7 @@ def main():
     # Validation data decide, and the test accuracy is printed.
     enough = max(validation for _, validation, _ in choices) - args.tolerance / 100
     good = [(seconds, -validation, text) for seconds, validation, text in choices if validation >= enough]
+    print("All runs have equal steps, not equal time.")
     print(f"Best choice: {min(good)[-1]}")
     print(f"Most accurate: {max(choices, key=lambda choice: choice[1])[-1]}")
 

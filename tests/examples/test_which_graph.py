@@ -87,5 +87,5 @@ def test_script_prints_what_the_page_shows(tmp_path, monkeypatch, capsys):
     printed = capsys.readouterr().out
     assert printed in page.PAGE.read_text()
     model_seconds = 4 * (785 * 32 + 33 * 10) / 12.5e6
-    assert f"in {324 * (0.01 + 0.02 + 5 * model_seconds):.1f} s" in printed  # five neighbors
+    assert f"in {324 * (0.01 + 2 * (0.02 + 31 / 32 * model_seconds)):.1f} s" in printed  # a direct mean
     assert Path("which_graph.png").exists()
