@@ -38,7 +38,7 @@ def test_run_stops_only_when_all_targets_are_reached(tmp_path: Path) -> None:
     ("until", "message"),
     [
         ({"accuracy": 0.9}, "until: accuracy is not recorded; recorded are "),
-        ({"bytes_sent": 1}, "until: it is unknown whether"),
+        ({"messages": 1}, "until: it is unknown whether"),
     ],
 )
 def test_invalid_target_fails_the_run(tmp_path: Path, until: dict[str, float], message: str) -> None:
