@@ -39,14 +39,19 @@ def check_final_merge(algorithm: Algorithm, collective: Collective) -> None:
             _try_mean(algorithm, clock, collective)
 
 
+def claims_server(algorithm: Algorithm) -> bool:
+    """Whether the strategy says that its messages pass through a server."""
+    return algorithm.nodes > 1 and _has_server(_find_claims(algorithm))
+
+
 def may_have_server(algorithm: Algorithm) -> bool:
     """Whether messages may pass through a server. The user's strategy need not claim that they do."""
-    return algorithm.nodes > 1 and (_has_server(_find_claims(algorithm)) or not is_built_in(algorithm.strategy))
+    return algorithm.nodes > 1 and (claims_server(algorithm) or not is_built_in(algorithm.strategy))
 
 
 def warn_server_links(algorithm: Algorithm) -> Iterator[Issue]:
     """Warnings about the way to a server."""
-    if isinstance(algorithm.links, Links) and may_have_server(algorithm):
+    if isinstance(algorithm.links, Links) and claims_server(algorithm):
         for text in algorithm.links.warn_about_server():
             yield Issue.at("network.links", text)
 

@@ -11,9 +11,11 @@ from typing import Any
 
 from gossipsim.algorithm.algorithm import Algorithm
 from gossipsim.algorithm.global_draws import is_built_in
+from gossipsim.algorithm.link_checks import claims_server
 from gossipsim.algorithm.optimizers import OptimizerFacts, inspect_optimizer
 from gossipsim.algorithm.rounds import RoundRunner
 from gossipsim.config.models import NetworkConfig
+from gossipsim.network import Links
 from gossipsim.utils.spelling import spell_setting, spell_value
 
 
@@ -25,17 +27,27 @@ def warn_unused_settings(algorithm: Algorithm, runner: RoundRunner, optimizer_sp
     return [*_warn_network(algorithm, runner, used), *_warn_local_update(algorithm, runner, optimizer_spec, used)]
 
 
-def _warn_network(algorithm: Algorithm, runner: RoundRunner, used: Set[str]) -> Iterator[str]:
+def _warn_clock(algorithm: Algorithm, runner: RoundRunner) -> Iterator[str]:
     name = runner.name
-    mix = runner.mix
     links = algorithm.links
-    uses_edges = mix.exchanges > 0
-    could_overlap = algorithm.nodes > 1 and getattr(mix.clock, "could_overlap", False)
+    could_overlap = algorithm.nodes > 1 and getattr(runner.mix.clock, "could_overlap", False)
     if could_overlap and getattr(links, "prevents_overlap", False):
         yield (
             f"{spell_setting('network.links')}: {name} computes while its messages travel, but without `uplink` the "
             f"two times are added; set `overlap` to {spell_value(True)}, or to {spell_value(False)} to keep that"
         )
+    has_used_server = algorithm.nodes > 1 and getattr(runner.mix.clock, "server", 0) > 0
+    if has_used_server and isinstance(links, Links) and not claims_server(algorithm):  # a claim warns before the run
+        for text in links.warn_about_server():
+            yield f"{spell_setting('network.links')}: {text}"
+
+
+def _warn_network(algorithm: Algorithm, runner: RoundRunner, used: Set[str]) -> Iterator[str]:
+    name = runner.name
+    mix = runner.mix
+    links = algorithm.links
+    uses_edges = mix.exchanges > 0
+    yield from _warn_clock(algorithm, runner)
     if is_built_in(runner.strategy) and algorithm.nodes > 1 and algorithm.claims.over != "none":
         return  # their claims are tested, and a run that ends before their first exchange has a warning
 

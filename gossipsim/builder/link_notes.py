@@ -8,7 +8,7 @@ import numpy as np
 from rich.filesize import decimal
 
 from gossipsim.algorithm import Algorithm
-from gossipsim.algorithm.link_checks import may_have_server
+from gossipsim.algorithm.link_checks import claims_server, may_have_server
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.probe import RunObjects
 from gossipsim.network import Links
@@ -35,9 +35,9 @@ def list_link_notes(objects: RunObjects, facts: Facts) -> list[str]:
 
 def _describe_speeds(algorithm: Algorithm) -> str | None:
     links = algorithm.links
-    if algorithm.nodes == 1 or not isinstance(links, Links) or not links.speeds:
+    if algorithm.nodes == 1 or not isinstance(links, Links) or not links.speed_models:
         return None
-    return f"links: {describe_speeds(links.speeds)}"
+    return f"links: {describe_speeds(links.speed_models)}"
 
 
 def _describe_server_site(objects: RunObjects) -> str | None:
@@ -49,9 +49,10 @@ def _describe_server_site(objects: RunObjects) -> str | None:
     names = objects.alignment.names
     table = next(iter(links.pair_tables.values()))
     name = names[site] if site < len(names) else table.name_site(site)
-    if links.server is not None:
-        return f"the server stands at {name}"
-    return f"the server stands at {name}, the most central site; `server` of the links chooses another"
+    server = "the server" if claims_server(objects.algorithm) else "a server, if the strategy has one,"
+    if links.given_site is not None:
+        return f"{server} stands at {name}"
+    return f"{server} stands at {name}, the most central site; `server` of the links chooses another"
 
 
 def _describe_charged_mean(algorithm: Algorithm) -> str | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from string import digits
 from typing import Any
 
 from gossipsim.algorithm import Algorithm
@@ -16,8 +17,9 @@ from gossipsim.builder.data import RunData
 from gossipsim.builder.summary import describe_data
 from gossipsim.config import Issue
 from gossipsim.config.build_errors import abbreviate_names, config_error
+from gossipsim.files.columns import find_count_start
 from gossipsim.network import Constant, Exponential, Links, LogNormal, Network, PerEdge, Stragglers
-from gossipsim.network.durations import Table, to_names
+from gossipsim.network.durations import Table, is_site_table, to_names
 from gossipsim.network.renumbered import RenumberedModel, RenumberedNetwork
 from gossipsim.network.schedule import ScheduledNetwork
 
@@ -46,8 +48,8 @@ def align_by_names(data: RunData, algorithm: Algorithm) -> tuple[Algorithm, Alig
     """
     alignment = Alignment()
     links = algorithm.links if isinstance(algorithm.links, Links) else Links()
-    tables = list(_iter_tables(links.models.values()))
-    has_sites = links.server is not None or any(table.names or isinstance(table, PerEdge) for table in tables)
+    tables = list(_iter_tables(links.link_models.values()))
+    has_sites = links.given_site is not None or any(table.names or isinstance(table, PerEdge) for table in tables)
     if not has_sites and not (algorithm.uses_graph and algorithm.network.node_names):
         return algorithm, alignment
 
@@ -68,11 +70,11 @@ def align_by_names(data: RunData, algorithm: Algorithm) -> tuple[Algorithm, Alig
     return algorithm, alignment
 
 
-def _iter_tables(models: Iterable[object]) -> Iterator[Table]:
+def _iter_tables(models: Iterable[Any]) -> Iterator[Table]:
     for model in models:
         if isinstance(model, Stragglers):
             yield from _iter_tables([model.base_model])
-        elif isinstance(model, Table):
+        elif is_site_table(model):
             yield model
 
 
@@ -105,6 +107,12 @@ def _find_shared_words(names: Iterable[str], others: Iterable[str]) -> set[str]:
     return {name for name in set(names) & set(others) if not name.isdecimal()}
 
 
+def _has_mere_headings(table: Table) -> bool:
+    """Whether its labels only count the positions, such as V1, V2, ... or node0, node1, ..."""
+    prefix = table.names[0].rstrip(digits)
+    return find_count_start([name.removeprefix(prefix) for name in table.names]) is not None
+
+
 def _choose_names(
     clients: Sequence[str], algorithm: Algorithm, tables: list[Table], alignment: Alignment
 ) -> Sequence[str]:
@@ -123,7 +131,7 @@ def _choose_names(
     if not sites:
         return ()
 
-    labeled = [table for table in tables if table.names]
+    labeled = sorted((table for table in tables if table.names), key=_has_mere_headings)
     if algorithm.nodes == 1:  # the baseline of a sweep
         return labeled[0].names[:1]
     names = next((table.names for table in labeled if len(table.names) == algorithm.nodes), None)
@@ -157,7 +165,7 @@ class _LinkAligner:
     alignment: Alignment
 
     def align(self) -> Links:
-        models = {name: self._align_model(name, model) for name, model in self.links.models.items()}
+        models = {name: self._align_model(name, model) for name, model in self.links.link_models.items()}
         return self.links.renumber(models, partial(self._find_node, "absences"), self._find_server())
 
     def _align_model(self, parameter: str, model: Any) -> Any:
@@ -165,14 +173,14 @@ class _LinkAligner:
             return model
         if isinstance(model, Stragglers):
             return model.renumber(self._align_model(parameter, model.base_model), partial(self._find_node, parameter))
-        if isinstance(model, Table) and (sites := self._find_sites(parameter, model)):
+        if is_site_table(model) and (sites := self._find_sites(parameter, model)):
             if sites != list(range(len(sites))):
                 self.alignment.moved.add(parameter)
             return model.select(sites)
         if self.graph_order is None:
             return model
         self._note_graph_order(parameter)
-        if isinstance(model, Table):
+        if is_site_table(model):
             return model.select(self.graph_order)
         return RenumberedModel(model, self.graph_order)
 
@@ -181,9 +189,9 @@ class _LinkAligner:
         path = f"network.links.params.{parameter}"
         names = list(self.alignment.names)
         if self._has_separate_server and parameter in self.links.pair_tables:
-            if self.links.server not in table.names:
+            if self.links.given_site not in table.names:
                 raise self._build_server_error()
-            names.append(str(self.links.server))
+            names.append(str(self.links.given_site))
         if not table.names:
             return None
         numbers = {name: number for number, name in enumerate(table.names)}
@@ -194,19 +202,20 @@ class _LinkAligner:
         problem = f"the table lacks {', '.join(missing)}"
         if others := [name for name in table.names if name not in names]:
             problem += f", and has {abbreviate_names(others)}"
-        # The labels of a complete table may be mere headings, such as V1, V2, ...
+        # The labels of a complete table may name something else, such as the nodes' devices.
         if len(table.names) != self.nodes or table.had_gaps or _find_shared_words(names, table.names):
             raise config_error(path, f"{problem}; use the same names in the data, the graph and the links")
-        self.alignment.warnings.append(Issue.at(path, f"{problem}, so it is paired with the nodes by position"))
+        if not _has_mere_headings(table):
+            self.alignment.warnings.append(Issue.at(path, f"{problem}, so it is paired with the nodes by position"))
         return None
 
     @property
     def _has_separate_server(self) -> bool:
-        return isinstance(self.links.server, str) and self.links.server not in self.alignment.names
+        return isinstance(self.links.given_site, str) and self.links.given_site not in self.alignment.names
 
     def _find_server(self) -> int | None:
         """The number of the server's site, which is N if no node is there."""
-        server = self.links.server
+        server = self.links.given_site
         if server is None:
             return None
         if str(server) in self.alignment.names:
@@ -223,7 +232,9 @@ class _LinkAligner:
         allowed = f"a number from 0 to {self.nodes - 1}"
         if self.alignment.names:
             allowed += f", or one of {abbreviate_names(self.alignment.names)}"
-        return config_error("network.links.params.server", f"there is no site {self.links.server!r}; give {allowed}")
+        return config_error(
+            "network.links.params.server", f"there is no site {self.links.given_site!r}; give {allowed}"
+        )
 
     def _find_node(self, parameter: str, position: int) -> int:
         """The node at a position of the user's graph."""

@@ -607,16 +607,19 @@ def moves_losses(run: RunSpec) -> bool:
 
 
 def _list_moved_links(run: RunSpec) -> set[str]:
-    """The parameters of the links that the run has reordered, or whose file has two orders for rows and columns."""
+    """The parameters of the links that the run has reordered, or whose table has two orders for rows and columns."""
     objects, _ = probe(run)
     moved = set(objects.alignment.moved)
     if not isinstance(objects.algorithm.links, Links):
         return moved
-    for parameter, model in objects.algorithm.links.models.items():
-        if isinstance(model, PerEdge) and (path := getattr(model, "arguments", {}).get("path")):
-            with suppress(ValueError):  # earlier versions have refused the file
-                if not np.array_equal(read_numbers(path, square=True), model.matrix):
-                    moved.add(parameter)
+    for parameter, model in objects.algorithm.links.link_models.items():
+        if type(model) is not PerEdge:
+            continue
+        given = vars(model)["arguments"]
+        with suppress(ValueError):  # earlier versions have refused the table
+            by_position = read_numbers(given["path"], square=True) if given.get("path") else given["matrix"]
+            if not isinstance(by_position, Tensor) and not np.array_equal(by_position, model.matrix):
+                moved.add(parameter)
     return moved
 
 
@@ -635,7 +638,7 @@ def times_dropped_messages(run: RunSpec) -> bool:
         return False
     if type(links) is not Links:  # the user's class may drop in its own way
         return links.loses and links.clock(algorithm.nodes, run.seed) is not None
-    return links.drops and bool(links.speeds.keys() & {"bandwidth", "uplink"})
+    return links.drops and bool(links.speed_models.keys() & {"bandwidth", "uplink"})
 
 
 def follows_graph_labels(run: RunSpec) -> bool:

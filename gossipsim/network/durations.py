@@ -170,7 +170,6 @@ class PerEdge(Table):
     unit: str | None = None
     round_trip = False
     is_mirrored = False
-    has_server = False  # whether row and column N belong to a server
 
     def __init__(
         self,
@@ -242,7 +241,7 @@ class PerEdge(Table):
         """A site in a message."""
         if self.names:
             return self.names[site]
-        return "the server" if self.has_server and site == len(self.matrix) - 1 else f"node {site}"
+        return f"node {site}"
 
 
 @keeps_arguments
@@ -336,6 +335,11 @@ class Stragglers:
             stragglers[list(self._nodes)] = True
         slow = stragglers & (rng.random(len(steps)) < self._probability)
         return np.where(slow, self._slowdown * seconds, seconds)
+
+
+def is_site_table(model: object) -> bool:
+    """Whether a model is a table of sites. A subclass with its own `check` has another layout, such as by region."""
+    return getattr(type(model), "check", None) in (PerNode.check, PerEdge.check, Trace.check)
 
 
 def to_names(labels: Iterable[object]) -> tuple[str, ...]:

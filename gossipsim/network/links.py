@@ -26,8 +26,16 @@ import numpy as np
 from scipy import sparse
 
 from gossipsim.network.clock import Clock, EdgeModel, Ids, Mask, NodeModel, list_endpoints
-from gossipsim.network.durations import Constant, PerEdge, check_size, to_bandwidth_model, to_edge_model, to_node_model
-from gossipsim.network.server_site import find_central_site, is_diagonal_a_shortcut, place_server
+from gossipsim.network.durations import (
+    Constant,
+    PerEdge,
+    check_size,
+    is_site_table,
+    to_bandwidth_model,
+    to_edge_model,
+    to_node_model,
+)
+from gossipsim.network.server_site import TableWithServer, find_central_site, is_diagonal_a_shortcut
 from gossipsim.network.spectrum import Matrix, as_matrix
 from gossipsim.network.speeds import warn_about_units
 from gossipsim.spec import checked
@@ -118,8 +126,8 @@ class Links:
         ValueError: For an argument out of range.
     """
 
-    # A subclass need not call the constructor.
-    server: str | int | None = None
+    # A subclass need not call the constructor, and may have its own `server`, `models` or `speeds`.
+    given_site: str | int | None = None  # of the server
     _server: float | None = None
     _absences: tuple[Absence, ...] = ()
     _has_default_overlap = False
@@ -158,17 +166,16 @@ class Links:
         self._chains: dict[tuple[int, int], tuple[int, Mask]] = {}  # churn: last computed round, nodes online
         self._has_default_overlap = overlap is None
         if server is not None:  # as an attribute, the default would enter the keys of runs
-            self.server = server if isinstance(server, str) else operator.index(server)
-        for parameter, model in self.models.items():
-            if isinstance(model, PerEdge):
-                _check_table(parameter, model)
+            self.given_site = server if isinstance(server, str) else operator.index(server)
+        for parameter, table in self._find_edge_tables().items():
+            _check_table(parameter, table)
 
     def __key_state__(self) -> dict[str, Any]:
         """The attributes that enter the keys of runs."""
         return {name: value for name, value in vars(self).items() if name != "_has_default_overlap"}
 
     @property
-    def models(self) -> dict[str, Any]:
+    def link_models(self) -> dict[str, Any]:
         """The models by their parameters. `downlink` is left out if it is the `uplink`."""
         models = {}
         for parameter in ("latency", "bandwidth", "uplink", "downlink", "compute", "drop"):
@@ -180,9 +187,9 @@ class Links:
         return models
 
     @property
-    def speeds(self) -> dict[str, Any]:
+    def speed_models(self) -> dict[str, Any]:
         """The models of times and bandwidths by their parameters."""
-        speeds = self.models
+        speeds = self.link_models
         speeds.pop("drop", None)
         if self._server is not None:
             speeds["server_bandwidth"] = Constant(self._server)
@@ -191,24 +198,27 @@ class Links:
     @property
     def pair_tables(self) -> dict[str, PerEdge]:
         """Those of `latency` and `bandwidth` that are tables of pairs."""
-        models = self.models
-        return {name: models[name] for name in ("latency", "bandwidth") if isinstance(models.get(name), PerEdge)}
+        return {name: table for name, table in self._find_edge_tables().items() if name in ("latency", "bandwidth")}
+
+    def _find_edge_tables(self) -> dict[str, PerEdge]:
+        models = self.link_models
+        return {name: model for name, model in models.items() if isinstance(model, PerEdge) and is_site_table(model)}
 
     @property
     def lacks_pairs(self) -> bool:
         """Whether a table has no value for some pair of nodes."""
-        return any(isinstance(model, PerEdge) and np.isnan(model.matrix).any() for model in self.models.values())
+        return any(np.isnan(table.matrix).any() for table in self._find_edge_tables().values())
 
     @property
     def prevents_overlap(self) -> bool:
         """Whether steps and messages both take time, and only the default of `overlap` keeps them apart."""
         if not self._has_default_overlap or self._overlap:
             return False
-        timed = {name for name, model in self.speeds.items() if not isinstance(model, Constant) or model.value}
+        timed = {name for name, model in self.speed_models.items() if not isinstance(model, Constant) or model.value}
         return "compute" in timed and len(timed) > 1
 
     def renumber(self, models: Mapping[str, Any], find_node: Callable[[int], int], server: int | None) -> Self:
-        """A copy with these :attr:`models` and this server's site, in which the absent node i is ``find_node(i)``."""
+        """A copy with these :attr:`link_models` and this server's site, in which absent node i is ``find_node(i)``."""
         links = copy.copy(self)
         for parameter, model in models.items():
             setattr(links, f"_{parameter}", model)
@@ -216,7 +226,7 @@ class Links:
         links._absences = copy.deepcopy(self._absences)
         for absence in links._absences:
             absence["nodes"] = list(map(find_node, absence["nodes"]))
-        links.server = server
+        links.given_site = server
         return links
 
     @property
@@ -295,13 +305,13 @@ class Links:
         if self.times_messages and self._compute is None:
             yield "local steps are free in simulated time; set `compute` to the seconds per gradient, or to 0"
         for parameter in ("uplink", "downlink"):
-            if isinstance(self.models.get(parameter), PerEdge):
+            if parameter in self._find_edge_tables():
                 yield f"only the diagonal of the matrix is used: {_advise_per_node(parameter)}"
-        yield from warn_about_units(self.speeds)
+        yield from warn_about_units(self.speed_models)
 
     def warn_about_server(self) -> Iterator[str]:
         """Warnings for a strategy that has a server."""
-        if self.server is not None:
+        if self.given_site is not None:
             if not self.pair_tables:
                 yield "server has no effect: only a PerEdge as latency or bandwidth tells the sites apart"
             return
@@ -318,28 +328,28 @@ class Links:
         if not tables:
             return None
         parameter, table = next(iter(tables.items()))
-        if self.server is None:
+        if self.given_site is None:
             return find_central_site(parameter, table)
-        if isinstance(self.server, int):
-            return self.server
-        if self.server not in table.names:
-            raise ValueError(f"server: {parameter} has no site {self.server!r}")
-        return table.names.index(self.server)
+        if isinstance(self.given_site, int):
+            return self.given_site
+        if self.given_site not in table.names:
+            raise ValueError(f"server: {parameter} has no site {self.given_site!r}")
+        return table.names.index(self.given_site)
 
     def _select_server_tables(self) -> dict[str, PerEdge]:
         """The tables in which a server has the links of its site, and not those on the diagonal."""
-        if self.server is not None:
+        if self.given_site is not None:
             return self.pair_tables
         return {name: table for name, table in self.pair_tables.items() if not table.matrix.diagonal().any()}
 
     def clock(self, nodes: int, seed: int) -> Clock | None:
         """The clock of a run; None if time is not simulated."""
-        models = self.speeds
+        models = self.speed_models
         if not models:
             return None
         if (site := self.find_server_site()) is not None:
             for parameter, table in self._select_server_tables().items():
-                models[parameter] = place_server(parameter, table, site, nodes)
+                models[parameter] = TableWithServer(parameter, table, site, nodes)
         of_edges = (models.get("latency"), models.get("bandwidth"), self._uplink, self._downlink)
         return Clock(nodes, seed, self._compute, *of_edges, self._server, overlaps=self._overlap)
 

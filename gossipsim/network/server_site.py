@@ -6,7 +6,7 @@ import math
 
 import numpy as np
 
-from gossipsim.network.clock import Seconds
+from gossipsim.network.clock import Ids, Seconds
 from gossipsim.network.durations import PerEdge
 
 _SHORTCUT_FACTOR = 2  # a detour on the internet can be a little faster than the direct route, but hardly twice as fast
@@ -26,13 +26,23 @@ def find_central_site(parameter: str, table: PerEdge) -> int:
     return min(range(len(costs)), key=rank)
 
 
-def place_server(parameter: str, table: PerEdge, site: int, nodes: int) -> PerEdge:
-    """The table of the nodes, with one more row and column for a server at this site."""
-    placed = table.select([*range(nodes), site])
-    placed.has_server = True
-    if parameter == "bandwidth" and site < nodes and table.matrix[site, site] == 0:
-        placed.matrix[[site, nodes], [nodes, site]] = np.inf  # no limit within the site
-    return placed
+class TableWithServer:
+    """A table of N nodes, in which the number N means a server at this site."""
+
+    has_server = True
+
+    def __init__(self, parameter: str, table: PerEdge, site: int, nodes: int) -> None:
+        self._table = table
+        self._sites = np.append(np.arange(nodes), site)
+        self._is_unlimited_within_site = parameter == "bandwidth" and table.matrix[site, site] == 0
+
+    def of_edges(self, senders: Ids, receivers: Ids, exchange: int, rng: np.random.Generator) -> Seconds:
+        sources = self._sites[senders]
+        targets = self._sites[receivers]
+        values = self._table.of_edges(sources, targets, exchange, rng)
+        if self._is_unlimited_within_site:
+            return np.where(sources == targets, np.inf, values)
+        return values
 
 
 def is_diagonal_a_shortcut(parameter: str, table: PerEdge) -> bool:

@@ -24,6 +24,9 @@ def describe_speeds(models: Mapping[str, object]) -> str:
 
 def warn_about_units(models: Mapping[str, object]) -> Iterator[str]:
     """Warnings about values that look like milliseconds or Mbit/s."""
+    # Papers on delays count time in steps of the fastest node. Without a bandwidth, nothing else fixes the unit.
+    if models.keys() == {"compute", "latency"} and min(_list_typical_values(models["compute"]), default=0) == 1:
+        return
     for parameter, model in models.items():
         values = _list_typical_values(model)
         values = values[values > 0]
@@ -58,6 +61,8 @@ def _describe_model(parameter: str, model: object) -> str:
 
 def _list_typical_values(model: object) -> Seconds:
     """The values of a table, or the center of a distribution. Empty for any other model."""
+    if type(model).__module__ != Table.__module__:  # the user's subclass may convert its values
+        return np.empty(0)
     match model:
         case Constant(value=value) | LogNormal(median=value) | Exponential(mean=value):
             return np.array([value])

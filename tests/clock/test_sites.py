@@ -11,6 +11,7 @@ import pytest
 import torch
 
 import gossipsim as gs
+from gossipsim.algorithm.link_checks import warn_server_links
 from gossipsim.algorithm.unused import warn_unused_settings
 from gossipsim.builder.dry_run import build_nodes, build_trial_config, start_dry_run
 from gossipsim.builder.link_notes import list_link_notes
@@ -245,10 +246,59 @@ def test_unknown_server_site_is_an_error(server):
         probe(plan_run(Links(latency=PerEdge(DISTANCES), server=server), "FedAvg"))
 
 
-def test_table_with_mere_headings_is_paired_by_position():
-    run = plan_run(Links(latency=PerEdge(pd.DataFrame(DISTANCES.to_numpy()).add_prefix("V"))))
+@pytest.mark.parametrize(("headings", "warns"), [("V1 V2 V3 V4 V5", False), ("vm3 vm1 vm7 vm2 vm9", True)])
+def test_table_with_other_headings_is_paired_by_position(headings, warns):
+    run = plan_run(Links(latency=PerEdge(pd.DataFrame(DISTANCES.to_numpy(), columns=headings.split()))))
     assert run_rounds(run).mix.clock.now == ROUNDS / 8
-    assert "by position" in probe(run)[0].alignment.warnings[0].message
+    assert ["by position" in issue.message for issue in probe(run)[0].alignment.warnings] == [True] * warns
+
+
+class Machines(Links):
+    def __init__(self):
+        self.speeds = [1, 2, 4, 2, 1]
+        self.models = ["laptop"] * N
+        self.server = "workstation"
+        super().__init__(compute=PerNode([1 / speed for speed in self.speeds]))
+
+
+class Regions(PerEdge):
+    def check(self, nodes):
+        pass
+
+    def of_edges(self, senders, receivers, exchange, rng):
+        return self.matrix[senders // 3, receivers // 3]
+
+
+class SlowSender(PerEdge):
+    def of_edges(self, senders, receivers, exchange, rng):
+        return super().of_edges(senders, receivers, exchange, rng) * np.array([3, 1, 1, 1, 1])[senders]
+
+
+def test_subclasses_keep_their_attributes_and_their_layout():
+    assert measure(Machines()) == ROUNDS
+    assert measure(Links(latency=Regions([[0, 0.5], [0.5, 0]]))) == ROUNDS / 2
+    # Oslo is 1/4 s from the server in Rome, and its answer takes three times as long.
+    assert measure(Links(latency=SlowSender(DISTANCES)), "FedAvg") == ROUNDS
+
+
+class Unclaimed:
+    def __init__(self, has_server):
+        self.has_server = has_server
+
+    def init(self, nodes, mix):
+        pass
+
+    def round(self, nodes, mix):
+        nodes.descend()
+        nodes.X[:] = mix.to_server(nodes.X, np.ones(N, bool)) if self.has_server else mix(nodes.X)
+
+
+@pytest.mark.parametrize("has_server", [False, True])
+def test_own_strategy_is_warned_about_the_diagonal_only_with_a_server(has_server):
+    run = plan_run(Links(latency=PerEdge(DISTANCES + 1e-3)), f"{__name__}.Unclaimed", {"has_server": has_server})
+    algorithm = probe(run)[0].algorithm
+    told = [*warn_server_links(algorithm), *warn_unused_settings(algorithm, run_rounds(run), {})]
+    assert sum("diagonal" in str(text) for text in told) == has_server
 
 
 def test_header_has_the_speeds_and_the_site_of_the_server():
@@ -280,6 +330,7 @@ def test_default_that_prevents_overlap_warns(name, options, warns):
     [
         (Links(latency=PerEdge(DISTANCES)), {}, []),
         (Links(latency=PerEdge(DISTANCES)), {"clients": sorted(SITES)}, ["site_times"]),
+        (Links(latency=PerEdge(DISTANCES[sorted(SITES)])), {}, ["site_times"]),
         (spec("Links", latency=spec("PerEdge", path="sorted.csv")), {}, ["site_times"]),
         (Links(compute=PerNode([1, 2, 3, 4, 5])), {"clients": sorted(SITES)}, ["site_times"]),
         (Links(latency=0.1, drop=0.1), {"clients": sorted(SITES)}, []),

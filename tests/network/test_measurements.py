@@ -95,8 +95,8 @@ def test_per_node_takes_any_numeric_type(values):
 
 
 def test_misleading_speeds_get_a_warning():
-    def warn(**speeds):
-        return list(Links(compute=0, **speeds).cautions({}, frozenset(), "graph"))
+    def warn(compute=0, **speeds):
+        return list(Links(compute=compute, **speeds).cautions({}, frozenset(), "graph"))
 
     latency, uplink = warn(latency=20, uplink=100)
     assert "for 20 ms, write 0.02" in latency
@@ -104,6 +104,12 @@ def test_misleading_speeds_get_a_warning():
     assert 'unit "ms"' in warn(latency=PerEdge(PINGS))[0]
     assert "only the diagonal" in warn(uplink=PerEdge(np.full((3, 3), 1e6)))[0]
     assert warn(latency=PerEdge(PINGS, unit="s"), uplink=1e5) == []
+    assert warn(compute=1, latency=5) == []
+    assert len(warn(compute=1, latency=20, uplink=100)) == 2
+
+
+def test_sites_with_ids_keep_the_order_of_the_rows():
+    assert PerEdge(pd.DataFrame(PINGS, [7, 2, 9], [7, 2, 9])).matrix.tolist() == PINGS
 
 
 def test_diagonal_warns_only_if_it_is_a_shortcut():

@@ -126,7 +126,8 @@ def _read_matrix(table: Columns, index: list[str]) -> Measurements:
             f"{table.path}: a square table is needed, a row and a column for each node, got {values.shape[0]} rows of "
             f"{values.shape[1]}; {_PAIR_ADVICE}"
         )
-    if rows != columns:
+    has_default_index = rows == index and bool(index) and find_count_start(index) == 0  # rows follow the columns
+    if rows != columns and not has_default_index:
         check_order(columns, "columns", lambda _: table.locate_row(-1))
         check_order(rows, "rows", table.locate_row)
     return Measurements(values, rows if find_count_start(rows) is None else columns)
@@ -143,6 +144,8 @@ def _has_row_labels(table: Columns) -> bool:
 def _match_axes(values: Numbers, rows: list[str], columns: list[str]) -> Measurements:
     """The matrix with one order on both axes. A triangle may lack a row and a column."""
     names = sort_nodes(rows + columns)
+    if len(names) == len(rows) and find_count_start(names) is None:  # IDs of sites are not the numbers of nodes
+        names = rows
     matrix = np.full((len(names), len(names)), np.nan)
     matrix[np.ix_(list(map(names.index, rows)), list(map(names.index, columns)))] = values
     return Measurements(matrix, names)
