@@ -191,8 +191,8 @@ def test_metric_axis_and_scale_can_be_chosen(tab: Any) -> None:
     assert axis(tab, "yaxis")["type"] == "linear"
     tab.locator(f"{EXPLORER} .axis").select_option("bytes_sent")
     assert axis(tab, "xaxis3")["title"]["text"] == "bytes sent"
-    tab.locator(f"{EXPLORER} .metric").select_option(label="train loss")
-    assert axis(tab, "yaxis")["title"]["text"] == "train loss"
+    tab.locator(f"{EXPLORER} .metric").select_option(label="train loss, averaged model")
+    assert axis(tab, "yaxis")["title"]["text"] == "train loss, averaged model"
     assert axis(tab, "yaxis")["type"] == "log"
     tab.locator(f"{EXPLORER} .scale[value=linear]").click()
     assert axis(tab, "yaxis")["type"] == "linear"
@@ -201,7 +201,7 @@ def test_metric_axis_and_scale_can_be_chosen(tab: Any) -> None:
 
 
 def test_curves_are_the_means_of_the_runs(tab: Any, file: Path) -> None:
-    tab.locator(f"{EXPLORER} .metric").select_option(label="train loss")
+    tab.locator(f"{EXPLORER} .metric").select_option(label="train loss, averaged model")
     axis(tab, "xaxis")
     chart = (
         "document.querySelector('#section-0 .chart').data.find((one) => one.name?.startsWith('StochasticFrankWolfe'))"

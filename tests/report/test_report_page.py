@@ -102,7 +102,7 @@ def test_metrics_and_axes_of_the_curves_can_be_chosen(page: Page) -> None:
     metrics = page.source.split('<select class="metric">')[1].split("</select>")[0]
     labels = re.findall(r">([^<>]+)</option>", metrics)
     assert labels[:2] == ["test accuracy, nodes&#39; models", "test accuracy, averaged model"]
-    assert {"train loss", "consensus error", "batch loss", "test accuracy, worst node"} <= set(labels)
+    assert {"train loss, averaged model", "consensus error", "batch loss", "test accuracy, worst node"} <= set(labels)
 
 
 def test_curve_data_matches_the_runs(page: Page, directory: Path) -> None:
