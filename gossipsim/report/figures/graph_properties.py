@@ -89,7 +89,8 @@ def draw_over_property(panels: Mapping[str, Axes], cells: Sequence[Cell], facets
         marker = facets.styles.mark_topology(facets.styles.topology(cell.labels["cell"]))
         bars = compute_bars(axes, center)
         axes.errorbar(center.x, center.mean, bars, color=color, marker=marker, markersize=4.2, elinewidth=0.8, zorder=3)
-        axes.scatter(*seeds[id(cell)].T, s=4, color=color, linewidths=0, alpha=0.6)
+        positions, values = seeds[id(cell)].T
+        axes.scatter(positions, values, s=4, color=color, linewidths=0, alpha=0.6)
 
 
 def _summarize_seeds(points: NDArray[np.float64]) -> Curve:
