@@ -192,7 +192,7 @@ def test_metric_axis_and_scale_can_be_chosen(tab: Any) -> None:
     tab.locator(f"{EXPLORER} .axis").select_option("bytes_sent")
     assert axis(tab, "xaxis3")["title"]["text"] == "bytes sent"
     tab.locator(f"{EXPLORER} .metric").select_option(label="train loss, averaged model")
-    assert axis(tab, "yaxis")["title"]["text"] == "train loss, averaged model"
+    assert axis(tab, "yaxis")["title"]["text"] == "train loss,<br>averaged model"
     assert axis(tab, "yaxis")["type"] == "log"
     tab.locator(f"{EXPLORER} .scale[value=linear]").click()
     assert axis(tab, "yaxis")["type"] == "linear"
