@@ -105,5 +105,5 @@ def test_commands_and_the_report_name_the_sample(capsys):
     assert CliRunner().invoke(app, ["report", folder]).exit_code == 0
     page = (results.directory / "report.html").read_text()
     assert "test accuracy, worst of 2 of 5 nodes" in page
-    assert "rounds to local test accuracy mean 0.01 (2 of 5 nodes)" in page
+    assert "rounds to test accuracy 0.01, mean of 2 of 5 nodes" in page
     assert "test accuracy, nodes&#39; models" not in page
