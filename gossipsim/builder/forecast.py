@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
@@ -11,7 +10,7 @@ from gossipsim.algorithm import Algorithm
 from gossipsim.algorithm.rounds import RoundRunner
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.probe import RunObjects, get_budget
-from gossipsim.builder.rehearsal import read_final_costs, rehearse
+from gossipsim.builder.rehearsal import FEW_ENTRIES, read_final_costs, rehearse
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes import OutOfSteps
 from gossipsim.strategies import rounds_within
@@ -37,7 +36,7 @@ def forecast_run(objects: RunObjects, facts: Facts, seconds: float) -> Forecast:
     """The forecast for a run of a SupervisedTrainer.
 
     Args:
-        seconds: Processor time after which the remaining rounds are extrapolated.
+        seconds: Estimated processor time after which the remaining rounds are extrapolated.
 
     Raises:
         RehearsalFailed: with the reason.
@@ -46,12 +45,18 @@ def forecast_run(objects: RunObjects, facts: Facts, seconds: float) -> Forecast:
     if budget is not None:
         assert budget.rehearsed is not None
         return Forecast(budget.rounds, int(budget.rehearsed["bytes_sent"]), *_average(budget.rehearsed, budget.rounds))
-    direct = partial(_run_first_rounds, algorithm=objects.algorithm, seconds=seconds, merges=objects.trainer.merge)
+    effort = seconds / _estimate_round_seconds(objects.algorithm.nodes, facts.optimizer.parameters)
+    direct = partial(_run_first_rounds, algorithm=objects.algorithm, effort=effort, merges=objects.trainer.merge)
     return Forecast(**rehearse(objects, facts, "forecast", direct))
 
 
-def _run_first_rounds(runner: RoundRunner, algorithm: Algorithm, seconds: float, *, merges: bool) -> dict[str, Any]:
-    """The fields of a :class:`Forecast`."""
+def _estimate_round_seconds(nodes: int, parameters: int) -> float:
+    """The rough time of a rehearsed round. With a measured time, each call would give another forecast."""
+    return 4e-4 * (1 + nodes / 32 + min(nodes * parameters / FEW_ENTRIES, 4))  # large models have only shapes
+
+
+def _run_first_rounds(runner: RoundRunner, algorithm: Algorithm, effort: float, *, merges: bool) -> dict[str, Any]:
+    """The fields of a :class:`Forecast`. `effort` is in rounds, of which a local step counts as a quarter."""
     assert algorithm.steps is not None
     mix = runner.mix
     clock = runner.nodes.step_clock
@@ -62,13 +67,12 @@ def _run_first_rounds(runner: RoundRunner, algorithm: Algorithm, seconds: float,
 
     ends = [read_costs(mix)]  # after 0, 1, ... rounds
     steps = 0  # of these rounds
-    deadline = time.process_time() + seconds
     with suppress(OutOfSteps):
         while clock.step < clock.total:
             runner.run_round()
             steps = clock.step
             ends.append(read_costs(mix))
-            if _can_extrapolate(algorithm, ends) and time.process_time() > deadline:
+            if _can_extrapolate(algorithm, ends) and mix.round + steps / 4 > effort:
                 break
     final_bytes = int(read_final_costs(runner, merges=merges)["bytes_sent"])
     if clock.step >= algorithm.steps:

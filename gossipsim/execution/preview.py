@@ -330,7 +330,7 @@ SECONDS_PER_KIND, TOTAL_SECONDS = 2.0, 20.0
 """Maximum time for measuring one kind of run, and all kinds. The current round is always finished."""
 
 REHEARSAL_SECONDS = 0.5
-"""Processor time for the rehearsals of all cells. It suffices for a few thousand rounds of a small network."""
+"""Estimated time for the rehearsals of all cells. It suffices for about a thousand rounds of a small network."""
 
 MAX_ROUNDS = 200
 LOCAL_STEPS = 5

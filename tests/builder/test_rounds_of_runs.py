@@ -3,6 +3,7 @@ than the training, are told beforehand."""
 
 from __future__ import annotations
 
+import itertools
 from pathlib import Path
 from typing import Any
 
@@ -95,6 +96,16 @@ def test_long_run_is_extrapolated_with_its_later_graphs() -> None:
     config["network"]["topology"] = helpers.spec("Schedule", phases=[[0, None], [20, "ring"], [100, "complete"]])
     forecast = forecast_run(*probe(plan(config).runs[0]), seconds=0)
     assert (forecast.rounds, forecast.bytes_sent) == (1000, (80 * 12 + 900 * 30) * 4 * DIM)
+
+
+def test_forecast_with_random_links_is_repeatable(monkeypatch: pytest.MonkeyPatch) -> None:
+    config = _config(2000)
+    config["network"]["links"] = helpers.spec("Links", compute=helpers.spec("Exponential", mean=0.1))
+    probed = probe(plan(config).runs[0])
+    monkeypatch.setattr("gossipsim.builder.rehearsal.cached", lambda name, key, attempt, size: attempt())
+    first = forecast_run(*probed, seconds=0.03)
+    monkeypatch.setattr("time.process_time", itertools.count().__next__)  # a slow machine
+    assert forecast_run(*probed, seconds=0.03) == first
 
 
 def _warnings(config: dict[str, Any]) -> list[str]:
