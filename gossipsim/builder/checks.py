@@ -11,11 +11,11 @@ from gossipsim.algorithm.requirements import PRIVACY, Setting, find_unsupported_
 from gossipsim.builder.compatibility import find_conflicts
 from gossipsim.builder.facts import Facts
 from gossipsim.config import Issue, Plan
+from gossipsim.config.trainer_options import COST_NAMES
 from gossipsim.results import mode_of, target_columns
 from gossipsim.results.metrics import KNOWN_METRICS, RELATIVE, format_unknown_mode, is_cost
 from gossipsim.spec import did_you_mean
 from gossipsim.trainers import SupervisedTrainer
-from gossipsim.trainers.budget import COST_NAMES
 from gossipsim.utils.spelling import spell_setting
 
 

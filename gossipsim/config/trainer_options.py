@@ -7,7 +7,7 @@
 Checks of configurations, the reference pages and `gs.train` follow from this declaration.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from typing import Annotated, Any, Literal, Protocol, TypeVar, get_args
 
@@ -28,6 +28,8 @@ Precision = Literal["full", "bf16"]
 OptimizerState = Literal["local", "mixed"]
 Monitor = Literal["full", "light"]
 EvaluationRule = Literal["auto", "log"]
+
+COST_NAMES = ("sim_time", "bytes_sent")
 
 _EPOCHS = Default(10)
 _EVAL_EVERY = Default(1)
@@ -154,6 +156,15 @@ class TrainerOptions:
 
 _OPTIONS = fields(TrainerOptions)
 del TrainerOptions.__dataclass_fields__  # a trainer of the user may be a dataclass, and must not inherit these fields
+
+
+def is_cost_budget(value: object) -> bool:
+    """Whether a `budget` in a spec limits costs. The user's trainer may have its own parameter of that name.
+
+    >>> is_cost_budget({"sim_time": 600}), is_cost_budget(5), is_cost_budget({"labels": 5})
+    (True, False, False)
+    """
+    return isinstance(value, Mapping) and any(name in value for name in COST_NAMES)
 
 
 def list_options(*roles: Role) -> list[str]:

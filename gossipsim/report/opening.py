@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from gossipsim.config import Figure
+from gossipsim.config.trainer_options import is_cost_budget
 from gossipsim.report.facets import MAX_UNSPLIT_CURVES
 from gossipsim.report.metrics import list_step_metrics
 from gossipsim.report.style import ONE_NODE, Styles
@@ -64,7 +65,9 @@ def choose_opening(cells: Sequence[Cell], lead: Lead, figures: Sequence[Figure])
 
 def read_budget(cell: Cell) -> dict[str, float]:
     """The limits of a cell that has a complete run, by counter."""
-    budget = get_nested(cell.complete[0].spec, "trainer.params.budget") or {}
+    budget = get_nested(cell.complete[0].spec, "trainer.params.budget")
+    if not is_cost_budget(budget):
+        return {}
     return {counter: budget[counter] for counter in ("sim_time", "bytes_sent") if is_number(budget.get(counter))}
 
 

@@ -6,13 +6,12 @@ import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
+from gossipsim.config.trainer_options import COST_NAMES
 from gossipsim.mixing import Mix
 from gossipsim.spec import did_you_mean
 
 Costs = dict[str, float]
 """The `bytes_sent` of a run, and its `sim_time` if it has a clock."""
-
-COST_NAMES = ("sim_time", "bytes_sent")
 
 TIME_ROUNDING = 1e-10
 """Relative error of a sum of durations. Three rounds of 0.1 s must fit into 0.3 s."""

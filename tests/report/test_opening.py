@@ -81,6 +81,10 @@ def test_opening_follows_its_order():
     assert find_opening(race()) is None
 
 
+def test_own_parameter_named_budget_limits_no_cost():
+    assert find_opening(sweep_radius(spec={"trainer": {"params": {"budget": 5}}})).kind == "number"
+
+
 def test_number_that_follows_from_the_method_is_no_axis():
     runs = make_seeds({"strategy": "a", "lr": 1}, [0.5]) + make_seeds({"strategy": "b", "lr": 2}, [0.6])
     assert find_opening(make_results(*runs)) is None
