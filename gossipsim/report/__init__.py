@@ -5,10 +5,11 @@ Nothing that trains is imported here, and matplotlib only once something is draw
 
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from gossipsim.caller import warn_caller
 from gossipsim.report.provenance import Provenance, write_readme
-from gossipsim.results import Results, write_text
+from gossipsim.results import Results, Run, run_matches, write_text
 from gossipsim.results.private_paths import hide_paths
 from gossipsim.results.reading import load_whole
 from gossipsim.results.run_metrics import find_metric
@@ -61,4 +62,17 @@ def build(source: Path | str | Results, *, figures: bool = True, metric: str | N
 def _hide_paths_in_labels(results: Results) -> Results:
     """People send reports to others, and the name of a task or a cell can have the absolute path of its file."""
     runs = [replace(run, labels=hide_paths(run.labels), swept=hide_paths(run.swept)) for run in results.runs]
-    return replace(results, runs=runs)
+    figures = []
+    for figure in results.figures:
+        lines = [line.model_copy(update={"where": _follow_labels(line.where, runs)}) for line in figure.lines]
+        figures.append(figure.model_copy(update={"where": _follow_labels(figure.where, runs), "lines": lines}))
+    return replace(results, runs=runs, figures=figures)
+
+
+def _follow_labels(where: dict[str, Any], runs: list[Run]) -> dict[str, Any]:
+    """The conditions for runs whose labels hide paths. A setting that is not swept still has its path."""
+    conditions = dict(where)
+    for key, value in where.items():
+        if not any(run_matches(run, key, value) for run in runs):
+            conditions[key] = hide_paths(value)
+    return conditions

@@ -4,10 +4,13 @@ import pytest
 from matplotlib.figure import Figure
 
 import gossipsim as gs
-from gossipsim.report import Provenance, build
+from gossipsim.config import Figure as FigureConfig
+from gossipsim.report import Provenance, _hide_paths_in_labels, build
 from gossipsim.report.figures.settings import Plot, save_plot
 from gossipsim.results import write_json
+from gossipsim.results.matching import select_figure_cells
 from tests.helpers import config
+from tests.results.in_memory import make_results, make_run
 
 
 @pytest.mark.slow
@@ -31,3 +34,11 @@ def test_figure_has_no_absolute_path(tmp_path):
     for file in (plot.png, plot.png.with_suffix(".pdf")):
         assert b"sweep.json" in file.read_bytes()
         assert b"/home/ada" not in file.read_bytes()
+
+
+def test_figure_still_selects_cells_by_an_absolute_path():
+    settings = [{"task.params.path": f"/data/{name}.csv"} for name in "ab"]
+    runs = [make_run({}, cell=str(k), swept=swept) for k, swept in enumerate(settings)]
+    figure = FigureConfig(name="f", metric="loss", over="step", where=settings[1], lines=[{"where": settings[1]}])
+    results = _hide_paths_in_labels(make_results(*runs, figures=[figure]))
+    assert select_figure_cells(results.figures[0], results.cells) == results.cells[1:]
