@@ -157,7 +157,8 @@ def _check_seeds(document, seeds):
     ],
     ids=["random rounds", "sizes of shards", "single samples"],
 )
-def test_seeds_of_a_cell_get_the_messages_that_they_get_alone(model, changes):
+def test_seeds_of_a_cell_get_the_messages_that_they_get_alone(model, changes, monkeypatch):
+    monkeypatch.setattr("gossipsim.results.run_warnings.mask_numbers", str)  # merges only equal texts
     document = config(DIGITS, model, trainer={"steps": 6, "batch_size": 4}, **changes)
     seeds = list(range(8))
     alone = [_check_seeds(document, [seed]) for seed in seeds]
