@@ -42,9 +42,8 @@ def split_references(cells: Sequence[Cell], path: str, styles: Styles, parts: Co
         return SweptCells(list(cells), [], styles, parts)
     swept = [cell for cell in cells if not any(cell is baseline for baseline in baselines)]
     references = match_references(baselines, swept, list_settings(cells, styles, parts))
-    if (
-        path.startswith(f"{TOPOLOGY}.") and styles.color_dimension == "topology"
-    ):  # the baselines are graphs, with colors
+    are_colored_graphs = path.startswith(f"{TOPOLOGY}.") and styles.color_dimension == "topology"
+    if are_colored_graphs:
         return SweptCells(swept, references, styles, parts)
     # Other baselines need no color of their own, which leaves the colors to what the lines differ in.
     styles = Styles.from_cells(swept)
