@@ -172,7 +172,7 @@ def test_changes_between_experiments_in_one_process_are_detected(place: Workplac
 
 
 def test_plan_shows_cells_and_their_cost(place: Workplace) -> None:
-    """Four nodes on a ring send 8 rows of 5 float64 per round; tracking sends two of each."""
+    """Four nodes on a ring send 8 rows of 5 float64 per exchange. Tracking has two per round, but one at first."""
     place.write("c.json", config(seeds=[0, 1], network={"nodes": 4}, strategy="gossipsim.strategies.GradientTracking"))
     before = sorted(place.folder.rglob("*"))
     outcome = place.call("plan", "c.json")
@@ -184,9 +184,10 @@ def test_plan_shows_cells_and_their_cost(place: Workplace) -> None:
     assert "sends 2 rows over each edge per round" in claims
     assert claims.endswith("stable for eta h < 2 on ring(4)")
     dim, rounds = 5, 6
+    total = (2 * rounds - 1) * 8 * dim * 8
     cells = re.split("  +", row)[1:]
-    assert cells[:7] == ["0/2", "4", "0.3333", "0.3333", str(dim), f"{2 * 8 * dim * 8} bytes", str(rounds)]
-    assert cells[7] == f"{rounds * 2 * 8 * dim * 8 / 1000:.1f} kB"
+    assert cells[:7] == ["0/2", "4", "0.3333", "0.3333", str(dim), f"{total / rounds:.0f} bytes", str(rounds)]
+    assert cells[7] == f"{total / 1000:.1f} kB"
     assert sorted(place.folder.rglob("*")) == before
     assert place.call("plan", "c.json", "--seeds", "x").code == 2
 

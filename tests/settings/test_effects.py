@@ -106,6 +106,7 @@ SHARED = {
         {"links": gs.network.Links(latency=0.5)},
         {"links": gs.network.Links(compute=0.5)},
     ],
+    "budget": [{"budget": {"bytes_sent": 500}}],
     "until": [{"until": {"train_loss": 1e3}}],
     "callbacks": [{"callbacks": [lambda run: {"seen": run.step}]}],
     "overrides": [{"overrides": {"optimizer.clip_grad_norm": 0.01}}],
@@ -173,6 +174,7 @@ NEUTRAL = {
     **dict.fromkeys(("on_error", "name", "new", "track"), "it decides what is done with runs"),
     **dict.fromkeys(("input", "target", "tokenizer", "max_length"), "it reads data, before any strategy"),
     "seeds": "a method without random draws has one result",
+    "targets": "they are read from the records afterwards",
     "selection": "it decides which runs there are",
     "schedule_every": "it is part of the schedule",
 }
