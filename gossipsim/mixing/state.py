@@ -262,7 +262,7 @@ class MixState:
         if self._uncharged is not None:
             self._uncharged.append((nbytes, departures))
         elif self.clock is not None:
-            self.clock.exchange(state.delivery.W, nbytes, departures, state.sent)
+            self.clock.exchange_with_drops(state.delivery.W, state.sent, nbytes, departures)
 
     def record_messages(self, sent: Edges, arrived: Edges, nbytes: int | Ids) -> None:
         """Records an exchange along any edges.
@@ -280,7 +280,7 @@ class MixState:
         if self.clock is not None:
             pairs = sent.senders * self.nodes + sent.receivers
             arrives = np.isin(pairs, arrived.senders * self.nodes + arrived.receivers)
-            self.clock.deliver(sent.senders, sent.receivers, nbytes, arrives=arrives)
+            self.clock.deliver_with_drops(sent.senders, sent.receivers, nbytes, arrives)
 
     # Between rounds: deferred updates and checkpoints.
 

@@ -190,19 +190,29 @@ class Clock:
         self._begun_at = self._transfers.exchanges
         return self.seconds.copy() if self.overlaps else None
 
-    def exchange(self, W: Matrix, nbytes: int, departures: Seconds | None = None, sent: Matrix | None = None) -> None:
+    def exchange(self, W: Matrix, nbytes: int, departures: Seconds | None = None) -> None:
         """Gossip: every node waits for the messages that it receives by W.
 
         Args:
             W: Mixing matrix (N, N).
             nbytes: Size of a message.
             departures: Departure times (N,). None: messages leave now.
-            sent: W before messages were dropped. None: all arrive.
         """
-        receivers, senders = list_endpoints(W if sent is None else sent)
+        receivers, senders = list_endpoints(W)
         off_diagonal = receivers != senders
-        arrives = None if sent is None else (W[receivers, senders] != 0)[off_diagonal]
-        self.deliver(senders[off_diagonal], receivers[off_diagonal], nbytes, departures, arrives)
+        self.deliver(senders[off_diagonal], receivers[off_diagonal], nbytes, departures)
+
+    def exchange_with_drops(self, W: Matrix, sent: Matrix | None, nbytes: int, departures: Seconds | None) -> None:
+        """:meth:`exchange` in which the messages of `sent` leave, but only those of W arrive. None: all arrive."""
+        if sent is None or not self._transfers.limits_senders:
+            self.exchange(W, nbytes, departures)
+            return
+        receivers, senders = list_endpoints(sent)
+        off_diagonal = receivers != senders
+        arrives = W[receivers, senders] != 0
+        self.deliver_with_drops(
+            senders[off_diagonal], receivers[off_diagonal], nbytes, arrives[off_diagonal], departures
+        )
 
     def exchange_together(
         self, W: Matrix, messages: Sequence[tuple[int, Seconds | None]], sent: Matrix | None = None
@@ -211,6 +221,7 @@ class Clock:
 
         Args:
             messages: The size and the departure times of each, in the order in which they leave.
+            sent: See :meth:`exchange_with_drops`.
         """
         now = self.seconds.copy()
         remaining_bytes = sum(nbytes for nbytes, _ in messages)
@@ -219,37 +230,28 @@ class Clock:
             sent_at = now if departures is None else departures
             # All later bytes queue behind a message. Those that leave at the same time also share its random latency.
             if previous is None or not np.array_equal(sent_at, previous):
-                self.exchange(W, remaining_bytes, sent_at, sent)
+                self.exchange_with_drops(W, sent, remaining_bytes, sent_at)
             previous = sent_at
             remaining_bytes -= nbytes
 
-    def deliver(
-        self,
-        senders: Ids,
-        receivers: Ids,
-        nbytes: int | Ids,
-        departures: Seconds | None = None,
-        arrives: Mask | None = None,
-    ) -> None:
+    def deliver(self, senders: Ids, receivers: Ids, nbytes: int | Ids, departures: Seconds | None = None) -> None:
         """Every receiver waits for its messages.
 
         Args:
             nbytes: Size of all messages, or of each. Those of one sender have the same size.
             departures: Departure times (N,). None: messages leave now.
-            arrives: Which messages are not dropped. None: all.
         """
         sent_at = (self.seconds if departures is None else departures)[senders]
-        if arrives is None or arrives.all():
-            np.maximum.at(self.seconds, receivers, self._transfers.draw_arrivals(sent_at, senders, receivers, nbytes))
-        elif self._transfers.limits_senders:
-            self._deliver_with_drops(sent_at, senders, receivers, nbytes, arrives)
-        else:
-            self.deliver(senders[arrives], receivers[arrives], _select(nbytes, arrives), departures)
+        np.maximum.at(self.seconds, receivers, self._transfers.draw_arrivals(sent_at, senders, receivers, nbytes))
 
-    def _deliver_with_drops(
-        self, sent_at: Seconds, senders: Ids, receivers: Ids, nbytes: int | Ids, arrives: Mask
+    def deliver_with_drops(
+        self, senders: Ids, receivers: Ids, nbytes: int | Ids, arrives: Mask, departures: Seconds | None = None
     ) -> None:
         """All messages share the links of their senders, but only those that arrive share the receivers' links."""
+        if arrives.all() or not self._transfers.limits_senders:
+            self.deliver(senders[arrives], receivers[arrives], _select(nbytes, arrives), departures)
+            return
+        sent_at = (self.seconds if departures is None else departures)[senders]
         delays, leaving, entering = self._transfers.draw_times(senders, receivers, nbytes)
         times = (_select(delays, arrives), _select(leaving, arrives), _select(entering, arrives))
         arrivals = compute_arrivals(sent_at[arrives], receivers[arrives], times, equal_sizes=np.ndim(nbytes) == 0)

@@ -343,3 +343,17 @@ def test_default_that_prevents_overlap_warns(name, options, warns):
 def test_changed_times_are_corrections(links, options, expected):
     DISTANCES[sorted(SITES)].to_csv("sorted.csv")
     assert list_corrections(plan_run(links, **options), since=5) == expected
+
+
+def test_subclass_of_the_clock_times_the_exchanges(tmp_path):
+    class Toll(gs.network.Clock):
+        def exchange(self, W, nbytes, departures=None):
+            self.seconds += 3
+
+    class TollLinks(Links):
+        def clock(self, nodes, seed):
+            return Toll(nodes, seed)
+
+    document = config(trainer={"steps": ROUNDS}, network={"nodes": N, "links": TollLinks(drop=0.3)})
+    (run,) = gs.run(document, workflow=tmp_path, on_error="raise").runs
+    assert run.last["sim_time"] == 3 * ROUNDS

@@ -129,7 +129,7 @@ def test_dropped_message_occupies_its_sender_but_not_its_receiver():
     sent = as_matrix([[1, 0, 0], [1, 1, 0], [1, 0, 1]])
     arrived = as_matrix([[1, 0, 0], [1, 1, 0], [0, 0, 1]])
     clock = Links(latency=1.0, uplink=10).clock(3, 0)
-    clock.exchange(arrived, 30, sent=sent)
+    clock.exchange_with_drops(arrived, sent, 30, None)
     assert clock.seconds.tolist() == [6, 7, 0]
 
 
