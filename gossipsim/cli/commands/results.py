@@ -326,16 +326,20 @@ def _format_row(pair: CellPair, metric: str) -> list[str]:
 
     change = pair.change
     means = [format_with_spread(summary.mean, summary.std, metric) if summary else "" for summary in (pair.a, pair.b)]
-    interval = "" if change is None else format_comparison(change)[1]
-    p = "" if change is None or change.p is None else f"{change.p:.2g}"
+    difference = interval = p = ""
+    if change is not None:
+        size, interval = format_comparison(change)
+        sign = "+" if change.difference > 0 else ""
+        difference = sign + format_number(change.difference)
+        if change.factor is not None:
+            difference += f" ({size})"
+        if change.p is not None:
+            p = f"{change.p:.2g}"
     missing = f", {len(pair.incomplete)} seeds incomplete" if pair.incomplete else ""
     verdict = f"worse{missing}" if pair.worse else ""
     if change is not None and change.lost_seeds > len(pair.incomplete):
         verdict = f"{verdict} ({change.lost_seeds} seeds lost)".strip()
     p_holm = "" if pair.p_holm is None else f"{pair.p_holm:.2g}"
-    difference = "" if change is None else f"{'+' if change.difference > 0 else ''}{format_number(change.difference)}"
-    if change is not None and change.factor is not None:
-        difference += f" ({format_comparison(change)[0]})"
     marked = map(mark_cut_round, means, pair.cells)
     return [*marked, difference, interval, p, p_holm, f"{pair.same_bits}/{pair.shared}", verdict]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -112,14 +113,12 @@ def _read_matrix(table: Columns, index: list[str]) -> Measurements:
     columns = table.names if all(table.names) else []
     values = np.stack([_read_values(table, k) for k in range(len(table.values))], axis=1)
 
-    # Numbers that overlap only in part may count from 0 on one axis, and from 1 on the other.
-    shared = set(rows) & set(columns)
-    if shared and (set(rows) == set(columns) or not all(map(str.isdecimal, shared))):
-        if len(set(rows)) == len(rows) and len(set(columns)) == len(columns):
+    if _name_same_sites(rows, columns):
+        repeated = [name for axis in (rows, columns) for name, count in Counter(axis).items() if count > 1]
+        if not repeated:
             return _match_axes(values, rows, columns)
         if rows != columns:
-            repeated = next(name for name in rows + columns if max(rows.count(name), columns.count(name)) > 1)
-            raise FileError(f"{table.path}: {repeated} names several rows or columns; keep one")
+            raise FileError(f"{table.path}: {repeated[0]} names several rows or columns; keep one")
 
     if values.shape[0] != values.shape[1]:
         raise FileError(
@@ -131,6 +130,14 @@ def _read_matrix(table: Columns, index: list[str]) -> Measurements:
         check_order(columns, "columns", lambda _: table.locate_row(-1))
         check_order(rows, "rows", table.locate_row)
     return Measurements(values, rows if find_count_start(rows) is None else columns)
+
+
+def _name_same_sites(rows: list[str], columns: list[str]) -> bool:
+    """Numbers that overlap only in part do not: they may count from 0 on one axis, and from 1 on the other."""
+    shared = set(rows) & set(columns)
+    if not shared:
+        return False
+    return set(rows) == set(columns) or not all(map(str.isdecimal, shared))
 
 
 def _has_row_labels(table: Columns) -> bool:
