@@ -84,7 +84,7 @@ def test_reports_and_tables_know_the_direction_from_files(experiments: list[Path
     first = [line.numbers[0].summary.mean for line in shown.rows if line.numbers[0]]
     assert first == sorted(first, reverse=True)
     assert "**" in (text := typesetting.format_markdown(shown))
-    assert "test margin ↑" in text
+    assert "test margin, averaged model ↑" in text
 
 
 def test_worst_node_is_dropped_if_the_direction_changed(experiments: list[Path]) -> None:
