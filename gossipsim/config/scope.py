@@ -65,7 +65,7 @@ def name_lacking_part(root: Mapping[str, Any], path: Keys) -> str | None:
             kind = path[depth - 1]
             if is_spec_path(join_path(path[:depth])):
                 value = _expand_names(kind, value)
-            if is_spec(value) and _refuses_param(kind, value["class"], path[depth + 1]):
+            if _names_class(value) and _refuses_param(kind, value["class"], path[depth + 1]):
                 return format_spec({"class": value["class"], "name": value.get("name")})
             if value is None or (isinstance(value, Mapping) and "class" not in value):
                 return f"a cell without {kind}"
@@ -75,11 +75,16 @@ def name_lacking_part(root: Mapping[str, Any], path: Keys) -> str | None:
     return None
 
 
+def _names_class(value: Any) -> bool:
+    """Specs are checked only after their values are set, so a class may still be anything."""
+    return is_spec(value) and isinstance(value["class"], str)
+
+
 def _expand_names(kind: str, spec: Any) -> Any:
     """A spec in which it and the specs in its params have class paths."""
     if isinstance(spec, str):
         spec = {"class": spec}
-    if kind == "attack" and is_spec(spec):
+    if kind == "attack" and _names_class(spec):
         spec = {**spec, "class": ATTACKS.get(spec["class"], spec["class"])}
     return expand_class_paths(expand_short_name(kind, spec))
 

@@ -95,3 +95,9 @@ def test_one_node_trains_alike_with_any_graph():
     assert (ring.parameters() == torus.parameters()).all()
     with pytest.raises(gs.ConfigError, match="nearest valid: 9"):
         train(nodes=2, topology="torus")
+
+
+@pytest.mark.parametrize("name", [None, ["AllReduce"]])
+def test_invalid_class_below_a_swept_parameter_is_reported(name):
+    with pytest.raises(gs.ConfigError, match=r"strategy\.class"):
+        plan(experiment(strategy={"class": name}, grid={LOCAL_STEPS: [1, 2]}))
