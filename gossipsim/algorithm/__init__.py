@@ -11,6 +11,7 @@ global_draws     whether the strategy draws from global random generators
 optimizers       the facts about the local optimizer that the checks need
 requirements     the settings that a strategy must support
 checks           errors and warnings before a run
+link_checks      whether the links have a value for each message
 """
 
 from typing import TYPE_CHECKING

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Literal
 
+import numpy as np
+
 from gossipsim.algorithm.optimizers import OptimizerFacts
 from gossipsim.algorithm.rounds import RoundRunner, connect
 from gossipsim.compression import Compressor
@@ -18,11 +20,16 @@ from gossipsim.nodes.personal import Personal
 from gossipsim.spec.build import Spec
 from gossipsim.spec.formulas import has_formulas
 from gossipsim.strategies import SCAFFOLD, Claims, DiLoCo, FedAvg, Scaffnew, Strategy, StreamingDiLoCo, rounds_within
+from gossipsim.strategies.round_lengths import predict_round_steps, steps_per_round
+from gossipsim.utils.aliases import warn_deprecated
 
 MAX_DRAWN_EDGES = 5000
 """Graphs with more edges than this are not stored in a run's summary."""
 
 _SEND_BUFFERS = (FedAvg, SCAFFOLD, DiLoCo, StreamingDiLoCo, Scaffnew)
+
+SIMULATED_ROUNDS = 24
+"""Rounds whose mean time is predicted: a multiple of the usual periods of graphs and numbers of fragments."""
 
 
 @dataclass(frozen=True)
@@ -147,6 +154,53 @@ class Algorithm:
             "row_bytes": self.nodes * optimizer.parameters * optimizer.itemsize,
             "slem": self.network.mean_slem if on_graph else None,
         }
+
+    def count_bytes_sent(self, optimizer: OptimizerFacts, rounds: int, *, begun: bool) -> int:
+        """Bytes sent by all nodes in the first `rounds` rounds, from the claims. Deprecated.
+
+        Args:
+            begun: Whether local steps of another round follow, for which a server has already sent its model.
+        """
+        warn_deprecated("gossipsim.algorithm.Algorithm.count_bytes_sent", "the command `gossipsim plan`")
+        claims = self.find_traffic_claims(optimizer)
+        messages = self.compute_costs(optimizer)["messages_in_turn"]
+        edges = self.network.messages_within(rounds) / max(rounds, 1) if claims.over == "graph" else 0
+        cycles, rest = divmod(rounds, len(messages))
+        both_ways = [sum(sizes) for sizes in messages]
+        total: int = cycles * sum(both_ways) + sum(both_ways[:rest])
+        if begun and claims.over == "server" and claims.fragments is None and claims.collective is None:
+            total += messages[0][1]
+        return round(total * claims.messages_per_exchange(self.nodes, edges) / 2)
+
+    def simulate_round(self, optimizer: OptimizerFacts) -> float | None:
+        """The mean simulated seconds of the first rounds, from the claims. Deprecated.
+
+        Each step costs one batch, and no message overlaps with it or is lost. None without a clock, and if the
+        claims do not tell the steps or the messages of a round.
+        """
+        warn_deprecated("gossipsim.algorithm.Algorithm.simulate_round", "the command `gossipsim plan`")
+        clock = None if self.links is None else self.links.clock(self.nodes, self.seed)
+        claims = self.find_traffic_claims(optimizer)
+        rounds = min(SIMULATED_ROUNDS, self.rounds or SIMULATED_ROUNDS)
+        steps = [predict_round_steps(self.strategy, t) or steps_per_round(self.strategy) for t in range(rounds)]
+        has_own_messages = claims.messages is not None and claims.over != "server"
+        if clock is None or None in steps or has_own_messages or not claims.full_participation:
+            return None
+        everyone = np.ones(self.nodes, dtype=bool)
+        sizes = self.count_message_bytes(optimizer, optimizer.shared_buffer_bytes)
+        for round_, local_steps in enumerate(filter(None, steps)):
+            message, answer = sizes[round_ % len(sizes)]
+            for _ in range(local_steps):
+                clock.work(everyone)
+            if claims.over == "graph":
+                for _ in range(claims.sends):
+                    clock.exchange(self.network.matrix(round_), message // claims.sends)
+            elif message != answer or (claims.over == "server" and claims.collective is None):
+                clock.to_server(everyone, message)
+                clock.from_server(everyone, answer)
+            elif claims.over != "none":
+                clock.meet(everyone, message, claims.collective)
+        return clock.now / rounds
 
     def describe_network(self) -> dict[str, Any]:
         """Properties of W, and the edges of the graph in the first round unless there are too many."""
