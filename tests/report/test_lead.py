@@ -64,7 +64,7 @@ def test_pivot_table_and_progress_line_have_the_nodes_value():
     results = make_results(make_graph_run("ring", 0.78, 0.32), make_graph_run("complete", 0.77, 0.77))
     assert "0.32" in results.to_markdown(columns="topology")
     assert results.to_markdown("test_accuracy", columns="topology").startswith("test accuracy, averaged model")
-    assert format_main_metric(results.runs[0].last) == "test_accuracy 0.32 (nodes' models)"
+    assert format_main_metric(results.runs[0].last) == "test_accuracy 0.32 (nodes)"
 
 
 def test_model_of_one_node_counts_as_the_nodes_model():

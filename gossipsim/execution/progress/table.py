@@ -17,7 +17,7 @@ from gossipsim.execution.progress.titles import format_title
 from gossipsim.results import is_finite
 from gossipsim.results.cells import Run, read_local_nodes
 from gossipsim.results.lead import choose_metric
-from gossipsim.results.metrics import AVERAGED_MODEL, NODE_MODELS, get_node_prefix
+from gossipsim.results.metrics import AVERAGED_MODEL, get_node_prefix
 
 STATUS_STYLES = {
     "complete": "green",
@@ -184,7 +184,7 @@ def format_main_metric(metrics: Mapping[str, Any], spec: Mapping[str, Any] | Non
     if get_node_prefix(lead.metric) == "local" and 0 < count < honest:
         return f"{text} ({count} of {honest} nodes)"
     if lead.averaged:
-        return f"{text} ({NODE_MODELS})"
+        return f"{text} (nodes)"  # short, since the title of a run shares the line
     if lead.note:
         return f"{text} ({AVERAGED_MODEL})"
     return text
