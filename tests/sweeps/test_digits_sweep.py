@@ -157,8 +157,8 @@ def test_report_and_paper_tables_show_the_best_cell(experiment: Path) -> None:
     assert f"{mean:.4f}".encode() in page
     markdown = (experiment / "tables" / "digits" / "MLP.md").read_text()
     assert best[0] in markdown
-    bold = re.search(r"\*\*(0\.(\d+)) ±", next(line for line in markdown.splitlines() if best[0] in line))
-    assert bold is not None
+    row = next(line for line in markdown.splitlines() if best[0] in line)  # with a column per graph
+    bold = max(re.finditer(r"\*\*(0\.(\d+)) ±", row), key=lambda entry: float(entry[1]))
     assert abs(float(bold[1]) - mean) <= 0.5 * 10 ** -len(bold[2]) * (1 + 1e-9)
     assert list(experiment.glob("plots/digits/MLP/*.png"))
     assert list(experiment.glob("plots/digits/MLP/steps/*.pdf"))
