@@ -97,7 +97,7 @@ class Links:
     """Drops messages, takes nodes offline, and simulates time.
 
     Time is simulated if any of `compute`, `latency`, `bandwidth`, `uplink`, `downlink` and `server_bandwidth` is given.
-    A dropped message takes its time to leave the sender, but nobody waits for its arrival.
+    A dropped message takes its time to leave the sender, but no node waits for its arrival.
 
     Args:
         drop: Probability in [0, 1) that a message is dropped, per edge and round. A number, or one per edge as
