@@ -189,18 +189,20 @@ def test_gradient_tracking_supports_a_closure_only_alone(settings, optimizer, ex
 
 
 @pytest.mark.parametrize(
-    ("strategy", "params", "per_round"),
+    ("strategy", "params", "per_round", "total"),
     [
-        (GOSSIP, {}, 4 * 24),
-        ("FedAvg", {}, 6 * 32),  # with the buffers
-        ("StreamingDiLoCo", {"fragments": 2, "local_steps": 2}, 6 * 16),
+        (GOSSIP, {}, 4 * 24, 5 * 4 * 24),
+        ("FedAvg", {}, 6 * 32, 5.5 * 6 * 32),  # with the buffers, and the model of the sixth round
+        ("StreamingDiLoCo", {"fragments": 2, "local_steps": 2}, 6 * 16, 6 * (3 * 24 + 2 * 8)),
     ],
 )
-def test_claimed_bytes_of_a_round(strategy, params, per_round):
+def test_bytes_of_five_rounds(strategy, params, per_round, total):
     algorithm = make_algorithm(strategy, params, **PATH)
     optimizer = replace(inspect(), statistics={"mean": 8})
     costs = algorithm.compute_costs(optimizer)
     assert (costs["bytes_per_round"], costs["row_bytes"]) == (per_round, 72)
+    with pytest.deprecated_call():
+        assert algorithm.count_bytes_sent(optimizer, 5, begun=True) == total
 
 
 def test_algorithm_describes_its_graph():
