@@ -129,7 +129,6 @@ nav:
       - optimizers.md
       - papers.md
       - benchmarks.md
-      - language.md
   - Reference:
       - Python:
           - reference/python/index.md
