@@ -1,4 +1,8 @@
-"""Base class of optimizers over feasible sets: a set per parameter, feasible starts, and the loop over groups."""
+"""Base class of optimizers over feasible sets: a set per parameter, feasible starts, and the loop over groups.
+
+The loop is :meth:`ConstrainedOptimizer.step`. The plain step of Frank-Wolfe is `RuledOptimizer._approach_vertices`, at
+the end of this file.
+"""
 
 from __future__ import annotations
 
@@ -446,11 +450,17 @@ class RuledOptimizer(LmoOptimizer):
     def _approach_vertices(self, block: Block) -> None:
         """x <- x + gamma (lmo(g) - x) with the rule's gamma, or x <- x - gamma g for unconstrained parameters."""
         if isinstance(self._rules[block.index], OpenLoop):
-            gamma = self._choose_gamma(block, list)
-            for part in (part for member in block.members for part in member.parts()):
-                part.approach(self._find_vertex(part), gamma)
-            return
-        for rows in block.parts():  # a closed-loop rule needs the vertices of all parameters, and gives a gamma per row
+            gamma = self._choose_gamma(block, directions=list)  # the rule reads only t, so it gets no directions
+            for member in block.members:
+                for part in member.parts():
+                    v = self._find_vertex(part)
+                    part.approach(v, gamma)
+        else:
+            self._approach_with_closed_loop(block)
+
+    def _approach_with_closed_loop(self, block: Block) -> None:
+        """The same step for a rule that needs the vertices of all parameters first, and gives a gamma per row."""
+        for rows in block.parts():
             pairs = [(member, self._find_vertex(member)) for member in rows.members]
             directions = [-member.g if v is None else v - member.x for member, v in pairs]
             by_row = zip(*directions, strict=True) if self.stacked else [directions]

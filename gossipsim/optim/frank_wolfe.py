@@ -20,6 +20,16 @@ pairwise steps: Guelat and Marcotte, Mathematical Programming 35, 1986; Lacoste-
 Zink, ICML 2017, arXiv 1610.05120.
 """
 
+# Where to read. The base classes in constrained.py have what all Frank-Wolfe methods share.
+#
+#     the options       `FrankWolfe`, below
+#     the loop          `ConstrainedOptimizer.step` calls `FrankWolfe._update` for each parameter group
+#     the plain step    `RuledOptimizer._approach_vertices`; for each parameter x, it amounts to
+#                           v = constraint.lmo(x.grad)
+#                           x.lerp_(v, gamma)
+#     gamma and lmo     step_sizes.py and constraints/
+#     the variants      `FrankWolfe._step_in_active_set`, and the rest of this file
+
 from __future__ import annotations
 
 import math
@@ -87,6 +97,13 @@ class FrankWolfe(RuledOptimizer):
     ) -> None:
         super().__init__(params, constraint, {"lr": lr, "variant": variant, "lazy": lazy}, step_size)
 
+    def _update(self, block: Block) -> None:
+        """One step of a parameter group."""
+        if uses_active_set(block.group):
+            self._step_in_active_set(block)
+        else:
+            self._approach_vertices(block)  # the plain step: x <- x + gamma (lmo(g) - x)
+
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         super().add_param_group(param_group)
         group, rule = self.param_groups[-1], self._rules[-1]
@@ -114,12 +131,6 @@ class FrankWolfe(RuledOptimizer):
     def needs_closure(self) -> bool:
         """Whether a rule evaluates the objective."""
         return any(rule is not None and rule.needs_closure for rule in self._rules)
-
-    def _update(self, block: Block) -> None:
-        if uses_active_set(block.group):
-            self._step_in_active_set(block)
-        else:
-            self._approach_vertices(block)
 
     def _step_in_active_set(self, block: Block) -> None:
         """A step of a variant."""
@@ -249,7 +260,7 @@ class ActiveSet:
         return target - (x if turn.away is None else self.atoms[turn.away])
 
     def gamma_max(self, turn: Turn) -> float:
-        """The largest step size, see the top of this module."""
+        """The largest step size, see the table above :class:`Turn`."""
         if turn.away is None:
             return 1.0
         weight = float(self.weights[turn.away])

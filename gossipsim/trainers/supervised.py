@@ -1,6 +1,21 @@
-"""The trainer.
+"""Supervised training of a model on every node. One node is ordinary training.
 
-`fit` builds this process's share of a run (active_run.py), trains it (loop.py) and stores it (result_writer.py).
+Every process runs this loop on the nodes that it hosts, here with the default strategy:
+
+    until the last step:
+        take `local_steps` optimizer steps on each node's own batches
+        average the parameters with the neighbors, X <- W X
+        evaluate, record and save a checkpoint, if these are due
+
+Where to read:
+
+    the options    `TrainerOptions` in config/trainer_options.py: epochs, steps, batch_size, eval_every and all others,
+                   with their defaults. They are the arguments of `SupervisedTrainer`, and `trainer.params` of a file.
+    the loop       `TrainingLoop.train` in trainers/loop.py
+    one round      `LocalThenGossip.round` in strategies/local_then_gossip.py
+    one step       engines/loop.py, in plain PyTorch
+
+`fit` builds this process's share of a run (active_run.py), runs the loop, and stores the result (result_writer.py).
 """
 
 from __future__ import annotations
@@ -30,6 +45,7 @@ LARGE_ROWS_BYTES = 64 << 20
 @checked
 @records_arguments
 class SupervisedTrainer(CheckedOptions):
+    # The constructor takes the fields of `TrainerOptions`, which `CheckedOptions` validates.
     __doc__ = TrainerOptions.__doc__
 
     def fit(self, parts: Components | Any, transport: Transport, directory: Path, emit: Emit) -> str:
@@ -59,7 +75,7 @@ class SupervisedTrainer(CheckedOptions):
             run = ActiveRun(self, components, world, recorder, emit)
             try:
                 with run.nodes.reader.use_workers():
-                    status = run.train(checkpoints)
+                    status = run.train(checkpoints)  # starts or resumes, then runs `TrainingLoop.train`
             except Exception as error:
                 checkpoints.check.judge_error(error, run.nodes.step)
                 raise
