@@ -9,7 +9,7 @@ import inspect
 import json
 import re
 import sys
-from collections.abc import Iterator, Set
+from collections.abc import Iterator
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
@@ -53,6 +53,18 @@ SHARED = {
     "verify": "as for `MNISTSupervisedTask`.",
 }
 """Params that mean the same in many parts, for those whose docstrings leave them out."""
+
+RELATIVES = {
+    "FedProx": "FedAvg",
+    "SCAFFOLD": "FedAvg",
+    "StreamingDiLoCo": "DiLoCo",
+    "UnconstrainedScion": "Scion",
+    "CIFAR100SupervisedTask": "CIFAR10SupervisedTask",
+    "FashionMNISTSupervisedTask": "MNISTSupervisedTask",
+    "plan": "run",
+    "slurm": "run",
+}
+"""Parts and commands whose table shows only how they differ from another one."""
 
 RADIUS = 'a number above 0, `"auto*V"`, or a function of (name, shape).'
 
@@ -186,17 +198,17 @@ def _choice() -> Iterator[str]:
     for purpose, group in CHOICE.items():
         yield f"| **{purpose}** | | | | | |"
         for name, use in group.items():
-            promises = " | ".join(_promises(parts[name], CONNECTED))
+            promises = " | ".join(_promises(parts[name]))
             yield f"| [`{name}`](algorithms.md#{name.lower()}) | {use} | {promises} |"
 
 
-def _promises(part: Any, hidden: Set[str] = frozenset()) -> tuple[str, str, str, str]:
-    """Exactness, the same with Muon, Scion and Frank-Wolfe, requirements but for those `hidden`, and traffic."""
+def _promises(part: Any) -> tuple[str, str, str, str]:
+    """Exactness, the same with Muon, Scion and Frank-Wolfe, requirements, and traffic."""
     claims = _default_claims(part)
     exact = _WORDS[claims.exact]
     if "local_steps" in inspect.signature(part.target).parameters and part.name != "CHOCO":
         exact = exact if _default_claims(part, local_steps=MANY).exact == claims.exact else "if `local_steps` = 1"
-    needs = [need.replace("_", " ") for need in sorted(claims.needs - hidden)]
+    needs = [need.replace("_", " ") for need in sorted(claims.needs - CONNECTED)]
     needs += [] if claims.lambda_min is None else [f"lambda_min > {Fraction(claims.lambda_min).limit_denominator(100)}"]
     traffic = "nothing" if claims.over == "none" else _traffic(claims)
     return exact, _WORDS[claims.exact_lmo], ", ".join(needs) or "any graph", traffic
@@ -242,7 +254,7 @@ def algorithms() -> str:
     head = (ROOT / "docs" / "algorithms.head.md").read_text()
     sections = [head]
     for part in (part for part in list_builtin_parts("strategy") if part.ours):
-        sections.append(f"## {part.name}\n\n{markdown(_strategy_text(part))}\n\n{_claims(part)}")
+        sections.append(f"## {part.name}\n\n{markdown(_strategy_text(part))}")
     for title, modules in _MORE.items():
         sections.append(f"## {title}")
         for heading, module in modules.items():
@@ -290,17 +302,6 @@ def _module_text(module: str) -> str:
     return inspect.getdoc(import_module(module)) or ""
 
 
-def _claims(part: Any) -> str:
-    """What the strategy, with its default params, promises."""
-    return "\n".join(
-        [
-            "| exact | exact with Muon, Scion, Frank-Wolfe | needs | sends per round |",
-            "|---|---|---|---|",
-            f"| {' | '.join(_promises(part))} |",
-        ]
-    )
-
-
 # Parts
 
 
@@ -317,21 +318,35 @@ def parts() -> str:
     ]
     for kind, title in KINDS.items():
         lines += [f"## {title}", ""]
+        tables = {part.name: list(_params(part)) for part in list_builtin_parts(kind) if part.ours}
         for part in list_builtin_parts(kind):
             if part.path.startswith("gossipsim."):
                 text = _strategy_text(part) if kind == "strategy" else part.text or part.module_text
                 text = markdown(text).split("\n\n")[0]
                 more = f" [Formula and source](../algorithms.md#{part.name.lower()})" if kind == "strategy" else ""
                 lines += [f"### {part.name}", "", f"`{part.path}`{more}", ""]
-                lines += [text if part.ours else escape(text), "", *_params(part), ""]
+                table = _omit_shared_rows(part.name, tables) if part.ours else []
+                lines += [text if part.ours else escape(text), "", *table, ""]
     return "\n".join(lines)
+
+
+def _omit_shared_rows(name: str, sections: dict[str, list[str]]) -> list[str]:
+    """The lines of a section. Rows that its relative has word for word are only named, below the table."""
+    lines = sections[name]
+    if name not in RELATIVES:
+        return lines
+    relative = RELATIVES[name]
+    shared = [line for line in lines if line.startswith("| `") and line in sections[relative]]
+    names = ", ".join(line.split("|")[1].strip() for line in shared)
+    own = [line for line in lines if line not in shared]
+    return [*own, "", f"It also takes {names}, as [`{relative}`](#{relative.lower()}) does."]
 
 
 def _params(part: Any) -> Iterator[str]:
     from gossipsim.config.schema import build_params_schema
 
     schema = build_params_schema(part)
-    if not part.ours or schema is None or not schema["properties"]:
+    if schema is None or not schema["properties"]:
         return
     required = schema.get("required", [])
     yield "| param | type | default | |"
@@ -402,7 +417,7 @@ def compatibility() -> str:
         _requirements(),
         "The built-in strategies, with their default params:",
         _strategy_support(),
-        "[Algorithms](../algorithms.md) lists what each one needs from the graph.",
+        "[Methods](../methods.md#choose-an-algorithm) lists what each one needs from the graph.",
         "## Conflicting settings",
         _conflicts(),
         "## Engines",
@@ -529,8 +544,9 @@ def commands() -> str:
         "130 after an interrupt.",
         "",
     ]
-    for name, command in group.commands.items():  # type: ignore[attr-defined]
-        lines += [f"## {name}", "", *_command(name, command), ""]
+    sections = {name: list(_command(name, command)) for name, command in group.commands.items()}  # type: ignore[attr-defined]
+    for name in sections:
+        lines += [f"## {name}", "", *_omit_shared_rows(name, sections), ""]
     return "\n".join(lines)
 
 

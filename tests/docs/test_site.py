@@ -181,6 +181,14 @@ def test_commands_reference_lists_every_option(generate: ModuleType) -> None:
             assert param.name == "help" or f"`{param.opts[-1]}`" in section or f"`{param.name.upper()}`" in section
 
 
+def test_table_names_only_the_rows_that_equal_those_of_its_relative(generate: ModuleType) -> None:
+    head = ["| option | default |", "|---|---|"]
+    sections = {"run": [*head, "| `a` | 1 |", "| `b` | 2 |"], "plan": [*head, "| `a` | 1 |", "| `b` | 3 |"]}
+    link = "It also takes `a`, as [`run`](#run) does."
+    assert generate._omit_shared_rows("plan", sections) == [*head, "| `b` | 3 |", "", link]
+    assert generate._omit_shared_rows("run", sections) == sections["run"]
+
+
 def test_markdown_converts_docstrings(generate: ModuleType) -> None:
     text = (
         "A :class:`~gossipsim.data.IID` of x_i < 1, `a_b <`.\n\n    x_i <- W x\n\nSource: one.\n\nArgs:\n    x: hidden"
