@@ -139,7 +139,7 @@ def eval_cell_formulas(
     evaluated, problems = dict[Path, Any](), list[Problem]()
     for location, value in choice.items():
         path = str(location[1])
-        if path.partition(".")[0] == "optimizer" and _uses_length(value, swept):
+        if path.partition(".")[0] == "optimizer" and _uses_length(value, _select_numbers(swept)):
             evaluated[location] = value  # evaluated when the length of the run is known
         elif path.partition(".")[0] in ("strategy", "network") and uses_rounds(value, swept):
             evaluated[location] = value  # evaluated when the number of rounds is known
@@ -159,8 +159,9 @@ def eval_length_formulas(optimizer: Any, cell: Swept, length: Mapping[str, int])
         length: Length of the run, by the names in :data:`LENGTH_VARIABLES`.
     """
     problems: list[Problem] = []
-    unswept = {name: count for name, count in length.items() if not _is_swept(name, cell)}
-    return _eval_nested(optimizer, {**cell, **unswept}, Any, problems), problems
+    numbers = _select_numbers(cell)  # a swept length is null where the epochs or a budget decide
+    unswept = {name: count for name, count in length.items() if not _is_swept(name, numbers)}
+    return _eval_nested(optimizer, {**numbers, **unswept}, Any, problems), problems
 
 
 class ByRound(Protocol):

@@ -128,6 +128,13 @@ def test_formulas_follow_a_swept_run_length() -> None:
     assert [run.optimizer["schedule"]["params"]["T_max"] for run in runs] == [20, 15, 30, 15]
 
 
+def test_formulas_follow_the_epochs_where_swept_steps_are_null() -> None:
+    lengths = {"trainer.params.steps": [20, None], "trainer.params.epochs": [None, 6]}
+    runs = runs_of(COSINE | {"every": "step"}, {}, zip=lengths, grid={"optimizer.params.lr": "=3/steps"})
+    assert [run.optimizer["schedule"]["params"]["T_max"] for run in runs] == [20, 30]
+    assert [run.optimizer["params"]["lr"] for run in runs] == [0.15, 0.1]
+
+
 def test_unknown_name_in_a_schedule_is_reported_with_its_location() -> None:
     with pytest.raises(ConfigError, match=r"schedule\.params\.T_max: 'kappa' is not known here; .* steps, epochs"):
         runs_of(with_params(COSINE, T_max="=kappa"), {"steps": 40})
