@@ -104,16 +104,17 @@ class Selection:
         """The tuned parameters whose best value is the "smallest" or the "largest" one that was tried.
 
         Their optimum may lie outside of that range. "auto*V" counts as the number V. 0 does not count as an edge if
-        all other values are positive.
+        all other values are positive. Neither does one local step or epoch.
         """
         edges = {}
         for name, value in self.chosen.params.items() if self.chosen else ():
             tried = self.list_numbers(name)
             if len(tried) < 2:
                 continue
+            lowest = 1 if name.endswith(("local_steps", "local_epochs")) else 0
             if read_tuned_number(value) == tried[-1]:
                 edges[name] = "largest"
-            elif read_tuned_number(value) == tried[0] != 0:
+            elif read_tuned_number(value) == tried[0] != lowest:
                 edges[name] = "smallest"
         return edges
 

@@ -85,6 +85,15 @@ def test_edge_needs_a_series_of_one_kind(values, edge):
     assert results.selections[0].at_edge.get("lr") == edge
 
 
+@pytest.mark.parametrize(("values", "edges"), [([1, 2], {}), ([2, 4], {"strategy.local_steps": "smallest"})])
+def test_one_local_step_is_no_edge(values, edges):
+    runs = []
+    for steps in values:
+        tuned = {"optimizer": "SGD", "params": {"strategy.local_steps": steps}}
+        runs.append(make_run({"val_loss": steps}, optimizer=f"SGD, {steps}", tuned=tuned))
+    assert make_results(*runs).selections[0].at_edge == edges
+
+
 @pytest.mark.parametrize(("lost", "where"), [(3, " in a; b; c"), (4, " in a; b; c and 1 more"), (5, "")])
 def test_warnings_list_at_most_three_cells(lost, where):
     runs = []
