@@ -39,7 +39,7 @@ def fit_to_budget(trainer: SupervisedTrainer, draft: RunObjects, facts: Facts) -
     Raises:
         ConfigError: No number of steps fits.
     """
-    budget = trainer.cost_budget
+    budget = trainer.budget_option
     assert budget is not None
     step_limit = draft.algorithm.steps if budget.has_step_limit else None
     direct = partial(_find_last_round, budget=budget, step_limit=step_limit, merges=trainer.merge)

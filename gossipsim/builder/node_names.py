@@ -49,7 +49,7 @@ def align_by_names(data: RunData, algorithm: Algorithm) -> tuple[Algorithm, Alig
     alignment = Alignment()
     links = algorithm.links if isinstance(algorithm.links, Links) else Links()
     tables = list(_iter_tables(links.link_models.values()))
-    has_sites = links.given_site is not None or any(table.names or isinstance(table, PerEdge) for table in tables)
+    has_sites = links.given_site is not None or any(table.site_names or isinstance(table, PerEdge) for table in tables)
     if not has_sites and not (algorithm.uses_graph and algorithm.network.node_names):
         return algorithm, alignment
 
@@ -109,15 +109,15 @@ def _find_shared_words(names: Iterable[str], others: Iterable[str]) -> set[str]:
 
 def _has_mere_headings(table: Table) -> bool:
     """Whether its labels only count the positions, such as V1, V2, ... or node0, node1, ..."""
-    prefix = table.names[0].rstrip(digits)
-    return find_count_start([name.removeprefix(prefix) for name in table.names]) is not None
+    prefix = table.site_names[0].rstrip(digits)
+    return find_count_start([name.removeprefix(prefix) for name in table.site_names]) is not None
 
 
 def _choose_names(
     clients: Sequence[str], algorithm: Algorithm, tables: list[Table], alignment: Alignment
 ) -> Sequence[str]:
     """The names by which the links know the nodes."""
-    sites = {name for table in tables for name in table.names}
+    sites = {name for table in tables for name in table.site_names}
     of_graphs = _list_graph_names(algorithm.network)
     candidates = [names for names in (clients, *of_graphs) if names]
     # The clients may be named after something other than their sites.
@@ -131,14 +131,14 @@ def _choose_names(
     if not sites:
         return ()
 
-    labeled = sorted((table for table in tables if table.names), key=_has_mere_headings)
+    labeled = sorted((table for table in tables if table.site_names), key=_has_mere_headings)
     if algorithm.nodes == 1:  # the baseline of a sweep
-        return labeled[0].names[:1]
-    names = next((table.names for table in labeled if len(table.names) == algorithm.nodes), None)
+        return labeled[0].site_names[:1]
+    names = next((table.site_names for table in labeled if len(table.site_names) == algorithm.nodes), None)
     if names is None:
         raise config_error(
             "network.links",
-            f"the table has {len(labeled[0].names)} sites for {algorithm.nodes} nodes; use one node per site, or "
+            f"the table has {len(labeled[0].site_names)} sites for {algorithm.nodes} nodes; use one node per site, or "
             "choose sites by giving their names to the clients or to the nodes of the graph",
         )
     alignment.notes.add(f"the nodes are the sites of the links' table, in the order {abbreviate_names(names)}")
@@ -189,21 +189,21 @@ class _LinkAligner:
         path = f"network.links.params.{parameter}"
         names = list(self.alignment.names)
         if self._has_separate_server and parameter in self.links.pair_tables:
-            if self.links.given_site not in table.names:
+            if self.links.given_site not in table.site_names:
                 raise self._build_server_error()
             names.append(str(self.links.given_site))
-        if not table.names:
+        if not table.site_names:
             return None
-        numbers = {name: number for number, name in enumerate(table.names)}
+        numbers = {name: number for number, name in enumerate(table.site_names)}
         missing = [name for name in names if name not in numbers]
         if not missing:
             return [numbers[name] for name in names]
 
         problem = f"the table lacks {', '.join(missing)}"
-        if others := [name for name in table.names if name not in names]:
+        if others := [name for name in table.site_names if name not in names]:
             problem += f", and has {abbreviate_names(others)}"
         # The labels of a complete table may name something else, such as the nodes' devices.
-        if len(table.names) != self.nodes or table.had_gaps or _find_shared_words(names, table.names):
+        if len(table.site_names) != self.nodes or table.had_gaps or _find_shared_words(names, table.site_names):
             raise config_error(path, f"{problem}; use the same names in the data, the graph and the links")
         if not _has_mere_headings(table):
             self.alignment.warnings.append(Issue.at(path, f"{problem}, so it is paired with the nodes by position"))

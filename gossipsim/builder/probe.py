@@ -248,7 +248,7 @@ def build_trainer(run: RunSpec) -> Any:
 
 def get_budget(trainer: object) -> Budget | None:
     """The budget of any trainer."""
-    return trainer.cost_budget if isinstance(trainer, SupervisedTrainer) else None
+    return trainer.budget_option if isinstance(trainer, SupervisedTrainer) else None
 
 
 def _rehearse_budget(run: RunSpec, trainer: SupervisedTrainer, device: torch.device) -> None:

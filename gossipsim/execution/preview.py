@@ -407,7 +407,7 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
         parts = {"topology": "gossipsim.network.path", "weights": "gossipsim.network.MetropolisHastings"}
         network = {"nodes": max_nodes, **{name: finalize_spec(spec) for name, spec in parts.items()}}
         smaller = replace(run, network=network)
-        if trainer.cost_budget is not None:  # it needs the run's own network
+        if trainer.budget_option is not None:  # it needs the run's own network
             params = run.trainer["params"] | {"budget": None, "steps": trainer.steps}
             smaller = replace(smaller, trainer=run.trainer | {"params": params})
         measurement = measure_run(smaller, seconds)

@@ -87,19 +87,19 @@ class Table:
     """The base of models with values for each site.
 
     Attributes:
-        names: The names of the sites, by which a run finds its nodes. Empty: node i has position i.
+        site_names: The names of the sites, by which a run finds its nodes. Empty: node i has position i.
         had_gaps: Whether it was given with empty cells.
     """
 
     # Objects set these only if they differ, since all attributes enter the keys of runs.
-    names: tuple[str, ...] = ()
+    site_names: tuple[str, ...] = ()
     had_gaps = False
 
     def select(self, sites: list[int]) -> Self:
         """A copy whose site i is ``sites[i]``."""
         selected = copy.copy(self)
-        if self.names:
-            selected.names = tuple(self.names[site] for site in sites)
+        if self.site_names:
+            selected.site_names = tuple(self.site_names[site] for site in sites)
         selected._keep_values(sites)
         return selected
 
@@ -113,7 +113,7 @@ class Table:
     def _set_names(self, labels: Iterable[object]) -> None:
         names = to_names(labels)
         if names and len(set(names)) == len(names):  # labels that repeat, such as regions, identify no site
-            self.names = names
+            self.site_names = names
 
 
 @keeps_arguments
@@ -140,7 +140,7 @@ class PerNode(Table):
         self._values = self._values[sites]
 
     def check(self, nodes: int) -> None:
-        if not self.names and len(self._values) != nodes:
+        if not self.site_names and len(self._values) != nodes:
             raise ValueError(f"PerNode has {len(self._values)} values for {nodes} nodes; give one per node")
 
     def of_nodes(self, steps: Ids, rng: np.random.Generator) -> Seconds:
@@ -167,7 +167,7 @@ class PerEdge(Table):
         round_trip: Whether the values are pings, of which a message takes half.
     """
 
-    unit: str | None = None
+    given_unit: str | None = None  # a subclass may have its own `unit`
     round_trip = False
     is_mirrored = False
 
@@ -186,7 +186,7 @@ class PerEdge(Table):
         if np.isnan(self.matrix).any():
             self._fill_gaps()
         if unit is not None:
-            self.unit = unit
+            self.given_unit = unit
             self.matrix *= UNITS[unit]
         if round_trip:
             self.round_trip = True
@@ -208,7 +208,7 @@ class PerEdge(Table):
         """The attributes that enter the keys of runs. A data frame among the arguments already has the names."""
         state = dict(vars(self))
         if state.get("arguments", {}).get("matrix") is not None:
-            state.pop("names", None)
+            state.pop("site_names", None)
         return state
 
     def list_values(self) -> Seconds:
@@ -219,7 +219,7 @@ class PerEdge(Table):
         self.matrix = self.matrix[np.ix_(sites, sites)]
 
     def check(self, nodes: int) -> None:
-        if not self.names and self.matrix.shape != (nodes, nodes):
+        if not self.site_names and self.matrix.shape != (nodes, nodes):
             raise ValueError(
                 f"PerEdge has a matrix of shape {self.matrix.shape} for {nodes} nodes; give a row and a column per node"
             )
@@ -239,8 +239,8 @@ class PerEdge(Table):
 
     def name_site(self, site: int) -> str:
         """A site in a message."""
-        if self.names:
-            return self.names[site]
+        if self.site_names:
+            return self.site_names[site]
         return f"node {site}"
 
 
@@ -268,7 +268,7 @@ class Trace(Table):
         self.matrix = self.matrix[:, sites]
 
     def check(self, nodes: int) -> None:
-        if not self.names and self.matrix.shape[1] != nodes:
+        if not self.site_names and self.matrix.shape[1] != nodes:
             raise ValueError(f"Trace has {self.matrix.shape[1]} columns for {nodes} nodes; give one per node")
 
     def of_nodes(self, steps: Ids, rng: np.random.Generator) -> Seconds:

@@ -332,9 +332,9 @@ class Links:
             return find_central_site(parameter, table)
         if isinstance(self.given_site, int):
             return self.given_site
-        if self.given_site not in table.names:
+        if self.given_site not in table.site_names:
             raise ValueError(f"server: {parameter} has no site {self.given_site!r}")
-        return table.names.index(self.given_site)
+        return table.site_names.index(self.given_site)
 
     def _select_server_tables(self) -> dict[str, PerEdge]:
         """The tables in which a server has the links of its site, and not those on the diagonal."""
@@ -417,8 +417,8 @@ def _check_table(parameter: str, table: PerEdge) -> None:
     if parameter in ("uplink", "downlink") and not table.matrix.diagonal().all():
         raise ValueError(_advise_per_node(parameter))
     units = {"latency": ["s", "ms"], "drop": []}.get(parameter, ["Mbit/s", "Gbit/s"])
-    if table.unit is not None and table.unit not in units:
-        raise ValueError(f"{parameter} cannot be in {table.unit}; it takes {' or '.join(units) or 'no unit'}")
+    if table.given_unit is not None and table.given_unit not in units:
+        raise ValueError(f"{parameter} cannot be in {table.given_unit}; it takes {' or '.join(units) or 'no unit'}")
     if table.round_trip and parameter != "latency":
         raise ValueError(f"{parameter} is not a ping; round_trip applies only to latency")
 

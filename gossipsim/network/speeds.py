@@ -30,7 +30,7 @@ def warn_about_units(models: Mapping[str, object]) -> Iterator[str]:
     for parameter, model in models.items():
         values = _list_typical_values(model)
         values = values[values > 0]
-        if parameter == "compute" or not values.size or getattr(model, "unit", None):
+        if parameter == "compute" or not values.size or getattr(model, "given_unit", None):
             continue
         value = float(np.median(values))
         if parameter == "latency" and value > _MAX_LATENCY:

@@ -57,8 +57,8 @@ class ActiveRun:
         self.components = components
         self.recorder = recorder
         traffic = RealTraffic(world)  # first, so that it counts the start-up
-        if trainer.cost_budget is not None:
-            _require_rehearsed_steps(trainer.cost_budget, self._count_steps(), world)
+        if trainer.budget_option is not None:
+            _require_rehearsed_steps(trainer.budget_option, self._count_steps(), world)
 
         algorithm = components.algorithm
         train, held_out = components.samples.to(world.device, trainer.dtype)

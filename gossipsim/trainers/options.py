@@ -41,7 +41,7 @@ class CheckedOptions(TrainerOptions):
     initial: str | torch.nn.Module | None
     eval_every: int | None
     keep_best: bool
-    cost_budget: Budget | None = None  # set only if given, since attributes are in the keys of subclasses' runs
+    budget_option: Budget | None = None  # set only if given, since attributes are in the keys of subclasses' runs
 
     if not TYPE_CHECKING:  # type checkers keep the signature of the options
 
@@ -71,7 +71,7 @@ class CheckedOptions(TrainerOptions):
             self.epochs = int(self.epochs)
         eval_every = given["eval_every"]
         if given["budget"] is not None:
-            self.cost_budget = Budget(given["budget"], has_step_limit=has_epochs or self.steps is not None)
+            self.budget_option = Budget(given["budget"], has_step_limit=has_epochs or self.steps is not None)
             self.epochs = self.epochs or TrainerOptions.epochs  # a length for the checks before the rehearsal
             if isinstance(eval_every, Default):
                 eval_every = "auto"
@@ -119,7 +119,7 @@ class CheckedOptions(TrainerOptions):
     def waits_for_rounds(self, nodes: int) -> bool:
         """Whether an evaluation is postponed to the end of its round. It is not if the user has placed it."""
         is_placed = not isinstance(self.eval_every, Default) and self.evaluation_rule != "auto"
-        ends_with_round = self.cost_budget is not None or self.shortens_last_round(nodes)
+        ends_with_round = self.budget_option is not None or self.shortens_last_round(nodes)
         return ends_with_round and not is_placed
 
     def shortens_last_round(self, nodes: int) -> bool:

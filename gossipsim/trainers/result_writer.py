@@ -160,7 +160,7 @@ class ResultWriter:
         warnings = [*description["warnings"], *run.evaluator.warnings, *strategy_warnings, *self._warnings]
         if self._status == "complete":  # a diverged run may have ended before a setting could take effect
             warnings += warn_unused_settings(components.algorithm, run.loop.runner, components.run.optimizer)
-            if (budget := run.trainer.cost_budget) is not None:
+            if (budget := run.trainer.budget_option) is not None:
                 warnings += budget.warn_about_spending(run.mix, has_all_steps=run.nodes.step == run.trainer.steps)
         return description | {"warnings": warnings}
 

@@ -110,10 +110,10 @@ def test_seed_does_not_get_the_costs_of_another(strategy):
     uneven = spec("gossipsim.network.PerNode", values=[0.1, 0.2, 0.3, 0.7])
     document["network"]["links"] = spec("Links", compute=uneven, latency=1.0)
     first, second = plan(document).runs
-    alone = probe(second)[0].trainer.cost_budget
+    alone = probe(second)[0].trainer.budget_option
     clear_caches("rehearsal")
     probe(first)
-    assert probe(second)[0].trainer.cost_budget == alone
+    assert probe(second)[0].trainer.budget_option == alone
 
 
 def normalized_network():
@@ -246,3 +246,14 @@ def test_train_sweeps_budgets_beyond_the_default_epochs_and_takes_targets():
     assert (low.last["step"], high.last["step"]) == (2, 12)
     assert low.spec["trainer"]["params"]["budget"] == {"bytes_sent": 2 * ROUND_BYTES}
     assert high.value("bytes_to_relative_train_loss_0.9") == ROUND_BYTES  # a step multiplies the loss by 0.64
+
+
+class Thrifty(gs.trainers.SupervisedTrainer):
+    def __init__(self, **options):
+        super().__init__(**options)
+        self.budget = 3
+        self.cost_budget = 3
+
+
+def test_own_attributes_of_a_trainer_are_no_budget():
+    assert count_steps(small({}) | {"trainer": spec(f"{__name__}.Thrifty", steps=7)}) == 7

@@ -281,6 +281,19 @@ def test_subclasses_keep_their_attributes_and_their_layout():
     assert measure(Links(latency=SlowSender(DISTANCES)), "FedAvg") == ROUNDS
 
 
+class Devices(PerEdge):
+    def __init__(self):
+        super().__init__(np.full((N, N), 1e6))
+        self.names = ["phone"] * N
+        self.unit = "MB/s"
+
+
+def test_table_may_have_its_own_names_and_unit():
+    run = plan_run(Links(bandwidth=Devices()))
+    assert probe(run)[0].alignment.warnings == []
+    assert run_rounds(run).mix.clock.now == measure(Links(bandwidth=1e6))
+
+
 class Unclaimed:
     def __init__(self, has_server):
         self.has_server = has_server

@@ -31,8 +31,8 @@ def read(tmp_path):
 
 
 def sort_sites(table):
-    assert sorted(table.names) == ["Bern", "Oslo", "Rome"]
-    return table.select(np.argsort(table.names).tolist()).matrix.tolist()
+    assert sorted(table.site_names) == ["Bern", "Oslo", "Rome"]
+    return table.select(np.argsort(table.site_names).tolist()).matrix.tolist()
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -49,7 +49,7 @@ def test_results_of_pandas_have_the_same_values():
 
 def test_directions_and_names_stay_as_written(read):
     table = read("sender,receiver,value\nNA,EU,1\nEU,NA,2\nEU,SA,3\n")
-    assert table.names == ("EU", "NA", "SA")
+    assert table.site_names == ("EU", "NA", "SA")
     np.testing.assert_array_equal(table.matrix, [[0, 2, 3], [1, 0, np.nan], [np.nan, np.nan, 0]])
 
 
