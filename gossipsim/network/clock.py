@@ -202,9 +202,15 @@ class Clock:
         off_diagonal = receivers != senders
         self.deliver(senders[off_diagonal], receivers[off_diagonal], nbytes, departures)
 
+    @property
+    def _charges_drops(self) -> bool:
+        """Whether dropped messages take time. A subclass that times messages itself gets those that arrive."""
+        has_own_timing = type(self).exchange is not Clock.exchange or type(self).deliver is not Clock.deliver
+        return self._transfers.limits_senders and not has_own_timing
+
     def exchange_with_drops(self, W: Matrix, sent: Matrix | None, nbytes: int, departures: Seconds | None) -> None:
         """:meth:`exchange` in which the messages of `sent` leave, but only those of W arrive. None: all arrive."""
-        if sent is None or not self._transfers.limits_senders:
+        if sent is None or not self._charges_drops:
             self.exchange(W, nbytes, departures)
             return
         receivers, senders = list_endpoints(sent)
@@ -248,7 +254,7 @@ class Clock:
         self, senders: Ids, receivers: Ids, nbytes: int | Ids, arrives: Mask, departures: Seconds | None = None
     ) -> None:
         """All messages share the links of their senders, but only those that arrive share the receivers' links."""
-        if arrives.all() or not self._transfers.limits_senders:
+        if arrives.all() or not self._charges_drops:
             self.deliver(senders[arrives], receivers[arrives], _select(nbytes, arrives), departures)
             return
         sent_at = (self.seconds if departures is None else departures)[senders]

@@ -18,7 +18,7 @@ from gossipsim.builder.link_notes import list_link_notes
 from gossipsim.builder.probe import probe
 from gossipsim.compat.corrections import list_corrections
 from gossipsim.config import plan
-from gossipsim.network import Links, PerEdge, PerNode, Stragglers, Trace
+from gossipsim.network import Clock, Constant, Links, PerEdge, PerNode, Stragglers, Trace, as_matrix
 from tests.clock.test_latencies import list_cases
 from tests.helpers import SGD, config, spec
 
@@ -292,6 +292,17 @@ def test_table_may_have_its_own_names_and_unit():
     run = plan_run(Links(bandwidth=Devices()))
     assert probe(run)[0].alignment.warnings == []
     assert run_rounds(run).mix.clock.now == measure(Links(bandwidth=1e6))
+
+
+class HeaderClock(Clock):
+    def deliver(self, senders, receivers, nbytes, departures=None):
+        super().deliver(senders, receivers, nbytes + 60, departures)
+
+
+def test_own_clock_also_times_rounds_with_drops():
+    clock = HeaderClock(2, 0, None, None, Constant(100))
+    clock.exchange_with_drops(as_matrix(np.tri(2)), as_matrix(np.ones((2, 2))), 40, None)
+    assert clock.now == 1
 
 
 class Unclaimed:
