@@ -20,7 +20,7 @@ ROUNDS_AT_A_TIME = 12
 """Extrapolations use a multiple of this: whole periods of the usual graphs and numbers of fragments."""
 
 MAX_STEPS = 10_000
-"""Steps after which a rehearsal is cut in any case, even within its first round."""
+"""Steps after which a rehearsal is cut, unless its first round is longer."""
 
 
 class Forecast(NamedTuple):
@@ -60,9 +60,12 @@ def _run_first_rounds(runner: RoundRunner, algorithm: Algorithm, effort: float, 
     assert algorithm.steps is not None
     mix = runner.mix
     clock = runner.nodes.step_clock
-    clock.total = min(algorithm.steps, MAX_STEPS)
+    shortens = algorithm.shortens_last_round
+    rounds = rounds_within(algorithm.strategy, algorithm.steps, algorithm.seed, shortens_last_round=shortens)
+    max_steps = min(algorithm.steps, MAX_STEPS)
+    clock.total = max_steps if rounds == 0 else algorithm.steps  # only a whole round shows the messages
     clock.begin_closing = lambda: lambda: None  # the last round may end with a gradient, and no rows need restoring
-    if algorithm.shortens_last_round:
+    if shortens:
         clock.last_exchange = algorithm.steps
 
     ends = [read_costs(mix)]  # after 0, 1, ... rounds
@@ -70,18 +73,15 @@ def _run_first_rounds(runner: RoundRunner, algorithm: Algorithm, effort: float, 
     with suppress(OutOfSteps):
         while clock.step < clock.total:
             runner.run_round()
+            clock.total = max_steps
             steps = clock.step
             ends.append(read_costs(mix))
             if _can_extrapolate(algorithm, ends) and mix.round + steps / 4 > effort:
                 break
     final_bytes = int(read_final_costs(runner, merges=merges)["bytes_sent"])
-    if clock.step >= algorithm.steps:
+    if clock.step >= algorithm.steps or not steps:
         return Forecast(mix.round, final_bytes, *_average(ends[-1], mix.round))._asdict()
 
-    shortens = algorithm.shortens_last_round
-    rounds = rounds_within(algorithm.strategy, algorithm.steps, algorithm.seed, shortens_last_round=shortens)
-    if not steps:
-        return Forecast(rounds)._asdict()
     rounds = rounds or algorithm.steps * mix.round // steps
     costs = _extrapolate(algorithm, ends, rounds)
     merge_bytes = final_bytes - mix.traffic.bytes_sent

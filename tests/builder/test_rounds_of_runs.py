@@ -98,6 +98,13 @@ def test_long_run_is_extrapolated_with_its_later_graphs() -> None:
     assert (forecast.rounds, forecast.bytes_sent) == (1000, (80 * 12 + 900 * 30) * 4 * DIM)
 
 
+@pytest.mark.parametrize(("local_steps", "rounds"), [(30, 3), (93, 1), (500, 0)])
+def test_long_rounds_have_totals(local_steps: int, rounds: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossipsim.builder.forecast.MAX_STEPS", 10)
+    forecast = forecast_run(*probe(plan(_config(93, local_steps=local_steps)).runs[0]), seconds=0)
+    assert (forecast.rounds, forecast.bytes_sent) == (rounds, rounds * 12 * 4 * DIM)
+
+
 def test_forecast_with_random_links_is_repeatable(monkeypatch: pytest.MonkeyPatch) -> None:
     config = _config(2000)
     config["network"]["links"] = helpers.spec("Links", compute=helpers.spec("Exponential", mean=0.1))
