@@ -40,6 +40,7 @@ class TaskFacts:
         lacks_class_indices: Whether it holds its targets, and they are not integers of at least two classes.
         loads_batches: Whether it collates each batch from its data sets.
         has_own_generator: Whether a data set has a state or a random generator of its own.
+        may_report_metrics: Whether the user's task class or `training_step` may compute metrics.
         unused_entries: Entries of the samples that the model does not take.
         assumptions: What was assumed or chosen when the data was read.
         metric_modes: "max" or "min" for the metrics that declare their direction.
@@ -58,6 +59,7 @@ class TaskFacts:
     has_own_generator: bool
     has_data_per_node: bool
     has_own_metrics: bool
+    may_report_metrics: bool
     loaders: LoaderFacts | None
     unused_entries: tuple[str, ...]
     assumptions: tuple[str, ...]

@@ -219,7 +219,7 @@ def _check_run(plan: Plan, objects: RunObjects, facts: Facts) -> list[Issue]:
     errors.attempt(run_seed_trials, objects, facts)
     with locate_errors(run.origins):
         errors.raise_if_any()
-        about_targets = map(run.origins.locate, warn_targets("targets", plan.targets, facts))
+        about_targets = map(run.origins.locate, warn_targets("targets", plan.targets, run, facts))
         return [*collect_warnings(objects, facts), *about_targets]
 
 

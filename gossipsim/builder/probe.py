@@ -59,6 +59,7 @@ from gossipsim.data.columns import Pair
 from gossipsim.data.partition import targets_to_classes
 from gossipsim.data.problem import Problem
 from gossipsim.data.sources import LoaderOrder
+from gossipsim.introspection.python_code import is_built_in
 from gossipsim.models.variable import NodeVariable
 from gossipsim.network import Network
 from gossipsim.network.schedule import ScheduledNetwork
@@ -365,6 +366,7 @@ def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
         has_own_generator=problem.randomness == "own",
         has_data_per_node=dataset is not None and dataset.shards is not None,
         has_own_metrics=dataset is not None and bool(dataset.metric_names),
+        may_report_metrics=problem.training_step is not None or not is_built_in(type(task)),
         loaders=None if order is None else _inspect_loaders(order, run.trainer["params"].get("batch_size")),
         unused_entries=tuple(problem.entries),
         assumptions=tuple(filter(None, notes)),

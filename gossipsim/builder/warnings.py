@@ -72,7 +72,7 @@ def warn_cell(run: RunSpec, algorithm: Algorithm, facts: Facts) -> Iterator[Issu
     yield from _warn_data(run, facts)
     yield from _warn_personal_models(run, facts)
     if isinstance(until := run.trainer["params"].get("until"), Mapping):  # the user's trainer may mean something else
-        yield from warn_targets("trainer.params.until", {metric: [until[metric]] for metric in until}, facts)
+        yield from warn_targets("trainer.params.until", {metric: [until[metric]] for metric in until}, run, facts)
     yield from _warn_model(run, facts)
     yield from _warn_emulated_types(facts)
     yield from _warn_outputs(run.model["class"], facts)
@@ -147,13 +147,14 @@ def _warn_personal_models(run: RunSpec, facts: Facts) -> Iterator[Issue]:
     yield from _warn_mean_metrics("trainer.params.watch", [facts.watched or ""], facts)
 
 
-def warn_targets(path: str, targets: Mapping[str, list[float]], facts: Facts) -> Iterator[Issue]:
+def warn_targets(path: str, targets: Mapping[str, list[float]], run: RunSpec, facts: Facts) -> Iterator[Issue]:
     """Targets for a model that no node has, and accuracies in percent."""
     yield from _warn_mean_metrics(path, targets, facts)
+    if facts.task.has_own_metrics or facts.task.may_report_metrics or run.trainer["params"].get("callbacks"):
+        return  # the user's own accuracy may be in percent
     for metric, values in targets.items():
         highest = max(values, default=0)
-        # The user's own accuracy may be in percent.
-        if get_base_metric(metric) == "accuracy" and highest > 1 and not facts.task.has_own_metrics:
+        if get_base_metric(metric) == "accuracy" and highest > 1:
             remedy = f"for {highest:g}%, write {highest / 100:g}"
             yield Issue.at(path, f"{metric} never reaches {highest:g} if it is a share from 0 to 1; {remedy}")
 

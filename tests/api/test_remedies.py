@@ -84,6 +84,25 @@ def test_accuracy_in_percent_is_pointed_out():
     assert warning.endswith("for 90%, write 0.9")
 
 
+def report_percent(run):
+    return {"accuracy": 95}
+
+
+def step_in_percent(model, batch):
+    return {"loss": model(batch[0]).square().mean(), "accuracy": 95}
+
+
+@pytest.mark.filterwarnings("error:.*never reaches")
+@pytest.mark.parametrize(
+    ("metric", "source"),
+    [("accuracy", {"callbacks": [report_percent]}), ("test_accuracy", {"training_step": step_in_percent})],
+)
+def test_own_accuracy_may_be_in_percent(metric, source):
+    data = torch.eye(4), torch.arange(4) % 2
+    results = gs.train(torch.nn.Linear(4, 2), data, test=data, nodes=1, engine="loop", until={metric: 90}, **source)
+    assert results.runs[0].value(metric) == 95
+
+
 def test_frank_wolfe_on_random_shards_warns_only_for_full_batches():
     optimizer = {"class": "FrankWolfe", "params": {"constraint": {"class": "L2", "params": {"radius": 10}}}}
     (warning,) = list_warnings(optimizer, grid={"trainer.params.batch_size": [8, None]})
