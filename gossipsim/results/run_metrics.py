@@ -128,6 +128,8 @@ class Metric:
         if known is None or not known.depends_on_set:
             return True
         measured = [run for run in runs if _read_last(run, field) is not None]
+        if field == "distance" and not any("suboptimality" in run.recorded for run in measured):
+            return True  # without an optimum, it is the user's own, such as the distance from a true signal
         sets = list(group_by(measured, _identify_feasible_set).values())
         if known is KNOWN_METRICS["fw_gap"]:  # it grows with the set, even if the optimum stays
             return len(sets) <= 1

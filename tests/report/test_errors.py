@@ -68,3 +68,14 @@ def test_sets_with_different_optima_are_ranked_by_the_loss():
 
 def test_sets_with_one_optimum_stay_comparable():
     assert choose_lead(make_balls(1.0, 1.0).cells).metric == ERROR
+
+
+@pytest.mark.parametrize("has_optimum", [False, True])
+def test_only_the_distance_from_an_optimum_depends_on_the_set(has_optimum):
+    runs = []
+    for radius in (1, 2):
+        record = {"distance": radius, "train_loss": 3}
+        if has_optimum:
+            record["suboptimality"] = radius
+        runs.append(make_run(record, spec={"optimizer": {"params": {"radius": radius}}}))
+    assert runs[0].metric("distance").is_comparable(runs) != has_optimum
