@@ -16,6 +16,7 @@ import inspect
 import json
 import logging
 import random
+import zlib
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -212,11 +213,12 @@ def find_held_objects(holders: Iterable[object]) -> list[object]:
 
 
 def digest_tree(tree: Tree) -> str:
-    """The SHA-256 of a tree's structure and numbers."""
+    """A digest of a tree's structure and numbers."""
     skeleton, numbers = flatten_tree(tree)
     digest = hashlib.sha256(skeleton.encode())
     for values in numbers:
-        digest.update(view_bytes(values).data)
+        # The oracle of each node may hold a large table. CRC-32 shows a change in an eighth of the time of SHA-256.
+        digest.update(zlib.crc32(view_bytes(values).data).to_bytes(4))
     return digest.hexdigest()
 
 

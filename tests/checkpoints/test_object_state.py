@@ -135,3 +135,11 @@ def test_outputs_and_caches_are_no_state(tmp_path):
         state = ObjectState(owner)
         print(owner.graph.degree[0], owner.graph.edges, owner.path, owner.log.isEnabledFor(1), file=file)
         assert state.read() == ({}, [])
+
+
+def test_table_is_saved_only_after_an_entry_has_changed():
+    oracle = SimpleNamespace(atoms=np.zeros(100_000))
+    state = ObjectState(oracle)
+    assert state.read() == ({}, [])
+    oracle.atoms[54_321] = 1e-300
+    assert list(state.read()[0]) == ["atoms"]
