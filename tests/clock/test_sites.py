@@ -305,6 +305,12 @@ def test_own_clock_also_times_rounds_with_drops():
     assert clock.now == 1
 
 
+def test_labels_of_a_series_enter_the_key():
+    seconds = [1, 2, 3, 4, 5]
+    forms = [seconds, pd.Series(seconds, SITES), pd.Series(seconds, sorted(SITES))]
+    assert len({plan_run(Links(compute=PerNode(values))).key for values in forms}) == 3
+
+
 class Unclaimed:
     def __init__(self, has_server):
         self.has_server = has_server
