@@ -35,7 +35,7 @@ except SystemExit as end:
 @pytest.mark.slow
 def test_help_names_the_commands_and_the_exit_codes(place: Workplace) -> None:
     text = place.call("--help").out
-    assert all(name in text for name in ("run", "report", "topology", "schema", "doctor", "bench"))
+    assert all(name in text for name in ("run", "report", "topology", "schema", "doctor", "bench", "torchrun"))
     text = " ".join(place.call("run", "--help").out.split())
     assert "130" in text
     assert all(
