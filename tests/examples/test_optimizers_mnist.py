@@ -36,7 +36,7 @@ def test_archives_are_found_by_name_and_are_small():
     assert [archive.stem for archive in archives] == list(NAMES)
     assert sum(archive.stat().st_size for archive in archives) < 2_000_000
     assert sum(archive.stat().st_size for archive in archives[0].parent.iterdir()) < 6_000_000
-    with pytest.raises(FileNotFoundError, match="no such results; there are builtin:optimizers_mnist,"):
+    with pytest.raises(FileNotFoundError, match=r"no such results; there are .*builtin:optimizers_mnist,"):
         gs.load("builtin:quickstart")
 
 
