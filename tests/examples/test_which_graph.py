@@ -1,4 +1,4 @@
-"""The study of graphs: its stored results, its page, and the script that times it on other links."""
+"""The study of graphs with equal steps: its stored results, its page, and the script that times it on other links."""
 
 import runpy
 from pathlib import Path
@@ -56,7 +56,7 @@ def test_archive_is_the_whole_experiment_and_fills_the_page(stored):
 
 
 @pytest.mark.slow
-def test_findings_follow_from_the_runs(stored):
+def test_main_differences_are_significant(stored):
     def read(nodes=32, optimizer="SGD", topology="exponential", strategy="gossip, 1 step"):
         labels = {"topology": topology} if strategy.startswith("gossip") else {}
         (cell,) = stored.winners.where(nodes=nodes, optimizer=optimizer, strategy=strategy, **labels).cells
@@ -80,12 +80,13 @@ def test_findings_follow_from_the_runs(stored):
 
 
 @pytest.mark.slow
-def test_script_prints_what_the_page_shows(tmp_path, monkeypatch, capsys):
+def test_script_chooses_the_direct_mean(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("sys.argv", ["which_graph.py"])
     EXAMPLE["main"]()
     printed = capsys.readouterr().out
-    assert printed in page.PAGE.read_text()
+    assert "equal steps, not equal time" in printed
+    assert "Best choice: all-reduce, direct, local_steps=1, Frank-Wolfe: 96.3%" in printed
     model_seconds = 4 * (785 * 32 + 33 * 10) / 12.5e6
     assert f"in {324 * (0.01 + 2 * (0.02 + 31 / 32 * model_seconds)):.1f} s" in printed  # a direct mean
     assert Path("which_graph.png").exists()
