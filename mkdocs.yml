@@ -65,6 +65,7 @@ nav:
       - Quickstart: quickstart.md
       - Concepts: concepts.md
   - Tutorials:
+      - tutorials/frank_wolfe.md
       - tutorials/eight_nodes.md
       - tutorials/gradient_tracking.md
       - tutorials/paper.md

@@ -32,7 +32,7 @@ from tests.docs.blocks import blocks  # noqa: E402
 
 ASSETS = DOCS / "assets" / "tutorials"
 PAGES = [DOCS / "index.md", DOCS / "quickstart.md", DOCS / "concepts.md", *sorted((DOCS / "tutorials").glob("*.md"))]
-SHELL_PAGES = ("ddp_to_gossip.md", "paper.md")
+SHELL_PAGES = ("ddp_to_gossip.md", "frank_wolfe.md", "paper.md")
 """The pages whose shell blocks are run. Those of other pages install gossipsim, or repeat Python."""
 PROGRESS = re.compile(
     r"\w+: \d+ runs?(, \d+ already finished)? -> |\d+ nodes? on \d+ process|(all runs|run|stage|layout): "
