@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.api.short_scripts import MINIMIZE, OWN_LOOP, TRAIN
+
 ROOT = Path(__file__).parents[2]
 
 SCRIPT = """
@@ -78,8 +80,7 @@ def test_mypy_rejects_only_the_wrong_calls(tmp_path):
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
     readme = tmp_path / "readme.py"
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.S)
-    readme.write_text("\n".join(blocks) + UNANNOTATED)
+    readme.write_text(TRAIN + OWN_LOOP + MINIMIZE + UNANNOTATED)
     command = [sys.executable, "-m", "mypy", script, readme]
     output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=900, check=False).stdout
     expected = {f"script.py:{number}" for number, line in enumerate(SCRIPT.split("\n"), 1) if "# rejected" in line}

@@ -119,7 +119,7 @@ def test_docs_list_every_correction_under_its_effect() -> None:
     assert sorted(listed) == sorted((row.name, row.revision, headings[row.changes_training]) for row in CORRECTIONS)
 
 
-def test_readme_shows_the_quickstart_configuration() -> None:
+def test_readme_shows_the_shipped_sweep() -> None:
     shown = re.search(r"```json\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
     assert shown is not None
-    assert shown[1] == (ROOT / "configs/experiments/quickstart.json").read_text()
+    assert shown[1] == (ROOT / "configs/experiments/first_sweep.json").read_text()

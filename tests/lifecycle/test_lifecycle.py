@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.api.short_scripts import MINIMIZE, TRAIN
 from tests.api.test_examples import SCRIPTS, shorten_mnist
-from tests.docs.blocks import ROOT, blocks
 from tests.lifecycle import own_parts
 
 HERE = Path(__file__).parent
@@ -73,10 +73,9 @@ def test_script_with_own_parts():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("call", ["gs.train(", "gs.minimize("])
-def test_example_of_the_readme(call):
-    (text,) = [block.text for block in blocks(ROOT / "README.md") if call in block.text]
-    follow_script(f"import torch\nimport gossipsim as gs\n{text}")
+@pytest.mark.parametrize("text", [TRAIN, MINIMIZE], ids=["readme", "minimize"])
+def test_short_script(text):
+    follow_script(text)
 
 
 @pytest.mark.sampled(0, slow=1)

@@ -1,4 +1,4 @@
-"""The README's Python examples, and then further calls in the same process, as in a notebook."""
+"""The README's Python example, and then further calls in the same process, as in a notebook."""
 
 import os
 import tempfile
@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import gossipsim as gs
-from tests.docs.blocks import ROOT, blocks
+from tests.api.short_scripts import MINIMIZE, OWN_LOOP, TRAIN
 
 
 class Net(nn.Module):
@@ -30,10 +30,9 @@ class Samples(torch.utils.data.Dataset):
 
 def main():
     names = {"__name__": "README"}
-    for block in blocks(ROOT / "README.md"):
-        if block.language == "python":
-            exec(block.text, names)
-            assert {run.status for run in names["results"].runs} == {"complete"}
+    for script in (TRAIN, OWN_LOOP, MINIMIZE):
+        exec(script, names)
+        assert {run.status for run in names["results"].runs} == {"complete"}
 
     warnings.filterwarnings("error", ".*trial steps")
     model = Net()

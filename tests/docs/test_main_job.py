@@ -1,0 +1,81 @@
+"""The README's sweep and the first tutorial, with the files and commands that they show."""
+
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import gossipsim as gs
+from tests import warm
+from tests.docs.blocks import ROOT, blocks
+from tests.docs.test_tutorials import MODULES
+
+TUTORIAL = blocks(ROOT / "docs" / "tutorials" / "frank_wolfe.md")
+ACCURACY = "local_test_accuracy_mean"
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def _save_files_of_the_tutorial(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for block in TUTORIAL:
+        if block.title:
+            Path(block.title).write_text(block.text)
+
+
+def list_texts(language):
+    return [block.text for block in TUTORIAL if block.language == language]
+
+
+def run_command(line, *options, start=warm.run, typed="", exit_code=0):
+    """A report and a debugger need a new interpreter, with `start=subprocess.run`."""
+    program, *words = shlex.split(line.replace("\\\n", ""))
+    command = [sys.executable, "-m", MODULES[program], *words, *options]
+    outcome = start(command, input=typed, capture_output=True, text=True, timeout=600)
+    assert outcome.returncode == exit_code, outcome.stdout + outcome.stderr
+    return outcome.stdout
+
+
+@pytest.mark.filterwarnings("ignore:.*wrong point")
+def test_sweep_of_the_readme_gives_its_table():
+    results = gs.run("first_sweep", processes=1, jobs=1)
+    for optimizer in ("SGD", "Frank-Wolfe"):
+        (row,) = re.findall(rf"^\| {optimizer} \|.*", (ROOT / "README.md").read_text(), re.MULTILINE)
+        shown = [float(mean) for mean in re.findall(r"([\d.]+) ±", row)]
+        means = [
+            np.mean([run.last[ACCURACY] for run in cell.runs]) for cell in results.where(optimizer=optimizer).cells
+        ]
+        assert means == pytest.approx(shown, abs=0.01)  # processors round differently
+
+
+def test_tutorial_gives_the_same_bits_with_one_process_per_node():
+    one_node, ring, sweep, torchrun = list_texts("bash")
+    run_command(one_node)
+    assert gs.load("workflow/job").runs[0].last["test_accuracy"] > 0.7
+    run_command(ring)
+    run_command(sweep, "--seeds", "0", "--no-plots", start=subprocess.run)
+    run_command(torchrun, "--seeds", "0")
+
+    def read_digests(folder):
+        return [run.summary["params_sha256"] for run in gs.load(folder).runs]
+
+    assert read_digests("processes") == read_digests("workflow/graphs")
+    assert read_digests("workflow/job")[0] in read_digests("workflow/graphs")
+    assert Path("workflow/graphs/exp_0001/report.html").exists()
+    gossip, corrected = gs.load("workflow/graphs").where(optimizer="Frank-Wolfe", topology="ring").runs
+    assert corrected.last[ACCURACY] > gossip.last[ACCURACY]
+    assert corrected.last["bytes_sent"] == 2 * gossip.last["bytes_sent"]
+
+
+def test_breakpoint_of_the_tutorial_stops_at_a_training_batch():
+    (diff,) = list_texts("diff")
+    context, *added = [line[1:] for line in diff.splitlines(keepends=True)]
+    model = Path("my_model.py")
+    model.write_text(model.read_text().replace(context, context + "".join(added)))
+    (command,) = list_texts("shell")
+    assert "torch.Size([16, " in run_command(command, start=subprocess.run, typed="p x.shape\nc\nq\n", exit_code=130)
