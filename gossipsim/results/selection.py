@@ -111,10 +111,10 @@ class Selection:
             tried = self.list_numbers(name)
             if len(tried) < 2:
                 continue
-            lowest = 1 if name.endswith(("local_steps", "local_epochs")) else 0
+            lowest = 1 if name in ("strategy.local_steps", "strategy.local_epochs") else 0
             if read_tuned_number(value) == tried[-1]:
                 edges[name] = "largest"
-            elif read_tuned_number(value) == tried[0] != lowest:
+            elif read_tuned_number(value) == tried[0] and tried[0] not in (0, lowest):
                 edges[name] = "smallest"
         return edges
 

@@ -85,7 +85,9 @@ def test_edge_needs_a_series_of_one_kind(values, edge):
     assert results.selections[0].at_edge.get("lr") == edge
 
 
-@pytest.mark.parametrize(("values", "edges"), [([1, 2], {}), ([2, 4], {"strategy.local_steps": "smallest"})])
+@pytest.mark.parametrize(
+    ("values", "edges"), [([1, 2], {}), ([0, 2], {}), ([2, 4], {"strategy.local_steps": "smallest"})]
+)
 def test_one_local_step_is_no_edge(values, edges):
     runs = []
     for steps in values:
