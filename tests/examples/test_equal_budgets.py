@@ -12,6 +12,11 @@ from gossipsim.config import plan
 from gossipsim.spec.build import build
 from tests.examples.test_which_graph import EXAMPLE
 
+SHORTER_DELAYS = {
+    "overlapped gossip": "one-peer, 1 of 2 steps overlapped",
+    "overlapped all-reduce": "all-reduce, 1 of 2 steps overlapped",
+}
+
 pytestmark = pytest.mark.slow
 
 
@@ -34,7 +39,7 @@ def compare(first, second):
 
 @pytest.mark.parametrize(
     ("name", "cells"),
-    [("equal_time", 36), ("equal_time_controls", 15), ("sparse_mnist", 13), ("sparse_mnist_controls", 8)],
+    [("equal_time", 36), ("equal_time_controls", 21), ("sparse_mnist", 13), ("sparse_mnist_controls", 8)],
 )
 def test_archive_is_the_whole_experiment_and_spends_its_budget(name, cells):
     stored = load(name)
@@ -52,9 +57,14 @@ def test_no_winner_is_at_an_edge_that_could_move(name):
         if "step_size" in selection.chosen.params:  # formulas are listed by size
             assert selection.chosen in selection.candidates[1:-1]
         if selection.at_edge:
-            strategy = selection.chosen.cell.runs[0].spec["strategy"]["params"]
+            run = selection.chosen.cell.runs[0]
+            strategy = run.spec["strategy"]["params"]
             assert selection.at_edge == {"strategy.local_steps": "smallest"}
             assert strategy["local_steps"] == strategy["delay"] + 1
+            links, method = run.labeled_values["network.links"], run.labeled_values["strategy"]
+            winner = read_best(name, links=links, strategy=method, optimizer=selection.optimizer)
+            control = {"strategy": SHORTER_DELAYS[method], "optimizer": run.spec["optimizer"]["class"]}
+            assert read_best("equal_time_controls", links=links, **control).mean() < winner.mean()
 
 
 @pytest.mark.parametrize("links", ["even", "jitter", "regions"])
