@@ -226,7 +226,7 @@ def folder(tmp_path_factory):
 
 @pytest.mark.sampled(8, cover=["strategy", "function,argument"])
 @pytest.mark.parametrize(("function", "strategy", "argument"), CASES)
-def test_argument_acts_or_is_named(function, strategy, argument, folder, monkeypatch, request):
+def test_argument_acts_or_is_named(function, strategy, argument, folder, monkeypatch, request, capsys):
     monkeypatch.chdir(folder)
     base = run_base(function, strategy, folder)
     assert base.has_run, base.messages
@@ -235,6 +235,9 @@ def test_argument_acts_or_is_named(function, strategy, argument, folder, monkeyp
         name = f"{request.node.callspec.id} {index}".replace(" ", "_")
         changed = attempt(function, **list_base_arguments(function, strategy) | change, name=name)
         if changed.has_run and describe(changed.run, argument) != describe(base.run, argument):
+            continue
+        if (strategy, argument) == ("LocalOnly", "budget"):  # a baseline that sends nothing deserves no warning
+            assert "before it has spent its budget" in capsys.readouterr().out
             continue
         new_messages = [line for line in changed.messages.splitlines() if line not in base.messages]
         assert re.search(NAMES_IN_MESSAGES.get(argument, argument), "\n".join(new_messages)), (change, new_messages)
