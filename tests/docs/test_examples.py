@@ -102,7 +102,7 @@ def test_json_block_can_be_planned(block: Block, clone: Path) -> None:
 def command_lines(text: str) -> list[list[str]]:
     """The gossipsim commands of a block, without what the shell does with their output."""
     commands = []
-    for line in text.splitlines():
+    for line in text.replace("\\\n", "").splitlines():
         words = shlex.split(line.split(" && ")[-1].split(" > ")[0], comments=True)
         words = words[words.index("run") + 1 :] if words[:1] == ["uv"] and "run" in words else words
         if words[:1] == ["gossipsim"]:
