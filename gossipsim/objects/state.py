@@ -2,9 +2,9 @@
 
 A resumed run creates the object again, and checkpoints have no pickles. So whatever the new object has from its start
 is restored in place, which keeps views and shared references. What training has created since is built again, if it
-is a number, a text, a tensor, a random generator or a container of these. Any other change is reported as lost,
-and its attribute keeps the value of the new object. So does an entry of a dict.
-A sequence is saved whole or not at all.
+is a number, a text, a tensor, a dtype, a random generator or a container of these. Any other change is
+reported as lost, and its attribute keeps the value of the new object. So does an entry of a dict, or an item of a
+sequence. A sequence cannot have gaps, so it is lost whole if the new object lacks that item.
 
 The state of a value is [kind, content, whether the value has been there from the start].
 """
@@ -40,6 +40,10 @@ GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, rando
 
 _SEQUENCES = {cls.__name__: cls for cls in (list, tuple, set, frozenset, deque)}
 _MAPPINGS = {cls.__name__: cls for cls in (dict, OrderedDict, Counter)}
+
+_DTYPES = [value for value in vars(torch).values() if type(value) is torch.dtype]
+_TENSOR_OPTIONS = {str(option): option for option in [*_DTYPES, torch.device("cpu")]}
+"""A GPU is not saved, since the resumed run may have another one."""
 
 _UNCHANGED = ["unchanged", None, True]
 
@@ -119,6 +123,15 @@ class ObjectState:
             self._note_loss(place)
             return _OMITTED
 
+    def _read_sequence_item(self, value: object, place: Place) -> Tree:
+        try:
+            return self._read_value(value, place)
+        except Unsaveable:
+            if place not in self._originals:
+                raise
+            self._note_loss(place)
+            return _UNCHANGED
+
     def _note_loss(self, place: Place) -> None:
         self._lost.append(".".join(part for part in place if isinstance(part, str)))
 
@@ -139,7 +152,10 @@ class ObjectState:
             return ["value", value, False]
         if self._is_start:
             self._originals[place] = value
-        is_original = self._originals.get(place) is value
+        original = self._originals.get(place)
+        if isinstance(value, torch.device | torch.dtype):
+            return _read_tensor_option(value, original)
+        is_original = original is value
         if id(value) in self._enclosing or _has_no_own_state(value):
             if not is_original:
                 raise Unsaveable
@@ -162,7 +178,8 @@ class ObjectState:
 
         cls = type(value)
         if cls in _SEQUENCES.values() or (is_original and isinstance(value, list | tuple)):
-            return "sequence", [cls.__name__, self._read_items(value, place), getattr(value, "maxlen", None)]
+            items = [self._read_sequence_item(item, (*place, index)) for index, item in enumerate(value)]
+            return "sequence", [cls.__name__, items, getattr(value, "maxlen", None)]
         if cls in _MAPPINGS.values() or (is_original and isinstance(value, dict)):
             keys = self._read_items(value, (*place, "keys"))
             values = [self._read_entry(entry, (*place, index)) for index, entry in enumerate(value.values())]
@@ -224,7 +241,7 @@ def digest_tree(tree: Tree) -> str:
 
 def _has_no_own_state(value: object) -> bool:
     """Whether a value is data, a logger, or a part of the run such as `nodes`, which the run saves itself."""
-    if isinstance(value, Dataset | DataLoader | logging.Logger | torch.device | torch.dtype):
+    if isinstance(value, Dataset | DataLoader | logging.Logger):
         return True
     is_built_in = type(value).__module__.startswith("gossipsim.")
     return is_built_in and not (isinstance(value, nn.Module | torch.optim.Optimizer) or _is_built_in_part(value))
@@ -261,6 +278,14 @@ def _to_tree(state: object) -> Tree:
     return state
 
 
+def _read_tensor_option(option: torch.device | torch.dtype, original: object) -> Tree:
+    if type(original) is type(option) and original == option:  # each `x.device` is a new object
+        return _UNCHANGED
+    if str(option) not in _TENSOR_OPTIONS:
+        raise Unsaveable
+    return ["tensor option", str(option), False]
+
+
 def _read_generator(generator: Any) -> Tree:
     if isinstance(generator, torch.Generator):
         return ["torch", [generator.device.type, generator.get_state()]]
@@ -295,6 +320,8 @@ def _restore_value(current: Any, state: Tree) -> Any:
         return current
     if kind == "omitted":
         return _ABSENT
+    if kind == "tensor option":
+        return _TENSOR_OPTIONS[content]
     original = current if is_original else None
     if kind == "generator":
         return _restore_generator(original, *content)

@@ -104,13 +104,35 @@ def test_other_changes_are_lost():
 
 
 def test_only_the_unsaveable_attribute_of_an_inner_object_is_lost():
-    first, second = (SimpleNamespace(meter=Meter(), devices={}) for _ in range(2))
+    first, second = (SimpleNamespace(meter=Meter(), rules={}) for _ in range(2))
     state = ObjectState(first)
     vars(first.meter).update(total=5, rule=max)
-    first.devices.update(device=torch.device("cpu"), count=3)
+    first.rules.update(rule=min, count=3)
     states, lost = state.read()
     ObjectState(second).restore(states)
-    assert (lost, second.meter.total, second.devices) == (["meter.rule", "devices"], 5, {"count": 3})
+    assert (lost, second.meter.total, second.rules) == (["meter.rule", "rules"], 5, {"count": 3})
+
+
+def test_sequence_loses_only_an_item_that_the_new_object_has():
+    first, second = (SimpleNamespace(phase=[0, min], longer=[0]) for _ in range(2))
+    state = ObjectState(first)
+    vars(first).update(phase=[3, max], longer=[3, max])
+    states, lost = state.read()
+    ObjectState(second).restore(states)
+    assert (lost, second.phase, second.longer) == (["phase", "longer"], [3, min], [0])
+
+
+@pytest.mark.parametrize("store", [pass_checkpoint, pass_torch_file])
+def test_dtypes_and_the_cpu_are_saved_but_no_gpu(store):
+    first = SimpleNamespace(count=(0, torch.device("cuda:0")))
+    second = SimpleNamespace(count=(0, torch.device("cuda:1")))
+    state = ObjectState(first)
+    first.count = (3, torch.device("cuda:0"))
+    first.like = {"device": torch.device("cpu"), "dtype": torch.bfloat16}
+    first.late = torch.device("cuda:0")
+    states, lost = state.read()
+    ObjectState(second).restore(store(states))
+    assert (lost, second.count, second.like) == (["late"], (3, torch.device("cuda:1")), first.like)
 
 
 def test_stored_reference_to_a_missing_value_does_not_become_none():
