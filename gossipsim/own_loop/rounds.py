@@ -212,6 +212,11 @@ class Rounds:
         self.mix.load_state_dict(start["mix"])
         self._clock.load_stepping(start.get("observer", {}))
         self._runner.state.load_state_dict(copy.deepcopy(start["strategy"]))
+        if self._runner.state.lost and self.nodes.world.rank == 0:
+            self._warn_once(
+                f"the state lacks the attributes {', '.join(self._runner.state.lost)} of {self._runner.name}; if later "
+                "rounds need their values, give the strategy state_dict() and load_state_dict()"
+            )
         self._parameters.copy_to_model()
         self.is_finished = self.nodes.step >= self._clock.total
         if state["resumes"] > 0:

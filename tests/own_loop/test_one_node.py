@@ -75,6 +75,28 @@ def test_state_resumes_at_any_point(saved_after: int) -> None:
     assert flatten(new_model) == flatten(model)
 
 
+class Decaying:
+    def init(self, nodes, mix):
+        self.phase = (1, min)
+
+    def round(self, nodes, mix):
+        nodes.apply(nodes.grad() / self.phase[0])
+        mix.update(nodes.X)
+        self.phase = (self.phase[0] + 1, max)
+
+
+def test_incomplete_state_of_a_strategy_is_loaded_with_a_warning() -> None:
+    model, optimizer, gossip = _wrap(strategy=Decaying())
+    take_steps(model, optimizer, batches(0))
+    torch.save(gossip.state_dict(), file := io.BytesIO())
+    new_model, new_optimizer, new_gossip = _wrap(strategy=Decaying())
+    with pytest.warns(UserWarning, match="lacks the attributes phase of Decaying"):
+        new_gossip.load_state_dict(torch.load(io.BytesIO(file.getvalue())))
+    take_steps(model, optimizer, batches(1))
+    take_steps(new_model, new_optimizer, batches(1))
+    assert flatten(new_model) == flatten(model)
+
+
 def test_finished_run_can_be_extended() -> None:
     model, optimizer, gossip = _wrap(strategy=gs.strategies.DiLoCo(4))
     take_steps(model, optimizer, batches(0, 9))
