@@ -29,6 +29,7 @@ from gossipsim.results.existing import StoredRun, read_run_directories, read_sto
 from gossipsim.results.files import INPUTS
 from gossipsim.results.run_record import RunRecord
 from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, DamagedCheckpoint
+from gossipsim.trainers.part_states import find_doubts
 from gossipsim.trainers.record_schedule import Snapshots, choose_round_interval
 from gossipsim.trainers.supervised import SupervisedTrainer
 from gossipsim.utils.trees import PackedTrees, Tree
@@ -192,13 +193,14 @@ def _get_length(key_fields: Mapping[str, Any]) -> tuple[str, int | None]:
     return unit, params.get(unit)
 
 
-def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> str | None:
+def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path, processes: int) -> str | None:
     """Gives a run the newest usable checkpoint of shorter runs. Returns the reason if none is usable.
 
     Args:
         shorter: Directories from :meth:`ShorterRuns.of` or :func:`find_shorter_elsewhere`.
         run: The longer run.
         directory: Directory of the longer run, which has been marked as running.
+        processes: The number of its processes.
 
     Raises:
         CannotWrite: naming the file.
@@ -229,6 +231,10 @@ def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> str
                 if _has_read_total(shared, is_elsewhere=is_elsewhere):
                     reason = "a callback has read run.total"
                     continue
+                doubts = find_doubts(shared, processes)
+                if doubts.missing:
+                    reason = f"{doubts.describe()}; {doubts.advise()}"
+                    continue
                 records = _read_records(source, shared["recorder"], snapshots)
                 files = {f"{kind}.jsonl": content for kind, content in records.items()}
                 # The check of the resume may need the later records, unless a last step differs from other steps.
@@ -243,7 +249,6 @@ def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path) -> str
                 with replace_atomically(directory / file) as out:
                     out.write(content)
             shared |= {"frames": (snapshots.every, snapshots.evaluations), "recorder": _compute_seals(records)}
-            shared["extends"] = True
             state = Checkpoint(checkpoint.step, checkpoint.round, PackedTrees.of([shared]), checkpoint.nodes)
             CheckpointFolder(directory, run.key).write(state)
             return None

@@ -92,7 +92,7 @@ def _fit(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str
         return cast(str, components.trainer.fit(components, transport, directory, emit))
 
 
-def begin_run(entry: RunEntry, observer: Observer) -> None:
+def begin_run(entry: RunEntry, observer: Observer, processes: int) -> None:
     """Marks a run as running. If it continues a shorter run, copies that run's last checkpoint.
 
     Raises:
@@ -100,7 +100,7 @@ def begin_run(entry: RunEntry, observer: Observer) -> None:
     """
     entry.begin()
     if entry.shorter and not entry.checkpoints.names() and entry.run.key not in entry.replays.restarted:
-        reason = continue_from(entry.shorter, entry.run, entry.directory)
+        reason = continue_from(entry.shorter, entry.run, entry.directory, processes)
         if reason is not None:
             observer.noted(entry, f"starts from step 0 instead of continuing a shorter run: {reason}")
 

@@ -267,7 +267,7 @@ class _RankPool:
         """Starts a run on idle ranks or new ones. A run that cannot be started has failed."""
         try:
             self._observer.started(entry)
-            begin_run(entry, self._observer)
+            begin_run(entry, self._observer, size)
             load_task(entry.run)  # once here, shared by the ranks
             with defer_signals():
                 group = self._acquire_group(entry, size)
@@ -356,7 +356,7 @@ def _run_in_process(entry: RunEntry, observer: Observer, request: StopRequest, *
 
     try:
         observer.started(entry)
-        begin_run(entry, observer)
+        begin_run(entry, observer, processes=1)
         with raise_on_exit():
             transport = SingleProcessTransport(_choose_device(entry.run))
             status = simulate_run(entry.run, entry.directory, transport, handle_message)

@@ -116,7 +116,7 @@ class TorchrunExecutor:
             observer.started(entry)
         with self._fail_job_on_error(entry, observer, request):
             if self.rank == 0:
-                begin_run(entry, observer)
+                begin_run(entry, observer, self.transport.size)
             self.agree(None)  # from here on, the run's directory exists
             emit = partial(self._forward, observer, entry, request)
             status = simulate_run(entry.run, entry.directory, self.transport, emit)

@@ -4,7 +4,7 @@ The saved state is stored by node, not by process, so any number of processes ca
 step whether a checkpoint is due by number of steps. Polls tell them whether one is due by time, or a stop was
 requested.
 
-A value that cannot be saved is left out, and resume_check.py observes whether the run needs it.
+A value that cannot be saved is left out with a warning, and resume_check.py observes a run that resumes without it.
 
 The state before the last round is kept after the run has ended, so that a longer run can continue from it.
 """
@@ -28,10 +28,10 @@ from gossipsim.trainers.checkpoints import (
     gather_state,
     scatter_state,
 )
-from gossipsim.trainers.part_states import find_doubts
+from gossipsim.trainers.part_states import Doubts, find_doubts
 from gossipsim.trainers.polls import Polls
 from gossipsim.trainers.recorder import Recorder
-from gossipsim.trainers.resume_check import Records, ResumeCheck, shows_training, was_checked
+from gossipsim.trainers.resume_check import Records, ResumeCheck, shows_training, was_compared
 from gossipsim.trainers.timing import RunTimer
 from gossipsim.utils.omissions import omit_unsaveable
 from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable
@@ -92,6 +92,7 @@ class Checkpointing:
         self._light = light
         self._frequency = None if every is None else CheckpointFrequency.of(every)
         self._polls: Polls
+        self._named_omissions: set[str] = set()
         self.check = ResumeCheck(emit)
 
         # For the state before the last round
@@ -214,16 +215,19 @@ class Checkpointing:
             if due:
                 raise
             return
+        if due:
+            self._warn_about_omissions(run, shared)
+        packed = PackedTrees.of([shared])
         try:
             with exhausting(states.pieces):
                 self._emit({"saving": True, "durable": due})
                 if nodes.world.rank == 0:
-                    self._folder.write(Checkpoint(nodes.step, run.mix.round, shared, states), durable=due)
+                    self._folder.write(Checkpoint(nodes.step, run.mix.round, packed, states), durable=due)
         except OSError as error:
             self._notify(run, note=f"no checkpoint at step {nodes.step}: {error}")
         frequency.record_save(nodes.step, time.monotonic() - started)
 
-    def _collect_state(self, run: Resumable) -> tuple[PackedTrees, NodeStates]:
+    def _collect_state(self, run: Resumable) -> tuple[Tree, NodeStates]:
         """The state of a run, with the names of the values that are "omitted" from it."""
         world = run.nodes.world
         shared, nodes = run.read_state()
@@ -234,7 +238,16 @@ class Checkpointing:
             states = gather_state(world, omit_unsaveable(nodes, "", omitted))
             omitted.update(*world.all_gather_json(sorted(omitted)))
         shared = omit_unsaveable(shared, "", omitted)
-        return PackedTrees.of([shared | {"omitted": sorted(omitted), "resume_check": self.check.state_dict()}]), states
+        return shared | {"omitted": sorted(omitted), "resume_check": self.check.state_dict()}, states
+
+    def _warn_about_omissions(self, run: Resumable, shared: Tree) -> None:
+        """Names each omitted attribute once, while the user can still save it. The result does not store this."""
+        omitted = find_doubts(shared, run.nodes.world.size).omitted
+        unnamed = [name for name in omitted if name not in self._named_omissions]
+        if unnamed:
+            self._named_omissions.update(unnamed)
+            problem = f"checkpoints omit {', '.join(unnamed)}, so an interruption may change the result"
+            self._notify(run, warning=f"{problem}; {Doubts(unnamed).advise()}")
 
     def _notify(self, run: Resumable, **message: object) -> None:
         """Sends a message from rank 0 only."""
@@ -245,7 +258,7 @@ class Checkpointing:
 def _lacks_evidence(checkpoint: Checkpoint, recorder: Recorder, processes: int) -> bool:
     """Whether a resume from a checkpoint needs a check that its records do not allow."""
     (shared,) = checkpoint.shared.trees()
-    return not was_checked(shared, find_doubts(shared, processes)) and not _has_evidence(checkpoint, recorder)
+    return not was_compared(shared, find_doubts(shared, processes)) and not _has_evidence(checkpoint, recorder)
 
 
 def _has_evidence(checkpoint: Checkpoint, recorder: Recorder) -> bool:

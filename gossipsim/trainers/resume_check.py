@@ -1,10 +1,10 @@
 """Observes a run that has resumed from a checkpoint which may lack some of its state.
 
-No type tells whether an attribute matters. But the run repeats steps that its interrupted attempt has recorded:
+No type tells whether an attribute matters. But the run repeats steps that its interrupted attempt has recorded. If
+their records differ, or these steps raise, it starts again from step 0.
 
-    the records agree                    it continues, and a warning names what was left out
-    they differ, or these steps raise    it starts again from step 0
-    they cannot decide                   it continues, and its result keeps a warning
+Equal records prove nothing, since state may act only every few rounds, as the slow weights of Lookahead do. So a run
+that continues always keeps a warning with its result.
 """
 
 from __future__ import annotations
@@ -48,8 +48,7 @@ class ResumeCheck:
         self._expected: Records = {}
         self._refutation: ResumeRefuted | None = None
         self._is_exact = True
-        self._needs_evidence = False
-        self._has_agreed = False
+        self._has_compared = False
         self._other_fields: set[str] = set()
         self._is_comparing = False
         self._earlier_warnings: list[str] = []
@@ -76,8 +75,7 @@ class ResumeCheck:
         self._expected = expected
         self._is_exact = is_exact
         self._is_comparing = world.rank == 0
-        self._has_agreed = was_checked(shared, doubts)
-        self._needs_evidence = bool(shared.get("extends") and doubts.missing)
+        self._has_compared = was_compared(shared, doubts)
         self._first_step = shared["nodes"]["step"]
 
         # An error in the very first step counts, too, or it would end every further attempt.
@@ -103,26 +101,22 @@ class ResumeCheck:
             deciding = [field for field in DECIDING_FIELDS if field in fields]
             if deciding and self._is_exact:
                 raise self._refute(f"step {step} has another {deciding[0]} than before")
-            self._other_fields |= fields
-            self._has_agreed |= shows_training(name, step, self._first_step)
+            if self._is_exact:
+                self._other_fields |= fields
+            self._has_compared |= shows_training(name, step, self._first_step)
 
     def finish(self) -> None:
         """Ends the comparison with its warning, if it has not ended yet.
 
         Raises:
-            ResumeRefuted: The run continues a finished one, and no record has confirmed it.
+            ResumeRefuted: A record has differed, and the strategy has caught that error.
         """
-        if self._refutation is not None:  # a strategy has caught it
+        if self._refutation is not None:
             raise self._refutation
         if not self._is_comparing:
             return
         self._is_comparing = False
-        if self._needs_evidence and not self._is_confirmed:
-            raise self._refute("the records of the shorter run do not confirm that this is harmless")
-        if (warning := self._describe_open_doubt()) is not None:
-            self._emit({"warning": warning})
-        else:
-            self._emit({"warning": f"a run has resumed, and its repeated steps agree, but {self._doubts.describe()}"})
+        self._emit({"warning": self._describe_doubt()})
 
     def judge_error(self, error: Exception, step: int) -> None:
         """Raises ResumeRefuted if an error after this many steps is due to the checkpoint. Otherwise adds a hint."""
@@ -140,26 +134,19 @@ class ResumeCheck:
     @property
     def warnings(self) -> list[str]:
         """The warnings that stay with the result, on rank 0."""
-        return list(dict.fromkeys(filter(None, [*self._earlier_warnings, self._describe_open_doubt()])))
+        return list(dict.fromkeys(filter(None, [*self._earlier_warnings, self._describe_doubt()])))
 
     def state_dict(self) -> Tree:
         """The entry "resume_check" of the next checkpoint, on rank 0."""
-        harmless = self._doubts.omitted if self._is_confirmed else []
-        return {"harmless": harmless, "suspects": self._suspects, "warnings": self.warnings}
+        compared = self._doubts.omitted if self._has_compared else []
+        return {"compared": compared, "suspects": self._suspects, "warnings": self.warnings}
 
-    @property
-    def _is_confirmed(self) -> bool:
-        return self._has_agreed and self._other_fields.isdisjoint(DECIDING_FIELDS)
-
-    def _describe_open_doubt(self) -> str | None:
-        if not self._doubts.names or (self._is_confirmed and not self._other_fields):
+    def _describe_doubt(self) -> str | None:
+        if not self._doubts.names:
             return None
-        if self._is_confirmed:
-            finding = f"its repeated steps agree except in {', '.join(sorted(self._other_fields))}"
-        elif self._is_exact:
-            finding = "no record could show whether that changes the result"
-        else:
-            finding = "its steps cannot be compared bit for bit on this hardware or engine"
+        finding = "its result may differ from an undisturbed run's"
+        if self._other_fields:
+            finding += f", and its repeated steps differ in {', '.join(sorted(self._other_fields))}"
         remedy = f"{spell_option('new', True)} trains it again"
         return f"a run has resumed, although {self._doubts.describe()}; {finding}; {remedy}"
 
@@ -168,10 +155,10 @@ class ResumeCheck:
         return self._refutation
 
 
-def was_checked(shared: Tree, doubts: Doubts) -> bool:
-    """Whether an earlier attempt has observed that the run can do without these attributes."""
-    harmless = shared.get("resume_check", {}).get("harmless", ())
-    return not doubts.moved and set(doubts.omitted) <= set(harmless)
+def was_compared(shared: Tree, doubts: Doubts) -> bool:
+    """Whether an earlier attempt has already repeated steps without these attributes."""
+    compared = shared.get("resume_check", {}).get("compared", ())
+    return not doubts.moved and set(doubts.omitted) <= set(compared)
 
 
 def _is_raised_near(error: Exception, names: Collection[str]) -> bool:

@@ -129,6 +129,38 @@ class FrankWolfe(torch.optim.Optimizer):
             p.lerp_(ball.lmo(p.grad), group["lr"])
 
 
+class Lookahead(torch.optim.SGD):
+    def __init__(self, params):
+        super().__init__(params, lr=0.2)
+        self.count = 0
+        self.kept = {}
+
+    @torch.no_grad()
+    def step(self):
+        parameters = self.param_groups[0]["params"]
+        for p in parameters:
+            self.kept.setdefault(p, p.clone())
+        super().step()
+        self.count += 1
+        if self.count % 6 == 0:
+            for p in parameters:
+                p.copy_(self.kept[p].lerp_(p, 0.5))
+
+
+class CountEvaluations:
+    def __init__(self):
+        self.kept = []
+
+    def metrics(self, run):
+        self.kept.append(Point(run.step, 0.0))
+        return {"evaluations": len(self.kept) if run.step == 12 else 0}
+
+
+def damp_every_sixth_step(kept, nodes, G):
+    count = next(kept)
+    return G / count if nodes.step % 6 == 5 else G
+
+
 class NoisyCube:
     def __init__(self):
         self.generator = torch.Generator().manual_seed(0)
@@ -173,6 +205,11 @@ NEEDED = {
             lambda kept, nodes, G: nodes.compress(G, kept).rows,
         )
     },
+}
+OCCASIONAL = {
+    "lookahead": {"optimizer": Lookahead},
+    "last metric": {"callbacks": [CountEvaluations()]},
+    "damping": {"strategy": Gossip(lambda _: itertools.count(1), lambda kept, _: kept, damp_every_sixth_step)},
 }
 SAVED = {
     "oracle": {"optimizer": partial(gs.optim.FrankWolfe, constraint=NoisyCube()), "strategy": "DeFW"},

@@ -10,14 +10,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from gossipsim.results import read_json, write_json
+import gossipsim as gs
+from gossipsim.results import read_json, run_to_experiment, write_json
 from gossipsim.trainers import polls
 from gossipsim.trainers.part_states import Doubts
 from gossipsim.trainers.resume_check import ResumeCheck
 from gossipsim.world import World
 from gossipsim.world.failure import ResumeRefuted
 from tests import warm
-from tests.checkpoints.stateful import HARMLESS, NEEDED, ROWS, SAVED, SECONDS, Distance, Timer, train
+from tests.checkpoints.stateful import HARMLESS, NEEDED, OCCASIONAL, ROWS, SAVED, SECONDS, Distance, Timer, train
 
 
 @pytest.fixture(autouse=True)
@@ -50,9 +51,10 @@ def resume(parts, **options):
     return run, [text for text in texts if "resumed" in text or "starts again" in text]
 
 
-def assert_undisturbed(run, parts):
+def assert_undisturbed(run, parts, stored=()):
     expected = train(parts, name="undisturbed")
-    assert (run.summary, run.history, run.steps) == (expected.summary, expected.history, expected.steps)
+    summary = expected.summary | {"warnings": [*expected.summary["warnings"], *stored]}
+    assert (run.summary, run.history, run.steps) == (summary, expected.history, expected.steps)
 
 
 @pytest.mark.sampled(1)
@@ -61,9 +63,8 @@ def test_harmless_attribute_is_named_and_the_run_continues(name, capsys):
     fail(HARMLESS[name])
     run, (warning,) = resume(HARMLESS[name])
     assert "resuming from step 8" in capsys.readouterr().out
-    assert "steps agree" in warning
-    assert warning.endswith(".kept")
-    assert_undisturbed(run, HARMLESS[name])
+    assert ".kept; its result may differ" in warning
+    assert_undisturbed(run, HARMLESS[name], stored=[warning])
 
 
 @pytest.mark.sampled(1)
@@ -95,7 +96,7 @@ def test_only_rows_of_hosted_nodes_need_the_same_processes(parts, before, after,
     run, messages = resume(parts, processes=after)
     assert ("resuming from step 8" in capsys.readouterr().out) == (parts is not ROWS)
     assert any("starts again" in text for text in messages) == (parts is ROWS)
-    assert_undisturbed(run, parts)
+    assert_undisturbed(run, parts, stored=[] if parts is ROWS else messages)
 
 
 @pytest.mark.slow
@@ -118,36 +119,59 @@ def test_stopped_run_goes_back_one_checkpoint_only_once(capsys):
     stop(HARMLESS["path"], 6)
     stop(HARMLESS["path"], 10)
     assert "resuming from step 4" in capsys.readouterr().out
-    run, _ = resume(HARMLESS["path"])
+    run, (warning,) = resume(HARMLESS["path"])
     assert "resuming from step 10" in capsys.readouterr().out
-    assert_undisturbed(run, HARMLESS["path"])
+    assert_undisturbed(run, HARMLESS["path"], stored=[warning])
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("finding", ["no record could show", "cannot be compared", "agree except in now"])
-def test_undecided_check_leaves_a_warning_in_the_result(finding):
-    parts = {"callbacks": [Timer()]} if "now" in finding else NEEDED["growing ball"]
-    if "no record" in finding:
+@pytest.mark.parametrize("obstacle", ["no record", "other platform", "own metric"])
+def test_undecided_check_leaves_a_warning_in_the_result(obstacle):
+    parts = {"callbacks": [Timer()]} if obstacle == "own metric" else NEEDED["growing ball"]
+    if obstacle == "no record":
         stop(parts, 3)
     else:
         record = fail(parts).directory / "run.json"
-    if "compared" in finding:
+    if obstacle == "other platform":
         write_json(record, read_json(record) | {"platform": "other"})
     run, (warning,) = resume(parts)
-    assert finding in warning
+    assert ("steps differ in now" in warning) == (obstacle == "own metric")
     assert warning in run.summary["warnings"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "steps", "extends"), [("path", 6, True), ("path", 7, False), ("growing ball", 6, False)]
-)
-def test_finished_run_is_extended_only_if_its_records_agree(name, steps, extends):
-    parts = (HARMLESS | NEEDED)[name]
-    shorter = train(parts, steps=steps)
-    run, _ = resume(parts)
-    assert (run.timing[0] == shorter.timing[0]) == extends
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("name", [*OCCASIONAL, "path", "growing ball"])
+def test_finished_run_with_omitted_state_is_not_extended(name, capsys):
+    parts = (HARMLESS | NEEDED | OCCASIONAL)[name]
+    train(parts, steps=8)
+    capsys.readouterr()
+    run, messages = resume(parts)
+    output = " ".join(capsys.readouterr().out.split())
+    assert "from step 0" in output
+    assert "resuming" not in output
+    assert messages == []
     assert_undisturbed(run, parts)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("step", [10, 5, 7])
+@pytest.mark.parametrize("name", OCCASIONAL)
+def test_state_that_acts_now_and_then_gives_equal_numbers_or_a_stored_warning(name, step):
+    fail(OCCASIONAL[name], step)
+    run, (warning,) = resume(OCCASIONAL[name])
+    assert ".kept" in warning
+    if "starts again" in warning:
+        assert_undisturbed(run, OCCASIONAL[name])
+    else:
+        assert warning in gs.load(run_to_experiment(run.directory)).runs[0].summary["warnings"]
+
+
+def test_first_checkpoint_names_the_attribute_once_and_stores_nothing():
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        run = train(HARMLESS["path"])
+    (advice,) = (str(warning.message) for warning in caught if "Keeper.kept" in str(warning.message))
+    assert "define state_dict()" in advice
+    assert "kept" not in str(run.summary["warnings"])
 
 
 @pytest.mark.parametrize(
