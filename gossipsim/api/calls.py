@@ -38,7 +38,7 @@ from gossipsim.config.json_source import to_json
 from gossipsim.config.models import SECTION_ADAPTERS, find_full_path, find_shape_errors
 from gossipsim.config.plan import MAX_RUNS, describe_too_many_runs
 from gossipsim.config.sweep import add_grid_remedy
-from gossipsim.config.trainer_options import COST_NAMES, is_cost_budget
+from gossipsim.config.trainer_options import COST_NAMES, read_cost_budget
 from gossipsim.execution.launch import launch
 from gossipsim.execution.options import Options
 from gossipsim.execution.python_calls import (
@@ -185,7 +185,8 @@ class Call:
         overrides = self.options["overrides"] or {}
         paths = [path for path in overrides if "trainer.params.budget" in str(path)]
         if "trainer.class" in overrides:  # which may have its own parameter of that name
-            paths = [path for path in paths if path.endswith(COST_NAMES) or is_cost_budget(overrides[path])]
+            limits = read_cost_budget({"params": {"budget": overrides.get("trainer.params.budget")}})
+            paths = [path for path in paths if limits or path.endswith(COST_NAMES)]
         return bool(paths) or self.options["budget"] is not None
 
     def check_counts(self, nodes: Any, arguments: Iterable[object]) -> None:

@@ -158,13 +158,16 @@ _OPTIONS = fields(TrainerOptions)
 del TrainerOptions.__dataclass_fields__  # a trainer of the user may be a dataclass, and must not inherit these fields
 
 
-def is_cost_budget(value: object) -> bool:
-    """Whether a `budget` in a spec limits costs. The user's trainer may have its own parameter of that name.
+def read_cost_budget(trainer: Mapping[str, Any]) -> dict[str, float]:
+    """The limits of costs in the spec of a trainer. The user's trainer may have its own parameter `budget`.
 
-    >>> is_cost_budget({"sim_time": 600}), is_cost_budget(5), is_cost_budget({"labels": 5})
-    (True, False, False)
+    >>> [read_cost_budget({"params": {"budget": value}}) for value in ({"sim_time": 600}, 5, {"labels": 5})]
+    [{'sim_time': 600}, {}, {}]
     """
-    return isinstance(value, Mapping) and any(name in value for name in COST_NAMES)
+    budget = trainer.get("params", {}).get("budget")
+    if not isinstance(budget, Mapping):
+        return {}
+    return {name: budget[name] for name in COST_NAMES if name in budget}
 
 
 def list_options(*roles: Role) -> list[str]:

@@ -20,7 +20,7 @@ from gossipsim.builder.probe import depends_on_length, probe
 from gossipsim.compat.revisions import LENGTH_PARAMS
 from gossipsim.config import Plan, RunSpec
 from gossipsim.config.runs import hash_json
-from gossipsim.config.trainer_options import is_cost_budget
+from gossipsim.config.trainer_options import read_cost_budget
 from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.replay import omits_state
 from gossipsim.execution.reuse import define_metrics
@@ -53,7 +53,7 @@ class ShorterRuns:
         """The way to continue a run. Empty if `run` itself has been started."""
         if not self._stored or run.key in self._started_keys:
             return Continuation()
-        if is_cost_budget(run.trainer["params"].get("budget")):  # its spec does not tell its length
+        if read_cost_budget(run.trainer):  # its spec does not tell its length
             return Continuation()
         key_fields = run.deciding
         candidates = self._find_shorter(key_fields, schedule=True)

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from gossipsim.config import Figure
-from gossipsim.config.trainer_options import is_cost_budget
+from gossipsim.config.trainer_options import read_cost_budget
 from gossipsim.report.facets import MAX_UNSPLIT_CURVES
 from gossipsim.report.metrics import list_step_metrics
 from gossipsim.report.style import ONE_NODE, Styles
@@ -25,7 +25,7 @@ from gossipsim.results.coordinates import TOPOLOGY, Grid
 from gossipsim.results.lead import Lead, group_choices, is_condition
 from gossipsim.results.matching import select_figure_cells
 from gossipsim.results.recorded_run import has_one_node
-from gossipsim.utils.containers import get_nested, group_by
+from gossipsim.utils.containers import group_by
 
 
 @dataclass(frozen=True)
@@ -65,10 +65,7 @@ def choose_opening(cells: Sequence[Cell], lead: Lead, figures: Sequence[Figure])
 
 def read_budget(cell: Cell) -> dict[str, float]:
     """The limits of a cell that has a complete run, by counter."""
-    budget = get_nested(cell.complete[0].spec, "trainer.params.budget")
-    if not is_cost_budget(budget):
-        return {}
-    return {counter: budget[counter] for counter in ("sim_time", "bytes_sent") if is_number(budget.get(counter))}
+    return read_cost_budget(cell.complete[0].spec.get("trainer", {}))
 
 
 def _find_budget_counter(cells: Sequence[Cell]) -> str | None:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from gossipsim.config.names import format_spec, format_swept_value
 from gossipsim.config.sweep import get_tuned_path
-from gossipsim.config.trainer_options import is_cost_budget, list_options
+from gossipsim.config.trainer_options import list_options, read_cost_budget
 from gossipsim.results.cells import Cell
 from gossipsim.results.columns import format_bytes
 from gossipsim.results.coordinates import TOPOLOGY
@@ -176,7 +176,7 @@ def _compare_costs(a: Cell, b: Cell) -> Iterator[Disparity]:
 
 def _list_compared_costs(a: Cell, b: Cell) -> list[str]:
     costs = list(_COSTS)
-    if all(is_cost_budget(get_nested(cell.complete[0].spec, "trainer.params.budget")) for cell in (a, b)):
+    if all(read_cost_budget(cell.complete[0].spec.get("trainer", {})) for cell in (a, b)):
         costs = ["bytes_sent", "sim_time"]  # how much it computes within a budget belongs to the method
     elif not (a.values("sample_gradients") and b.values("sample_gradients")):
         costs.remove("sample_gradients")
