@@ -1,6 +1,6 @@
 """From the specs of a run to the components that its trainer gets.
 
-probe        builds the objects of a run (`data`, `model_factory`, the algorithm), and returns the `facts` about them
+probe        builds the `run_objects` (`data`, `model_factory`, the algorithm), and returns the `facts` about them
 checks       errors and `warnings`: functions of the run and these facts
 preflight    the probe, the checks and further `trials` for all runs of a plan, before anything is written
 build        the frozen components of one run, with its `node_config`, `optimum` and `summary`, after `trimming`

@@ -6,19 +6,20 @@ The spec and the key of a run keep the budget, and not the steps. So seeds of di
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from functools import partial
-from typing import Any
 
 from gossipsim.algorithm.checks import check_algorithm
 from gossipsim.algorithm.rounds import RoundRunner
 from gossipsim.builder.checks import find_setting_errors
 from gossipsim.builder.facts import Facts
-from gossipsim.builder.probe import RunObjects
-from gossipsim.builder.rehearsal import RehearsalFailed, read_final_costs, rehearse
+from gossipsim.builder.rehearsal import RehearsalFailed, RunRefused, read_final_costs, rehearse
+from gossipsim.builder.run_objects import RunObjects
+from gossipsim.config import RunSpec
 from gossipsim.config.build_errors import BuildErrors, config_error
 from gossipsim.nodes import OutOfSteps
-from gossipsim.trainers import SupervisedTrainer
-from gossipsim.trainers.budget import Budget, Costs
+from gossipsim.spec.formulas import find_variables
+from gossipsim.trainers.budget import Budget, Costs, RehearsedLength
 from gossipsim.utils.spelling import spell_setting
 
 PATH = "trainer.params.budget"
@@ -30,30 +31,39 @@ PACE_STEPS = 10_000
 """Steps over which the pace of spending is measured. They outlast the silent phases of usual schedules."""
 
 
-def fit_to_budget(trainer: SupervisedTrainer, draft: RunObjects, facts: Facts) -> None:
-    """Sets the steps of a trainer with a budget.
+def draft_run(run: RunSpec) -> RunSpec:
+    """The run to rehearse. It has no lr_scheduler, which would need the length.
+
+    Raises:
+        ConfigError: The costs depend on the length.
+    """
+    if "rounds" in find_variables([run.strategy, run.network["topology"]]):
+        raise config_error(
+            PATH,
+            "a formula of the strategy or the topology needs `rounds`, but the length follows from their costs; write "
+            "a number in its place, or set steps instead",
+        )
+    return replace(run, optimizer={name: value for name, value in run.optimizer.items() if name != "schedule"})
+
+
+def fit_to_budget(budget: Budget, draft: RunObjects, facts: Facts) -> RehearsedLength:
+    """The length of a run with a budget.
 
     Args:
-        draft, facts: The probe of its run, with the given or the default length.
+        draft, facts: The probe of :func:`draft_run`, with the given or the default length.
 
     Raises:
         ConfigError: No number of steps fits.
     """
-    budget = trainer.budget_option
-    assert budget is not None
     step_limit = draft.algorithm.steps if budget.has_step_limit else None
-    direct = partial(_find_last_round, budget=budget, step_limit=step_limit, merges=trainer.merge)
+    direct = partial(_find_last_round, budget=budget, step_limit=step_limit, merges=draft.trainer.merge)
     try:
-        findings = rehearse(draft, facts, "budget", direct)
+        return RehearsedLength(*rehearse(draft, facts, "budget", direct))
+    except RunRefused as refusal:
+        raise config_error(PATH, str(refusal)) from None
     except RehearsalFailed as failure:
         _check_settings(draft, facts)
         raise config_error(PATH, f"{failure}; set steps instead") from None
-    if "refusal" in findings:
-        raise config_error(PATH, findings["refusal"])
-    budget.rehearsed = findings["costs"]
-    budget.rounds = findings["rounds"]
-    budget.ends_run = findings["ends_run"]
-    trainer.set_steps(findings["steps"])
 
 
 def _check_settings(draft: RunObjects, facts: Facts) -> None:
@@ -64,16 +74,16 @@ def _check_settings(draft: RunObjects, facts: Facts) -> None:
     errors.raise_if_any()
 
 
-def _find_last_round(runner: RoundRunner, budget: Budget, step_limit: int | None, *, merges: bool) -> dict[str, Any]:
-    """The "steps", "rounds" and "costs" at its end, and whether the budget "ends_run"; or a "refusal"."""
+def _find_last_round(runner: RoundRunner, budget: Budget, step_limit: int | None, *, merges: bool) -> RehearsedLength:
+    """Runs rounds until one exceeds a limit. Raises RunRefused if the first one does, or if none ever will."""
     if "sim_time" in budget.limits and runner.mix.clock is None:
         example = "Links(compute=0.01, latency=0.02, uplink=12.5e6)"
-        return {"refusal": f"sim_time needs {spell_setting('network.links')} with durations, such as {example}"}
+        raise RunRefused(f"sim_time needs {spell_setting('network.links')} with durations, such as {example}")
     nodes = runner.nodes
     max_steps = step_limit or MAX_STEPS
     nodes.step_clock.total = max_steps + 1  # a round may end with a gradient after its last step
     pace = _Pace(budget)
-    last: dict[str, Any] = {"steps": 0}
+    last = RehearsedLength(steps=0, rounds=0, costs={})
     exceeded: list[str] = []
     while True:
         try:
@@ -84,16 +94,16 @@ def _find_last_round(runner: RoundRunner, budget: Budget, step_limit: int | None
         exceeded = budget.list_exceeded(costs)
         if exceeded or nodes.step > max_steps:
             break
-        if nodes.step > last["steps"]:  # a run ends with its last step, before any rounds without steps
-            last = {"steps": nodes.step, "rounds": runner.mix.round, "costs": costs}
+        if nodes.step > last.steps:  # a run ends with its last step, before any rounds without steps
+            last = RehearsedLength(nodes.step, runner.mix.round, costs)
         if step_limit is None and (refusal := pace.explain_endless_run(nodes.step, costs)):
-            return {"refusal": refusal}
-    if last["steps"]:
-        return last | {"ends_run": bool(exceeded)}
+            raise RunRefused(refusal)
+    if last.steps:
+        return last._replace(spends_budget=bool(exceeded))
     if exceeded:
         needed = " and ".join(f"{name} {costs[name]:g}" for name in exceeded)
-        return {"refusal": f"it is less than one round of {runner.name}, which needs {needed}; raise it"}
-    return {"refusal": f"{max_steps} steps are less than one round of {runner.name}; raise or remove steps and epochs"}
+        raise RunRefused(f"it is less than one round of {runner.name}, which needs {needed}; raise it")
+    raise RunRefused(f"{max_steps} steps are less than one round of {runner.name}; raise or remove steps and epochs")
 
 
 class _Pace:

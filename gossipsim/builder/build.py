@@ -21,14 +21,15 @@ from gossipsim.builder.node_config import (
 )
 from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.privacy import warn_batch_loss
-from gossipsim.builder.probe import RunObjects, probe
+from gossipsim.builder.probe import probe
+from gossipsim.builder.run_objects import RunObjects, read_samples
 from gossipsim.builder.summary import describe_data, describe_model
 from gossipsim.builder.trimming import can_trim, trim_data
 from gossipsim.builder.warnings import warn_cell, warn_seed
 from gossipsim.config import Issue, RunSpec
 from gossipsim.config.build_errors import locate_errors
 from gossipsim.data.untouched import forget_unopened_datasets
-from gossipsim.trainers.components import Components, Samples
+from gossipsim.trainers.components import Components
 from gossipsim.world import release_freed_memory
 
 CELL = ("model", "optimizer", "trainer", "network", "strategy", "partition")
@@ -78,12 +79,6 @@ def assemble_components(objects: RunObjects, facts: Facts) -> Components:
             watched=facts.watched,
             description=_describe_run(objects, facts),
         )
-
-
-def read_samples(objects: RunObjects) -> Samples:
-    """The tensors that the nodes train and evaluate on."""
-    flipping = objects.algorithm.byzantine if objects.algorithm.flips_labels else None
-    return objects.data.read_samples(objects.models.dtype, flipping)
 
 
 def collect_warnings(objects: RunObjects, facts: Facts) -> list[Issue]:

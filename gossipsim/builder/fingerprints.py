@@ -34,7 +34,8 @@ from gossipsim.builder.facts import Facts
 from gossipsim.builder.inputs import explain_changed_inputs
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.builder.node_config import build_node_config
-from gossipsim.builder.probe import RunObjects, probe
+from gossipsim.builder.probe import probe
+from gossipsim.builder.run_objects import RunObjects
 from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.data.columns import OnDemand, Values, list_parts
 from gossipsim.data.forms import PerNode

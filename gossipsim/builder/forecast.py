@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from gossipsim.algorithm import Algorithm
 from gossipsim.algorithm.rounds import RoundRunner
 from gossipsim.builder.facts import Facts
-from gossipsim.builder.probe import RunObjects, get_budget
 from gossipsim.builder.rehearsal import FEW_ENTRIES, read_final_costs, rehearse
+from gossipsim.builder.run_objects import RunObjects, get_budget
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes import OutOfSteps
 from gossipsim.strategies import rounds_within
@@ -44,10 +44,11 @@ def forecast_run(objects: RunObjects, facts: Facts, seconds: float) -> Forecast:
     budget = get_budget(objects.trainer)
     if budget is not None:
         assert budget.rehearsed is not None
-        return Forecast(budget.rounds, int(budget.rehearsed["bytes_sent"]), *_average(budget.rehearsed, budget.rounds))
+        length = budget.rehearsed
+        return Forecast(length.rounds, int(length.costs["bytes_sent"]), *_average(length.costs, length.rounds))
     effort = seconds / _estimate_round_seconds(objects.algorithm.nodes, facts.optimizer.parameters)
     direct = partial(_run_first_rounds, algorithm=objects.algorithm, effort=effort, merges=objects.trainer.merge)
-    return Forecast(**rehearse(objects, facts, "forecast", direct))
+    return Forecast(*rehearse(objects, facts, "forecast", direct))
 
 
 def _estimate_round_seconds(nodes: int, parameters: int) -> float:
@@ -55,8 +56,8 @@ def _estimate_round_seconds(nodes: int, parameters: int) -> float:
     return 4e-4 * (1 + nodes / 32 + min(nodes * parameters / FEW_ENTRIES, 4))  # large models have only shapes
 
 
-def _run_first_rounds(runner: RoundRunner, algorithm: Algorithm, effort: float, *, merges: bool) -> dict[str, Any]:
-    """The fields of a :class:`Forecast`. `effort` is in rounds, of which a local step counts as a quarter."""
+def _run_first_rounds(runner: RoundRunner, algorithm: Algorithm, effort: float, *, merges: bool) -> Forecast:
+    """Rehearses up to an `effort`, which is in rounds, of which a local step counts as a quarter."""
     assert algorithm.steps is not None
     mix = runner.mix
     clock = runner.nodes.step_clock
@@ -80,12 +81,12 @@ def _run_first_rounds(runner: RoundRunner, algorithm: Algorithm, effort: float, 
                 break
     final_bytes = int(read_final_costs(runner, merges=merges)["bytes_sent"])
     if clock.step >= algorithm.steps or not steps:
-        return Forecast(mix.round, final_bytes, *_average(ends[-1], mix.round))._asdict()
+        return Forecast(mix.round, final_bytes, *_average(ends[-1], mix.round))
 
     rounds = rounds or algorithm.steps * mix.round // steps
     costs = _extrapolate(algorithm, ends, rounds)
     merge_bytes = final_bytes - mix.traffic.bytes_sent
-    return Forecast(rounds, round(costs["bytes_sent"]) + merge_bytes, *_average(costs, rounds))._asdict()
+    return Forecast(rounds, round(costs["bytes_sent"]) + merge_bytes, *_average(costs, rounds))
 
 
 def _can_extrapolate(algorithm: Algorithm, ends: list[Costs]) -> bool:

@@ -10,7 +10,7 @@ from rich.filesize import decimal
 from gossipsim.algorithm import Algorithm
 from gossipsim.algorithm.link_checks import claims_server, may_have_server
 from gossipsim.builder.facts import Facts
-from gossipsim.builder.probe import RunObjects
+from gossipsim.builder.run_objects import RunObjects
 from gossipsim.network import Links
 from gossipsim.network.clock import list_endpoints
 from gossipsim.network.speeds import describe_speeds

@@ -9,7 +9,7 @@ from gossipsim.algorithm.requirements import LOSSY_LINKS
 from gossipsim.builder.cache import cached, select_specs
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inspection import has_user_code, link_run_objects
-from gossipsim.builder.probe import RunObjects
+from gossipsim.builder.run_objects import RunObjects
 from gossipsim.config import RunSpec
 from gossipsim.config.runs import get_class_attribute
 from gossipsim.data.augment import Augmentation

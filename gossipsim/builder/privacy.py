@@ -13,7 +13,7 @@ from torch import nn
 
 from gossipsim.algorithm.building import seeded_build
 from gossipsim.builder.facts import Facts
-from gossipsim.builder.probe import RunObjects
+from gossipsim.builder.run_objects import RunObjects
 from gossipsim.config import Issue
 from gossipsim.config.build_errors import config_error, config_errors_at
 from gossipsim.data.batches import Batches

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -27,6 +27,7 @@ from gossipsim.algorithm.building import (
 from gossipsim.algorithm.checks import check_algorithm
 from gossipsim.algorithm.optimizers import OptimizerFacts, inspect_optimizer
 from gossipsim.algorithm.requirements import PERSONAL, Setting, list_network_settings, list_optimizer_settings
+from gossipsim.builder.budget import draft_run, fit_to_budget
 from gossipsim.builder.cache import BUDGET, FACT_BYTES, cached, select_specs
 from gossipsim.builder.checks import find_setting_errors
 from gossipsim.builder.compatibility import (
@@ -51,6 +52,7 @@ from gossipsim.builder.inspection import check_loss, has_user_code
 from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer, follow_optimizer
 from gossipsim.builder.models import CPU, find_loss_path, pick_trial_samples, try_model
 from gossipsim.builder.node_names import Alignment, align_by_names
+from gossipsim.builder.run_objects import RunObjects, get_budget
 from gossipsim.builder.schedules import ScheduleTrace, simulate_schedule, warn_replaced_rate
 from gossipsim.builder.warnings import MAX_SPECTRUM_NODES
 from gossipsim.config import ConfigError, Issue, RunSpec
@@ -68,36 +70,17 @@ from gossipsim.nodes.personal import Personal, select_personal
 from gossipsim.optim.constraints.stacks import collect_guesses
 from gossipsim.spec import build, locate
 from gossipsim.spec.build import Spec
-from gossipsim.spec.formulas import eval_length_formulas, find_variables, has_formulas, uses_seed
+from gossipsim.spec.formulas import eval_length_formulas, has_formulas, uses_seed
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.tasks.metrics import build_metrics, resolve_metric_modes
 from gossipsim.tasks.text import LanguageModeling
 from gossipsim.trainers import SupervisedTrainer
-from gossipsim.trainers.budget import Budget
 from gossipsim.trainers.components import get_schedule_unit
 from gossipsim.trainers.interface import TrainerConfig
 from gossipsim.trainers.merging import list_batch_norms
 from gossipsim.utils.streams import seed_non_torch_rngs, seeded
 from gossipsim.utils.torch_private import is_batch_norm
-
-
-@dataclass(frozen=True)
-class RunObjects:
-    """The objects that the specs of a run describe. Trainer and algorithm are new; the data is shared with other runs.
-
-    Attributes:
-        run: The specs. Formulas of the length of the run, such as "=steps", are evaluated.
-        stored_run: The specs that give the run its key. With a budget, they keep these formulas.
-    """
-
-    run: RunSpec
-    trainer: Any
-    algorithm: Algorithm
-    data: RunData
-    models: ModelFactory
-    alignment: Alignment
-    stored_run: RunSpec
 
 
 def probe(run: RunSpec, device: torch.device | None = None) -> tuple[RunObjects, Facts]:
@@ -111,11 +94,11 @@ def probe(run: RunSpec, device: torch.device | None = None) -> tuple[RunObjects,
     """
     with locate_errors(run.origins), explain_device_errors():
         try:
-            return _probe(run, device or CPU)
+            return _probe_within_budget(run, device or CPU)
         except ConfigError as error:
             if device is not None or (gpu := find_other_device(run, error.issues)) is None:
                 raise
-        return _probe(run, gpu)
+        return _probe_within_budget(run, gpu)
 
 
 def probe_seed(run: RunSpec, objects: RunObjects, facts: Facts) -> tuple[RunObjects, Facts] | None:
@@ -137,14 +120,22 @@ def probe_seed(run: RunSpec, objects: RunObjects, facts: Facts) -> tuple[RunObje
     return replace(objects, run=run, algorithm=algorithm, data=data, stored_run=run), replace(facts, shards=shards)
 
 
-def _probe(given: RunSpec, device: torch.device, *, is_draft: bool = False) -> tuple[RunObjects, Facts]:
-    # An invalid part is None, and so is everything that depends on it.
+def _probe_within_budget(run: RunSpec, device: torch.device) -> tuple[RunObjects, Facts]:
+    """A run with a budget is probed twice: as a draft to rehearse, and then with the length that fits."""
     errors = BuildErrors()
-    run = given
-    trainer = errors.attempt(build_trainer, run)
-    has_budget = get_budget(trainer) is not None
-    if trainer is not None and has_budget and not is_draft:
-        _rehearse_budget(run, trainer, device)
+    trainer: Any = errors.attempt(build_trainer, run)
+    budget = get_budget(trainer)
+    if budget is None:
+        return _probe(run, trainer, device, errors)
+    draft, facts = _probe(draft_run(run), build_trainer(run), device, errors)
+    budget.rehearsed = fit_to_budget(budget, draft, facts)
+    trainer.set_steps(budget.rehearsed.steps)
+    objects, facts = _probe(run, trainer, device, errors)
+    return replace(objects, stored_run=run), facts
+
+
+def _probe(run: RunSpec, trainer: Any, device: torch.device, errors: BuildErrors) -> tuple[RunObjects, Facts]:
+    # An invalid part is None, and so is everything that depends on it.
     config = TrainerConfig.of(trainer)
     models, data = _load_models_and_data(run, trainer, device, errors)
     epoch_length = count_epoch_steps(trainer, data, run)
@@ -185,7 +176,7 @@ def _probe(given: RunSpec, device: torch.device, *, is_draft: bool = False) -> t
     facts = Facts(
         config, task, shards, model, optimizer, epoch_length, schedule, watched, is_personal, curvature, settings
     )
-    return RunObjects(run, trainer, algorithm, data, models, alignment, stored_run=given if has_budget else run), facts
+    return RunObjects(run, trainer, algorithm, data, models, alignment, stored_run=run), facts
 
 
 def _load_models_and_data(
@@ -245,25 +236,6 @@ def build_trainer(run: RunSpec) -> Any:
     """A new trainer."""
     with seeded_build("trainer", run.seed, run.trainer):
         return build(run.trainer)
-
-
-def get_budget(trainer: object) -> Budget | None:
-    """The budget of any trainer."""
-    return trainer.budget_option if isinstance(trainer, SupervisedTrainer) else None
-
-
-def _rehearse_budget(run: RunSpec, trainer: SupervisedTrainer, device: torch.device) -> None:
-    """Sets the trainer's steps from a draft of the run. That has no lr_scheduler, which would need the length."""
-    from gossipsim.builder.budget import PATH, fit_to_budget  # a rehearsal builds on the results of this module
-
-    if "rounds" in find_variables([run.strategy, run.network["topology"]]):
-        raise config_error(
-            PATH,
-            "a formula of the strategy or the topology needs `rounds`, but the length follows from their costs; write "
-            "a number in its place, or set steps instead",
-        )
-    optimizer = {name: value for name, value in run.optimizer.items() if name != "schedule"}
-    fit_to_budget(trainer, *_probe(replace(run, optimizer=optimizer), device, is_draft=True))
 
 
 def count_epoch_steps(trainer: object, data: RunData | None, run: RunSpec) -> int | None:

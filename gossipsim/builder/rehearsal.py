@@ -13,23 +13,22 @@ It depends only on the run, so all ranks get the same result without a message.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from gossipsim.algorithm import Algorithm
 from gossipsim.algorithm.building import build_strategy
 from gossipsim.algorithm.rounds import RoundRunner
-from gossipsim.builder.build import read_samples
 from gossipsim.builder.cache import FACT_BYTES, cache_key, cached, select_specs
 from gossipsim.builder.dry_run import MAX_TRIAL_ENTRIES, build_nodes
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.builder.node_config import build_node_config
-from gossipsim.builder.probe import RunObjects
+from gossipsim.builder.run_objects import RunObjects, read_samples
 from gossipsim.config import RunSpec
 from gossipsim.config.runs import strip_names
 from gossipsim.engines.rehearsal import OptimizersRehearsal
@@ -47,8 +46,8 @@ from gossipsim.world.isolation import call_isolated
 
 Detail = Literal["shapes", "values", "optimizers"]
 
-Director = Callable[[RoundRunner], dict[str, Any]]
-"""Runs the rounds of a rehearsal, and returns its findings as JSON values."""
+Director = Callable[[RoundRunner], Sequence[Any]]
+"""Runs the rounds of a rehearsal, and returns its findings: a named tuple of JSON values."""
 
 FEW_ENTRIES = 1 << 17
 """Up to this number of parameters on all nodes, torch computes values faster than it infers their shapes."""
@@ -60,11 +59,23 @@ class RehearsalFailed(Exception):
     """A strategy cannot run without training."""
 
 
-def rehearse(objects: RunObjects, facts: Facts, purpose: str, direct: Director) -> dict[str, Any]:
+class RunRefused(Exception):
+    """A director has found that a run makes no sense. More detail would not change that."""
+
+
+class _Outcome(NamedTuple):
+    """The result of one attempt, of which one field is set. It returns from a fork as JSON."""
+
+    findings: Sequence[Any] = ()
+    refusal: str | None = None
+    error: str | None = None
+
+
+def rehearse(objects: RunObjects, facts: Facts, purpose: str, direct: Director) -> Sequence[Any]:
     """The findings of `direct`. Runs that must have the same ones for this `purpose` share them.
 
     Raises:
-        RehearsalFailed: with the reason.
+        RehearsalFailed, RunRefused: with the reason.
     """
     run = objects.run
     entries = objects.algorithm.nodes * facts.optimizer.parameters
@@ -77,9 +88,11 @@ def rehearse(objects: RunObjects, facts: Facts, purpose: str, direct: Director) 
         if has_user_code([run.strategy, run.network, optimizer]):  # it may print, or change its global variables
             attempt = partial(_try_in_fork, attempt, may_fork=run.fork_problem is None)
         outcome = cached("rehearsal", key, attempt, lambda _: FACT_BYTES // 16)  # there can be one for every seed
-        if not isinstance(outcome, str):
-            return outcome
-        problem = outcome
+        if outcome.refusal is not None:
+            raise RunRefused(outcome.refusal)
+        if outcome.error is None:
+            return outcome.findings
+        problem = outcome.error
     name = type(objects.algorithm.strategy).__name__
     if entries > MAX_TRIAL_ENTRIES:
         raise RehearsalFailed(
@@ -138,13 +151,12 @@ def _list_details(objects: RunObjects, facts: Facts, entries: int) -> list[Detai
     return ["values", "optimizers"]
 
 
-def _try_in_fork(attempt: Callable[[], dict[str, Any] | str], *, may_fork: bool) -> dict[str, Any] | str:
+def _try_in_fork(attempt: Callable[[], _Outcome], *, may_fork: bool) -> _Outcome:
     (outcome,) = call_isolated([attempt], may_fork=may_fork)
-    return "it crashed or did not end" if outcome is None else outcome
+    return _Outcome(error="it crashed or did not end") if outcome is None else _Outcome(*outcome)
 
 
-def _try_rehearsal(objects: RunObjects, facts: Facts, detail: Detail, direct: Director) -> dict[str, Any] | str:
-    """The findings, or the error."""
+def _try_rehearsal(objects: RunObjects, facts: Facts, detail: Detail, direct: Director) -> _Outcome:
     run = objects.run
     try:
         # The run itself gives the warnings.
@@ -156,9 +168,12 @@ def _try_rehearsal(objects: RunObjects, facts: Facts, detail: Detail, direct: Di
             mix.conservation.is_enabled = False
             with QuickShapes() if detail == "shapes" else nullcontext():
                 personal = facts.optimizer.personal
-                return direct(algorithm.start(nodes, personal, mixes_state=facts.config.mixes_state, mix=mix))
+                runner = algorithm.start(nodes, personal, mixes_state=facts.config.mixes_state, mix=mix)
+                return _Outcome(direct(runner))
+    except RunRefused as refusal:
+        return _Outcome(refusal=str(refusal))
     except Exception as error:  # user code can raise anything
-        return f"{type(error).__name__}: {format_error_line(error)}"
+        return _Outcome(error=f"{type(error).__name__}: {format_error_line(error)}")
 
 
 def _build_rehearsal_nodes(objects: RunObjects, facts: Facts, detail: Detail) -> Nodes:

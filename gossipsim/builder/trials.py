@@ -12,12 +12,12 @@ from gossipsim.algorithm.building import seeded_build
 from gossipsim.algorithm.checks import try_outer_optimizer
 from gossipsim.algorithm.link_checks import check_final_merge
 from gossipsim.algorithm.requirements import PRIVACY
-from gossipsim.builder.build import CELL, read_samples
+from gossipsim.builder.build import CELL
 from gossipsim.builder.cache import cached, select_specs
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.node_config import build_node_config, choose_training_loss
 from gossipsim.builder.privacy import check_budget, try_private_model
-from gossipsim.builder.probe import RunObjects
+from gossipsim.builder.run_objects import RunObjects, read_samples
 from gossipsim.config import ConfigError, Issue
 from gossipsim.config.build_errors import BuildErrors, config_error, config_errors_at
 from gossipsim.data.augment import Augmentation

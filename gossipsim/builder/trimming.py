@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from gossipsim.builder.facts import Facts
-from gossipsim.builder.probe import RunObjects
+from gossipsim.builder.run_objects import RunObjects
 from gossipsim.data.in_memory import Held
 from gossipsim.data.problem import Problem
 from gossipsim.engines.fast.network import MAX_COMPILED_BATCH

@@ -23,8 +23,9 @@ from gossipsim.builder.fingerprints import warn_about_failed_trials
 from gossipsim.builder.forecast import Forecast, forecast_run
 from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.optimum import find_optimum
-from gossipsim.builder.probe import RunObjects, probe
+from gossipsim.builder.probe import probe
 from gossipsim.builder.rehearsal import RehearsalFailed, compute_rehearsal_key
+from gossipsim.builder.run_objects import RunObjects
 from gossipsim.builder.warnings import find_stability_eigenvalues, find_stability_limit
 from gossipsim.config import Plan, RunSpec
 from gossipsim.config.names import format_phases, format_spec

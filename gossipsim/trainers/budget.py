@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from gossipsim.config.trainer_options import COST_NAMES
 from gossipsim.mixing import Mix
@@ -17,6 +18,19 @@ TIME_ROUNDING = 1e-10
 """Relative error of a sum of durations. Three rounds of 0.1 s must fit into 0.3 s."""
 
 
+class RehearsedLength(NamedTuple):
+    """The last end of a round at which a rehearsal is within its budget.
+
+    Attributes:
+        spends_budget: Whether the budget ends the run, rather than the given steps or epochs.
+    """
+
+    steps: int
+    rounds: int
+    costs: Costs
+    spends_budget: bool = True
+
+
 @dataclass
 class Budget:
     """The option `budget` of the trainer.
@@ -24,16 +38,12 @@ class Budget:
     Attributes:
         limits: The most that a run may spend.
         has_step_limit: Whether `steps` or `epochs` are given, too.
-        rehearsed: What the rehearsal of the run has spent; None before it.
-        rounds: The rounds of that rehearsal.
-        ends_run: Whether the rehearsal has reached one of the `limits` before any given steps.
+        rehearsed: The length of the run; None before its rehearsal.
     """
 
     limits: Mapping[str, float]
     has_step_limit: bool
-    rehearsed: Costs | None = None
-    rounds: int = 0
-    ends_run: bool = True
+    rehearsed: RehearsedLength | None = None
 
     def __post_init__(self) -> None:
         expected = 'expected {"sim_time": seconds}, {"bytes_sent": bytes} or both'
@@ -44,6 +54,10 @@ class Budget:
                 raise ValueError(f"budget: unknown cost {name!r}{did_you_mean(name, COST_NAMES)}; {expected}")
             if not 0 < limit < math.inf:
                 raise ValueError(f"budget: {name} must be positive and finite, got {limit}")
+
+    def __key_state__(self) -> dict[str, object]:
+        """The fields with which a trainer of the user enters stored keys, before any rehearsal."""
+        return vars(self) | {"rounds": 0, "ends_run": True}
 
     def list_exceeded(self, costs: Costs) -> list[str]:
         """The names of the costs that are above their limits."""
@@ -57,13 +71,14 @@ class Budget:
         assert self.rehearsed is not None
         costs = read_costs(mix)
         exceeded = self.list_exceeded(costs)
+        should_be_spent = has_all_steps and self.rehearsed.spends_budget
         cause = "its costs depend on the data, which the rehearsal does not see; set steps instead"
         for name, limit in self.limits.items():
             spent = f"{name} is {costs[name]:g} instead of {limit:g}"
             mean_round = costs[name] / max(mix.round, 1)
             if name in exceeded:
                 yield f"the run exceeds its budget: {spent}, because {cause}"
-            elif has_all_steps and self.ends_run and costs[name] + mean_round < self.rehearsed[name]:
+            elif should_be_spent and costs[name] + mean_round < self.rehearsed.costs[name]:
                 yield f"the run does not use up its budget: {spent}, because {cause}"
 
 

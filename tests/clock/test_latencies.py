@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from gossipsim import strategies
-from gossipsim.builder.build import read_samples
 from gossipsim.builder.dry_run import build_trial_config
 from gossipsim.builder.forecast import forecast_run
 from gossipsim.builder.probe import probe
+from gossipsim.builder.run_objects import read_samples
 from gossipsim.compat.corrections import list_corrections
 from gossipsim.config import plan
 from gossipsim.nodes import Nodes
