@@ -10,8 +10,8 @@ import sys
 from types import ModuleType
 from typing import Any
 
+from gossipsim.spec.builtin_parts import find_paths_by_name
 from gossipsim.spec.imports import get_import_path, get_locate_cache
-from gossipsim.spec.short_names import find_builtin_paths
 from gossipsim.spec.text import did_you_mean
 from gossipsim.spec.trust import find_object_refusal, find_path_refusal, get_allowed_prefixes
 
@@ -70,7 +70,7 @@ def locate_or_none(path: str) -> Any:
 def _resolve_path(path: str) -> Any:
     parts = path.split(".")
     if len(parts) < 2 or not all(part.isidentifier() for part in parts):
-        suggestion = "' or '".join(find_builtin_paths(path))
+        suggestion = "' or '".join(find_paths_by_name(path))
         hint = f": write '{suggestion}'" if suggestion else " such as 'torch.optim.SGD'"
         raise LocateError(f"'{path}' is not a dotted path{hint}")
     if refusal := find_path_refusal(path):
@@ -97,7 +97,7 @@ def _describe_missing_module(path: str) -> str:
     if hint := did_you_mean(module, [*own, *_USUAL_LIBRARIES], similarity=_MIN_SIMILARITY):
         return f"no module '{module}'{hint}"
     problem = f"no module '{module}' beside the experiment's file, in the working directory, or installed"
-    if builtin_paths := find_builtin_paths(name):
+    if builtin_paths := find_paths_by_name(name):
         return f"{problem} (did you mean '{builtin_paths[0]}'?)"
     return problem
 

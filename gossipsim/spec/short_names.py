@@ -6,7 +6,6 @@ gossip-fw-bench, such as "optim.muon.Muon".
 
 from __future__ import annotations
 
-import functools
 import inspect
 import pkgutil
 import re
@@ -15,14 +14,13 @@ from importlib import import_module
 from importlib.machinery import PathFinder
 from typing import TYPE_CHECKING, Any
 
+from gossipsim.spec.builtin_parts import find_paths_by_name, list_paths, list_topology_paths
 from gossipsim.spec.kinds import KINDS
+from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.text import did_you_mean
 
 if TYPE_CHECKING:
     from gossipsim.spec.annotations import Schema
-
-_FURTHER_MODULES = {"optimizer": ("torch.optim",), "schedule": ("gossipsim.optim", "torch.optim.lr_scheduler")}
-"""Modules that are searched besides the package of a kind, whose names come first."""
 
 _PREDECESSOR_PATH = re.compile(r"(?P<package>tasks|models|optim|trainers|distributed)\.(?P<module>\w+)\.(?P<name>\w+)")
 
@@ -50,16 +48,12 @@ def expand_short_name(kind: str, spec: Any) -> Any:
 
 
 def find_builtin_paths(name: str, kinds: Iterable[str] = KINDS) -> list[str]:
-    """The class paths of the built-in parts with a name. There is at most one of each kind."""
-    name = _shorten_predecessor_path(name)
-    paths = (_list_paths(kind).get(name) for kind in kinds if name.isidentifier())
-    return list(dict.fromkeys(filter(None, paths)))
+    """The class paths of the built-in parts for a short name, or for a path of gossip-fw-bench."""
+    return find_paths_by_name(_shorten_predecessor_path(name), kinds)
 
 
 def _shorten_predecessor_path(path: str) -> str:
     """The class's name for a path of gossip-fw-bench, unless the user has such a module. Other paths are unchanged."""
-    from gossipsim.spec.locate import locate_or_none  # it imports this module
-
     match = _PREDECESSOR_PATH.fullmatch(path)
     if match is None or locate_or_none(path) is not None:
         return path
@@ -92,7 +86,7 @@ def list_expected_kinds(expected: Schema) -> list[str]:
 def describe_unknown_name(kind: str, name: str) -> str:
     """The error message for a name that no built-in part of a kind has, with the most specific remedy."""
     problem = f"'{name}' is not the name of {KINDS[kind].noun}"
-    paths = _list_paths(kind)
+    paths = list_paths(kind)
     if kind == "topology" and name.endswith("_graph") and hasattr(import_module("networkx"), name):
         return f"{problem}; write 'networkx.{name}'"
     if hint := did_you_mean(name, paths, similarity=_MIN_SIMILARITY):
@@ -117,8 +111,8 @@ def _find_mentions(name: str, paths: Mapping[str, str]) -> list[str]:
 def _list_main_names(kind: str) -> list[str]:
     """The names of a kind, without helper functions and without second names of topologies."""
     if kind == "topology":
-        return list(_list_topology_paths())
-    parts = _load_parts(_list_paths(kind))
+        return list(list_topology_paths())
+    parts = _load_parts(list_paths(kind))
     classes = {name: target for name, target in parts.items() if inspect.isclass(target)}
     return [name for name, cls in classes.items() if KINDS[kind].belongs(cls) and not is_base_class(cls)]
 
@@ -137,32 +131,3 @@ def is_base_class(target: type) -> bool:
 
 def _load_parts(paths: Mapping[str, str]) -> dict[str, Any]:
     return {name: pkgutil.resolve_name(path) for name, path in paths.items()}
-
-
-@functools.cache
-def _list_paths(kind: str) -> dict[str, str]:
-    """Short name -> class path."""
-    paths = _list_topology_paths() if kind == "topology" else {}
-    package = KINDS[kind].package
-    own = [f"gossipsim.{package}"] if package else []
-    for module in map(import_module, [*_FURTHER_MODULES.get(kind, ()), *own]):
-        for name, member in inspect.getmembers(module):  # unlike vars, it imports lazy exports
-            # gossipsim.optim also exports Adam, which keeps the path that it has in torch.
-            is_defined_here = str(getattr(member, "__module__", "")).startswith(module.__name__)
-            if is_defined_here and name in getattr(module, "__all__", [name]) and _is_part(kind, member):
-                paths[name] = f"{module.__name__}.{name}"
-    return paths
-
-
-def _is_part(kind: str, target: object) -> bool:
-    """Whether a member of a package can be of a kind. Only building a function shows what it returns."""
-    if inspect.isclass(target):
-        return KINDS[kind].problem(target) is None
-    return inspect.isfunction(target)
-
-
-def _list_topology_paths() -> dict[str, str]:
-    """The names of `gossipsim topology`, such as "one_peer_exponential", with their class paths."""
-    from gossipsim.spec.topologies import TOPOLOGIES, get_topology_path  # it imports this module through locate
-
-    return {topology.name: get_topology_path(topology.name) for topology in TOPOLOGIES}

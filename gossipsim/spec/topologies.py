@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from pkgutil import resolve_name
 from typing import Any
 
-from gossipsim.spec.locate import locate
 from gossipsim.spec.text import did_you_mean
 
 PACKAGE = "gossipsim.network."
@@ -124,5 +124,5 @@ def resolve(name: str) -> Callable[..., Any]:
     Raises:
         ValueError: as :func:`get_topology_path`.
     """
-    factory: Callable[..., Any] = locate(get_topology_path(name))
+    factory: Callable[..., Any] = resolve_name(get_topology_path(name))
     return factory

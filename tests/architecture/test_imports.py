@@ -182,11 +182,10 @@ def test_modules_do_not_import_from_the_top_level_package() -> None:
 
 
 def test_imports_form_no_cycle() -> None:
-    """Among all modules, by their imports at the top level, those for type checkers included."""
+    """Among all modules, including the imports within functions and those for type checkers."""
     graph: dict[str, set[str]] = {module: set() for module in MODULES}
     for statement in _list_internal_imports():
-        if statement.top:
-            graph[statement.importer].add(_find_module(statement.name))
+        graph[statement.importer].add(_find_module(statement.name))
     try:
         graphlib.TopologicalSorter(graph).prepare()
     except graphlib.CycleError as error:
