@@ -21,7 +21,6 @@ from gossipsim.spec.build import Spec
 from gossipsim.spec.formulas import has_formulas
 from gossipsim.strategies import SCAFFOLD, Claims, DiLoCo, FedAvg, Scaffnew, Strategy, StreamingDiLoCo, rounds_within
 from gossipsim.strategies.round_lengths import predict_round_steps, steps_per_round
-from gossipsim.utils.aliases import warn_deprecated
 
 MAX_DRAWN_EDGES = 5000
 """Graphs with more edges than this are not stored in a run's summary."""
@@ -156,12 +155,11 @@ class Algorithm:
         }
 
     def count_bytes_sent(self, optimizer: OptimizerFacts, rounds: int, *, begun: bool) -> int:
-        """Bytes sent by all nodes in the first `rounds` rounds, from the claims. Deprecated.
+        """Bytes sent by all nodes in the first `rounds` rounds, from the claims.
 
         Args:
             begun: Whether local steps of another round follow, for which a server has already sent its model.
         """
-        warn_deprecated("gossipsim.algorithm.Algorithm.count_bytes_sent", "the command `gossipsim plan`")
         claims = self.find_traffic_claims(optimizer)
         messages = self.compute_costs(optimizer)["messages_in_turn"]
         edges = self.network.messages_within(rounds) / max(rounds, 1) if claims.over == "graph" else 0
@@ -173,12 +171,11 @@ class Algorithm:
         return round(total * claims.messages_per_exchange(self.nodes, edges) / 2)
 
     def simulate_round(self, optimizer: OptimizerFacts) -> float | None:
-        """The mean simulated seconds of the first rounds, from the claims. Deprecated.
+        """The mean simulated seconds of the first rounds, from the claims.
 
         Each step costs one batch, and no message overlaps with it or is lost. None without a clock, and if the
         claims do not tell the steps or the messages of a round.
         """
-        warn_deprecated("gossipsim.algorithm.Algorithm.simulate_round", "the command `gossipsim plan`")
         clock = None if self.links is None else self.links.clock(self.nodes, self.seed)
         claims = self.find_traffic_claims(optimizer)
         rounds = min(SIMULATED_ROUNDS, self.rounds or SIMULATED_ROUNDS)

@@ -10,10 +10,9 @@ from dataclasses import replace
 from functools import partial
 
 from gossipsim.algorithm.checks import check_algorithm
-from gossipsim.algorithm.rounds import RoundRunner
 from gossipsim.builder.checks import find_setting_errors
 from gossipsim.builder.facts import Facts
-from gossipsim.builder.rehearsal import RehearsalFailed, RunRefused, read_final_costs, rehearse
+from gossipsim.builder.rehearsal import Rehearsal, RehearsalFailed, RunRefused, read_final_costs, rehearse
 from gossipsim.builder.run_objects import RunObjects
 from gossipsim.config import RunSpec
 from gossipsim.config.build_errors import BuildErrors, config_error
@@ -74,8 +73,9 @@ def _check_settings(draft: RunObjects, facts: Facts) -> None:
     errors.raise_if_any()
 
 
-def _find_last_round(runner: RoundRunner, budget: Budget, step_limit: int | None, *, merges: bool) -> RehearsedLength:
+def _find_last_round(rehearsal: Rehearsal, budget: Budget, step_limit: int | None, *, merges: bool) -> RehearsedLength:
     """Runs rounds until one exceeds a limit. Raises RunRefused if the first one does, or if none ever will."""
+    runner = rehearsal.runner
     if "sim_time" in budget.limits and runner.mix.clock is None:
         example = "Links(compute=0.01, latency=0.02, uplink=12.5e6)"
         raise RunRefused(f"sim_time needs {spell_setting('network.links')} with durations, such as {example}")
@@ -87,7 +87,7 @@ def _find_last_round(runner: RoundRunner, budget: Budget, step_limit: int | None
     exceeded: list[str] = []
     while True:
         try:
-            runner.run_round()
+            rehearsal.run_round()
         except OutOfSteps:
             break
         costs = read_final_costs(runner, merges=merges)

@@ -1,20 +1,23 @@
-"""The rounds, bytes and simulated seconds of a run for `gossipsim plan`, from a rehearsal."""
+"""The rounds, bytes and simulated seconds of a run for `gossipsim plan`: from a rehearsal, or else from claims."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
 from gossipsim.algorithm import Algorithm
-from gossipsim.algorithm.rounds import RoundRunner
 from gossipsim.builder.facts import Facts
-from gossipsim.builder.rehearsal import FEW_ENTRIES, read_final_costs, rehearse
+from gossipsim.builder.rehearsal import FEW_ENTRIES, Rehearsal, read_final_costs, rehearse
 from gossipsim.builder.run_objects import RunObjects, get_budget
+from gossipsim.network.clock import rows_sent
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes import OutOfSteps
 from gossipsim.strategies import rounds_within
+from gossipsim.strategies.round_lengths import steps_after_rounds
 from gossipsim.trainers.budget import Costs, read_costs
+from gossipsim.trainers.merging import COLLECTIVE
 
 ROUNDS_AT_A_TIME = 12
 """Extrapolations use a multiple of this: whole periods of the usual graphs and numbers of fragments."""
@@ -24,12 +27,23 @@ MAX_STEPS = 10_000
 
 
 class Forecast(NamedTuple):
-    """Unknown values are None. Rounds include only those that end with an exchange."""
+    """Unknown values are None. Rounds include only those that end with an exchange.
+
+    Attributes:
+        extrapolated: The names of the values that follow from the first rounds, or from the strategy's claims.
+    """
 
     rounds: int | None = None
     bytes_sent: int | None = None
     bytes_per_round: int | None = None
     sim_seconds_per_round: float | None = None
+    extrapolated: Sequence[str] = ()
+
+    def mark_extrapolated(self, *, knows_rounds: bool) -> Forecast:
+        names = ["bytes_sent", "bytes_per_round", "sim_seconds_per_round"]
+        if not knows_rounds:
+            names.append("rounds")
+        return self._replace(extrapolated=[name for name in names if getattr(self, name) is not None])
 
 
 def forecast_run(objects: RunObjects, facts: Facts, seconds: float) -> Forecast:
@@ -51,14 +65,48 @@ def forecast_run(objects: RunObjects, facts: Facts, seconds: float) -> Forecast:
     return Forecast(*rehearse(objects, facts, "forecast", direct))
 
 
+def forecast_from_claims(objects: RunObjects, facts: Facts, rounds_per_step: float) -> Forecast:
+    """The forecast for a run that cannot be rehearsed: the claimed costs of a round, times the rounds.
+
+    Args:
+        rounds_per_step: For a strategy that does not declare its rounds.
+    """
+    algorithm = objects.algorithm
+    optimizer = facts.optimizer
+    per_round = algorithm.compute_costs(optimizer)["bytes_per_round"], algorithm.simulate_round(optimizer)
+    steps = find_steps(objects)
+    if steps is None:
+        return Forecast(None, None, *per_round).mark_extrapolated(knows_rounds=False)
+
+    shortens = algorithm.shortens_last_round
+    rounds = rounds_within(algorithm.strategy, steps, algorithm.seed, shortens_last_round=shortens)
+    knows_rounds = rounds is not None and algorithm.steps is not None
+    if rounds is None:
+        rounds = int(steps * rounds_per_step + 1e-9)  # an unfinished last round does not count
+    has_begun_round = not shortens and steps_after_rounds(algorithm.strategy, steps) > 0
+    bytes_sent = algorithm.count_bytes_sent(optimizer, rounds, begun=has_begun_round)
+    if facts.config.merge:
+        bytes_sent += rows_sent(COLLECTIVE, algorithm.nodes) * optimizer.parameters * optimizer.itemsize
+    return Forecast(rounds, bytes_sent, *per_round).mark_extrapolated(knows_rounds=knows_rounds)
+
+
+def find_steps(objects: RunObjects) -> int | None:
+    """The length of a run. A trainer of another class has one only if it has a parameter or an attribute `steps`."""
+    if objects.algorithm.steps is not None:
+        return objects.algorithm.steps
+    steps = objects.run.trainer["params"].get("steps", getattr(objects.trainer, "steps", None))
+    return steps if isinstance(steps, int) and steps > 0 else None
+
+
 def _estimate_round_seconds(nodes: int, parameters: int) -> float:
     """The rough time of a rehearsed round. With a measured time, each call would give another forecast."""
     return 4e-4 * (1 + nodes / 32 + min(nodes * parameters / FEW_ENTRIES, 4))  # large models have only shapes
 
 
-def _run_first_rounds(runner: RoundRunner, algorithm: Algorithm, effort: float, *, merges: bool) -> Forecast:
+def _run_first_rounds(rehearsal: Rehearsal, algorithm: Algorithm, effort: float, *, merges: bool) -> Forecast:
     """Rehearses up to an `effort`, which is in rounds, of which a local step counts as a quarter."""
     assert algorithm.steps is not None
+    runner = rehearsal.runner
     mix = runner.mix
     clock = runner.nodes.step_clock
     shortens = algorithm.shortens_last_round
@@ -73,7 +121,7 @@ def _run_first_rounds(runner: RoundRunner, algorithm: Algorithm, effort: float, 
     steps = 0  # of these rounds
     with suppress(OutOfSteps):
         while clock.step < clock.total:
-            runner.run_round()
+            rehearsal.run_round()
             clock.total = max_steps
             steps = clock.step
             ends.append(read_costs(mix))
@@ -83,10 +131,12 @@ def _run_first_rounds(runner: RoundRunner, algorithm: Algorithm, effort: float, 
     if clock.step >= algorithm.steps or not steps:
         return Forecast(mix.round, final_bytes, *_average(ends[-1], mix.round))
 
+    knows_rounds = bool(rounds)
     rounds = rounds or algorithm.steps * mix.round // steps
     costs = _extrapolate(algorithm, ends, rounds)
     merge_bytes = final_bytes - mix.traffic.bytes_sent
-    return Forecast(rounds, round(costs["bytes_sent"]) + merge_bytes, *_average(costs, rounds))
+    forecast = Forecast(rounds, round(costs["bytes_sent"]) + merge_bytes, *_average(costs, rounds))
+    return forecast.mark_extrapolated(knows_rounds=knows_rounds)
 
 
 def _can_extrapolate(algorithm: Algorithm, ends: list[Costs]) -> bool:

@@ -5,7 +5,7 @@ A rehearsal has all nodes in one process, with the least detail that works:
 
     shapes       rows without values, which take no memory. A strategy that reads a value fails.
     values       rows that follow a stand-in objective; see :mod:`gossipsim.engines.rehearsal`. Only for small runs.
-    optimizers   the same with each node's optimizer.
+    optimizers   the same with each node's optimizer, and so with the real learning rates.
 
 It depends only on the run, so all ranks get the same result without a message.
 """
@@ -35,9 +35,10 @@ from gossipsim.engines.rehearsal import OptimizersRehearsal
 from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.buffers import read_persistent_buffers
-from gossipsim.nodes.rehearsal import RehearsalNodes
+from gossipsim.nodes.rehearsal import NodesWithoutRates, RehearsalNodes
 from gossipsim.spec import format_error_line
 from gossipsim.trainers.budget import Costs, read_costs
+from gossipsim.trainers.components import get_schedule_unit
 from gossipsim.trainers.merging import COLLECTIVE
 from gossipsim.utils.meta_shapes import QuickShapes
 from gossipsim.utils.streams import seeded
@@ -46,7 +47,7 @@ from gossipsim.world.isolation import call_isolated
 
 Detail = Literal["shapes", "values", "optimizers"]
 
-Director = Callable[[RoundRunner], Sequence[Any]]
+Director = Callable[["Rehearsal"], Sequence[Any]]
 """Runs the rounds of a rehearsal, and returns its findings: a named tuple of JSON values."""
 
 FEW_ENTRIES = 1 << 17
@@ -61,6 +62,26 @@ class RehearsalFailed(Exception):
 
 class RunRefused(Exception):
     """A director has found that a run makes no sense. More detail would not change that."""
+
+
+class Rehearsal:
+    """A started strategy whose schedulers step every `period` steps, as in the training loop."""
+
+    def __init__(self, runner: RoundRunner, period: int) -> None:
+        self.runner = runner
+        self._period = period
+        self._scheduler_steps = 0
+        runner.nodes.step_clock.between_steps = self._step_schedulers
+
+    def run_round(self) -> None:
+        self.runner.run_round()
+        self._step_schedulers()
+
+    def _step_schedulers(self) -> None:
+        nodes = self.runner.nodes
+        if self._scheduler_steps < nodes.step // self._period:
+            self._scheduler_steps += 1
+            nodes.step_schedulers()
 
 
 class _Outcome(NamedTuple):
@@ -169,7 +190,12 @@ def _try_rehearsal(objects: RunObjects, facts: Facts, detail: Detail, direct: Di
             with QuickShapes() if detail == "shapes" else nullcontext():
                 personal = facts.optimizer.personal
                 runner = algorithm.start(nodes, personal, mixes_state=facts.config.mixes_state, mix=mix)
-                return _Outcome(direct(runner))
+                period = facts.epoch_length if get_schedule_unit(run) == "epoch" else 1
+                assert period is not None
+                try:
+                    return _Outcome(direct(Rehearsal(runner, period)))
+                finally:
+                    nodes.step_clock.detach()
     except RunRefused as refusal:
         return _Outcome(refusal=str(refusal))
     except Exception as error:  # user code can raise anything
@@ -183,7 +209,9 @@ def _build_rehearsal_nodes(objects: RunObjects, facts: Facts, detail: Detail) ->
     train = read_samples(objects).train  # only the sizes of the shards are read, which every rank knows
     if detail == "optimizers":
         nodes = Nodes(world, data.task, config, data.shards, train, engine=OptimizersRehearsal)
-    else:
+    elif has_user_code(objects.run.strategy) and world.nodes * facts.optimizer.parameters <= MAX_TRIAL_ENTRIES:
+        nodes = NodesWithoutRates(world, data.task, config, data.shards, train)
+    else:  # no built-in strategy has costs that depend on its rates, and a large run has no memory for optimizers
         nodes = RehearsalNodes(world, data.task, config, data.shards, train)
 
     def find_shared_buffers() -> list[str]:

@@ -16,11 +16,12 @@ from rich.console import Console
 from rich.filesize import decimal
 
 from gossipsim.algorithm import Algorithm
+from gossipsim.algorithm.rounds import RoundRunner
 from gossipsim.builder.devices import choose_probe_device
 from gossipsim.builder.dry_run import build_nodes, start_dry_run
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.fingerprints import warn_about_failed_trials
-from gossipsim.builder.forecast import Forecast, forecast_run
+from gossipsim.builder.forecast import Forecast, find_steps, forecast_from_claims, forecast_run
 from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.probe import probe
@@ -119,7 +120,7 @@ def survey_cells(experiment: Experiment, pending: list[RunEntry], options: Optio
         "to_do": len(pending),
         "cells": rows,
         "candidates": {family: len({run.labels["optimizer"] for run in runs}) for family, runs in families.items()},
-        "bytes_sent": sum((row["cost"]["bytes_sent"] or 0) * row["missing"] for row in rows),
+        "bytes_sent": _sum_pending_bytes(rows),
         "layout": layout,
         "seconds": _estimate_total_seconds(rows, jobs),
         "untimed": len(untimed),
@@ -157,12 +158,21 @@ def _survey_cell(
         "parameters": costs["parameters"],
         "bytes_per_round": bytes_per_round,
         "sim_seconds_per_round": forecast.sim_seconds_per_round,
+        "extrapolated": list(forecast.extrapolated),
         "claims": _describe_claims(algorithm, facts),
         "stability_limit": _describe_stability_limit(algorithm),
         "cost": vars(estimator.cost(objects, facts, processes)),
         "engine": measurement and measurement.engine,
         **({"roles": measurement.roles} if measurement and measurement.roles else {}),
     }
+
+
+def _sum_pending_bytes(rows: list[dict[str, Any]]) -> int | None:
+    """None if the bytes of any pending run are unknown."""
+    pending = [row for row in rows if row["missing"]]
+    if any(row["cost"]["bytes_sent"] is None for row in pending):
+        return None
+    return sum(row["cost"]["bytes_sent"] * row["missing"] for row in pending)
 
 
 def _estimate_total_seconds(rows: list[dict[str, Any]], jobs: int | str) -> float | None:
@@ -186,6 +196,8 @@ def print_cells(console: Console, experiment: Experiment, survey: dict[str, Any]
     rows = [row | row["cost"] | {"optimizer": row["method"]} for row in survey["cells"]]
     labels = [name for name in LABELS if name == "optimizer" or len({row[name] for row in rows}) > 1]
     print_table(console, _list_cost_columns(rows))
+    if any(row["extrapolated"] for row in rows):
+        print_plain(console, "~ extrapolated from the first rounds, or from the strategy's claims")
     _print_claims(console, rows)
     for note in sorted(experiment.plan.notes):
         print_plain(console, note)
@@ -217,11 +229,18 @@ def _list_cost_columns(rows: list[dict[str, Any]]) -> list[Column]:
     missing = [sum(row["missing"] for row in members) for members in groups.values()]
     columns.append(Column("done", [f"{done}/{done + more}" for done, more in zip(complete, missing, strict=True)]))
     for title, (name, to_text) in _COLUMNS.items():
-        known = [[row[name] for row in members if row[name] is not None] for members in groups.values()]
-        if name == "sim_seconds_per_round" and not any(known):  # most experiments have no clock
+        if name == "sim_seconds_per_round" and all(row[name] is None for row in rows):  # most have no clock
             continue
-        columns.append(Column(title, [to_text(max(values)) if values else "-" for values in known]))
+        columns.append(Column(title, [_format_largest(members, name, to_text) for members in groups.values()]))
     return columns
+
+
+def _format_largest(rows: list[dict[str, Any]], name: str, to_text: Callable[[Any], str]) -> str:
+    values = [row[name] for row in rows if row[name] is not None]
+    if not values:
+        return "-"
+    mark = "~" if any(name in row["extrapolated"] for row in rows) else ""
+    return mark + to_text(max(values))
 
 
 def _print_roles_and_phases(console: Console, rows: list[dict[str, Any]]) -> None:
@@ -351,6 +370,7 @@ class Measurement:
     Attributes:
         state, optimizers, data: Bytes of the strategy's state, of all optimizers' states, and of the data sets.
         engine: The engine, and why it was selected.
+        rounds_per_step: In the measured rounds.
         setup: Time to build a run. None: times were not measured.
         step, record, evaluation: Time for one step of all nodes, one record of steps.jsonl, and one evaluation.
         subset_share: The share of that evaluation's samples that remains with `eval_samples`.
@@ -361,6 +381,7 @@ class Measurement:
     optimizers: int
     data: int
     engine: str
+    rounds_per_step: float
     setup: float | None = None
     step: float = 0.0
     record: float = 0.0
@@ -429,7 +450,7 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
         sets = [tensor for pair in (train, *held_out.values()) for tensor in pair]
         data = sum(tensor.nbytes for tensor in sets)
         if seconds is None:
-            return Measurement(*nodes.state_bytes(), data, nodes.engine_choice)
+            return Measurement(*nodes.state_bytes(), data, nodes.engine_choice, _count_rounds_per_step(runner))
         first_step, started, deadline = nodes.step, clock(), time.perf_counter() + seconds / 2
         for _ in range(max_rounds):
             runner.run_round()
@@ -437,7 +458,13 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
                 break
         step = (clock() - started) / max(nodes.step - first_step, 1)
         evaluations = _time_evaluations(objects, nodes, train, held_out, clock)
-        return Measurement(*nodes.state_bytes(), data, nodes.engine_choice, setup, step, *evaluations)
+        return Measurement(
+            *nodes.state_bytes(), data, nodes.engine_choice, _count_rounds_per_step(runner), setup, step, *evaluations
+        )
+
+
+def _count_rounds_per_step(runner: RoundRunner) -> float:
+    return runner.mix.round / max(runner.nodes.step, 1)
 
 
 def _time_evaluations(
@@ -507,14 +534,13 @@ class Estimator:
         """The cost of a probed run on a number of processes."""
         run, trainer, algorithm = objects.stored_run, objects.trainer, objects.algorithm
         measurement = self.measure(run)
-        if not isinstance(trainer, SupervisedTrainer):
-            return Cost(None, None, None, None, None)
+        steps = find_steps(objects)
         length = facts.epoch_length
-        assert length is not None
-        steps = trainer.total(length)
         forecast = self.forecast(objects, facts)
         if measurement is None:
             return Cost(steps, forecast.rounds, forecast.bytes_sent, None, None)
+        assert steps is not None
+        assert length is not None
         hosted = math.ceil(algorithm.nodes / processes)
         row = facts.optimizer.parameters * facts.optimizer.itemsize
         node_bytes = 4 * row + (measurement.state + measurement.optimizers) / algorithm.nodes
@@ -527,16 +553,16 @@ class Estimator:
         return Cost(steps, forecast.rounds, forecast.bytes_sent, memory, seconds)
 
     def forecast(self, objects: RunObjects, facts: Facts) -> Forecast:
-        """The rounds, bytes and simulated seconds of a probed run, as far as a rehearsal shows them."""
-        if not isinstance(objects.trainer, SupervisedTrainer):
-            return Forecast()
-        try:
-            return forecast_run(objects, facts, self._rehearsal_seconds)
-        except RehearsalFailed as failure:
-            is_reported = self.measure(objects.stored_run) is None or str(failure) in self.failures
-            if not is_reported:
-                self.failures.append(str(failure))
-            return Forecast()
+        """The rounds, bytes and simulated seconds of a probed run."""
+        measurement = self.measure(objects.stored_run)
+        if isinstance(objects.trainer, SupervisedTrainer):
+            try:
+                return forecast_run(objects, facts, self._rehearsal_seconds)
+            except RehearsalFailed as failure:
+                is_reported = measurement is None or str(failure) in self.failures
+                if not is_reported:
+                    self.failures.append(str(failure))
+        return forecast_from_claims(objects, facts, 1.0 if measurement is None else measurement.rounds_per_step)
 
     def _estimate_seconds(self, trainer: SupervisedTrainer, measurement: Measurement, steps: int, length: int) -> float:
         unit = 1 if trainer.steps is not None else length

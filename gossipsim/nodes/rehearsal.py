@@ -60,6 +60,18 @@ class RehearsalNodes(Nodes):
         return super()._draw(sample, purpose, shape, shared)
 
 
+class NodesWithoutRates(RehearsalNodes):
+    """For a strategy whose costs may depend on its rates. Reading one ends the rehearsal, for one with optimizers."""
+
+    def learning_rates(self) -> Tensor:
+        if not self.X.is_meta:  # a tensor without values cannot mislead
+            raise ValueError("it reads the learning rates")
+        return super().learning_rates()
+
+    def compute_step_size(self, default: Callable[[int], float] | None = None) -> float:
+        raise ValueError("it reads the step size")
+
+
 class _CountingEncoder(Encoder):
     """Gives messages their compressed size, and leaves their values alone."""
 

@@ -201,8 +201,7 @@ def test_bytes_of_five_rounds(strategy, params, per_round, total):
     optimizer = replace(inspect(), statistics={"mean": 8})
     costs = algorithm.compute_costs(optimizer)
     assert (costs["bytes_per_round"], costs["row_bytes"]) == (per_round, 72)
-    with pytest.deprecated_call():
-        assert algorithm.count_bytes_sent(optimizer, 5, begun=True) == total
+    assert algorithm.count_bytes_sent(optimizer, 5, begun=True) == total
 
 
 def test_algorithm_describes_its_graph():

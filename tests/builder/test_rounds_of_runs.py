@@ -96,6 +96,7 @@ def test_long_run_is_extrapolated_with_its_later_graphs() -> None:
     config["network"]["topology"] = helpers.spec("Schedule", phases=[[0, None], [20, "ring"], [100, "complete"]])
     forecast = forecast_run(*probe(plan(config).runs[0]), seconds=0)
     assert (forecast.rounds, forecast.bytes_sent) == (1000, (80 * 12 + 900 * 30) * 4 * DIM)
+    assert forecast.extrapolated == ["bytes_sent", "bytes_per_round"]
 
 
 @pytest.mark.parametrize(("local_steps", "rounds"), [(30, 3), (93, 1), (500, 0)])

@@ -238,3 +238,49 @@ def test_plan_names_the_operation_that_prevents_compilation(place: Workplace) ->
     (cell,) = _plan(place, content, "--no-time")["cells"]
     assert cell["engine"] == "loop: fewer than 4 nodes in this process; not compiled: log_sigmoid has no kernel"
     assert f"engine {cell['engine']}" in place.call("plan", "c.json", "--no-time").out
+
+
+ROUND_BYTES = 8 * 5 * 8  # a ring of four nodes with five parameters
+
+
+class StepsFromRate:
+    def init(self, nodes, mix):
+        pass
+
+    def round(self, nodes, mix):
+        for _ in range(round(0.1 / float(nodes.learning_rates()[0, 0]))):
+            nodes.apply(nodes.grad())
+        mix.update(nodes.X)
+
+
+class ForeignTrainer:
+    def __init__(self, steps=None):
+        pass
+
+    def fit(self, parts, transport, directory, emit):
+        raise AssertionError("a plan trains nothing")
+
+
+def test_strategy_sees_the_real_rates_with_their_schedule(place: Workplace) -> None:
+    optimizer = SGD | {"schedule": spec("MultiStepLR", milestones=[8], gamma=0.5) | {"every": "step"}}
+    trainer = FULL_BATCHES | {"steps": 20, "engine": "loop"}
+    content = config(optimizer=optimizer, strategy=f"{__name__}.StepsFromRate", trainer=trainer)
+    (cell,) = _plan(place, content, "--no-time")["cells"]
+    assert (cell["cost"]["rounds"], cell["extrapolated"]) == (8 // 2 + 12 // 4, [])
+
+
+def test_run_without_a_rehearsal_gets_marked_totals(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossipsim.builder.rehearsal.MAX_TRIAL_ENTRIES", 1)
+    content = config(strategy=f"{__name__}.StepsFromRate", trainer=FULL_BATCHES | {"steps": 21, "engine": "loop"})
+    assert _plan(place, content, "--no-time")["bytes_sent"] == 10 * ROUND_BYTES
+    output = place.call("plan", "c.json", "--no-time").out
+    assert "~3.2 kB" in output
+    assert "~ extrapolated" in output
+
+
+@pytest.mark.parametrize(("steps", "total"), [(7, 7 * ROUND_BYTES // 2), (None, None)])
+def test_foreign_trainer_has_a_total_if_it_has_steps(place: Workplace, steps: int | None, total: int | None) -> None:
+    content = config() | {"trainer": spec(f"{__name__}.ForeignTrainer", steps=steps)}
+    content["network"]["links"] = spec("Links", compute=0.5, latency=0.25)
+    survey = _plan(place, content, "--no-time")
+    assert (survey["bytes_sent"], survey["cells"][0]["sim_seconds_per_round"]) == (total, 0.75)

@@ -389,11 +389,9 @@ def test_subclass_of_the_clock_times_the_exchanges(tmp_path):
     assert run.last["sim_time"] == 3 * ROUNDS
 
 
-def test_deprecated_estimates_follow_the_claims():
+def test_estimates_follow_the_claims():
     network = {"nodes": 4, "links": spec("Links", latency=0.25, compute=0.5)}
     objects, facts = probe(plan(config(network=network)).runs[0])
     row_bytes = facts.optimizer.parameters * facts.optimizer.itemsize
-    with pytest.deprecated_call():
-        assert objects.algorithm.simulate_round(facts.optimizer) == 0.75
-    with pytest.deprecated_call():
-        assert objects.algorithm.count_bytes_sent(facts.optimizer, 3, begun=False) == 3 * 8 * row_bytes
+    assert objects.algorithm.simulate_round(facts.optimizer) == 0.75
+    assert objects.algorithm.count_bytes_sent(facts.optimizer, 3, begun=False) == 3 * 8 * row_bytes
