@@ -86,6 +86,7 @@ def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
     warnings: list[Issue] = []
     if not earlier:
         clear_caches()
+        warnings += plan.warnings
         warnings += map(plan.runs[0].origins.locate, _warn_about_selection(plan))
     for run in plan.runs:  # runs share their task, so its objects are copied for all of them at once
         link_run_objects(run)

@@ -19,8 +19,8 @@ from gossipsim.config.models import TUNING_ADAPTER, find_shape_errors
 from gossipsim.config.names import format_candidate_name, format_spec, number_duplicates
 from gossipsim.config.origins import Anchor, ErrorCollector, Origins
 from gossipsim.config.runs import finalize_spec, to_canonical_json
-from gossipsim.config.scope import Keys, Scope, find_tuning, list_tuned_paths, name_lacking_part
-from gossipsim.config.sweep import TUNED_STRATEGY, set_at_path, split_document_path
+from gossipsim.config.scope import Keys, Scope, find_missing_param, find_tuning, list_tuned_paths
+from gossipsim.config.sweep import TUNED_STRATEGY, join_path, set_at_path, split_document_path
 from gossipsim.spec import Path
 from gossipsim.spec.build import Spec
 from gossipsim.spec.short_names import expand_short_name
@@ -119,7 +119,7 @@ def list_accepted_paths(kind: str, spec: Any, assignments: Sequence[Assignment])
             set_at_path(root, assignment.parts, assignment.value)
             paths.append(assignment.parts)
     paths += list_tuned_paths(root)
-    return [path for path in paths if name_lacking_part(root, path) is None]
+    return [path for path in paths if find_missing_param(root, path) is None]
 
 
 def apply_assignments(
@@ -227,8 +227,11 @@ def _list_candidates(part: Component, scope: Scope, errors: ErrorCollector) -> l
         for name, values in (tune or {}).items():
             anchors = [part.origins.anchor((part.kind, *place, name, i)) for i in range(len(values))]
             key = ".".join((*path, "params", name)[1:])
-            is_skipped = scope.skips({part.kind: part.spec}, _get_param_path(part, key))
-            if not (is_skipped or _is_overridden(part, key)):
+            root = {part.kind: part.spec}
+            if scope.skips(root, _get_param_path(part, key)):
+                if _is_own_tuning(part, place, key):
+                    scope.warn_untuned(root, _get_param_path(part, key), part.origins.anchor((part.kind, *place, name)))
+            elif not _is_overridden(part, key):
                 options[key] = list(map(_TunedValue, values, anchors))
     if not all(_is_tunable(part, key, values, errors) for key, values in options.items()):
         return []
@@ -257,6 +260,22 @@ def _build_candidate(part: Component, choice: Mapping[str, _TunedValue], errors:
 
 def _get_param_path(part: Component, key: str) -> tuple[str, ...]:
     return (part.kind, "params", *key.split("."))
+
+
+def _is_own_tuning(part: Component, place: Keys, key: str) -> bool:
+    """Whether the `tune` at a place of a spec was written together with the class that is to have its parameter.
+
+    Otherwise a sweep or an override has combined the two, and the parameter may be meant for another class.
+    """
+    tuned_paths = [(part.kind, *place, *key.split(".")), _get_param_path(part, key)]
+    for path, _ in part.assigned:
+        replaced = path[:-1] if path[-1] == "class" else path
+        is_within_spec = len(path) > len(place)
+        if is_within_spec and any(
+            f"{join_path(tuned)}.".startswith(f"{join_path(replaced)}.") for tuned in tuned_paths
+        ):
+            return False
+    return True
 
 
 def _is_overridden(part: Component, key: str) -> bool:

@@ -370,6 +370,7 @@ class _Planner(_SectionPlanner):
             own_files=own_files,
             study=Study(experiment.seeds, candidates) if is_study else None,
             notes={*self.scope.describe(grid), *self.explain_single_seed()},
+            warnings=self.scope.warnings,
         )
 
     def explain_single_seed(self) -> Iterator[str]:

@@ -14,7 +14,7 @@ from typing import Any, Literal
 
 from gossipsim.config.faults import Fault
 from gossipsim.config.models import Claim, Figure, Gate
-from gossipsim.config.origins import Origins
+from gossipsim.config.origins import Issue, Origins
 from gossipsim.config.sweep import NETWORK_SPECS
 from gossipsim.files.idx import AS_PUBLISHED
 from gossipsim.files.paths import resolve_input_path
@@ -144,6 +144,7 @@ class Plan:
     expected_warnings: set[str] = field(default_factory=set)  # those of its runs that the whole plan makes needless
     study: Study | None = None  # if `selection` has "seeds" or "widen", and something is tuned
     notes: set[str] = field(default_factory=set, compare=False, repr=False)
+    warnings: list[Issue] = field(default_factory=list, compare=False, repr=False)  # about the configuration itself
 
     @property
     def first_stage(self) -> Plan:

@@ -8,18 +8,27 @@ A *root* holds specs under their keys in a run, such as ``{"optimizer": spec}``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from gossipsim.config.names import format_spec, shorten_paths
+from gossipsim.config.origins import Anchor, Issue
 from gossipsim.config.sweep import ATTACKS, is_spec_path, join_path
-from gossipsim.spec import expand_class_paths, is_spec
+from gossipsim.spec import did_you_mean, expand_class_paths, is_spec
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import expand_short_name
 from gossipsim.spec.signature import is_optimizer_path, read_accepted_params
 
 Keys = tuple[str, ...]
+
+
+class MissingParam(NamedTuple):
+    """A parameter that a part lacks, and those that it has."""
+
+    part: str
+    name: str
+    accepted: Sequence[str] = ()
 
 
 class Scope:
@@ -28,18 +37,36 @@ class Scope:
     Args:
         list_accepted: Lists the paths that any cell sets in a part that has them. It visits all cells, so it is only
             called if a part lacks one.
+
+    Attributes:
+        warnings: About the names that a part lacks in its own `tune`.
     """
 
     def __init__(self, list_accepted: Callable[[], set[Keys]] = set) -> None:
         self._list_accepted = cache(list_accepted)
         self._skipped: dict[str, dict[str, None]] = {}  # name of a part -> dotted paths, in order
+        self.warnings: list[Issue] = []
 
     def skips(self, root: Mapping[str, Any], path: Keys) -> bool:
-        part = name_lacking_part(root, path)
-        if part is None or path not in self._list_accepted():
+        missing = find_missing_param(root, path)
+        if missing is None or path not in self._list_accepted():
             return False
-        self._skipped.setdefault(part, {})[join_path(path)] = None
+        self._skipped.setdefault(missing.part, {})[join_path(path)] = None
         return True
+
+    def warn_untuned(self, root: Mapping[str, Any], path: Keys, anchor: Anchor) -> None:
+        """Notes that a part has skipped a tuned parameter which was written for it alone."""
+        missing = find_missing_param(root, path)
+        assert missing is not None
+        hint = did_you_mean(missing.name, missing.accepted)
+        if not hint and missing.name == "step_size" and "lr" in missing.accepted:  # copied from Frank-Wolfe
+            hint = " (did you mean 'lr'?)"
+        message = f"{missing.part} takes no '{missing.name}'{hint}, so these values are not tried"
+        if missing.accepted and not hint:
+            message += f"; it takes {', '.join(missing.accepted)}"
+        warning = Issue(anchor.path, message, anchor.to_origin(anchor.path))
+        if warning not in self.warnings:
+            self.warnings.append(warning)
 
     def describe(self, grid: Iterable[str]) -> Iterator[str]:
         """A line for each part that has skipped a parameter."""
@@ -51,10 +78,10 @@ class Scope:
                 yield f"{part} has no {names}, and runs without it"
 
 
-def name_lacking_part(root: Mapping[str, Any], path: Keys) -> str | None:
+def find_missing_param(root: Mapping[str, Any], path: Keys) -> MissingParam | None:
     """The outermost part on a path that lacks its parameter; None if the path fits, or if that is not known.
 
-    >>> name_lacking_part({"optimizer": "SGD"}, ("optimizer", "params", "constraint", "params", "radius"))
+    >>> find_missing_param({"optimizer": "SGD"}, ("optimizer", "params", "constraint", "params", "radius")).part
     'SGD'
     """
     if "params" not in path or _is_in_tuned_part(root, path):
@@ -65,10 +92,12 @@ def name_lacking_part(root: Mapping[str, Any], path: Keys) -> str | None:
             kind = path[depth - 1]
             if is_spec_path(join_path(path[:depth])):
                 value = _expand_names(kind, value)
-            if _names_class(value) and _refuses_param(kind, value["class"], path[depth + 1]):
-                return format_spec({"class": value["class"], "name": value.get("name")})
+            name = path[depth + 1]
+            accepted = _list_params(kind, value["class"]) if _names_class(value) else None
+            if accepted is not None and name not in accepted:
+                return MissingParam(format_spec({"class": value["class"], "name": value.get("name")}), name, accepted)
             if value is None or (isinstance(value, Mapping) and "class" not in value):
-                return f"a cell without {kind}"
+                return MissingParam(f"a cell without {kind}", name)
         if isinstance(value, list):
             return None
         value = value.get(key) if isinstance(value, Mapping) else None
@@ -89,13 +118,16 @@ def _expand_names(kind: str, spec: Any) -> Any:
     return expand_class_paths(expand_short_name(kind, spec))
 
 
-def _refuses_param(kind: str, class_path: str, name: str) -> bool:
+def _list_params(kind: str, class_path: str) -> list[str] | None:
+    """None if a class takes any parameter, or if that is not known."""
     target = locate_or_none(class_path)
     if not callable(target):
-        return False
+        return None
     is_optimizer = kind == "optimizer" or is_optimizer_path(class_path)
     accepted = read_accepted_params(target, leading=int(is_optimizer))
-    return accepted is not None and not accepted.anything and name not in accepted.hints
+    if accepted is None or accepted.anything:
+        return None
+    return list(accepted.hints)
 
 
 def _is_in_tuned_part(root: Mapping[str, Any], path: Keys) -> bool:

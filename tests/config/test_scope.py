@@ -101,3 +101,34 @@ def test_one_node_trains_alike_with_any_graph():
 def test_invalid_class_below_a_swept_parameter_is_reported(name):
     with pytest.raises(gs.ConfigError, match=r"strategy\.class"):
         plan(experiment(strategy={"class": name}, grid={LOCAL_STEPS: [1, 2]}))
+
+
+BALL = spec("StochasticFrankWolfe", constraint=spec("L2", radius=1))
+STEP_SIZES = {"tune": {"step_size": [0.1, 0.2]}}
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        compare(BALL | STEP_SIZES, SGD | STEP_SIZES, grid={"network.nodes": [4, 8]}),
+        compare(SGD, grid={"optimizer": [BALL | STEP_SIZES, SGD | STEP_SIZES]}),
+    ],
+)
+def test_name_in_the_own_tune_of_a_part_that_lacks_it_warns(config):
+    (warning,) = plan(config).warnings
+    assert "[1].tune.step_size: SGD takes no 'step_size' (did you mean 'lr'?)" in str(warning)
+
+
+@pytest.mark.parametrize(
+    ("config", "overrides"),
+    [
+        (compare(BALL, SGD), {"optimizer.params.step_size": gs.tune(0.1, 0.2)}),
+        (compare(FW, SGD), {RADIUS: gs.tune(1, 2)}),
+        (compare(SGD, grid=STRATEGIES), {LOCAL_STEPS: gs.tune(1, 4)}),
+        (compare(SGD | {"tune": {"momentum": [0, 0.9]}}, grid={"optimizer.class": ["SGD", "Adam"]}), {}),
+    ],
+)
+def test_tuning_of_several_parts_at_once_does_not_warn(config, overrides):
+    planned = plan(config, overrides=overrides)
+    assert planned.notes
+    assert planned.warnings == []
