@@ -20,7 +20,8 @@ from gossipsim.execution.terminal import warn_about_launcher
 from gossipsim.given import is_instance
 from gossipsim.own_loop.parameters import UserParameters, get_local, is_sharded
 from gossipsim.world.elastic_team import ElasticTeam
-from gossipsim.world.team import FixedTeam, SingleRank, Team, get_group, list_job_ranks, locate_rank
+from gossipsim.world.team import SHORT_TIMEOUT, FixedTeam, SingleRank, Team, get_group, list_job_ranks, locate_rank
+from gossipsim.world.transport import DEFAULT_TIMEOUT
 
 _DDP_REMEDY = (
     "remove it, or limit it to the ranks of one node and pass the others as group=; for Accelerate, Trainer and "
@@ -136,7 +137,7 @@ class Placement:
         if device.type not in ("cpu", "cuda"):
             raise ConfigError([f"model: nodes exchange only on CPUs and CUDA, but it is on {device}; move it there"])
         if on_failure != "continue":
-            return FixedTeam(self._group, device)
+            return FixedTeam(self._group, device, SHORT_TIMEOUT if self._is_asynchronous else DEFAULT_TIMEOUT)
         if len(self._own_node) > 1:
             raise ConfigError(['on_failure: nodes of several ranks cannot continue after a failure; use "raise"'])
         if int(os.environ.get("LOCAL_WORLD_SIZE", "1")) > 1 and os.environ.get("LOCAL_RANK") == "0":

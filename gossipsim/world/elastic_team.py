@@ -7,7 +7,7 @@ The team lives in generations, each with its members and a gloo group of its own
     GENERATION/here/RANK  set by each rank that has left the previous generation
     GENERATION/members    set by the first rank that sees no further rank to wait for
     GENERATION/ready/RANK set by each member that has read that list
-    GENERATION/advances   the counter of the members' ProgressWatch
+    GENERATION/watch/     the counters of the members' ProgressWatch
     finished              set by the ranks that close
 
 A rank that sees a call closes its connections, which ends its own waits and those of its peers. Exchanges never use
@@ -36,6 +36,7 @@ from gossipsim.utils.torch_private import get_group_store
 from gossipsim.world.group_transport import GroupTransport, connect_gloo
 from gossipsim.world.job_store import choose_startup_timeout, connect_again, watch_progress
 from gossipsim.world.team import (
+    SHORT_TIMEOUT,
     Group,
     Progress,
     choose_timeout,
@@ -81,7 +82,9 @@ class ElasticTeam:
     """
 
     def __init__(self, group: Group | None, device: torch.device) -> None:
-        (self.rank, self.size), self.timeout, self._device = locate_rank(group), choose_timeout(group), device
+        self.rank, self.size = locate_rank(group)
+        self.timeout = choose_timeout(group, SHORT_TIMEOUT)
+        self._device = device
         prefix = f"gossipsim/team/{next(_teams_created)}"
         with store_errors():
             self._store: Store = dist.PrefixStore(prefix, _open_store(group, self.timeout))  # type: ignore[attr-defined]
@@ -145,7 +148,7 @@ class ElasticTeam:
 
         generation, members, gloo = result
         store = dist.PrefixStore(str(generation), self._watch_store)  # type: ignore[attr-defined]
-        self.watch = watch_progress(store, self.timeout)
+        self.watch = watch_progress(store, self.timeout, self.rank, members)
         transport = GroupTransport(
             gloo, members.index(self.rank), len(members), self._device, self.watch, names=members
         )

@@ -154,6 +154,7 @@ class GroupTransport:
         with torch.cuda.device(self.device):  # NCCL can hang otherwise, and a script for DDP need not have set it
             works = run_collective(lambda: dist.batch_isend_irecv(operations))
         transfer = _NcclTransfer(works)
+        self.watch.waits_on_gpu = transfer.is_incomplete
         if not self.overlaps_on_gpu:
             transfer.wait()
         return transfer
@@ -290,6 +291,9 @@ class _NcclTransfer:
     def wait(self) -> None:
         for work in self.works:
             run_collective(work.wait)
+
+    def is_incomplete(self) -> bool:
+        return not all(work.is_completed() for work in self.works)
 
 
 @dataclass

@@ -14,10 +14,10 @@ import secrets
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any
 
 import torch.distributed as dist
@@ -25,7 +25,7 @@ from torch.distributed.distributed_c10d import Store
 from torch.distributed.rendezvous import rendezvous
 
 from gossipsim.world.processes import supervised_by_parent
-from gossipsim.world.timeout import ProgressWatch
+from gossipsim.world.timeout import ProgressWatch, name_ranks
 from gossipsim.world.transport import PeerLost, read_timeout
 
 STARTUP_SECONDS = 1800.0
@@ -41,8 +41,6 @@ MAX_POLL_SECONDS = 0.2
 NOTICE_SECONDS = 10.0
 """After this time, a waiting rank says whom it waits for. The script may make a collective call on some ranks only."""
 
-MAX_NAMED_RANKS = 8
-
 _CALL_ON_ALL_RANKS = "every rank must make the same calls of gossipsim, even to train a single node"
 
 
@@ -51,9 +49,9 @@ def choose_startup_timeout(timeout: float) -> timedelta:
     return timedelta(seconds=max(timeout, STARTUP_SECONDS))
 
 
-def watch_progress(store: Store, timeout: float) -> ProgressWatch:
+def watch_progress(store: Store, timeout: float, rank: int, ranks: Sequence[int]) -> ProgressWatch:
     """A watch over the ranks that share this part of a store."""
-    return ProgressWatch(timeout, partial(store.add, "advances"))
+    return ProgressWatch(timeout, lambda index, amount: store.add(f"watch/{index}", amount), rank, ranks)
 
 
 def connect_again(store: Store) -> Store:
@@ -115,7 +113,7 @@ class JobStore:
         store.set(keys[self._rank], "")
 
         def name_missing() -> str:
-            return _name_ranks([rank for rank, key in enumerate(keys) if not store.check([key])])
+            return name_ranks([rank for rank, key in enumerate(keys) if not store.check([key])])
 
         with _announce_long_wait(self._rank, name_missing):
             for waited in _poll(self._patience):
@@ -177,18 +175,6 @@ def _announce_long_wait(rank: int, name_awaited: Callable[[], str]) -> Iterator[
         timer.join()
 
 
-def _name_ranks(ranks: Collection[int]) -> str:
-    """Names some ranks in a message.
-
-    >>> _name_ranks([3]), _name_ranks(range(1, 11))
-    ('rank 3', 'ranks 1, 2, 3, 4, 5, 6, 7, 8 and 2 more')
-    """
-    numbers = ", ".join(map(str, sorted(ranks)[:MAX_NAMED_RANKS]))
-    if len(ranks) > MAX_NAMED_RANKS:
-        numbers += f" and {len(ranks) - MAX_NAMED_RANKS} more"
-    return f"rank {numbers}" if len(ranks) == 1 else f"ranks {numbers}"
-
-
 def _describe_late_start(ranks: str, patience: timedelta) -> TimeoutError:
     return TimeoutError(f"{ranks} did not start within {patience.total_seconds():g} s; see GOSSIPSIM_TIMEOUT")
 
@@ -228,7 +214,7 @@ def join_attempt(store: Store, rank: int, size: int, patience: timedelta) -> tup
 
 def _admit_ranks(store: Store, attempt: int, missing: set[int], patience: timedelta) -> None:
     """Sends the number of the attempt to all other ranks, until each has confirmed it."""
-    with _announce_long_wait(0, lambda: _name_ranks(missing)):
+    with _announce_long_wait(0, lambda: name_ranks(missing)):
         for _ in _poll(patience):
             for rank in sorted(missing):
                 if store.check([f"gossipsim/{attempt}/there/{rank}"]):
@@ -237,4 +223,4 @@ def _admit_ranks(store: Store, attempt: int, missing: set[int], patience: timede
                     store.set(f"gossipsim/welcome/{store.get(f'gossipsim/hello/{rank}').decode()}", str(attempt))
             if not missing:
                 return
-    raise _describe_late_start(_name_ranks(missing), patience)
+    raise _describe_late_start(name_ranks(missing), patience)

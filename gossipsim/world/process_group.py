@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
+from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
@@ -20,7 +21,10 @@ from gossipsim.world.failure import FailureBoard
 from gossipsim.world.gpus import select_gpu
 from gossipsim.world.group_transport import GroupTransport, connect_gloo, run_collective
 from gossipsim.world.job_store import choose_startup_timeout, open_job_store, watch_progress
-from gossipsim.world.transport import PeerLost, Transport, read_timeout
+from gossipsim.world.transport import DEFAULT_TIMEOUT, PeerLost, Transport, read_timeout
+
+created_groups: WeakSet[TorchGroup] = WeakSet()
+"""The groups of :func:`create_torch_group`. Their timeout is not a choice of the script."""
 
 
 @contextmanager
@@ -44,8 +48,11 @@ def create_torch_group(
     store: Store, rank: int, size: int, device: torch.device, *, as_default: bool
 ) -> tuple[TorchGroup, bool]:
     """A new group of all ranks in torch.distributed, and whether it has NCCL besides gloo. Collective."""
-    patience = timedelta(seconds=read_timeout())
     uses_nccl = device.type == "cuda" and _has_gpu_per_rank(store, rank, size, device)
+    timeout = read_timeout()
+    if not uses_nccl:  # only the script's collectives use the group, and no progress can extend their deadline
+        timeout = max(timeout, DEFAULT_TIMEOUT)
+    patience = timedelta(seconds=timeout)
     backend, gpu = ("cpu:gloo,cuda:nccl", device) if uses_nccl else ("gloo", None)
     group: object
     if as_default:
@@ -56,6 +63,7 @@ def create_torch_group(
     else:
         group = dist.new_group(backend=backend, timeout=patience, device_id=gpu)
     assert isinstance(group, TorchGroup)
+    created_groups.add(group)
     return group, uses_nccl
 
 
@@ -97,7 +105,7 @@ class ProcessGroup(GroupTransport):
             self._group, uses_nccl = create_torch_group(store, rank, size, selected, as_default=is_default)
         gloo = connect_gloo(store, rank, size, timedelta(seconds=timeout))
         nccl = self._group if uses_nccl else None
-        super().__init__(gloo, rank, size, selected, watch_progress(store, timeout), nccl=nccl)
+        super().__init__(gloo, rank, size, selected, watch_progress(store, timeout, rank, range(size)), nccl=nccl)
 
     def close(self) -> None:
         super().close()  # unlike the barrier, it waits for as long as rank 0 works on the report

@@ -261,7 +261,7 @@ class Rendezvous:
     def transport(self, rank: int) -> Transport:
         """Connects a rank to the others."""
         if self._memory is not None:
-            watch = ProgressWatch(read_timeout(), self._memory.count_progress)
+            watch = ProgressWatch(read_timeout(), self._memory.add_to_counter, rank, range(self._size))
             return SharedMemoryTransport(self._memory, rank, watch=watch)
         if self._size == 1:
             return SingleProcessTransport(select_gpu(self._device, self._gpus[rank]))

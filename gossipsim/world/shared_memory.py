@@ -22,7 +22,7 @@ import torch
 
 from gossipsim.utils.progress import note_progress
 from gossipsim.world.processes import StoppedProcesses, has_ended
-from gossipsim.world.timeout import ProgressWatch
+from gossipsim.world.timeout import FIRST_STALL, ProgressWatch
 from gossipsim.world.transport import STOPPED_MESSAGE, Loan, Messages, Meter, PeerLost, Transfer, read_timeout
 
 PAGE_BYTES = 1 << 16
@@ -54,7 +54,7 @@ class SharedMemory:
     """The shared file.
 
     It contains, in this order: its mark, the semaphores and the positions of messages for each pair of processes, the
-    process IDs, whom each process is waiting for, the counter of progress, and the outboxes.
+    process IDs, whom each process is waiting for, the counters of the watch, and the outboxes.
 
     Args:
         size: Number of processes.
@@ -71,8 +71,8 @@ class SharedMemory:
         self._words_start = CACHE_LINE_BYTES + 2 * SEMAPHORE_BYTES * pairs
         self._pids_start = 2 * MAX_IN_FLIGHT * pairs
         self._waits_start = self._pids_start + size
-        self._progress_index = self._waits_start + size
-        words = self._progress_index + 1
+        self._counters_start = self._waits_start + size
+        words = self._counters_start + FIRST_STALL + size
         self._length = self._words_start + 8 * words
         self._outboxes = -(-self._length // PAGE_BYTES) * PAGE_BYTES
         if file is not None and os.fstat(file).st_size != self._outboxes + size * OUTBOX_BYTES:
@@ -147,11 +147,11 @@ class SharedMemory:
             rank = awaited - 1
         return rank
 
-    def count_progress(self, amount: int) -> int:
-        """A :data:`~gossipsim.world.timeout.SharedCounter`. It needs no lock, since only its changes matter."""
+    def add_to_counter(self, index: int, amount: int) -> int:
+        """:data:`~gossipsim.world.timeout.SharedCounters`. Where several ranks add, only changes matter: no lock."""
         if amount:
-            self._words[self._progress_index] += amount
-        return self._words[self._progress_index]
+            self._words[self._counters_start + index] += amount
+        return self._words[self._counters_start + index]
 
     def open_outbox(self, rank: int) -> OutboxWindow:
         """A view of the outbox of a process."""

@@ -33,12 +33,15 @@ from gossipsim.world.job_store import (
     watch_progress,
 )
 from gossipsim.world.mailbox import Mailbox, ThreadedMailbox
-from gossipsim.world.process_group import create_torch_group
+from gossipsim.world.process_group import create_torch_group, created_groups
 from gossipsim.world.timeout import ProgressWatch
 from gossipsim.world.transport import DEFAULT_TIMEOUT, PeerLost, SingleProcessTransport, Transport, read_timeout
 from gossipsim.world.world import World
 
 Group = dist.ProcessGroup
+
+SHORT_TIMEOUT = 120.0
+"""The default timeout of a script that has chosen not to wait for slow ranks: `on_failure="continue"` or `max_age`."""
 
 MAX_POST_DELAY = 1.0
 """Seconds after which a rank posts its progress even without communicating, so that waiting ranks can follow it."""
@@ -143,8 +146,8 @@ class FixedTeam(AsynchronousTeam):
         store: The part of the job's store that belongs to this team.
     """
 
-    def __init__(self, group: Group | None, device: torch.device) -> None:
-        timeout = choose_timeout(group)
+    def __init__(self, group: Group | None, device: torch.device, default_timeout: float = DEFAULT_TIMEOUT) -> None:
+        timeout = choose_timeout(group, default_timeout)
         if group is None and not dist.is_initialized():
             rank, size = locate_rank(None)
             create_torch_group(open_job_store(rank, size).meet(), rank, size, select_gpu(str(device)), as_default=True)
@@ -166,7 +169,7 @@ class FixedTeam(AsynchronousTeam):
                 self._own_nccl = cast(Group, dist.new_group(backend="nccl", timeout=patience, device_id=device))
         gloo = connect_gloo(self.store, self.rank, self.size, patience)
         with store_errors():
-            self.watch = watch_progress(connect_again(self.store), timeout)
+            self.watch = watch_progress(connect_again(self.store), timeout, self.rank, self.members)
         self._transport = GroupTransport(gloo, self.rank, self.size, device, self.watch, nccl=self._own_nccl or nccl)
         # Otherwise DDP or FSDP use another group of NCCL in every step, and two at once can deadlock.
         self._transport.overlaps_on_gpu = self._own_nccl is not None
@@ -250,9 +253,12 @@ def list_job_ranks(group: Group | None) -> list[int]:
     return dist.get_process_group_ranks(parent)
 
 
-def choose_timeout(group: Group | None) -> float:
+def choose_timeout(group: Group | None, default: float = DEFAULT_TIMEOUT) -> float:
     """The seconds without progress after which a job is stuck: GOSSIPSIM_TIMEOUT, or those of the script's group."""
-    return read_timeout(read_group_timeout(get_group(group)) or DEFAULT_TIMEOUT)
+    parent = get_group(group)
+    if parent in created_groups:
+        return read_timeout(default)
+    return read_timeout(read_group_timeout(parent) or default)
 
 
 @contextmanager

@@ -23,8 +23,8 @@ import torch
 from gossipsim.utils.aliases import forward_names
 from gossipsim.world.gpus import select_gpu
 
-DEFAULT_TIMEOUT = 120.0
-"""Seconds without progress after which a job is stuck. GOSSIPSIM_TIMEOUT overrides it; see timeout.py."""
+DEFAULT_TIMEOUT = 1800.0
+"""Seconds without progress after which a job is stuck, as in torch. GOSSIPSIM_TIMEOUT overrides it; see timeout.py."""
 
 Messages = Sequence[tuple[int, torch.Tensor]]
 """(peer, contiguous tensor) pairs."""

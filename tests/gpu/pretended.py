@@ -480,6 +480,9 @@ class _Batch:
         pairs = zip(2 * operations, self._headers + self._copies, strict=True)
         self._works = post([dist.P2POp(each.op, tensor, each.peer, each.group) for each, tensor in pairs])
 
+    def is_completed(self) -> bool:
+        return not self._works
+
     def match(self) -> None:
         """Waits for the peers."""
         while self._works:

@@ -37,7 +37,7 @@ def on_gloo(size, function, seconds=20):
 
     def connect(rank):
         gloo = connect_gloo(store, rank, size, timedelta(seconds=20))
-        return GroupTransport(gloo, rank, size, torch.device("cpu"), watch_progress(store, seconds))
+        return GroupTransport(gloo, rank, size, torch.device("cpu"), watch_progress(store, seconds, rank, range(size)))
 
     with ThreadPoolExecutor(size) as pool:
         transports = list(pool.map(connect, range(size)))

@@ -4,13 +4,17 @@ import os
 import signal
 import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.distributed as dist
 
 from gossipsim.utils.progress import note_progress
+from gossipsim.utils.torch_private import read_group_timeout
 from gossipsim.world import PeerLost, gloo_waits, group_transport, timeout
+from gossipsim.world.job_store import watch_progress
+from gossipsim.world.team import choose_timeout
 from tests.world.test_network_waits import on_gloo
 from tests.world.test_world import on_ranks
 
@@ -25,7 +29,7 @@ def test_only_work_raises_the_counter_and_only_its_growth_ends_a_stall(monkeypat
     monkeypatch.setattr(timeout, "TICK_SECONDS", 0.001)
     amounts = []
 
-    def count(amount):
+    def count(index, amount):
         amounts.append(amount)
         return sum(amounts)
 
@@ -135,3 +139,71 @@ def test_open_receives_leave_the_default_group_to_the_script(monkeypatch):
         return received.flatten().tolist()
 
     assert on_ranks(2, exchange) == [list(range(24))] * 2
+
+
+def test_time_in_which_the_waiting_rank_was_suspended_does_not_count(monkeypatch):
+    since = now = time.monotonic()
+    monkeypatch.setattr(timeout, "time", SimpleNamespace(monotonic=lambda: now, perf_counter=lambda: now))
+    watch = timeout.ProgressWatch(60)
+    stalls = []
+    for gap in (0.5, 0.5, 3600, 0.5):
+        now += gap
+        stalls.append(watch.measure_stall(since))
+    assert stalls == pytest.approx([0.5, 1, 1, 1.5])
+
+
+@pytest.mark.parametrize("on_gpu", [False, True])
+def test_silent_rank_is_named_once_and_prints_its_stack_at_the_limit(on_gpu, monkeypatch):
+    lines = []
+    monkeypatch.setattr(timeout, "TICK_SECONDS", 0.005)
+    monkeypatch.setattr(timeout, "WARNING_SECONDS", 0.2)
+    monkeypatch.setattr(timeout, "_write_error", lines.append)
+    store = dist.HashStore()
+    watches = [watch_progress(store, 60, rank, range(3)) for rank in range(3)]
+    since = time.monotonic()
+
+    def wait_for_lines(count):
+        while len(lines) < count and time.monotonic() < since + 30:
+            for watch in watches[1:]:
+                if on_gpu:
+                    watch.waits_on_gpu = lambda: True
+                else:
+                    watch.is_stuck(since)
+            time.sleep(0.005)
+
+    wait_for_lines(1)
+    for watch in watches:
+        watch.timeout = 0.3
+    wait_for_lines(2)
+    for watch in watches:
+        watch.close()
+    warning, stack = lines
+    assert "0.2 s for rank 0, and will end after 60 s" in warning
+    assert stack.startswith("rank 0 has not advanced")
+    assert "in wait_for_lines" in stack
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("way")
+def test_job_continues_after_the_warning(monkeypatch, capfd):
+    monkeypatch.setattr(timeout, "WARNING_SECONDS", 1.5)
+    monkeypatch.delenv("GOSSIPSIM_TIMEOUT", raising=False)
+
+    def wait_for_quiet_rank(transport):
+        transport.gather(torch.zeros(1))
+        time.sleep(4 * (transport.rank == 1))
+        return transport.gather(torch.tensor(transport.rank)).tolist()
+
+    assert on_ranks(3, wait_for_quiet_rank) == [[0, 1, 2]] * 3
+    assert capfd.readouterr().err.count("for rank 1, and will end after 1800 s") == 1
+
+
+def test_group_for_the_script_has_the_deadline_of_torch(monkeypatch):
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+    monkeypatch.setenv("GOSSIPSIM_TIMEOUT", "20")
+
+    def read_limits(transport):
+        del os.environ["GOSSIPSIM_TIMEOUT"]
+        return [transport.watch.timeout, read_group_timeout(dist.group.WORLD), choose_timeout(None, 120)]
+
+    assert on_ranks(2, read_limits) == [[20, dist.default_pg_timeout.total_seconds(), 120]] * 2
