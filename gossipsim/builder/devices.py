@@ -25,8 +25,9 @@ from gossipsim.given import find_object_paths, linked_objects
 from gossipsim.objects.devices import find_misplaced, is_on_device, move_references
 from gossipsim.objects.replicas import forget_original, replace_references, replicate_model
 from gossipsim.tasks.dataset import DatasetTask
-from gossipsim.world import list_gpus, resolve_device
+from gossipsim.world import list_gpus
 from gossipsim.world.failure import add_device_remedy
+from gossipsim.world.rank_devices import choose_rank_device
 
 T = TypeVar("T")
 
@@ -42,9 +43,9 @@ def find_other_device(run: RunSpec, errors: Iterable[Issue]) -> torch.device | N
 def _find_gpu(run: RunSpec) -> torch.device | None:
     requested = run.trainer["params"].get("device")
     gpus = list_gpus("cuda") if isinstance(requested, str) and requested != "cpu" else []
-    if not gpus or resolve_device(str(requested)) not in ("cuda", *(f"cuda:{index}" for index in gpus)):
+    if not gpus or choose_rank_device(str(requested)) not in ("cuda", *(f"cuda:{index}" for index in gpus)):
         return None
-    return torch.device(resolve_device(str(requested)))
+    return torch.device(choose_rank_device(str(requested)))
 
 
 @contextmanager

@@ -25,6 +25,7 @@ from gossipsim.introspection.identity import identify_object
 from gossipsim.utils.streams import has_drawn, seeded
 from gossipsim.world.limits import get_machine_memory
 from gossipsim.world.memory import measure_memory_budget
+from gossipsim.world.rank_devices import measure_gpu_share
 
 MAX_MEMORY_SHARE = 0.25
 """Fraction of the machine's memory that the inputs of a data set may take; larger ones are read on demand."""
@@ -239,7 +240,7 @@ def move_to_device(values: Values, device: torch.device, dtype: torch.dtype) -> 
     """Samples on a device. If they would take too much of a GPU's memory, only batches are copied there."""
     size = values.numel() * dtype.itemsize
     large = device.type == "cuda" and type(values) is Tensor and values.dim() > 1 and size > SAFE_GPU_BYTES
-    if large and size > MAX_MEMORY_SHARE * torch.cuda.mem_get_info(device)[1]:
+    if large and size > MAX_MEMORY_SHARE * measure_gpu_share(device):
         return OnDemand(lambda places: values[places], values.shape, dtype, device)
     return values.to(device, dtype)
 

@@ -71,6 +71,7 @@ from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.tasks.task import Task
 from gossipsim.world import World, list_gpus
+from gossipsim.world.rank_devices import measure_gpu_share
 
 T = TypeVar("T")
 
@@ -340,10 +341,7 @@ def _check_gpu_memory(context: EngineContext) -> Refusal | None:
     model = context.recipe.initial_model(0, context.X.device)
     tensors = [*context.layout.buffers_of(model).values(), *(context.train.as_tensors() or ())]
     shared_bytes = sum(tensor.nbytes for tensor in tensors if tensor.layout == torch.strided)
-    _, total_bytes = torch.cuda.mem_get_info(
-        context.X.device
-    )  # the free memory would make last bits depend on the load
-    if STACKED_GPU_COPIES * context.X.nbytes + shared_bytes > total_bytes:
+    if STACKED_GPU_COPIES * context.X.nbytes + shared_bytes > measure_gpu_share(context.X.device):
         return Refusal("the copies of stacked nodes may not fit into the GPU's memory")
     return None
 

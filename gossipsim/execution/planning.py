@@ -5,8 +5,10 @@ Heavy modules are imported inside functions: a misspelled file name is reported 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -30,7 +32,22 @@ def read_plan(options: Options) -> Plan:
     from gossipsim.config import plan
 
     refuse_own_loop(options.config)
-    return plan(options.config, overrides=options.overrides, seeds=options.seeds, allow=options.allow)
+    read = partial(plan, options.config, seeds=options.seeds, allow=options.allow)
+    planned = read(overrides=options.overrides)
+    if is_under_torchrun() and _pin_named_gpu(planned):
+        return read(overrides={**options.overrides, "trainer.params.device": "cuda"})
+    return planned
+
+
+def _pin_named_gpu(plan: Plan) -> bool:
+    """Keeps a device such as f"cuda:{local_rank}" for this rank alone. Returns whether the plan names one."""
+    from gossipsim.world.rank_devices import count_local_ranks, pin_gpu
+
+    device, *others = {str(run.trainer["params"].get("device")) for run in plan.runs}
+    # With one rank per machine, all ranks can name the same index, which is part of the keys of their stored runs.
+    is_named = re.fullmatch(r"cuda:\d+", device) is not None and not others and count_local_ranks() > 1
+    pin_gpu(device if is_named else None)
+    return is_named
 
 
 def check_plan(plan: Plan, options: Options) -> CheckedPlan:

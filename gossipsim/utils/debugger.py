@@ -11,11 +11,6 @@ from typing import Any
 
 from gossipsim.utils.launchers import find_launcher, is_under_torchrun
 
-NO_PROMPT = (
-    "breakpoint() does not work in a worker process; run on the CPU with --processes 1 "
-    "(in Python: processes=1) and without jobs, or start torchrun from a terminal"
-)
-
 _STOPS = [name for name in vars(bdb.Bdb) if name.startswith("dispatch_")]
 """The methods of all debuggers that raise BdbQuit."""
 
@@ -37,7 +32,7 @@ def support_debugger() -> Iterator[None]:
     def wrap_constructor(construct: Callable[..., None]) -> Callable[..., None]:
         def construct_with_terminal(debugger: bdb.Bdb, *args: Any, **kwargs: Any) -> None:
             if is_worker() and type(debugger).__module__ == "pdb":  # remote debuggers need no terminal
-                raise RuntimeError(NO_PROMPT)
+                raise RuntimeError(_explain_missing_prompt())
             construct(debugger, *args, **kwargs)
 
         return construct_with_terminal
@@ -51,7 +46,7 @@ def support_debugger() -> Iterator[None]:
                 return stop(debugger, *args)
             except (bdb.BdbQuit, SystemExit):  # since Python 3.14, `q` exits after `breakpoint()`
                 if is_worker():  # the debugger has read the end of its input
-                    raise RuntimeError(NO_PROMPT) from None
+                    raise RuntimeError(_explain_missing_prompt()) from None
                 raise KeyboardInterrupt("the debugger was quit") from None
 
         return stop_or_interrupt
@@ -66,3 +61,10 @@ def support_debugger() -> Iterator[None]:
             if getattr(outer_debugger, "quitting", False):  # `python -m pdb` waits for its own exception
                 raise bdb.BdbQuit from None
             raise
+
+
+def _explain_missing_prompt() -> str:
+    remedy = "run on the CPU with --processes 1 (in Python: processes=1) and without jobs"
+    if is_under_torchrun():
+        remedy = f"start torchrun from a terminal, or leave out torchrun and {remedy}"
+    return f"breakpoint() does not work in a worker process; {remedy}"

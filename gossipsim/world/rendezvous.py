@@ -23,10 +23,11 @@ from gossipsim.utils.launchers import find_launcher, is_under_torchrun
 from gossipsim.utils.processes import BOOT_ID_FILE
 from gossipsim.utils.trees import view_bytes
 from gossipsim.world.failure import FailureBoard
-from gossipsim.world.gpus import require_gpus, resolve_device, select_gpu, uses_cuda
+from gossipsim.world.gpus import select_gpu, uses_cuda
 from gossipsim.world.job_store import gather_from_job
 from gossipsim.world.process_group import ProcessGroup
 from gossipsim.world.processes import supervised_by_parent
+from gossipsim.world.rank_devices import choose_rank_device, find_missing_gpu, require_matching_devices
 from gossipsim.world.shared_memory import SharedMemory, SharedMemoryTransport
 from gossipsim.world.timeout import ProgressWatch
 from gossipsim.world.transport import (
@@ -50,8 +51,7 @@ def connect_torchrun(device: str = "cpu") -> tuple[Transport, int] | None:
     """The transport of a torchrun job, and the number of its attempt, from 1; None without torchrun.
 
     Raises:
-        ValueError: ``device="cuda"`` and this machine has fewer GPUs than ranks, or GOSSIPSIM_TRANSPORT is invalid or
-            not available.
+        ValueError: A rank lacks its GPU, only some ranks use one, or GOSSIPSIM_TRANSPORT is invalid or not available.
     """
     if not is_under_torchrun():
         return None
@@ -86,12 +86,11 @@ def join_torchrun(device: str = "cpu") -> Iterator[TorchrunJob]:
         transport.close()
 
 
-def _join_group(device: str) -> ProcessGroup:
-    device = resolve_device(device)
-    require_gpus(device, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
-    rank = int(os.environ["RANK"])
-    size = find_launcher().size
-    return ProcessGroup(rank, size, "env://", device=device, local_rank=int(os.environ["LOCAL_RANK"]))
+def _join_group(requested: str) -> ProcessGroup:
+    device = choose_rank_device(requested)
+    devices, problems = zip(*gather_from_job([device, find_missing_gpu(device)]), strict=True)
+    require_matching_devices(devices, problems)
+    return ProcessGroup(int(os.environ["RANK"]), find_launcher().size, "env://", device=device)
 
 
 def copy_from_first_rank(tensors: Iterable[torch.Tensor]) -> None:

@@ -49,6 +49,7 @@ from gossipsim.utils.stacked_state import SHARED_COUNTERS
 from gossipsim.utils.streams import generator, global_stream
 from gossipsim.utils.torch_private import get_buffer_slots, get_parameter_slots
 from gossipsim.utils.trees import Tree
+from gossipsim.world.rank_devices import measure_gpu_share
 
 BLOCK_BYTES = 16 << 20
 """Maximum memory of a block on the CPU: half of an L3 cache."""
@@ -698,7 +699,7 @@ def _clip_gradients(gradients: Gradients, max_norm: float) -> Gradients:
 
 def get_block_bytes(device: torch.device) -> int:
     """The maximum memory of a block. It depends on a GPU's size and not on its load, which would change last bits."""
-    return int(GPU_MEMORY_SHARE * torch.cuda.mem_get_info(device)[1]) if device.type == "cuda" else BLOCK_BYTES
+    return int(GPU_MEMORY_SHARE * measure_gpu_share(device)) if device.type == "cuda" else BLOCK_BYTES
 
 
 def predict_batch_sizes(context: EngineContext, steps: int = 1000) -> NDArray[np.int64]:

@@ -1,0 +1,84 @@
+"""The ranks of torchrun take a GPU each, or share those that the machine has."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from gossipsim.world.rank_devices import (
+    choose_rank_device,
+    find_missing_gpu,
+    measure_gpu_share,
+    require_matching_devices,
+)
+from tests import warm
+from tests.gpu import pretended
+from tests.gpu.card import uses_card
+
+SCRIPT = """
+import contextlib, os, sys
+import gossipsim as gs
+import torch
+
+rank = int(os.environ["LOCAL_RANK"])
+machine = contextlib.nullcontext()
+if sys.argv[1] != "real":
+    from tests.gpu import pretended
+    machine = pretended.gpus(int(sys.argv[1]))
+torch.manual_seed(0)
+x = torch.randn(48, 4)
+arguments = torch.nn.Linear(4, 2), (x, (x[:, 0] > 0).long())
+options = {"nodes": 3, "topology": "path", "steps": 3, "batch_size": None, "engine": "loop"}
+options["strategy"] = gs.sweep("LocalThenGossip", "AllReduce")
+on_cpu = gs.train(*arguments, **options).runs
+with machine:
+    on_gpu = gs.train(*arguments, device=sys.argv[2].format(2 - rank), **options).runs
+for actual, expected in zip(on_gpu, on_cpu, strict=True):
+    torch.testing.assert_close(actual.parameters(), expected.parameters())
+print("rank 0 was on", on_gpu[0].timing[-1]["device"])
+"""
+
+
+def run_job(folder, gpus, device):
+    (folder / "job.py").write_text(SCRIPT)
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc_per_node=3", "job.py"]
+    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])}
+    run = subprocess.run if gpus == "real" else warm.run  # this process may have used the card
+    job = run([*command, gpus, device], cwd=folder, env=environment, capture_output=True, text=True, timeout=300)
+    assert job.returncode == 0, job.stderr
+    return job.stdout
+
+
+@pytest.mark.gpu
+@pytest.mark.slow
+def test_ranks_on_one_gpu_equal_the_cpu(tmp_path, pytestconfig):
+    output = run_job(tmp_path, "real" if uses_card(pytestconfig) else "1", "cuda:0")
+    assert "rank 0 was on cuda:0" in output
+
+
+@pytest.mark.slow
+def test_each_rank_may_name_its_gpu(tmp_path):
+    output = run_job(tmp_path, "3", "cuda:{}")
+    assert "rank 0 was on cuda:2" in output
+
+
+def test_ranks_take_the_gpus_in_turn_and_divide_their_memory(monkeypatch):
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "job")
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
+    monkeypatch.setenv("LOCAL_RANK", "5")
+    with pretended.gpus(2, memory=4000):
+        assert choose_rank_device("auto") == "cuda:1"
+        assert measure_gpu_share(torch.device("cuda:1")) == 1000
+        assert find_missing_gpu("cuda:1") is None
+        assert "--device cuda, the ranks share" in find_missing_gpu("cuda:2")
+
+
+def test_mixed_devices_are_refused():
+    require_matching_devices(["cuda:0", "cuda:0"], [None, None])
+    with pytest.raises(ValueError, match="ranks 1, 2 would train on the CPU"):
+        require_matching_devices(["cuda:0", "cpu", "cpu"], [None] * 3)
+    with pytest.raises(ValueError, match="rank 1: no GPU"):
+        require_matching_devices(["cuda:0", "cuda:0"], [None, "no GPU"])
