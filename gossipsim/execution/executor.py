@@ -56,6 +56,9 @@ class Executor(Protocol):
     def count(self, run: RunSpec) -> int:
         """Number of ranks of a run."""
 
+    def describe_route(self, run: RunSpec) -> str:
+        """How the rows of a run travel, and where they are, such as "gloo, cpu"."""
+
     def execute(self, entries: list[RunEntry], observer: Observer, find_more: FindMore | None = None) -> None: ...
 
 

@@ -11,6 +11,7 @@ from gossipsim.config import Plan, RunSpec
 from gossipsim.config.graphs import list_alternating_graphs
 from gossipsim.config.names import format_spec
 from gossipsim.config.runs import Study
+from gossipsim.execution.executor import Executor
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.progress import find_varying, format_shared
 from gossipsim.execution.progress.titles import locate_run
@@ -18,11 +19,9 @@ from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import print_plain
 from gossipsim.spec.formulas import SEED_FORMULA
 
-CountRanks = Callable[[RunSpec], int]
-
 
 def print_header(
-    console: Console, experiment: Experiment, pending: Sequence[RunEntry], count_ranks: CountRanks, *, new: bool = False
+    console: Console, experiment: Experiment, pending: Sequence[RunEntry], executor: Executor, *, new: bool = False
 ) -> None:
     """Prints the number of runs, the experiment directory, the network, and the labels that all runs share.
 
@@ -33,7 +32,7 @@ def print_header(
     note = f", {existing} already finished" if existing else ""
     runs = f"{len(experiment.entries)} run{'s' if len(experiment.entries) > 1 else ''}"
     print_plain(console, f"{experiment.plan.name}: {runs}{note} -> {experiment.directory}")
-    print_plain(console, describe_training(experiment.plan, count_ranks))
+    print_plain(console, describe_training(experiment.plan, executor.count, executor.describe_route))
     if (shared_draws := describe_shared_draws(experiment.plan)) is not None:
         print_plain(console, shared_draws)
     print_shared_labels(console, experiment.entries)
@@ -61,11 +60,20 @@ def print_shared_labels(console: Console, entries: Sequence[RunEntry]) -> None:
         print_plain(console, line)
 
 
-def describe_training(plan: Plan, count_ranks: CountRanks) -> str:
-    """The network of a checked plan, such as "8 nodes on 2 processes, ring, LocalThenGossip"."""
+def describe_training(
+    plan: Plan, count_ranks: Callable[[RunSpec], int], describe_route: Callable[[RunSpec], str] | None = None
+) -> str:
+    """The network of a checked plan, such as "8 nodes on 2 processes (gloo, cpu), ring, LocalThenGossip".
+
+    Args:
+        describe_route: None if other machines will execute the runs.
+    """
     runs = {run.communication: run for run in plan.runs}
     nodes = _format_count({run.network["nodes"] for run in runs.values()}, "node", "nodes")
     processes = _format_count(set(map(count_ranks, runs.values())), "process", "processes")
+    if describe_route is not None:
+        layouts = {(run.network["nodes"], str(run.trainer["params"].get("device"))): run for run in plan.runs}
+        processes += f" ({'; '.join(dict.fromkeys(map(describe_route, layouts.values())))})"
     parts = [f"{nodes} on {processes}"]
     topologies = [run.network["topology"] for key, run in runs.items() if key in plan.graph_users]
     if topologies:

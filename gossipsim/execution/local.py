@@ -51,6 +51,7 @@ from gossipsim.world import (
 from gossipsim.world.failure import ResumeRefuted
 from gossipsim.world.launcher import Emit
 from gossipsim.world.limits import count_cores
+from gossipsim.world.rendezvous import describe_local_route
 from gossipsim.world.transport import Transport
 
 
@@ -81,6 +82,10 @@ class LocalExecutor:
     def count(self, run: RunSpec) -> int:
         """Number of ranks of a run."""
         return 1 if self.runs_in_process(run) else self._count_forked(run)
+
+    def describe_route(self, run: RunSpec) -> str:
+        """How the rows of a run travel, and where they are, such as "gloo, cpu"."""
+        return describe_local_route(self.count(run), _choose_device(run))
 
     def _count_forked(self, run: RunSpec) -> int:
         nodes: int = run.network["nodes"]

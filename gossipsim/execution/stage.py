@@ -163,7 +163,7 @@ class Stage:
     ) -> None:
         pending = list_pending(decisions)
         if pending or not experiment.plan.has_next_stage:
-            print_header(self.console, experiment, pending, executor.count, new=self.options.new or self.options.reuse)
+            print_header(self.console, experiment, pending, executor, new=self.options.new or self.options.reuse)
         if changes := describe_changes(decisions):
             is_quiet_call = self.console.quiet and self.options.reuse  # it also prints the line about reuse
             print_plain(make_console() if is_quiet_call else self.console, changes)

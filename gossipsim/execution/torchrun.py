@@ -54,7 +54,7 @@ from gossipsim.world import (
 )
 from gossipsim.world.failure import ResumeRefuted
 from gossipsim.world.process_group import shares_torchrun_agent
-from gossipsim.world.rendezvous import NETWORK_FIRST_SECONDS, TorchrunJob
+from gossipsim.world.rendezvous import NETWORK_FIRST_SECONDS, TorchrunJob, describe_job_route
 from gossipsim.world.stopping import list_stop_signals, read_job_stop_timeout
 
 MAX_LISTED = 5
@@ -92,6 +92,10 @@ class TorchrunExecutor:
     def count(self, run: RunSpec) -> int:
         """Number of ranks of a run: all of the job."""
         return self.transport.size
+
+    def describe_route(self, run: RunSpec) -> str:
+        """How the rows of a run travel, and where they are, such as "gloo, cpu"."""
+        return describe_job_route(self.transport)
 
     def execute(self, entries: list[RunEntry], observer: Observer, find_more: FindMore | None = None) -> None:
         """Executes runs on all ranks together. An error ends the job; the rank where it occurred reports it.

@@ -100,6 +100,10 @@ class GroupTransport:
     def group(self) -> GroupTransport | None:
         return self if self.uses_network else None
 
+    @property
+    def uses_nccl(self) -> bool:
+        return self._nccl is not None
+
     def start_receiving_ahead(self) -> None:
         self._ahead = ReceivesAhead(self._gloo)
 

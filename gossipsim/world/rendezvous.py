@@ -220,6 +220,33 @@ class HybridTransport:
         self._group.close()
 
 
+def describe_job_route(transport: Transport) -> str:
+    """How the rows of a torchrun job travel, and where they are."""
+    device = transport.device.type
+    if transport.size == 1:
+        return device
+    if isinstance(transport, HybridTransport):
+        return "shared memory and gloo, cpu" if transport.uses_network else "shared memory, cpu"
+    if device == "cpu":
+        return "gloo, cpu"
+    assert isinstance(transport, ProcessGroup)
+    return "NCCL, cuda" if transport.uses_nccl else "gloo, cuda, shared GPUs"
+
+
+def describe_local_route(size: int, device: str) -> str:
+    """How the rows of the ranks of a :class:`Rendezvous` will travel, and where they are."""
+    if size == 1:
+        return device
+    if device != "cpu":
+        return f"NCCL, {device}"
+    with suppress(ValueError):  # the run reports that the requested memory is missing
+        memory = create_shared_memory(size)
+        if memory is None:
+            return "gloo, cpu"
+        memory.close()
+    return "shared memory, cpu"
+
+
 class Rendezvous:
     """Connects ranks that are forked from one process.
 

@@ -38,7 +38,7 @@ with machine:
     on_gpu = gs.train(*arguments, device=sys.argv[2].format(2 - rank), **options).runs
 for actual, expected in zip(on_gpu, on_cpu, strict=True):
     torch.testing.assert_close(actual.parameters(), expected.parameters())
-print("rank 0 was on", on_gpu[0].timing[-1]["device"])
+print("rank 0 was on", on_gpu[0].timing[0]["device"])
 """
 
 
@@ -57,12 +57,15 @@ def run_job(folder, gpus, device):
 def test_ranks_on_one_gpu_equal_the_cpu(tmp_path, pytestconfig):
     output = run_job(tmp_path, "real" if uses_card(pytestconfig) else "1", "cuda:0")
     assert "rank 0 was on cuda:0" in output
+    assert "3 processes (gloo, cuda, shared GPUs)" in output
 
 
 @pytest.mark.slow
 def test_each_rank_may_name_its_gpu(tmp_path):
     output = run_job(tmp_path, "3", "cuda:{}")
     assert "rank 0 was on cuda:2" in output
+    assert "3 processes (NCCL, cuda)" in output
+    assert "3 processes (shared memory, cpu)" in output
 
 
 def test_ranks_take_the_gpus_in_turn_and_divide_their_memory(monkeypatch):

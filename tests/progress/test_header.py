@@ -5,6 +5,7 @@ import pytest
 from gossipsim.builder.preflight import preflight
 from gossipsim.config import plan
 from gossipsim.execution.header import describe_training
+from gossipsim.execution.local import LocalExecutor
 from tests.helpers import config
 
 LOCAL = {"class": "LocalThenGossip", "params": {"local_steps": 2}}
@@ -33,3 +34,12 @@ def test_header_says_what_trains(settings, ranks, line):
     planned = plan(config() | {"network": {"nodes": 4}} | settings)
     assert describe_training(preflight(planned).plan, lambda run: ranks) == line
     assert not planned.graph_users, "the checks leave their input as it is"
+
+
+@pytest.mark.parametrize(
+    ("ranks", "transport", "route"), [(1, "gloo", "(cpu)"), (2, "", "(shared memory, cpu)"), (2, "gloo", "(gloo, cpu)")]
+)
+def test_header_says_how_the_rows_travel(ranks, transport, route, monkeypatch):
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", transport)
+    executor = LocalExecutor(ranks, in_process=False)
+    assert route in describe_training(plan(config()), executor.count, executor.describe_route)

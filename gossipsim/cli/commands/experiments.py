@@ -57,9 +57,8 @@ from gossipsim.utils.launchers import is_under_torchrun
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
-    from gossipsim.config import Plan
+    from gossipsim.config import Plan, RunSpec
     from gossipsim.execution.experiment import Experiment
-    from gossipsim.execution.header import CountRanks
     from gossipsim.execution.progress import Snapshot
     from gossipsim.execution.slurm import Cluster
     from gossipsim.execution.stage import Stage
@@ -393,7 +392,7 @@ def _submit_stages(
     planned: Plan,
     connect: Callable[[Path], Cluster],
     submit: Callable[[Stage, Experiment, Cluster], list[Any]],
-    count_ranks: CountRanks,
+    count_ranks: Callable[[RunSpec], int],
     *,
     wait: bool,
 ) -> int:
