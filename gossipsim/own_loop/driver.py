@@ -8,11 +8,7 @@ load_state_dict()   of the model: the strategy starts again before the next grad
 from __future__ import annotations
 
 import inspect
-import signal
-import threading
 import traceback
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -33,7 +29,7 @@ from gossipsim.utils.spelling import spell_call
 from gossipsim.utils.torch_private import get_active_ddp, pytree
 from gossipsim.utils.trees import Tree
 from gossipsim.world.loader_workers import count_unprotected_workers, protect_loader_workers
-from gossipsim.world.stopping import STOP_SIGNALS, note_signals
+from gossipsim.world.stopping import STOP_SIGNALS, defer_handlers, note_signals
 from gossipsim.world.team import add_observer, remove_observer
 
 MAX_UPDATES_WITHOUT_STEP = 8
@@ -52,24 +48,6 @@ _BYPASS_REMEDY = (
     "pass the optimizer that steps to Decentralized, or all of them as a list; to change optimizers, close() it and "
     "create a new one"
 )
-
-
-@contextmanager
-def _defer_interrupt() -> Iterator[None]:
-    """A context that a first Ctrl-C interrupts only at its end. Within the strategy, it would ruin the round."""
-    if (
-        threading.current_thread() is not threading.main_thread()
-        or signal.getsignal(signal.SIGINT) is not signal.default_int_handler
-    ):
-        yield
-        return
-    signal.signal(signal.SIGINT, lambda number, _: signal.signal(number, signal.default_int_handler))
-    try:
-        yield
-    finally:
-        is_interrupted = signal.signal(signal.SIGINT, signal.default_int_handler) is signal.default_int_handler
-    if is_interrupted:
-        raise KeyboardInterrupt
 
 
 class Driver:
@@ -148,7 +126,7 @@ class Driver:
             if count := count_unprotected_workers():
                 problem = f"a signal to the whole job would end {count} worker processes of this rank"
                 warn_caller([f"{problem}; if they are a DataLoader's, create Decentralized before you iterate over it"])
-        with _defer_interrupt():
+        with defer_handlers():
             self._has_stopped = self._member.vote_to_stop()
         return self._has_stopped
 
@@ -164,7 +142,7 @@ class Driver:
                 self._warn_replaced_state()
             self._member.untrained.notice_changes()
             rounds.engine.check_model()
-            with _defer_interrupt():
+            with defer_handlers():
                 self._is_prepared = self._member.reach_gradient()
                 if (request := self._member.rounds.request) is not None and request.point is not None:
                     self._member.rounds.engine.bind(request.point)
@@ -265,7 +243,7 @@ class Driver:
 
     # The hooks of the optimizers
 
-    @_defer_interrupt()
+    @defer_handlers()
     def take_step(self, step: UserStep) -> Any:
         """Hands a step to the strategy, and returns its loss."""
         self.require_training("optimizer.step()")

@@ -39,6 +39,7 @@ from gossipsim.world.elastic_team import ElasticTeam, JobFinished, StoreLost
 from gossipsim.world.job_store import NOTICE_SECONDS
 from gossipsim.world.stop_vote import Reason, StopVote
 from gossipsim.world.team import Progress, Team
+from gossipsim.world.timeout import name_ranks
 from gossipsim.world.trace import Trace, compute_checksum
 
 T = TypeVar("T")
@@ -89,6 +90,20 @@ class _Standing(NamedTuple):
     def is_overdue(self, joins: int) -> bool:
         """Whether the rank still waits in a call that has ended for another one, which has completed `joins`."""
         return self.call in (Call.JOIN, Call.MEAN_MODEL) and self.joins < joins
+
+
+class _SavedPoint(NamedTuple):
+    """Where a rank has saved its state.
+
+    Attributes:
+        resumes: The pauses of the strategy within the round, or UNRESUMABLE.
+        has_members: Whether the members were those of the present job.
+    """
+
+    step: int
+    round: int
+    resumes: int
+    has_members: int
 
 
 class Load(Enum):
@@ -312,7 +327,7 @@ class Member:
         """Restores a state returned by :meth:`state_dict`. Collective.
 
         Raises:
-            ConfigError: The ranks have saved their states at different points, and failures are not allowed.
+            ConfigError: The ranks have saved their states more than a round apart, and failures are not allowed.
         """
         self.loads.stop()
         self.join(Call.JOIN)
@@ -329,22 +344,33 @@ class Member:
 
     def _load_together(self, state: dict[str, Tree]) -> None:
         self.rounds.nodes.world.finish_background()
-        mix, has_members = state["rounds"]["start"]["mix"], state["members"] == self.team.members
-        points = self._gather(state["step"], mix["round"], state["rounds"]["resumes"], has_members)
-        is_exact = all(point == [*points[0][:3], True] for point in points)
-        if any(point[2] == UNRESUMABLE for point in points):
-            is_exact = False
-        elif not is_exact and not isinstance(self.team, ElasticTeam):
-            rank = next(rank for rank, point in enumerate(points) if point != points[0] or not point[3])
-            problem = f"rank 0 has saved it at step {points[0][0]}, and rank {rank} at another point"
-            remedy = "if loaders differ in length, call join() before state_dict()"
-            raise ConfigError([f"state: {problem}, in step {points[rank][0]}; {remedy}"])
+        mix = state["rounds"]["start"]["mix"]
+        own = _SavedPoint(
+            state["step"], mix["round"], state["rounds"]["resumes"], state["members"] == self.team.members
+        )
+        points = [_SavedPoint(*numbers) for numbers in self._gather(*own)]
+        is_common = len(set(points)) == 1 and own.has_members
+        is_exact = is_common and own.resumes != UNRESUMABLE
+        if not is_common and not isinstance(self.team, ElasticTeam):
+            _require_nearby_points(points)
+            warn_caller([self._describe_catching_up([point.step for point in points])])
         if is_exact:
             self._replace_rounds(0, 0)
             self.rounds.load_state_dict(state["rounds"])
         self._load_model(state)
         if not is_exact:
             self._restart(_Standing(state["step"], state["step"], mix["round"], mix["messages"], mix["bytes_sent"]))
+
+    def _describe_catching_up(self, steps: list[int]) -> str:
+        """What :meth:`_restart` replaces in states of these steps."""
+        last = max(steps)
+        place = f"steps {min(steps)} to {last}" if min(steps) < last else f"different points of step {last}"
+        effects = [f"the strategy starts again at step {last}"]
+        current = [rank for rank, step in enumerate(steps) if step == last]
+        for donor, receivers in self._choose_donors(current, has_trained=True).items():
+            effects.append(f"the weights and optimizer state of {name_ranks(receivers)} are replaced by rank {donor}'s")
+        remedy = "to resume exactly, call join() before state_dict()"
+        return f"the ranks have saved at {place}, so {'; '.join(effects)}; {remedy}"
 
     def _load_model(self, state: dict[str, Tree]) -> None:
         self.rounds.nodes.X[0] = state["row"]
@@ -619,3 +645,19 @@ class Member:
         if step or changes:
             count = f"training continues at step {step} with {len(members)} of {self.team.size} ranks"
             warn_caller(["; ".join([*(changes or ["the ranks have connected again"]), count])])
+
+
+def _require_nearby_points(points: list[_SavedPoint]) -> None:
+    """Raises ConfigError unless one signal or exception explains why the ranks have saved at different points."""
+    if any(point.resumes == UNRESUMABLE for point in points):
+        return
+    if not all(point.has_members for point in points):
+        raise ConfigError(['state: it was saved while ranks were missing; load it with on_failure="continue"'])
+    first = min(points)
+    last = max(points)
+    if last.round > first.round + 1:
+        problem = (
+            f"rank {points.index(first)} has saved it at step {first.step}, "
+            f"and rank {points.index(last)} more than a round later, at step {last.step}"
+        )
+        raise ConfigError([f"state: {problem}; call join() before state_dict()"])

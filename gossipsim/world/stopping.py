@@ -9,8 +9,10 @@ import os
 import signal
 import socket
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
+from types import FrameType
 from typing import Any
 
 STOP_TIMEOUT = 5.0
@@ -149,6 +151,69 @@ def note_signals(signals: Iterable[int], note: Callable[[], None]) -> Iterator[N
         for signum, handler in handlers.items():
             if signal.getsignal(signum) is react and threading.current_thread() is threading.main_thread():
                 signal.signal(signum, handler or signal.SIG_DFL)
+
+
+def is_second_interrupt(signum: int, earlier: Collection[int]) -> bool:
+    """Whether a signal repeats a Ctrl-C. torchrun passes the second one on as SIGTERM."""
+    return signal.SIGINT in earlier and signum in (signal.SIGINT, signal.SIGTERM)
+
+
+class _DeferredHandlers:
+    """Stands in for the script's handlers, and calls them later."""
+
+    def __init__(self, handlers: Mapping[int, Callable[..., object]]) -> None:
+        self._handlers = handlers
+        self._pending: dict[int, FrameType | None] = {}
+        self._request: StopRequest | None = None
+        self._is_overdue = False
+
+    def __call__(self, signum: int, frame: FrameType | None) -> None:
+        is_urgent = self._is_overdue or is_second_interrupt(signum, self._pending)
+        self._pending[signum] = frame
+        if is_urgent:
+            self.call_pending()
+        elif self._request is None:
+            self._request = StopRequest(partial(self._give_up, signum), read_job_stop_timeout())
+            self._request.make()
+
+    def _give_up(self, signum: int) -> None:
+        self._is_overdue = True
+        signal.pthread_kill(threading.main_thread().ident or 0, signum)
+
+    def call_pending(self) -> None:
+        if self._request is not None:
+            self._request.grant()
+            self._request = None
+        pending, self._pending = self._pending, {}
+        for signum, frame in pending.items():
+            self._handlers[signum](signum, frame)
+
+
+@contextmanager
+def defer_handlers() -> Iterator[None]:
+    """A context at whose end the script's handlers of Ctrl-C and of schedulers' signals run.
+
+    Within a round, their exception would close the connections. They run earlier after a second Ctrl-C, and once the
+    time to stop is over. A signal without a handler ends the process as usual.
+    """
+    handlers: dict[int, Callable[..., object]] = {}
+    signum: int
+    if threading.current_thread() is threading.main_thread():  # no other thread runs handlers
+        for signum in (signal.SIGINT, *_SCHEDULER_SIGNALS):
+            handler = signal.getsignal(signum)
+            if callable(handler) and not isinstance(handler, _DeferredHandlers):
+                handlers[signum] = handler
+    deferred = _DeferredHandlers(handlers)
+    try:
+        for signum in handlers:
+            signal.signal(signum, deferred)
+        yield
+    finally:
+        for signum, handler in handlers.items():
+            replaced = signal.signal(signum, handler)
+            if replaced is not deferred:  # the script has installed another one meanwhile
+                signal.signal(signum, replaced)
+        deferred.call_pending()
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import sys
 import time
 import warnings
@@ -223,9 +224,12 @@ def test_all_ranks_name_a_difference() -> None:
                 _wrap(**(arguments if rank == 2 else {}))
             assert message in str(error.value)
         model, optimizer, gossip = _wrap(strategy=gs.strategies.DiLoCo(5))
-        take_steps(model, optimizer, batches(0, 1 + rank))
-        with pytest.raises(gs.ConfigError, match=r"at step 1, and rank 1 at another point.*call join\(\)"):
-            gossip.load_state_dict(gossip.state_dict())
+        states = []
+        for batch in batches(0, 11):
+            take_steps(model, optimizer, [batch])
+            states.append(copy.deepcopy(gossip.state_dict()))
+        with pytest.raises(gs.ConfigError, match=r"at step 1, and rank 2 more than a round later.*call join\(\)"):
+            gossip.load_state_dict(states[5 * rank])
 
     run_on_ranks(3, script)
 

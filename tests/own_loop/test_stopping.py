@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import signal
 import time
 import warnings
@@ -161,3 +162,57 @@ def test_vote_does_not_wait_for_a_rank_whose_loader_has_ended():
         return None
 
     assert run_on_ranks(2, script) == [3, 3]
+
+
+class Preempted(Exception):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("signals", "seconds", "step"),
+    [
+        ([signal.SIGTERM, signal.SIGTERM], 0, 1),
+        ([signal.SIGUSR1, signal.SIGINT], 0, 1),
+        ([signal.SIGINT, signal.SIGTERM], 0, 0),
+        ([signal.SIGTERM], 30, 0),
+    ],
+)
+def test_handler_waits_for_the_step_until_a_second_interrupt_or_the_time_to_stop(signals, seconds, step, monkeypatch):
+    if seconds:
+        monkeypatch.setenv("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "0.05")
+
+    def check():
+        handler = mock.Mock(side_effect=Preempted)
+        for number in signals:
+            signal.signal(number, handler)
+        model, optimizer, gossip = wrap()
+
+        def closure():
+            for number in signals:
+                signal.raise_signal(number)
+            time.sleep(seconds)
+            model(torch.ones(4)).sum().backward()
+
+        with pytest.raises(Preempted):
+            optimizer.step(closure)
+        assert (gossip.step, handler.call_count) == (step, 1)
+        assert signal.getsignal(signals[0]) is handler
+
+    warm.elsewhere(check)
+
+
+def test_rank_that_has_saved_a_round_earlier_gets_the_state_of_its_neighbor():
+    def script(rank):
+        model, optimizer, gossip = wrap()
+        with gossip:
+            saved = []
+            for batch in batches(rank, 3):
+                take_steps(model, optimizer, [batch])
+                saved.append((copy.deepcopy(gossip.state_dict()), flatten(model)))
+            state, weights = saved[rank]
+            with pytest.warns(gs.ExperimentWarning, match="steps 1 to 2.* of rank 0 are replaced by rank 1's"):
+                gossip.load_state_dict(state)
+            return {"saved": weights, "loaded": [gossip.step, flatten(model)]}
+
+    behind, ahead = run_on_ranks(2, script)
+    assert behind["loaded"] == ahead["loaded"] == [2, ahead["saved"]]
