@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import atexit
 import json
-import os
 import re
 import sys
 import threading
@@ -22,6 +21,7 @@ from weakref import WeakSet
 import torch
 import torch.distributed as dist
 
+from gossipsim.utils.launchers import find_launcher, read_count
 from gossipsim.utils.torch_private import get_group_store, read_group_timeout
 from gossipsim.world.gpus import select_gpu
 from gossipsim.world.group_transport import GroupTransport, connect_gloo
@@ -240,7 +240,10 @@ def locate_rank(group: Group | None) -> tuple[int, int]:
         ValueError: This process is not a member of the group.
     """
     if (parent := get_group(group)) is None:
-        return int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+        launcher = find_launcher()
+        if launcher.name not in ("torchrun", "other"):  # the tasks of srun or mpirun are not connected
+            return 0, 1
+        return read_count("RANK"), launcher.size
     if not isinstance(parent, Group):
         raise ValueError(f"group must be a process group with this rank as a member, got {parent!r}")
     return parent.rank(), parent.size()

@@ -6,7 +6,7 @@ import json
 import threading
 from types import SimpleNamespace
 
-from gossipsim.world.team import FixedTeam, Progress
+from gossipsim.world.team import FixedTeam, Progress, locate_rank
 
 
 def test_background_exchange_does_not_overwrite_newer_progress():
@@ -29,3 +29,12 @@ def test_background_exchange_does_not_overwrite_newer_progress():
     team._publish()
     background.join()
     assert stored == [[1, 0], [1, 1]]
+
+
+def test_world_size_of_a_batch_script_makes_no_ranks(monkeypatch):
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    monkeypatch.setenv("SLURM_STEP_ID", "0")
+    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
+    assert locate_rank(None) == (0, 1)
+    monkeypatch.setenv("RANK", "1")
+    assert locate_rank(None) == (1, 2)
