@@ -8,6 +8,7 @@ import functools
 import gc
 import io
 import os
+import select
 import shlex
 import shutil
 import sys
@@ -247,6 +248,16 @@ def exit_on_known_errors() -> Iterator[None]:
     except CannotWrite as error:
         typer.echo(str(error), err=True)
         raise SystemExit(FAILED) from error
+
+
+def discard_closed_output() -> None:
+    """Sends output to /dev/null if its terminal or pipe has been closed. A `print` there would fail the run."""
+    streams = select.poll()
+    for descriptor in (1, 2):
+        streams.register(descriptor, select.POLLHUP | select.POLLERR)
+    with open(os.devnull, "wb") as null:
+        for descriptor, _ in streams.poll(0):
+            os.dup2(null.fileno(), descriptor)
 
 
 def open_tolerant_stdout() -> TextIO:

@@ -36,6 +36,7 @@ from gossipsim.execution.executor import (
     simulate_run,
 )
 from gossipsim.execution.run_entry import RunEntry
+from gossipsim.execution.terminal import discard_closed_output
 from gossipsim.results import MANIFEST, RESULT_FILES, CannotWrite, Results, load, wrap_write_errors
 from gossipsim.results.files import INPUTS, RUN_RECORD
 from gossipsim.spec.user_frames import select_user_frames
@@ -54,8 +55,9 @@ from gossipsim.world import (
 )
 from gossipsim.world.failure import ResumeRefuted
 from gossipsim.world.process_group import shares_torchrun_agent
+from gossipsim.world.processes import has_ended
 from gossipsim.world.rendezvous import NETWORK_FIRST_SECONDS, TorchrunJob, describe_job_route
-from gossipsim.world.stopping import list_stop_signals, read_job_stop_timeout
+from gossipsim.world.stopping import is_second_interrupt, list_stop_signals, read_job_stop_timeout
 
 MAX_LISTED = 5
 """Maximum number of differences that are listed."""
@@ -83,6 +85,7 @@ class TorchrunExecutor:
         self.transport, self.rank, self._failures = job.transport, job.transport.rank, job.failures
         self.world = World(job.transport.size, job.transport)
         self._watch = job.watch
+        self._processes = job.processes
         self._running: RunEntry | None = None
 
     def agree(self, value: Any) -> Any:
@@ -148,15 +151,17 @@ class TorchrunExecutor:
     def _stop_on_signal(self) -> Iterator[StopRequest]:
         """In this context, a signal requests a stop. A second Ctrl-C, or a timeout, ends this rank.
 
-        torchrun signals all ranks after Ctrl-C, after SIGTERM and after the death of a rank. The run's status is
-        updated.
+        torchrun signals all ranks after Ctrl-C, SIGTERM, a closed terminal and the death of a rank. The run's status
+        is updated.
         """
         received: list[signal.Signals] = []
 
         def handle_signal(signum: signal.Signals) -> None:
-            received.append(signum)
-            if received.count(signal.SIGINT) > 1:
+            if is_second_interrupt(signum, received):
                 give_up()
+            if signum == signal.SIGHUP:
+                discard_closed_output()
+            received.append(signum)
             request.make()
 
         def give_up() -> None:
@@ -165,6 +170,8 @@ class TorchrunExecutor:
 
         request = StopRequest(give_up, read_job_stop_timeout())
         signals = {signal.SIGTERM, signal.SIGINT, *list_stop_signals()}
+        if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:  # nohup ignores it
+            signals.add(signal.SIGHUP)
         with handle_signals(signals, handle_signal), listen_for_stop(lambda: request.made):
             try:
                 yield request
@@ -172,11 +179,15 @@ class TorchrunExecutor:
                 request.grant()
 
     def _record_abort(self) -> None:
-        """Tells the other ranks that a signal ends this one. The run has only failed if a rank has posted a cause."""
+        """Tells the other ranks that a signal ends this one. The run has failed only if a rank has failed or died."""
         own = Failure("a signal has ended the job", rank=self.rank, secondary=True, is_stop=True)
+        dead = self._list_dead_ranks()
+        if dead:
+            own = Failure.of(PeerLost("its process has ended", dead[0]), self.rank)
         self._failures.post(own)
         entry = self._running
-        if self.rank != 0 or entry is None or entry.status() != "running":
+        is_first_survivor = all(rank in dead for rank in range(self.rank))
+        if not is_first_survivor or entry is None or entry.status() != "running":
             return
         cause = self._failures.find_cause(own)
         if cause.is_stop:
@@ -184,6 +195,11 @@ class TorchrunExecutor:
             return
         with suppress(CannotWrite):
             entry.mark("failed", self._locate_cause(cause, entry))
+
+    def _list_dead_ranks(self) -> list[int]:
+        """The ranks of this machine that have ended without posting why."""
+        ended = [rank for rank, pid in enumerate(self._processes) if shares_torchrun_agent(rank) and has_ended(pid)]
+        return self._failures.select_silent(ended) if ended else []
 
     def _fail_job(self, entry: RunEntry, observer: Observer, error: BaseException, request: StopRequest) -> NoReturn:
         """Records a failure and ends the job, unless it only refutes a resume."""

@@ -139,6 +139,12 @@ class FailureBoard:
         self._synchronize()
         return [posted.rank for posted in self._posted if posted.rank is not None and posted.repeats(failure)]
 
+    def select_silent(self, ranks: Sequence[int]) -> list[int]:
+        """Those of these ranks that are known to have posted nothing."""
+        self._synchronize()
+        reporters = {failure.rank for failure in self._posted}
+        return [rank for rank in ranks if self._is_reachable and rank not in reporters]
+
     def find_cause(self, own: Failure, patience: float = 0.0) -> Failure:
         """The failure that has led to this rank's own; see :func:`select_cause`.
 

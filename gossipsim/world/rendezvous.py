@@ -55,7 +55,7 @@ def connect_torchrun(device: str = "cpu") -> tuple[Transport, int] | None:
     """
     if not is_under_torchrun():
         return None
-    group = _join_group(device)
+    group, _ = _join_group(device)
     return select_transport(group), group.attempt
 
 
@@ -66,6 +66,7 @@ class TorchrunJob(NamedTuple):
     attempt: int
     failures: FailureBoard
     watch: ProgressWatch
+    processes: Sequence[int]  # the ID of each rank on its machine
 
 
 @contextmanager
@@ -74,23 +75,25 @@ def join_torchrun(device: str = "cpu") -> Iterator[TorchrunJob]:
     with supervised_by_parent(), ExitStack() as restore:  # otherwise ranks would outlive torchrun
         if uses_cuda():
             restore.callback(torch.cuda.set_device, torch.cuda.current_device())
-        group = _join_group(device)
+        group, processes = _join_group(device)
         try:
             transport = select_transport(group)
             if isinstance(transport, HybridTransport):
                 restore.callback(transport.memory.close)
-            yield TorchrunJob(transport, group.attempt, group.failures, group.watch)
+            yield TorchrunJob(transport, group.attempt, group.failures, group.watch, processes)
         except BaseException:
             group.leave()
             raise
         transport.close()
 
 
-def _join_group(requested: str) -> ProcessGroup:
+def _join_group(requested: str) -> tuple[ProcessGroup, Sequence[int]]:
+    """The group, and the process ID of each rank."""
     device = choose_rank_device(requested)
-    devices, problems = zip(*gather_from_job([device, find_missing_gpu(device)]), strict=True)
+    answers = gather_from_job([device, find_missing_gpu(device), os.getpid()])
+    devices, problems, processes = zip(*answers, strict=True)
     require_matching_devices(devices, problems)
-    return ProcessGroup(int(os.environ["RANK"]), find_launcher().size, "env://", device=device)
+    return ProcessGroup(int(os.environ["RANK"]), find_launcher().size, "env://", device=device), processes
 
 
 def copy_from_first_rank(tensors: Iterable[torch.Tensor]) -> None:

@@ -24,8 +24,16 @@ end_run, finish_step = torchrun.end_run, TrainingLoop._finish_step
 
 def signal_at(now):
     if is_chosen and now == moment:
-        os.kill(os.getpid(), signal.SIGTERM)
-        time.sleep(0.3)
+        for name in os.environ.get("SIGNALS", "SIGTERM").split():
+            if name == "SIGHUP":
+                window, terminal = os.openpty()
+                os.dup2(terminal, 1)
+                os.close(window)
+            os.kill(os.getpid(), signal.Signals[name])
+            time.sleep(0.3)
+        print("the script prints")
+    elif now == moment and "KILLS_OTHER" in os.environ:
+        os.kill(os.getpid(), signal.SIGKILL)
 
 def signal_and_end_run(*arguments):
     signal_at("between")
@@ -51,14 +59,14 @@ print("returned")
 def run_job(folder, transport, moment, rank, **variables):
     """The statuses of the runs that two ranks have begun, and on how many of them the call has returned."""
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    job = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(store.port), "WORLD_SIZE": "2", "LOCAL_RANK": "0"}
+    job = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(store.port), "WORLD_SIZE": "2"}
     job |= {"TORCHELASTIC_RUN_ID": "job", "TORCHELASTIC_USE_AGENT_STORE": "True", "GLOO_SOCKET_IFNAME": "lo"}
     job |= {"GOSSIPSIM_TRANSPORT": transport, **variables}
     command = [sys.executable, "-c", SCRIPT, moment, str(rank)]
-    ranks = [
-        warm.Popen(command, cwd=folder, env=os.environ | job | {"RANK": own}, stdout=subprocess.PIPE, text=True)
-        for own in "01"
-    ]
+    ranks = []
+    for own in "01":
+        place = {"RANK": own, "LOCAL_RANK": own if "LOCAL_WORLD_SIZE" in job else "0"}
+        ranks.append(warm.Popen(command, cwd=folder, env=os.environ | job | place, stdout=subprocess.PIPE, text=True))
     try:
         output = "".join(process.communicate(timeout=120)[0] for process in ranks)
     finally:
@@ -69,8 +77,9 @@ def run_job(folder, transport, moment, rank, **variables):
     return statuses, output.count("returned")
 
 
-def test_signal_in_the_first_round_saves_that_round(transport, tmp_path):
-    assert run_job(tmp_path, transport, "3", rank=1) == (["interrupted"], 0)
+@pytest.mark.parametrize("signals", ["SIGTERM SIGTERM", "SIGHUP"])
+def test_signal_in_the_first_round_saves_that_round(transport, signals, tmp_path):
+    assert run_job(tmp_path, transport, "3", rank=1, SIGNALS=signals) == (["interrupted"], 0)
     assert [int(path.stem.removeprefix("step_")) for path in tmp_path.rglob("step_*.pt")] == [10]
 
 
@@ -91,3 +100,15 @@ def test_rank_may_lag_by_more_than_the_timeout(transport, tmp_path):
         ["complete"],
         2,
     )
+
+
+def test_second_interrupt_arrives_as_sigterm_and_ends_the_job_at_once(transport, tmp_path):
+    assert run_job(tmp_path, transport, "3", rank=0, SIGNALS="SIGINT SIGTERM") == (["interrupted"], 0)
+    assert not list(tmp_path.rglob("step_*.pt"))
+
+
+@pytest.mark.parametrize("survivor", [0, 1])
+def test_rank_that_is_killed_within_a_long_round_fails_the_run(transport, survivor, tmp_path):
+    variables = {"KILLS_OTHER": "", "LOCAL_WORLD_SIZE": "2", "PAUSE": "9", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "2"}
+    assert run_job(tmp_path, transport, "1", survivor, **variables) == (["failed"], 0)
+    assert json.loads(next(tmp_path.rglob("run.json")).read_text())["error"]["rank"] == 1 - survivor
