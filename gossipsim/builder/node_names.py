@@ -7,21 +7,26 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
-from string import digits
+from functools import cached_property, partial
 from typing import Any
 
+import numpy as np
+
 from gossipsim.algorithm import Algorithm
+from gossipsim.algorithm.link_checks import may_have_server
 from gossipsim.builder.clients import list_client_names
 from gossipsim.builder.data import RunData
 from gossipsim.builder.summary import describe_data
 from gossipsim.config import Issue
 from gossipsim.config.build_errors import abbreviate_names, config_error
-from gossipsim.files.columns import find_count_start
-from gossipsim.network import Constant, Exponential, Links, LogNormal, Network, PerEdge, Stragglers
+from gossipsim.network import Constant, Exponential, Links, LogNormal, Network, PerEdge, PerNode, Stragglers
 from gossipsim.network.durations import Table, is_site_table, to_names
 from gossipsim.network.renumbered import RenumberedModel, RenumberedNetwork
 from gossipsim.network.schedule import ScheduledNetwork
+from gossipsim.network.site_labels import agree_by_position, are_generic, find_shared_words
+
+_MAX_LISTED_POSITIONS = 12  # about one line of a warning
+_SAMPLED_STEPS = 16  # of a user's model; each costs a value for all pairs of nodes
 
 
 @dataclass
@@ -40,32 +45,39 @@ class Alignment:
     warnings: list[Issue] = field(default_factory=list)
 
 
-def align_by_names(data: RunData, algorithm: Algorithm) -> tuple[Algorithm, Alignment]:
-    """The algorithm with its graph and its links in the order of the nodes.
+def align_by_names(data: RunData | None, algorithm: Algorithm) -> tuple[Algorithm, Alignment]:
+    """The algorithm with its graph and its links in the order of the nodes. `data` is None if it is invalid.
 
     Raises:
         ConfigError: If an input lacks the name of a node.
     """
     alignment = Alignment()
     links = algorithm.links if isinstance(algorithm.links, Links) else Links()
+    named = {node for _, nodes in links.list_node_groups() for node in nodes if isinstance(node, str)}
+    if data is None:  # without the clients, links with names cannot be checked
+        return replace(algorithm, links=None) if named else algorithm, alignment
     tables = list(_iter_tables(links.link_models.values()))
-    has_sites = links.given_site is not None or any(table.site_names or isinstance(table, PerEdge) for table in tables)
+    has_site_tables = any(table.site_names or isinstance(table, PerEdge) for table in tables)
+    has_places = has_site_tables or links.given_site is not None
+    has_sites = has_places or bool(named)
     if not has_sites and not (algorithm.uses_graph and algorithm.network.node_names):
         return algorithm, alignment
 
     clients = list_client_names(data.task, data.partition) or describe_data(data).get("node_names", [])
     if len(clients) != algorithm.nodes:  # one node has the data of all clients
         clients = []
-    graph_order = _find_graph_order(algorithm.network.node_names, clients)
+    graph_order = None
+    if algorithm.uses_graph or has_places:  # naming one node must not move the others
+        graph_order = _find_graph_order(algorithm.network.node_names, clients)
     if algorithm.uses_graph and graph_order:
         algorithm = replace(algorithm, network=RenumberedNetwork(algorithm.network, graph_order))
     elif algorithm.uses_graph:
         alignment.warnings.extend(_check_graph_names(algorithm.network.node_names, clients, has_sites=has_sites))
 
     if has_sites:
-        alignment.names = _choose_names(to_names(clients), algorithm, tables, alignment)
+        alignment.names = _choose_names(to_names(clients), algorithm, tables, named, alignment)
     if links is algorithm.links:
-        aligner = _LinkAligner(links, algorithm.nodes, graph_order, alignment)
+        aligner = _LinkAligner(links, algorithm, clients, graph_order, alignment)
         algorithm = replace(algorithm, links=aligner.align())
     return algorithm, alignment
 
@@ -93,45 +105,30 @@ def _check_graph_names(of_graph: list[str], clients: list[str], *, has_sites: bo
     cause = "a name occurs twice"
     if unmatched := sorted({*of_graph} ^ {*clients}):
         cause = f"only one of the two has {abbreviate_names(unmatched)}"
-    shared = _find_shared_words(of_graph, clients)
-    is_misplaced = any(name in shared and name != client for name, client in zip(of_graph, clients, strict=True))
-    if has_sites and is_misplaced:
+    if has_sites and not agree_by_position(of_graph, clients):
         problem = f"the graph's nodes and the clients cannot be paired, since {cause}"
         raise config_error("network.topology", f"{problem}; give both the same names")
     problem = "the graph's nodes and the clients are paired by position, not by their names"
     yield Issue.at("network.topology", f"{problem}, since {cause}")
 
 
-def _find_shared_words(names: Iterable[str], others: Iterable[str]) -> set[str]:
-    """The names in both lists, except for numbers: those also overlap if one list counts from 0 and one from 1."""
-    return {name for name in set(names) & set(others) if not name.isdecimal()}
-
-
-def _has_mere_headings(table: Table) -> bool:
-    """Whether its labels only count the positions, such as V1, V2, ... or node0, node1, ..."""
-    prefix = table.site_names[0].rstrip(digits)
-    return find_count_start([name.removeprefix(prefix) for name in table.site_names]) is not None
-
-
 def _choose_names(
-    clients: Sequence[str], algorithm: Algorithm, tables: list[Table], alignment: Alignment
+    clients: Sequence[str], algorithm: Algorithm, tables: list[Table], named: set[str], alignment: Alignment
 ) -> Sequence[str]:
-    """The names by which the links know the nodes."""
+    """The names by which the links know the nodes. `named` has the names of absent and slow nodes."""
     sites = {name for table in tables for name in table.site_names}
     of_graphs = _list_graph_names(algorithm.network)
     candidates = [names for names in (clients, *of_graphs) if names]
     # The clients may be named after something other than their sites.
-    with_sites = [names for names in candidates if not sites.isdisjoint(names)]
-    is_scheduled = algorithm.uses_graph and isinstance(algorithm.network, ScheduledNetwork)
-    if is_scheduled and len(set(map(tuple, with_sites))) > 1:
-        remedy = f"list their nodes in the order {abbreviate_names(with_sites[0])}"
-        raise config_error("network.topology", f"the graphs of a schedule are not matched by name; {remedy}")
+    with_sites = [names for names in candidates if not (sites or named).isdisjoint(names)]
+    if algorithm.uses_graph and isinstance(algorithm.network, ScheduledNetwork) and len({*map(tuple, with_sites)}) > 1:
+        return _choose_schedule_order(algorithm.network, clients, with_sites, alignment)
     if candidates:
         return (with_sites or candidates)[0]
     if not sites:
         return ()
 
-    labeled = sorted((table for table in tables if table.site_names), key=_has_mere_headings)
+    labeled = sorted((table for table in tables if table.site_names), key=lambda table: are_generic(table.site_names))
     if algorithm.nodes == 1:  # the baseline of a sweep
         return labeled[0].site_names[:1]
     names = next((table.site_names for table in labeled if len(table.site_names) == algorithm.nodes), None)
@@ -143,6 +140,28 @@ def _choose_names(
         )
     alignment.notes.add(f"the nodes are the sites of the links' table, in the order {abbreviate_names(names)}")
     return names
+
+
+def _choose_schedule_order(
+    network: ScheduledNetwork, clients: Sequence[str], orders: list[Sequence[str]], alignment: Alignment
+) -> Sequence[str]:
+    """The first of several orders in which each graph of a schedule still connects the sites that it names."""
+    problem = "the graphs of a schedule are paired by position, not by name; list their nodes in the order"
+    phases = {k: names for k, names in enumerate(network.list_phase_names()) if names in orders}
+    candidates = [clients] if clients in orders else orders
+    for order in candidates:
+        if all(_is_respelled(names, order) or network.keeps_phase(k, order) for k, names in phases.items()):
+            alignment.warnings.append(Issue.at("network.topology", f"{problem} {abbreviate_names(order)}"))
+            return order
+    raise config_error("network.topology", f"{problem} {abbreviate_names(orders[0])}")
+
+
+def _is_respelled(names: Sequence[str], others: Sequence[str]) -> bool:
+    """Whether two lists share names, and differ at most in the spelling of the rest."""
+    shared = set(names) & set(others)
+    if not shared or len(names) != len(others):
+        return False
+    return all(name == other for name, other in zip(names, others, strict=True) if name in shared)
 
 
 def _list_graph_names(network: Network) -> list[list[str]]:
@@ -160,37 +179,65 @@ class _LinkAligner:
     """
 
     links: Links
-    nodes: int
+    algorithm: Algorithm
+    clients: list[str]
     graph_order: list[int] | None
     alignment: Alignment
 
+    @property
+    def nodes(self) -> int:
+        return self.algorithm.nodes
+
     def align(self) -> Links:
         models = {name: self._align_model(name, model) for name, model in self.links.link_models.items()}
-        return self.links.renumber(models, partial(self._find_node, "absences"), self._find_server())
+        links = self.links.renumber(models, partial(self._find_node, "absences"), self._find_server())
+        for parameter, problem in links.check_absences(self.nodes):
+            raise config_error(f"network.links.params.{parameter}", problem)
+        self._warn_about_groups(self.links.list_node_groups())
+        return links
 
     def _align_model(self, parameter: str, model: Any) -> Any:
         if isinstance(model, Constant | LogNormal | Exponential):
             return model
         if isinstance(model, Stragglers):
             return model.renumber(self._align_model(parameter, model.base_model), partial(self._find_node, parameter))
-        if is_site_table(model) and (sites := self._find_sites(parameter, model)):
-            if sites != list(range(len(sites))):
-                self.alignment.moved.add(parameter)
-            return model.select(sites)
+        if is_site_table(model):
+            return self._align_table(parameter, model)
         if self.graph_order is None:
             return model
-        self._note_graph_order(parameter)
-        if is_site_table(model):
-            return model.select(self.graph_order)
-        return RenumberedModel(model, self.graph_order)
+        self.alignment.moved.add(parameter)
+        renumbered = RenumberedModel(model, self.graph_order)
+        steps = np.linspace(0, self.algorithm.steps or _SAMPLED_STEPS, _SAMPLED_STEPS, endpoint=False, dtype=int)
+        if renumbered.differs_at(steps.tolist(), of_nodes=parameter == "compute"):
+            remedy = "use a table with names, or list the graph's nodes in the clients' order"
+            self._warn_about_positions(parameter, range(self.nodes), remedy)
+        return renumbered
+
+    def _align_table(self, parameter: str, table: Table) -> Table:
+        self._warn_about_labels(parameter, table)
+        if sites := self._find_sites(parameter, table):
+            if sites != list(range(len(sites))):
+                self.alignment.moved.add(parameter)
+            return table.select(sites)
+        if self.graph_order is None:
+            return table
+        self.alignment.moved.add(parameter)
+        selected = table.select(self.graph_order)
+        is_kept = np.isclose(selected.list_values_by_site(), table.list_values_by_site(), 1e-12, 0, equal_nan=True)
+        if not is_kept.all():
+            positions = np.array(self.graph_order)
+            if self.nodes > _MAX_LISTED_POSITIONS:
+                positions = positions[~is_kept.all(axis=1)]
+            form = "a dict" if isinstance(table, PerNode) else "a labeled table"
+            self._warn_about_positions(parameter, positions.tolist(), f"give {form} with the clients' names")
+        return selected
 
     def _find_sites(self, parameter: str, table: Table) -> list[int] | None:
         """The position of each node in a table, and then of a server without a node. None: pair them by position."""
-        path = f"network.links.params.{parameter}"
         names = list(self.alignment.names)
         if self._has_separate_server and parameter in self.links.pair_tables:
             if self.links.given_site not in table.site_names:
-                raise self._build_server_error()
+                raise self._build_name_error("server", f"site {self.links.given_site!r}")
             names.append(str(self.links.given_site))
         if not table.site_names:
             return None
@@ -202,16 +249,37 @@ class _LinkAligner:
         problem = f"the table lacks {', '.join(missing)}"
         if others := [name for name in table.site_names if name not in names]:
             problem += f", and has {abbreviate_names(others)}"
+        is_complete = len(table.site_names) == self.nodes and not table.had_gaps
+        warning = f"{problem}, so it is paired with the nodes by position"
         # The labels of a complete table may name something else, such as the nodes' devices.
-        if len(table.site_names) != self.nodes or table.had_gaps or _find_shared_words(names, table.site_names):
-            raise config_error(path, f"{problem}; use the same names in the data, the graph and the links")
-        if not _has_mere_headings(table):
-            self.alignment.warnings.append(Issue.at(path, f"{problem}, so it is paired with the nodes by position"))
-        return None
+        if is_complete and not find_shared_words(names, table.site_names):
+            if not are_generic(table.site_names):
+                self._warn(parameter, warning)
+            return None
+        if is_complete and table.has_positions():
+            for sites in filter(None, [list(range(self.nodes)), self.graph_order]):
+                if _is_respelled(names, [table.site_names[site] for site in sites]):
+                    self._warn(parameter, warning)
+                    return sites
+        remedy = "use the same names in the data, the graph and the links"
+        raise config_error(f"network.links.params.{parameter}", f"{problem}; {remedy}")
+
+    @cached_property
+    def _numbers(self) -> dict[str, int]:
+        """The nodes by their names. A node has two if the clients are named after something other than their sites."""
+        numbers: dict[str, int] = {}
+        for names in (self.alignment.names, self.clients, self.algorithm.network.node_names):
+            if numbers.keys().isdisjoint(names):
+                numbers |= {name: node for node, name in enumerate(names)}
+        return numbers
 
     @property
     def _has_separate_server(self) -> bool:
-        return isinstance(self.links.given_site, str) and self.links.given_site not in self.alignment.names
+        server = self.links.given_site
+        if not isinstance(server, str) or server in self.alignment.names:
+            return False
+        is_site = any(server in table.site_names for table in self.links.pair_tables.values())
+        return is_site or server not in self._numbers
 
     def _find_server(self) -> int | None:
         """The number of the server's site, which is N if no node is there."""
@@ -221,28 +289,63 @@ class _LinkAligner:
         if str(server) in self.alignment.names:
             return self.alignment.names.index(str(server))
         if isinstance(server, int) and 0 <= server < self.nodes:
+            if self.links.pair_tables and may_have_server(self.algorithm):
+                self._warn_about_groups([("server", [server])])
             return self._find_node("server", server)
+        if isinstance(server, str) and not self._has_separate_server:
+            return self._numbers[server]
         if self.nodes == 1 and isinstance(server, int):  # the baseline of a sweep
             return 0
         if self._has_separate_server and self.links.pair_tables:
             return self.nodes
-        raise self._build_server_error()
+        raise self._build_name_error("server", f"site {server!r}")
 
-    def _build_server_error(self) -> Exception:
+    def _find_node(self, parameter: str, node: int | str) -> int | None:
+        """The node with this name, or at this position of the user's graph."""
+        if isinstance(node, str):
+            if self.nodes == 1:  # the baseline of a sweep, which is none of the clients
+                return None
+            if node not in self._numbers:
+                raise self._build_name_error(parameter, f"node {node!r}")
+            return self._numbers[node]
+        if self.graph_order is None:
+            return node
+        self.alignment.moved.add(parameter)
+        return self.graph_order.index(node)
+
+    def _build_name_error(self, parameter: str, unknown: str) -> Exception:
         allowed = f"a number from 0 to {self.nodes - 1}"
         if self.alignment.names:
             allowed += f", or one of {abbreviate_names(self.alignment.names)}"
-        return config_error(
-            "network.links.params.server", f"there is no site {self.links.given_site!r}; give {allowed}"
-        )
+        return config_error(f"network.links.params.{parameter}", f"there is no {unknown}; give {allowed}")
 
-    def _find_node(self, parameter: str, position: int) -> int:
-        """The node at a position of the user's graph."""
+    def _warn_about_labels(self, parameter: str, table: Table) -> None:
+        for warning in table.label_warnings:
+            self._warn(parameter, warning)
+        is_restored = bool(table.site_names) and table.unsorted_labels == tuple(self.alignment.names)
+        if table.unsorted_labels and not is_restored:
+            problem = f"the table is reordered by its integer labels ({abbreviate_names(table.unsorted_labels)})"
+            self._warn(parameter, f"{problem}; sort it, or remove the labels to pair it with the nodes by position")
+
+    def _warn_about_groups(self, groups: Iterable[tuple[str, Sequence[int | str]]]) -> None:
+        """Warns about lists of nodes that mean other clients in the graph's order than in the clients' order."""
         if self.graph_order is None:
-            return position
-        self._note_graph_order(parameter)
-        return self.graph_order.index(position)
+            return
+        changed: dict[str, set[int]] = {}
+        for parameter, nodes in groups:
+            positions = {node for node in nodes if not isinstance(node, str)}
+            if positions != set(map(self.graph_order.index, positions)):
+                changed.setdefault(parameter, set()).update(positions)
+        for parameter, positions in changed.items():
+            self._warn_about_positions(parameter, positions, "give the clients' names instead, as strings")
 
-    def _note_graph_order(self, parameter: str) -> None:
-        self.alignment.moved.add(parameter)
-        self.alignment.notes.add("the nodes are in the clients' order; positions in the links keep the graph's order")
+    def _warn_about_positions(self, parameter: str, positions: Iterable[int], remedy: str) -> None:
+        clients = dict(zip(self.graph_order or (), self.clients, strict=True))
+        owners = [f"{position} is {clients[position]}" for position in sorted(positions)]
+        listed = ", ".join(owners[:_MAX_LISTED_POSITIONS])
+        if len(owners) > _MAX_LISTED_POSITIONS:
+            listed += ", ..."
+        self._warn(parameter, f"positions follow the graph's order, not the clients' order: {listed}; {remedy}")
+
+    def _warn(self, parameter: str, text: str) -> None:
+        self.alignment.warnings.append(Issue.at(f"network.links.params.{parameter}", text))

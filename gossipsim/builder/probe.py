@@ -150,7 +150,7 @@ def _probe(run: RunSpec, trainer: Any, device: torch.device, errors: BuildErrors
     build_for_length = partial(build_algorithm, shortens_last_round=shortens)
     algorithm = errors.attempt(build_for_length, run.strategy, run.network, run.seed, steps, load_network)
     alignment = Alignment()
-    if algorithm and data:
+    if algorithm:
         algorithm, alignment = errors.attempt(align_by_names, data, algorithm) or (None, alignment)
 
     task = errors.attempt(_probe_task, run, models) if models else None

@@ -12,7 +12,7 @@ import functools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 
 import numpy as np
 
@@ -21,6 +21,12 @@ from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import NonNegative, Positive, Probability
 from gossipsim.utils.spelling import spell_value
 from gossipsim.utils.streams import draws
+
+if TYPE_CHECKING:
+    from gossipsim.network.graph_files.measurements import Measurements
+
+FindNode = Callable[[Any], int | None]
+"""Turns a name or a position into the number of a run's node, or into None to leave the node out."""
 
 _Model = TypeVar("_Model", NodeModel, EdgeModel)
 
@@ -89,11 +95,15 @@ class Table:
     Attributes:
         site_names: The names of the sites, by which a run finds its nodes. Empty: node i has position i.
         had_gaps: Whether it was given with empty cells.
+        label_warnings: Warnings about ignored labels.
+        unsorted_labels: Integer labels as they were written, if the table was sorted by them.
     """
 
     # Objects set these only if they differ, since all attributes enter the keys of runs.
     site_names: tuple[str, ...] = ()
     had_gaps = False
+    label_warnings: tuple[str, ...] = ()
+    unsorted_labels: tuple[str, ...] = ()
 
     def select(self, sites: list[int]) -> Self:
         """A copy whose site i is ``sites[i]``."""
@@ -102,6 +112,14 @@ class Table:
             selected.site_names = tuple(self.site_names[site] for site in sites)
         selected._keep_values(sites)
         return selected
+
+    def has_positions(self) -> bool:
+        """Whether the user has put the sites in an order."""
+        return True
+
+    def list_values_by_site(self) -> Seconds:
+        """A matrix with one row of values per site."""
+        raise NotImplementedError
 
     def list_values(self) -> Seconds:
         """All values of nodes, or between them, as a vector."""
@@ -132,6 +150,12 @@ class PerNode(Table):
         elif hasattr(values, "keys") and all(isinstance(label, str) for label in values.keys()):  # noqa: SIM118
             self._set_names(values.keys())  # numbers in the index of a Series are usually those of its rows
         self._values: Seconds = np.array([_check_number("values", _to_python(value)) for value in values])
+
+    def has_positions(self) -> bool:
+        return not isinstance(vars(self).get("arguments", {}).get("values"), Mapping)
+
+    def list_values_by_site(self) -> Seconds:
+        return self._values[:, None]
 
     def list_values(self) -> Seconds:
         return self._values
@@ -180,9 +204,11 @@ class PerEdge(Table):
     ) -> None:
         if (matrix is None) == (path is None):
             raise ValueError("PerEdge takes one of matrix and path")
-        values, labels = _read_matrix(matrix) if path is None else _read_file(path, by_pairs=True)
-        self.matrix = _to_table("matrix" if path is None else "path", values)
-        self._set_names(labels)
+        measurements = _read_matrix(matrix) if path is None else _read_file(path, by_pairs=True)
+        self.matrix = _to_table("matrix" if path is None else "path", measurements.matrix)
+        self._set_names(measurements.names)
+        self.label_warnings = measurements.warnings
+        self.unsorted_labels = measurements.unsorted_labels
         if np.isnan(self.matrix).any():
             self._fill_gaps()
         if unit is not None:
@@ -206,10 +232,13 @@ class PerEdge(Table):
 
     def __key_state__(self) -> dict[str, Any]:
         """The attributes that enter the keys of runs. A data frame among the arguments already has the names."""
-        state = dict(vars(self))
+        state = {name: value for name, value in vars(self).items() if name not in ("label_warnings", "unsorted_labels")}
         if state.get("arguments", {}).get("matrix") is not None:
             state.pop("site_names", None)
         return state
+
+    def list_values_by_site(self) -> Seconds:
+        return self.matrix
 
     def list_values(self) -> Seconds:
         values: Seconds = self.matrix[np.eye(*self.matrix.shape) == 0]
@@ -257,9 +286,12 @@ class Trace(Table):
     """
 
     def __init__(self, path: str) -> None:
-        values, labels = _read_file(path, by_pairs=False)
-        self.matrix = _to_table("path", values)
-        self._set_names(labels)
+        measurements = _read_file(path, by_pairs=False)
+        self.matrix = _to_table("path", measurements.matrix)
+        self._set_names(measurements.names)
+
+    def list_values_by_site(self) -> Seconds:
+        return self.matrix.T
 
     def list_values(self) -> Seconds:
         return self.matrix.ravel()
@@ -286,7 +318,7 @@ class Stragglers:
 
     Args:
         base: Seconds per normal step, or a model.
-        nodes: The slow nodes. null: `fraction` of them, or all nodes if that is null, too.
+        nodes: Names or numbers of the slow nodes. null: `fraction` of them, or all nodes if that is null, too.
         fraction: Fraction of slow nodes, rounded to a whole number and chosen at random with `seed`.
         slowdown: Factor by which a slow step takes longer, > 0.
         probability: Probability that a step of a slow node is slow.
@@ -296,7 +328,7 @@ class Stragglers:
     def __init__(
         self,
         base: float | NodeModel = 1.0,
-        nodes: Sequence[int] | None = None,
+        nodes: Sequence[int | str] | None = None,
         fraction: Probability | None = None,
         slowdown: Positive = 10.0,
         probability: Probability = 1.0,
@@ -304,6 +336,8 @@ class Stragglers:
     ) -> None:
         if nodes is not None and fraction is not None:
             raise ValueError("Stragglers takes one of nodes and fraction")
+        if isinstance(nodes, str):
+            raise ValueError(f'nodes must be a list, such as ["{nodes}"]')
         self._base, self._nodes, self._fraction = to_node_model("base", base), nodes, fraction
         self._slowdown, self._probability, self._seed = slowdown, probability, seed
 
@@ -312,17 +346,24 @@ class Stragglers:
         """The model of normal steps."""
         return self._base
 
-    def renumber(self, base: NodeModel, find_node: Callable[[int], int]) -> Self:
+    def list_node_groups(self) -> list[Sequence[int | str]]:
+        """The lists of slow nodes, including the base model's."""
+        groups = [] if self._nodes is None else [self._nodes]
+        if isinstance(self._base, Stragglers):
+            groups += self._base.list_node_groups()
+        return groups
+
+    def renumber(self, base: NodeModel, find_node: FindNode) -> Self:
         """A copy with this model of normal steps, in which the slow node i is ``find_node(i)``."""
         renumbered = copy.copy(self)
         renumbered._base = base
         if self._nodes is not None:
-            renumbered._nodes = list(map(find_node, self._nodes))
+            renumbered._nodes = renumber_nodes(self._nodes, find_node)
         return renumbered
 
     def check(self, nodes: int) -> None:
         for node in self._nodes or ():
-            if not 0 <= node < nodes:
+            if not isinstance(node, str) and not 0 <= node < nodes:
                 raise ValueError(f"Stragglers has nodes {list(self._nodes or ())}, but they are 0 ... {nodes - 1}")
         check_size(self._base, nodes)
 
@@ -332,7 +373,7 @@ class Stragglers:
             stragglers = _draw_stragglers(len(steps), 1.0 if self._fraction is None else self._fraction, self._seed)
         else:
             stragglers = np.zeros(len(steps), dtype=bool)
-            stragglers[list(self._nodes)] = True
+            stragglers[require_numbers(self._nodes)] = True
         slow = stragglers & (rng.random(len(steps)) < self._probability)
         return np.where(slow, self._slowdown * seconds, seconds)
 
@@ -340,6 +381,21 @@ class Stragglers:
 def is_site_table(model: object) -> bool:
     """Whether a model is a table of sites. A subclass with its own `check` has another layout, such as by region."""
     return getattr(type(model), "check", None) in (PerNode.check, PerEdge.check, Trace.check)
+
+
+def renumber_nodes(nodes: Iterable[int | str], find_node: FindNode) -> list[int]:
+    """The numbers of these nodes in a run."""
+    return [number for number in map(find_node, nodes) if number is not None]
+
+
+def require_numbers(nodes: Iterable[int | str]) -> list[int]:
+    """The nodes as a list. Raises ValueError for a name that no run has replaced with a number."""
+    numbers = []
+    for node in nodes:
+        if isinstance(node, str):
+            raise ValueError(f"the name {node!r} works only directly in the links of a run; give the node's number")
+        numbers.append(node)
+    return numbers
 
 
 def to_names(labels: Iterable[object]) -> tuple[str, ...]:
@@ -418,20 +474,20 @@ def _to_python(value: Any) -> Any:
     return value.tolist() if hasattr(value, "tolist") else value
 
 
-def _read_matrix(matrix: Any) -> tuple[object, Sequence[str]]:
+def _read_matrix(matrix: Any) -> Measurements:
     """The values and the labels of a matrix or a data frame."""
+    from gossipsim.network.graph_files.measurements import Measurements, read_frame
+
     if isinstance(matrix, str | Path):
         raise ValueError(f"matrix: expected a table; for a file, write path={str(matrix)!r}")
     if hasattr(matrix, "iloc"):
-        from gossipsim.network.graph_files.measurements import read_frame
-
         return read_frame(matrix)
     if hasattr(matrix, "detach"):  # a tensor, which may be on a GPU or of a type that numpy lacks
-        return matrix.detach().cpu().double().numpy(), ()
-    return matrix, ()
+        matrix = matrix.detach().cpu().double().numpy()
+    return Measurements(matrix, ())
 
 
-def _read_file(path: str, *, by_pairs: bool) -> tuple[Seconds, Sequence[str]]:
+def _read_file(path: str, *, by_pairs: bool) -> Measurements:
     """The values and the labels in a file."""
     from gossipsim.files.paths import resolve_spelling
 
@@ -445,12 +501,12 @@ def _read_file(path: str, *, by_pairs: bool) -> tuple[Seconds, Sequence[str]]:
 
 
 @functools.lru_cache(maxsize=4)
-def _read_cached(path: str, by_pairs: bool, state: tuple[int, ...]) -> tuple[Seconds, Sequence[str]]:
+def _read_cached(path: str, by_pairs: bool, state: tuple[int, ...]) -> Measurements:
     """The contents of a file, cached per process while the `state` of the file does not change."""
     from gossipsim.files.numbers import read_named_numbers
-    from gossipsim.network.graph_files.measurements import read_file
+    from gossipsim.network.graph_files.measurements import Measurements, read_file
 
-    return read_file(path) if by_pairs else read_named_numbers(path)
+    return read_file(path) if by_pairs else Measurements(*read_named_numbers(path))
 
 
 def _to_table(name: str, values: object) -> Seconds:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import copy
 import operator
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, Self, TypedDict
 
@@ -28,9 +28,13 @@ from scipy import sparse
 from gossipsim.network.clock import Clock, EdgeModel, Ids, Mask, NodeModel, list_endpoints
 from gossipsim.network.durations import (
     Constant,
+    FindNode,
     PerEdge,
+    Stragglers,
     check_size,
     is_site_table,
+    renumber_nodes,
+    require_numbers,
     to_bandwidth_model,
     to_edge_model,
     to_node_model,
@@ -52,7 +56,7 @@ _ROUNDING = 1e-12
 class Absence(TypedDict, total=False):
     """Nodes that are offline from round `leave` (default: 0) until before round `back` (default: never back)."""
 
-    nodes: list[int]
+    nodes: Sequence[int | str]
     leave: int
     back: int
 
@@ -104,8 +108,8 @@ class Links:
             :class:`gossipsim.network.PerEdge`.
         symmetric: Whether an edge always fails in both directions.
         renormalise: Node whose weight for itself increases by that of a dropped message: "receiver" or "sender".
-        absences: Scheduled absences: {"nodes": [...], "leave": round, "back": round}. Nodes without `back` never
-            return; nodes that join late have "leave": 0.
+        absences: Scheduled absences: {"nodes": [names or numbers], "leave": round, "back": round}. Nodes without
+            `back` never return; nodes that join late have "leave": 0.
         churn: Random absences: {"leave": probability, "back": probability} per node and round, in addition to
             `absences`. All nodes are online in round 0. A round without any node online has no effect.
         compute: Seconds for one batch through the model, or a model of :mod:`gossipsim.network.durations`.
@@ -217,7 +221,15 @@ class Links:
         timed = {name for name, model in self.speed_models.items() if not isinstance(model, Constant) or model.value}
         return "compute" in timed and len(timed) > 1
 
-    def renumber(self, models: Mapping[str, Any], find_node: Callable[[int], int], server: int | None) -> Self:
+    def list_node_groups(self) -> list[tuple[str, Sequence[int | str]]]:
+        """Each list of absent or slow nodes, with its parameter."""
+        groups = [("absences", absence["nodes"]) for absence in self._absences]
+        for parameter, model in self.link_models.items():
+            if isinstance(model, Stragglers):
+                groups += [(parameter, nodes) for nodes in model.list_node_groups()]
+        return groups
+
+    def renumber(self, models: Mapping[str, Any], find_node: FindNode, server: int | None) -> Self:
         """A copy with these :attr:`link_models` and this server's site, in which absent node i is ``find_node(i)``."""
         links = copy.copy(self)
         for parameter, model in models.items():
@@ -225,7 +237,7 @@ class Links:
         links._downlink = models.get("downlink", models.get("uplink"))
         links._absences = copy.deepcopy(self._absences)
         for absence in links._absences:
-            absence["nodes"] = list(map(find_node, absence["nodes"]))
+            absence["nodes"] = renumber_nodes(absence["nodes"], find_node)
         links.given_site = server
         return links
 
@@ -255,8 +267,15 @@ class Links:
                 check_size(getattr(self, f"_{name}"), nodes)
             except ValueError as error:
                 yield name, str(error)
-        if unknown_nodes := [node for absence in self._absences for node in absence["nodes"] if node >= nodes]:
+        yield from self.check_absences(nodes)
+
+    def check_absences(self, nodes: int) -> Iterator[tuple[str, str]]:
+        """The :meth:`problems` of the absences. Those with names show only after :meth:`renumber`."""
+        absent = [node for absence in self._absences for node in absence["nodes"]]
+        numbers = [node for node in absent if not isinstance(node, str)]
+        if unknown_nodes := [node for node in numbers if node >= nodes]:
             yield "absences", f"nodes are numbered 0 ... {nodes - 1}, got {unknown_nodes[0]}"
+        if unknown_nodes or numbers != absent:
             return
         for start in sorted({absence["leave"] for absence in self._absences}):
             if not self._apply_absences(start, nodes).any():
@@ -364,7 +383,7 @@ class Links:
         online = np.ones(nodes, dtype=bool)
         for absence in self._absences:
             if absence["leave"] <= round and ("back" not in absence or round < absence["back"]):
-                online[absence["nodes"]] = False
+                online[require_numbers(absence["nodes"])] = False
         return online
 
     def _simulate_churn(self, round: int, nodes: int, seed: int, churn: Churn) -> Mask:  # noqa: A002
@@ -449,9 +468,10 @@ def _check_absence(entry: Absence) -> Absence:
         raise ValueError(f"absences: each needs a list of nodes, got {entry!r}; {example}")
     if unknown := sorted(set(entry) - set(Absence.__annotations__)):
         raise ValueError(f"absences: {unknown[0]!r} is unknown; {example}")
-    for value in (*entry["nodes"], *(entry[key] for key in ("leave", "back") if key in entry)):
+    numbers = [node for node in entry["nodes"] if not isinstance(node, str)]
+    for value in (*numbers, *(entry[key] for key in ("leave", "back") if key in entry)):
         if isinstance(value, bool) or not isinstance(value, int) or value < 0:
-            raise ValueError(f"absences: nodes and rounds are integers >= 0, got {value!r}")
+            raise ValueError(f"absences: node numbers and rounds are integers >= 0, got {value!r}")
     absence: Absence = {"leave": 0, **entry}
     if "back" in absence and absence["back"] <= absence["leave"]:
         raise ValueError(f"absences: back must come after leave, got {absence['leave']} and {absence['back']}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Sequence
 from typing import Any
 
@@ -11,6 +12,7 @@ from gossipsim.network.clock import Ids, Seconds
 from gossipsim.network.network import Network
 from gossipsim.network.spectrum import Matrix, as_matrix
 from gossipsim.network.topologies import Graph
+from gossipsim.utils.streams import seeded
 
 
 class RenumberedNetwork(Network):
@@ -52,3 +54,22 @@ class RenumberedModel:
     def of_edges(self, senders: Ids, receivers: Ids, exchange: int, rng: np.random.Generator) -> Seconds:
         values: Seconds = self.original.of_edges(self._order[senders], self._order[receivers], exchange, rng)
         return values
+
+    def differs_at(self, steps: Sequence[int], *, of_nodes: bool) -> bool:
+        """Whether the numbering changes any value at these steps or exchanges. It calls only copies of the model."""
+        nodes = len(self._order)
+        senders, receivers = np.nonzero(~np.eye(nodes, dtype=bool))
+
+        def sample(model: Any, step: int) -> Any:
+            rng = np.random.default_rng(step)
+            with seeded(step, None, "links"):  # the model may draw from global generators
+                if of_nodes:
+                    return model.of_nodes(np.full(nodes, step), rng)
+                return model.of_edges(senders, receivers, step, rng)
+
+        try:
+            original = copy.deepcopy(self.original)
+            renumbered = copy.deepcopy(self)
+            return any(not np.array_equal(sample(original, step), sample(renumbered, step)) for step in steps)
+        except Exception:  # such as a model that knows only the edges of its graph
+            return True

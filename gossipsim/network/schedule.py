@@ -131,6 +131,15 @@ class ScheduledNetwork(Network):
         """The names of the nodes in each phase, which numbers its own graph."""
         return [phase.node_names for phase in self._phases]
 
+    def keeps_phase(self, index: int, names: Sequence[str]) -> bool:
+        """Whether a phase has the same W with its nodes in the order of `names`, as a complete graph does."""
+        phase = self._phases[index]
+        if phase.period != 1 or sorted(phase.node_names) != sorted(names):
+            return False
+        order = list(map(phase.node_names.index, names))
+        W = phase.matrix(0)
+        return bool(abs(W[order][:, order] - W).max() < 1e-12)
+
     def _build_phase(self, nodes: int, seed: int, topology: Any, weights: Any, phase_seed: int) -> Network:
         if topology is None:
             return self._silence

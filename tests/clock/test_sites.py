@@ -201,7 +201,102 @@ def test_positional_links_stay_with_the_graph(links):
     expected = run_rounds(plan_run(links)).mix.clock.seconds[np.argsort(SITES)]
     renumbered = plan_run(links, clients=sorted(SITES))
     np.testing.assert_array_equal(run_rounds(renumbered).mix.clock.seconds, expected)
-    assert sum("graph's order" in note for note in list_link_notes(*probe(renumbered))) == 1
+    assert ["graph's order" in text for text in list_warnings(renumbered)] == [True] * 3
+
+
+def list_warnings(run):
+    return [issue.message for issue in probe(run)[0].alignment.warnings]
+
+
+class Jitter:
+    def of_edges(self, senders, receivers, exchange, rng):
+        return rng.random(len(senders))
+
+
+SWAPPED = ["Bern", "Oslo", *SITES[2:]]
+
+
+@pytest.mark.parametrize(
+    ("options", "owners"),
+    [
+        ({"uplink": PerNode([1, 2, 2, 2, 2])}, "0 is Oslo, 1 is Bern, 2 is Rome"),
+        ({"drop": PerEdge(DISTANCES.to_numpy())}, "0 is Oslo"),
+        ({"compute": Stragglers(Stragglers(nodes=[1, "Kiel"]))}, ": 1 is Bern;"),
+        ({"absences": [{"nodes": [0]}, {"nodes": [1], "leave": 2}]}, ": 0 is Oslo, 1 is Bern;"),
+        ({"latency": PerEdge(DISTANCES), "server": 0}, ": 0 is Oslo;"),
+        ({"latency": PerEdge(DISTANCES), "server": 2}, None),
+        ({"uplink": PerNode([1, 1, 2, 3, 4]), "latency": PerEdge(1 - np.eye(N))}, None),
+        ({"absences": [{"nodes": [0, 1]}], "compute": Stragglers(nodes=["Oslo", 3]), "latency": Jitter()}, None),
+    ],
+)
+def test_positions_warn_only_if_the_order_changes_the_links(options, owners):
+    name = "FedAvg" if "server" in options else "LocalThenGossip"
+    told = list_warnings(plan_run(Links(**options), name, clients=SWAPPED))
+    assert len(told) == bool(owners)
+    assert all(owners in text and "names" in text for text in told)
+
+
+@pytest.mark.parametrize(
+    ("clients", "graph", "expected"),
+    [
+        (SWAPPED, LINE, [1, 10, 1, 1, 1]),
+        (SWAPPED, "ring", [1, 10, 1, 1, 1]),
+        (None, LINE, [10, 1, 1, 1, 1]),
+        (list("abcde"), LINE, [10, 1, 1, 1, 1]),
+    ],
+)
+def test_names_choose_slow_and_absent_nodes(clients, graph, expected):
+    absences = [{"nodes": ["Gozo", 4], "leave": ROUNDS}]
+    for links in (
+        Links(compute=Stragglers(nodes=["Oslo"]), absences=absences),
+        spec("Links", compute=spec("Stragglers", nodes=["Oslo"]), absences=absences),
+        spec("Links", compute=spec("PerNode", values=dict.fromkeys(SITES, 1) | {"Oslo": 10}), absences=absences),
+    ):
+        run = plan_run(links, "LocalOnly", graph=graph, clients=clients)
+        mix = run_rounds(run).mix
+        assert (mix.clock.seconds / ROUNDS).tolist() == expected
+        assert mix.links.present(ROUNDS, N, 0).tolist() == [True, True, True, False, False]
+        assert list_warnings(run) == []
+
+
+@pytest.mark.parametrize(("nodes", "message"), [(["Köln"], "no node 'Köln'"), ([0, *SITES[1:]], "all nodes are")])
+def test_named_absences_are_checked(nodes, message):
+    with pytest.raises(gs.ConfigError, match=message):
+        probe(plan_run(Links(absences=[{"nodes": nodes}])))
+
+
+def test_name_does_not_move_the_positions_beside_it():
+    for nodes in ([0, 4], [0, "Kiel"]):
+        run = plan_run(Links(compute=Stragglers(nodes=nodes)), "LocalOnly", clients=SWAPPED)
+        assert (run_rounds(run).mix.clock.seconds / ROUNDS).tolist() == [10, 1, 1, 1, 10]
+
+
+def test_names_need_a_run():
+    with pytest.raises(ValueError, match="give the node's number"):
+        Links(absences=[{"nodes": ["Oslo"]}]).present(0, N, 0)
+
+
+LEVELS = pd.MultiIndex.from_arrays([list("nsssn"), SITES])
+RESPELLED = DISTANCES.rename(index={"Kiel": "KEL"}, columns={"Kiel": "KEL"})
+CLIQUE_FIRST = gs.network.Schedule([[0, nx.complete_graph(sorted(SITES))], [ROUNDS, LINE]])
+
+
+@pytest.mark.parametrize(
+    ("table", "options", "hops", "warning"),
+    [
+        (DISTANCES.rename(columns={"Kiel": "KEL"}), {}, 1, "KEL with Kiel"),
+        (pd.DataFrame(DISTANCES.to_numpy(), LEVELS, LEVELS), {"clients": SWAPPED}, 1, "several levels"),
+        (RESPELLED, {}, 1, "lacks Kiel, and has KEL"),
+        (RESPELLED, {"clients": SWAPPED}, 1, "lacks Kiel, and has KEL"),
+        (DISTANCES, {"graph": CLIQUE_FIRST}, 4, "order Oslo, Bern"),
+        (DISTANCES, {"graph": CLIQUE_FIRST, "clients": None}, 4, "order Oslo, Bern"),
+        (pd.DataFrame(DISTANCES.to_numpy()).iloc[[2, 0, 4, 1, 3], [2, 0, 4, 1, 3]], {}, 1, "integer labels (2, 0, 4"),
+    ],
+)
+def test_doubtful_labels_get_one_warning(table, options, hops, warning):
+    run = plan_run(Links(latency=PerEdge(table)), **options)
+    assert run_rounds(run).mix.clock.now == hops * ROUNDS / 8
+    assert [warning in text for text in list_warnings(run)] == [True]
 
 
 def test_labels_of_traces_frames_and_gml_are_names():
@@ -227,7 +322,8 @@ def test_array_with_an_empty_diagonal_trains():
 @pytest.mark.parametrize(
     ("table", "options", "message"),
     [
-        (DISTANCES, {"clients": [*SITES[:4], "Köln"]}, "lacks Köln, and has Kiel"),
+        (DISTANCES, {"clients": ["Köln", *SITES[:4]]}, "lacks Köln, and has Kiel"),
+        (DISTANCES[SWAPPED].rename(columns={"Kiel": "KEL"}), {}, "no value for the message"),
         (DISTANCES, {"topology": nx.path_graph(["Köln", *SITES[:4]])}, "only one of the two has Kiel, Köln"),
         (DISTANCES, {"topology": gs.network.Schedule([[0, nx.path_graph(sorted(SITES))]])}, "order Oslo, Bern"),
         (NEIGHBORS, {"topology": ["path", "ring"]}, "no value for the message from Kiel to Oslo"),

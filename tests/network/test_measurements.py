@@ -2,12 +2,13 @@
 
 import io
 
+import networkx as nx
 import numpy as np
 import pandas as pd
 import pytest
 import torch
 
-from gossipsim.network import Lazy, Links, Network, PerEdge, PerNode, as_matrix, ring
+from gossipsim.network import Lazy, Links, Network, PerEdge, PerNode, as_matrix, edge_list, ring
 
 PINGS = [[0, 30, 12.5], [30, 0, 40], [12.5, 40, 0]]  # Bern, Oslo, Rome
 FORMS = {
@@ -15,6 +16,8 @@ FORMS = {
     "sorted rows": ",Oslo,Bern,Rome\nBern,30,0,12.5\nOslo,0,30,40\nRome,40,12.5,0\n",
     "dashes": "site,Oslo,Bern,Rome\nOslo,-,30,40\nBern,30,-,12.5\nRome,40,12.5,-\n",
     "triangle": "site,Bern,Rome\nOslo,30,40\nBern,,12.5\n",
+    "full triangle": "site,Rome,Bern\nOslo,40,30\nBern,12.5,0\n",
+    "abbreviations": "site,Oslo,BRN,ROM\nOslo,0,30,40\nBern,30,0,12.5\nRome,40,12.5,0\n",
     "headings only": "Oslo,Bern,Rome\n0,30,40\n30,0,12.5\n40,12.5,0\n",
     "pairs": "value,receiver,sender,probes\n30,Oslo,Bern,5\n40,Oslo,Rome,5\n12.5,Rome,Bern,4\n",
     "other headings": "here,there,rtt\nOslo,Bern,30\nOslo,Rome,40\nRome,Bern,12.5\n",
@@ -45,6 +48,24 @@ def test_results_of_pandas_have_the_same_values():
     pairs = pd.read_csv(io.StringIO(FORMS["other headings"]))
     assert sort_sites(PerEdge(pairs.pivot_table(index="here", columns="there"))) == PINGS
     assert sort_sites(PerEdge(pairs.groupby(["here", "there"])["rtt"].median())) == PINGS
+
+
+@pytest.mark.parametrize("labels", [["a", "b"], [0, 1]])
+def test_stacked_frame_keeps_its_directions(labels):
+    axis = pd.Index(labels, name="site")
+    assert PerEdge(pd.DataFrame([[0, 1], [2, 0]], axis, axis).stack()).matrix.tolist() == [[0, 1], [2, 0]]
+
+
+@pytest.mark.parametrize("sender", ["source", "Origin"])
+def test_destination_is_the_receiver(sender, read):
+    assert read(f"destination,{sender},ms\nb,a,1\na,b,2\n").matrix.tolist() == [[0, 1], [2, 0]]
+
+
+def test_sites_may_be_called_source_and_destination(read, tmp_path):
+    sites = ["source", "relay", "destination"]
+    frame = pd.DataFrame(PINGS, sites, sites)
+    assert PerEdge(frame).matrix.tolist() == read(frame.to_csv()).matrix.tolist() == PINGS
+    assert nx.is_isomorphic(edge_list(path=str(tmp_path / "pings.csv")), nx.complete_graph(3))
 
 
 def test_directions_and_names_stay_as_written(read):

@@ -10,9 +10,9 @@ from gossipsim.files.cells import is_missing
 from gossipsim.files.columns import find_count_start
 from gossipsim.network.graph_files.contents import FORMAT_ADVICE, Cells, normalize_number, parse_value
 
-_SENDER_HEADINGS = ("source", "src", "from", "sender", "start", "fromnodeid")
-_RECEIVER_HEADINGS = ("target", "dst", "to", "receiver", "end", "tonodeid")
-_HEADING_PAIRS = (("origin", "destination"), ("fromnode", "tonode"), ("u", "v"), ("a", "b"), ("tail", "head"))
+_SENDER_HEADINGS = ("source", "src", "from", "sender", "start", "fromnodeid", "origin")
+_RECEIVER_HEADINGS = ("target", "dst", "to", "receiver", "end", "tonodeid", "destination")
+_HEADING_PAIRS = (("fromnode", "tonode"), ("u", "v"), ("a", "b"), ("tail", "head"))
 """Further headings, which can also be names of nodes."""
 
 _NUMBER_SUFFIXES = (("0", "1"), ("1", "2"))
@@ -54,8 +54,10 @@ def find_columns(cells: Cells, *, is_edge_list: bool) -> EdgeColumns:
     return EdgeColumns(index, index + 1, {"weight": index + 2}, start)
 
 
-def find_named_ends(heading: Sequence[str]) -> tuple[int, int] | None:
-    """The columns of the sender and the receiver, if a row names both."""
+def find_named_ends(heading: Sequence[str], row_labels: Sequence[str] = ()) -> tuple[int, int] | None:
+    """The columns of the sender and the receiver, if a row names both. A matrix repeats its `row_labels` instead."""
+    if len(row_labels) > 1 and sorted(row_labels) == sorted(heading[-len(row_labels) :]):
+        return None
     words = list(map(_simplify, heading))
     senders = [word for word in _SENDER_HEADINGS if word in words]
     receivers = [word for word in _RECEIVER_HEADINGS if word in words]
@@ -122,7 +124,7 @@ def _differs_from_edges(cells: Sequence[str], below: Sequence[Sequence[str]]) ->
 
 
 def _is_heading_pair(words: Sequence[str]) -> bool:
-    """Whether two words are headings: origin and destination, or a word with two numbers, such as node1, node2."""
+    """Whether two words are headings: tail and head, or a word with two numbers, such as node1, node2."""
     first, second = (re.sub(r"[\W_]+", "", word) for word in words)
     stems = {word.rstrip("0123456789") for word in (first, second)}
     return (first, second) in _HEADING_PAIRS or (

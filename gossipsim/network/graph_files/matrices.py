@@ -78,10 +78,12 @@ def _cut_square(rows: list[list[str]], label_columns: int) -> Square | None:
     width = len(rows[-1])
     n = width - label_columns
     body = rows[-n:]
-    if n < 2 or list(map(len, body)) != [width] * n or any(map(find_named_ends, rows[-n - 1 :][:2])):
+    if n < 2 or list(map(len, body)) != [width] * n:
         return None
     above = rows[:-n]
     row_labels = [normalize_name(row[0]) for row in body] if label_columns else []
+    if any(find_named_ends(row, row_labels) for row in rows[-n - 1 :][:2]):
+        return None
     column_labels: list[str] = []
     if above and _is_header(above[-1], n, row_labels):
         column_labels = list(map(normalize_name, above.pop()[-n:]))

@@ -16,15 +16,25 @@ from gossipsim.files.paths import FileError, read_input_file
 from gossipsim.files.text_table import read_text_table
 from gossipsim.network.graph_files.contents import sort_nodes
 from gossipsim.network.graph_files.edge_columns import find_named_ends
+from gossipsim.network.site_labels import agree_by_position, are_generic
 
 _PAIR_ADVICE = "for one row per pair, name the columns sender, receiver and value"
 
 
 class Measurements(NamedTuple):
-    """Entry [u, v] is the value from site u to site v, or NaN. `names` is empty if the sites have none."""
+    """The values between sites.
+
+    Attributes:
+        matrix: Entry [u, v] is the value from site u to site v, or NaN.
+        names: Empty if the sites have none.
+        warnings: Warnings about ignored labels.
+        unsorted_labels: Integer labels as they were written, if the matrix was sorted by them.
+    """
 
     matrix: Numbers
     names: Sequence[str]
+    warnings: tuple[str, ...] = ()
+    unsorted_labels: tuple[str, ...] = ()
 
 
 def read_file(path: str) -> Measurements:
@@ -32,7 +42,7 @@ def read_file(path: str) -> Measurements:
     if is_array_file(path):
         return Measurements(read_array(path, has_gaps=True), [])
     table = read_text_table(path, read_input_file(path), matrix=True, square=True)
-    if ends := _find_ends(table):
+    if ends := _find_ends(table, index=[]):
         return _read_pairs(table, *ends)
     # A row that leaves out its diagonal would pass for one with an empty last cell. `cells` refuses it.
     for row in np.flatnonzero(np.isnan(_read_values(table, -1))):
@@ -42,8 +52,11 @@ def read_file(path: str) -> Measurements:
 
 def read_frame(frame: Any) -> Measurements:
     """The measurements in a DataFrame, or in a Series with a pair in its index. Raises ValueError for anything else."""
+    if _is_matrix_with_levels(frame):
+        return _read_levels(frame)
+    has_pair_index = frame.index.nlevels == 2 and frame.size == len(frame)
     if frame.index.nlevels > 1 or frame.ndim == 1:  # the result of groupby or stack
-        frame = frame.reset_index()
+        frame = frame.reset_index(allow_duplicates=True)
     if frame.empty:
         raise ValueError("matrix: the data frame is empty")
     table = Columns(
@@ -52,14 +65,42 @@ def read_frame(frame: Any) -> Measurements:
         values=[to_column(column) for _, column in frame.items()],
         locate_row=lambda row: "matrix" if row < 0 else f"matrix: row {frame.index[row]}",
     )
-    if ends := _find_ends(table):
+    index = [str(label).strip() for label in frame.index]
+    if ends := _find_ends(table, index):
         return _read_pairs(table, *ends)
-    return _read_matrix(table, index=[str(label).strip() for label in frame.index])
+    if has_pair_index:
+        return _read_pairs(table, 0, 1)
+    return _read_matrix(table, index)
 
 
-def _find_ends(table: Columns) -> tuple[int, int] | None:
+def _is_matrix_with_levels(frame: Any) -> bool:
+    if frame.index.nlevels == 1 or len(frame) < 2 or frame.shape != (len(frame), len(frame)):
+        return False
+    # A list of pairs can be square, too.
+    return all(str(name).strip().lower() != "value" for name in frame.columns.get_level_values(-1))
+
+
+def _read_levels(frame: Any) -> Measurements:
+    """A matrix whose labels have several levels, such as region and site."""
+    rows = _flatten_labels(frame.index)
+    flat = read_frame(frame.set_axis(rows, axis=0).set_axis(_flatten_labels(frame.columns), axis=1))
+    warning = f"the table's labels have several levels, and its sites are read as {rows[0]}, {rows[1]}, ..."
+    return flat._replace(warnings=(f"{warning}; keep only the level with the nodes' names", *flat.warnings))
+
+
+def _flatten_labels(axis: Any) -> list[str]:
+    """The last level that has a distinct word for each site, or else all levels joined."""
+    levels = [list(map(str, axis.get_level_values(level))) for level in range(axis.nlevels)]
+    for labels in reversed(levels):
+        if len(set(labels)) == len(labels) and not all(map(str.isdecimal, labels)):
+            return labels
+    return ["/".join(parts) for parts in zip(*levels, strict=True)]
+
+
+def _find_ends(table: Columns, index: list[str]) -> tuple[int, int] | None:
     """The columns of senders and receivers; None for a matrix, which has names in one column at most."""
-    if ends := find_named_ends(table.names):
+    row_labels = list(table.values[0]) if is_text(table.values[0]) else index
+    if ends := find_named_ends(table.names, row_labels):
         return ends
     with_names = [k for k, column in enumerate(table.values) if _holds_names(column, table)]
     if len(with_names) < 2:
@@ -113,7 +154,7 @@ def _read_matrix(table: Columns, index: list[str]) -> Measurements:
     columns = table.names if all(table.names) else []
     values = np.stack([_read_values(table, k) for k in range(len(table.values))], axis=1)
 
-    if _name_same_sites(rows, columns):
+    if _name_same_sites(rows, columns) and not _has_respelled_columns(values, rows, columns):
         repeated = [name for axis in (rows, columns) for name, count in Counter(axis).items() if count > 1]
         if not repeated:
             return _match_axes(values, rows, columns)
@@ -129,7 +170,25 @@ def _read_matrix(table: Columns, index: list[str]) -> Measurements:
     if rows != columns and not has_default_index:
         check_order(columns, "columns", lambda _: table.locate_row(-1))
         check_order(rows, "rows", table.locate_row)
-    return Measurements(values, rows if find_count_start(rows) is None else columns)
+    names = rows if find_count_start(rows) is None else columns
+    return Measurements(values, names, _warn_ignored_columns(names, columns))
+
+
+def _has_respelled_columns(values: Numbers, rows: list[str], columns: list[str]) -> bool:
+    """Whether a complete matrix has other labels for some columns, such as abbreviations, and the rest in place."""
+    if set(rows) == set(columns) or not agree_by_position(rows, columns):
+        return False
+    if len(rows) == 2 and np.nansum(values.diagonal()):  # a triangle of three sites
+        return False
+    return not np.isnan(values[~np.eye(len(rows), dtype=bool)]).any()
+
+
+def _warn_ignored_columns(names: list[str], columns: list[str]) -> tuple[str, ...]:
+    if names == columns or are_generic(columns):
+        return ()
+    row, column = next(pair for pair in zip(names, columns, strict=True) if pair[0] != pair[1])
+    problem = f"the table's columns are paired with its rows by position, such as {column} with {row}"
+    return (f"{problem}; give both the same labels",)
 
 
 def _name_same_sites(rows: list[str], columns: list[str]) -> bool:
@@ -155,6 +214,10 @@ def _match_axes(values: Numbers, rows: list[str], columns: list[str]) -> Measure
         names = rows
     matrix = np.full((len(names), len(names)), np.nan)
     matrix[np.ix_(list(map(names.index, rows)), list(map(names.index, columns)))] = values
+    if find_count_start(names) is not None:
+        for labels in (rows, columns):
+            if labels != names:
+                return Measurements(matrix, names, unsorted_labels=tuple(labels))
     return Measurements(matrix, names)
 
 
