@@ -65,8 +65,27 @@ def train_alone(model: nn.Module, steps: int) -> None:
     take_steps(model, SlowSGD(model.parameters()), steps)
 
 
-def train_with_ddp(model: nn.Module, steps: int) -> None:
+def average_directly(_, bucket):  # no annotations: DDP rejects them as strings
+    """A communication hook for DDP that takes two latencies: rank k averages piece k, and sends the mean to all.
+
+    It blocks, so it does not overlap with the backward pass.
+    """
+    gradient = bucket.buffer()
+    ranks = dist.get_world_size()
+    padded = nn.functional.pad(gradient, (0, -len(gradient) % ranks))
+    pieces = torch.empty_like(padded)
+    dist.all_to_all_single(pieces, padded)
+    mean = pieces.view(ranks, -1).mean(0)
+    dist.all_to_all_single(padded, mean.repeat(ranks))
+    result = torch.futures.Future()
+    result.set_result(padded[: len(gradient)])
+    return result
+
+
+def train_with_ddp(model: nn.Module, steps: int, hook: Callable[..., object] | None = None) -> None:
     model = nn.parallel.DistributedDataParallel(model)
+    if hook is not None:
+        model.register_comm_hook(None, hook)
     take_steps(model, SlowSGD(model.parameters()), steps)
 
 
@@ -110,7 +129,8 @@ def list_methods(local_steps: int) -> dict[str, tuple[Callable[..., object], dic
         "gs.train, mean": (partial(train, **mean), mean),
     }
     if local_steps == 1:
-        methods["PyTorch DDP"] = train_with_ddp, None
+        methods["DDP, default ring"] = train_with_ddp, None
+        methods["DDP, direct hook"] = partial(train_with_ddp, hook=average_directly), None
     return methods
 
 
