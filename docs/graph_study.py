@@ -15,6 +15,7 @@ PAGE = Path(__file__).with_name("which_graph.md")
 SPARSE_PAGE = PAGE.with_name("constrained.md")
 METRIC = "local_test_accuracy_mean"
 OPTIMIZERS = ("SGD", "Frank-Wolfe")
+NETWORKS = ("even", "jitter", "regions")
 
 
 def name_network(cell: Cell) -> str:
@@ -26,6 +27,20 @@ def name_network(cell: Cell) -> str:
     return graph if method == "gossip" else f"{graph}, {method}"
 
 
+def tabulate_improvements(study: Results, improved: Results) -> str:
+    """One row per method. Validation accuracy chooses among its cells on a network."""
+    methods = {name: study.winners.where(strategy=name).cells for name in ("overlapped gossip", "all-reduce")}
+    methods |= group_by(improved.cells, lambda cell: cell.runs[0].labeled_values["strategy"].partition(" (")[0])
+    rows = []
+    for method, cells in methods.items():
+        entries = dict.fromkeys(NETWORKS, "")
+        for links, candidates in group_by(cells, lambda cell: cell.runs[0].labeled_values["network.links"]).items():
+            best = max(candidates, key=lambda cell: cell.statistics("local_val_accuracy_mean")[0])
+            entries[links.removeprefix("like ")] = format_mean(best, METRIC)
+        rows.append([method, *entries.values()])
+    return format_rows(["method", *NETWORKS], rows, names=1)
+
+
 def fill_page(study: Results) -> str:
     rows = []
     for nodes in (8, 32, 128):
@@ -34,12 +49,17 @@ def fill_page(study: Results) -> str:
             statistics = [cell.statistics(METRIC) for cell in cells]
             rows.append([str(nodes), network, *(f"{100 * mean:.1f}±{100 * std:.1f}" for mean, std in statistics)])
     heads = [f"{optimizer}, {steps}" for optimizer in ("SGD", "FW") for steps in (1, 4, 12)]
-    return fill_tables(PAGE, {"accuracy": format_rows(["nodes", "network", *heads], rows, names=2)})
+    tables = {
+        "accuracy": format_rows(["nodes", "network", *heads], rows, names=2),
+        "improved": tabulate_improvements(gs.load("builtin:equal_time"), gs.load("builtin:equal_time_improved")),
+    }
+    return fill_tables(PAGE, tables)
 
 
-def fill_sparse_page(study: Results) -> str:
+def fill_sparse_page(study: Results, direct: Results) -> str:
+    on_ring = study.winners.where(nodes=8, topology="ring").cells
     rows = []
-    for cell in [*study.winners.where(nodes=8, topology="ring").cells, *study.winners.where(nodes=1).cells]:
+    for cell in [*on_ring, *direct.winners.cells, *study.winners.where(nodes=1).cells]:
         names = [cell.labels["optimizer"], cell.runs[0].labeled_values["strategy"]]
         nonzeros, _ = cell.statistics("nonzeros_per_node")
         share, _ = cell.statistics("radius_share")
@@ -50,7 +70,7 @@ def fill_sparse_page(study: Results) -> str:
 
 def main() -> None:
     PAGE.write_text(fill_page(gs.load("builtin:which_graph")))
-    SPARSE_PAGE.write_text(fill_sparse_page(gs.load("builtin:sparse_mnist")))
+    SPARSE_PAGE.write_text(fill_sparse_page(gs.load("builtin:sparse_mnist"), gs.load("builtin:sparse_mnist_direct")))
     for name in ("equal_time", "sparse_mnist"):
         (figure,) = [path for path in plots(f"builtin:{name}") if path.stem == name]
         shutil.copy(figure, ASSETS)

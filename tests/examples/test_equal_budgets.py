@@ -39,7 +39,13 @@ def compare(first, second):
 
 @pytest.mark.parametrize(
     ("name", "cells"),
-    [("equal_time", 36), ("equal_time_controls", 21), ("sparse_mnist", 13), ("sparse_mnist_controls", 8)],
+    [
+        ("equal_time", 36),
+        ("equal_time_controls", 21),
+        ("sparse_mnist", 13),
+        ("sparse_mnist_controls", 8),
+        ("sparse_mnist_direct", 1),
+    ],
 )
 def test_archive_is_the_whole_experiment_and_spends_its_budget(name, cells):
     stored = load(name)
@@ -51,7 +57,7 @@ def test_archive_is_the_whole_experiment_and_spends_its_budget(name, cells):
             assert 0.95 < round(run.last[cost] / limit, 9) <= 1
 
 
-@pytest.mark.parametrize("name", ["equal_time", "sparse_mnist"])
+@pytest.mark.parametrize("name", ["equal_time", "sparse_mnist", "sparse_mnist_direct"])
 def test_no_winner_is_at_an_edge_that_could_move(name):
     for selection in load(name).selections:
         if "step_size" in selection.chosen.params:  # formulas are listed by size
@@ -117,8 +123,32 @@ def test_controls_for_equal_time():
         assert not is_significant
 
 
+def test_findings_hold_if_both_sides_improve():
+    def read_improved(method, links):
+        return read_best("equal_time_improved", strategy=f"{method} ({links})")
+
+    gossip = "gossip, additive overlap"
+    for links, lead in {"even": -0.4, "jitter": 0.4}.items():
+        assert compare(read_improved(gossip, links), read_improved("all-reduce, outer momentum", links)) == (lead, True)
+
+    two_levels = read_improved("all-reduce, two levels", "like regions")
+    with_momentum = read_improved("all-reduce, two levels, outer momentum", "like regions")
+    assert compare(two_levels, read_best("equal_time", links="regions", strategy="overlapped gossip")) == (0.6, True)
+    assert compare(two_levels, read_improved(gossip, "regions")) == (0.3, True)
+    assert compare(with_momentum, read_improved(gossip, "regions")) == (0.8, True)
+
+
+@pytest.mark.parametrize(("links", "loses"), [("even", False), ("jitter", True)])
+def test_additive_overlap_does_not_help_all_reduce(links, loses):
+    overlapped = read_best("equal_time_improved", strategy=f"all-reduce, additive overlap ({links})")
+    blocking = read_best("equal_time", links=links, strategy="all-reduce", optimizer="SGD")
+    gain, is_significant = compare(overlapped, blocking)
+    assert gain < 0
+    assert is_significant == loses
+
+
 def test_page_of_sparse_models_follows_from_the_runs():
-    assert pages.fill_sparse_page(load("sparse_mnist")) == pages.SPARSE_PAGE.read_text()
+    assert pages.fill_sparse_page(load("sparse_mnist"), load("sparse_mnist_direct")) == pages.SPARSE_PAGE.read_text()
     percents = {
         "gossip, 750 MB": 61,
         "gossip, 1 step": 60,
