@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from rich.console import Console
 
 from gossipsim.execution.terminal import print_plain, print_table
-from gossipsim.results import Cell, Results
+from gossipsim.results import Results
+from gossipsim.results.caveats import list_caveats
 from gossipsim.results.cells import (
     build_grid,
     explain_cut_rounds,
@@ -15,21 +16,19 @@ from gossipsim.results.cells import (
     format_metric_column,
     format_tuned_values,
     format_verdicts,
-    get_ranking_mode,
     mark_cut_round,
 )
+from gossipsim.results.contest import Contest
 from gossipsim.results.coordinates import Grid
 from gossipsim.results.files import LABELS
 from gossipsim.results.lead import MAX_TERMINAL_METRICS, Lead, choose_lead, select_terminal_metrics
-from gossipsim.results.methods import group_rivals
-from gossipsim.results.short_rounds import explain_short_rounds
 from gossipsim.utils.text_table import Column
 
 
 def print_summary(console: Console, results: Results) -> None:
     """Prints the final table (mean and standard deviation over seeds), failures, and the path of the report."""
     reported = results.winners if results.winners.runs else results
-    lead = choose_lead(reported.cells)
+    lead = choose_lead(reported.cells, figures=results.figures)
     metrics = select_terminal_metrics(reported.cells, lead)
     if lead.averaged is not None:  # the two models and the cost take the room of other metrics
         metrics = metrics[: max(MAX_TERMINAL_METRICS, len(lead.metrics))]
@@ -44,8 +43,8 @@ def print_summary(console: Console, results: Results) -> None:
         print_plain(console, note)
     if note := explain_cut_rounds(reported.cells):
         print_plain(console, note)
-    if note := explain_short_rounds(reported.cells):
-        print_plain(console, note)
+    for caveat in list_caveats(reported.cells, metrics):
+        print_plain(console, caveat)
     if note := explain_test_division(reported.cells, metrics):
         print_plain(console, note)
     if results.failed:
@@ -72,8 +71,8 @@ def _list_numbers(results: Results, metrics: Sequence[str], lead: Lead) -> list[
     cells = results.cells
     columns = []
     for metric in metrics:
-        best = [_find_best_cell(rivals, metric) for rivals in group_rivals(cells).values()]
-        styles = ["bold green" if any(cell is winner for winner in best) else "" for cell in cells]
+        contest = Contest(cells, metric)
+        styles = ["bold green" if contest.get_ranking(cell).is_best(cell) else "" for cell in cells]
         title = lead.name_column(metric, results.runs).replace("_", " ")
         if lead.averaged is not None:  # the name of the model gets a line of its own
             title = title.replace(" (", "\n(")
@@ -84,12 +83,3 @@ def _list_numbers(results: Results, metrics: Sequence[str], lead: Lead) -> list[
     if any(run.verdict for run in results.runs):
         columns.append(Column("verdict", [format_verdicts(cell.runs) for cell in cells]))
     return columns
-
-
-def _find_best_cell(cells: Sequence[Cell], metric: str) -> Cell | None:
-    """The cell with the best unbiased mean. None if all are equal, or the metric does not rank them."""
-    cells = [cell for cell in cells if not cell.is_biased(metric)]
-    means = {index: mean for index, cell in enumerate(cells) if (mean := cell.statistics(metric)[0]) is not None}
-    if len(set(means.values())) < 2 or (mode := get_ranking_mode(cells, metric)) is None:
-        return None
-    return cells[(max if mode == "max" else min)(means, key=means.__getitem__)]

@@ -1,4 +1,4 @@
-"""The effect of each swept setting on one metric, for the headline of the report.
+"""The effect of each swept setting on one metric, for the tests below the report's curves.
 
 Each pair of cells that differ only in this setting has the t-test of :func:`gossipsim.results.compare`. Among many
 pairs, some pass it by chance. So a pair counts only if the values of the setting differ as a whole at that combination
@@ -11,21 +11,18 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from gossipsim.config.names import shorten_paths
-from gossipsim.report.facets import Setting, add_dependent, locate_cell, match_baselines
-from gossipsim.report.metrics import clamp_rounding_error, is_share, rank_cells
+from gossipsim.report.facets import Setting, add_dependent, group_with_baselines
+from gossipsim.report.metrics import clamp_rounding_error, is_share
 from gossipsim.report.provenance import format_count
-from gossipsim.report.tables import get_ranking_mean, has_clear_winner
 from gossipsim.results import Cell, compare
 from gossipsim.results.cells import get_ranking_mode
+from gossipsim.results.contest import Ranking, explain_doubt
 from gossipsim.results.coordinates import TOPOLOGY
-from gossipsim.results.methods import METHODS, compares_topologies
+from gossipsim.results.rivals import METHODS, compares_topologies
 from gossipsim.results.statistics import LEVEL, ROUNDING, Comparison, compute_anova_p, take_logarithms
-from gossipsim.utils.containers import group_by
 
 MAX_EXTREMES = 8
 """Of many values, only this many of the best and of the worst are tested, since pairs grow quadratically."""
-
-_FEW_SEEDS = 5  # with fewer, an interval reaches more than three standard errors to each side
 
 
 @dataclass(frozen=True)
@@ -46,16 +43,14 @@ class Gap:
     def size(self) -> float:
         return self.comparison.difference
 
-    def describe(self, verb: str, label: str = "", *, with_interval: bool = True) -> str:
-        """Such as "tracking beats gossip by 4.2 points in test accuracy (ring; 95% interval: 1.1 to 7.3)"."""
+    def describe(self, verb: str) -> str:
+        """Such as "tracking beats gossip by 4.2 points (ring; 95% interval: 1.1 to 7.3)"."""
         text = f"{self.better} {verb} {self.worse} by {self.format_size()}"
-        if label:
-            text += f" in {label}"
         remarks = [self.context] if self.context else []
         low, high = self.comparison.low, self.comparison.high
         if self.comparison.factor_low is not None:
             low, high = self.comparison.factor_low, self.comparison.factor_high
-        if with_interval and low is not None and high is not None:
+        if low is not None and high is not None:
             remarks.append(f"95% interval: {self._format(low)} to {self._format(high)}")
         return f"{text} ({'; '.join(remarks)})" if remarks else text
 
@@ -110,39 +105,17 @@ class Effect:
         """The gap in its sentence: the largest significant one, else the largest."""
         return self.significant or next(iter(self.gaps), None)
 
-    def describe(self, label: str = "", costs: str = "", *, with_interval: bool = True) -> str:
-        """The size of the stated gap, and then any doubt about it.
-
-        Args:
-            label: The name of the metric.
-            costs: What its two cells have spent.
-        """
+    def describe(self) -> str:
+        """The size of the stated gap, and then any doubt about it."""
         gap = self.stated
         if gap is None:
-            return f"No difference in {label}." if label else "No difference."
-        verb = "beats" if self.significant else "leads"
-        clauses = [gap.describe(verb, label, with_interval=with_interval), costs]
-        if not self.significant:
-            clauses.append(f"but {explain_doubt(gap.comparison)}")
-            if gap.comparison.significant:
-                clauses[-1] += f" among {format_count(self.pairs, 'pair')}"
-        return f"{', '.join(filter(None, clauses))}."
-
-
-def explain_doubt(comparison: Comparison) -> str:
-    """Why a difference that is not significant may not hold."""
-    if comparison.p is None:
-        return _UNTESTED[comparison.untested]
-    if comparison.n < _FEW_SEEDS:
-        return f"{comparison.n} seeds are too few to be sure"
-    return f"with {comparison.n} seeds, that may be chance"
-
-
-_UNTESTED = {
-    "one seed only": "with one seed, that may be chance",
-    "no variance": "there is no test without variance between the seeds",
-    "lost seeds": "there is no test with lost seeds",
-}
+            return "No difference."
+        if self.significant:
+            return f"{gap.describe('beats')}."
+        doubt = explain_doubt(gap.comparison)
+        if gap.comparison.significant:
+            doubt += f" among {format_count(self.pairs, 'pair')}"
+        return f"{gap.describe('leads')}, but {doubt}."
 
 
 def measure_effects(cells: Sequence[Cell], settings: Mapping[str, Setting], metric: str) -> list[Effect]:
@@ -158,25 +131,15 @@ def measure_effects(cells: Sequence[Cell], settings: Mapping[str, Setting], metr
     for path in reversed(list(settings)):
         varied = add_dependent(cells, settings, [path])
         others = {other: key for other, key in settings.items() if other not in varied}
-        contexts = _group_contexts(cells, others)
+        contexts = group_with_baselines(cells, others.values())
         title = " and ".join(map(short_names.__getitem__, varied))
         effect = _measure_effect(title, contexts, varied, metric, any(name.startswith(methods) for name in varied))
         if effect.pairs:
             effects.setdefault(frozenset(varied), effect)
 
-    # The headline is the largest of the methods' effects, so these share the level.
+    # A reader takes the largest of the methods' effects, so these share the level.
     rivals = sum(effect.is_method for effect in effects.values()) or len(effects)
     return sorted((replace(effect, level=LEVEL / rivals) for effect in effects.values()), key=_rank_effect)
-
-
-def _group_contexts(cells: Sequence[Cell], settings: Mapping[str, Setting]) -> dict[str, list[Cell]]:
-    """The cells that agree in these settings. A baseline that lacks one of them joins each group that it fits."""
-    groups = group_by(cells, lambda cell: locate_cell(cell, settings.values()))
-    contexts: dict[str, list[Cell]] = {}
-    for place, matches in match_baselines(groups).items():
-        for match in matches:
-            contexts.setdefault(", ".join(filter(None, match)), []).extend(groups[place])
-    return contexts
 
 
 def _rank_effect(effect: Effect) -> tuple[bool, bool, float]:
@@ -196,7 +159,8 @@ def _measure_effect(
     p_values = {}
     are_clear = []
     for context, cells in contexts.items():
-        ranked = rank_cells([cell for cell in cells if get_ranking_mean(cell, metric) is not None], metric)
+        ranking = Ranking(cells, metric)
+        ranked = list(ranking.ranked)
         if len(ranked) < 2:
             continue
         count = math.comb(len(ranked), 2)
@@ -204,7 +168,7 @@ def _measure_effect(
         compared.update(map(id, ranked))
         samples = [cell.values(metric) for cell in ranked]
         p_anova = compute_anova_p(take_logarithms(samples, metric) or samples)
-        are_clear.append(has_clear_winner(cells, metric))
+        are_clear.append(ranking.is_clear)
         del ranked[MAX_EXTREMES:-MAX_EXTREMES]
         own = [
             gap for pair in itertools.combinations(ranked, 2) if (gap := measure_gap(context, *pair, varied, metric))

@@ -16,8 +16,8 @@ from functools import partial
 from gossipsim.report.style import ONE_NODE, Composition, Styles
 from gossipsim.results import Cell
 from gossipsim.results.coordinates import TOPOLOGY
-from gossipsim.results.lead import is_condition
-from gossipsim.results.methods import METHODS
+from gossipsim.results.rivals import METHODS, list_conditions
+from gossipsim.utils.containers import group_by
 
 MAX_UNSPLIT_CURVES = 8  # curves in one panel
 MAX_PANEL_CURVES = 12  # curves that a panel of several may hold
@@ -118,6 +118,16 @@ def match_baselines(places: Iterable[Place]) -> dict[Place, list[Place]]:
     return matches
 
 
+def group_with_baselines(cells: Sequence[Cell], settings: Collection[Setting]) -> dict[str, list[Cell]]:
+    """The cells that agree in these settings. A baseline that lacks one of them joins each group that it fits."""
+    groups = group_by(cells, lambda cell: locate_cell(cell, settings))
+    contexts: dict[str, list[Cell]] = {}
+    for place, matches in match_baselines(groups).items():
+        for match in matches:
+            contexts.setdefault(", ".join(filter(None, match)), []).extend(groups[place])
+    return contexts
+
+
 def drop_baselines(cells: Sequence[Cell], settings: Collection[Setting]) -> Sequence[Cell]:
     """The cells that have all these settings; all cells if fewer than two do."""
     complete = [cell for cell in cells if _ABSENT.isdisjoint(locate_cell(cell, settings))]
@@ -131,7 +141,7 @@ def select_varying(cells: Sequence[Cell], settings: Mapping[str, Setting]) -> di
 def select_conditions(cells: Sequence[Cell], settings: Mapping[str, Setting]) -> dict[str, Setting]:
     """The settings that a user cannot choose, such as the links. A baseline's own value does not make one."""
     varying = select_varying(drop_baselines(cells, settings.values()), settings)
-    return add_dependent(cells, varying, list(filter(is_condition, varying)))
+    return add_dependent(cells, varying, [path for path in varying if path in list_conditions(cells)])
 
 
 def read_setting(path: str, styles: Styles, parts: Composition, cell: Cell) -> str:

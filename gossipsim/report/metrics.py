@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from gossipsim.results import COUNTERS, Cell, is_number, list_recorded_metrics
 from gossipsim.results.cells import get_metric
 from gossipsim.results.columns import format_bytes
+from gossipsim.results.contest import clamp_rounding_error, rank_cells
 from gossipsim.results.lead import choose_lead
 from gossipsim.results.metrics import (
     COLUMN_METRICS,
@@ -175,32 +176,3 @@ def format_with_spread(mean: float | None, std: float | None, metric: str = "") 
         return format_number(mean, metric)
     std_text = f"{std:.4f}" if 1e-3 <= std < 10 else f"{std:.2g}"
     return f"{format_number(mean, metric)} ± {std_text}"
-
-
-def clamp_rounding_error(value: float, metric: str) -> float:
-    """The value used for ranking: errors below zero are rounding errors and count as zero.
-
-    >>> clamp_rounding_error(-2e-16, "suboptimality"), clamp_rounding_error(-3.0, "test_loss")
-    (0.0, -3.0)
-    """
-    return max(value, 0.0) if is_never_negative(metric) else value
-
-
-def rank_cells(cells: Sequence[Cell], metric: str) -> list[Cell]:
-    """Best mean first, then cells with a biased mean, then those without a value.
-
-    Keeps the order if the direction of the metric is unknown, or its values cannot be compared.
-    """
-    resolved = get_metric(cells, metric)
-    mode = None
-    if cells and resolved.is_comparable(run for cell in cells for run in cell.runs):
-        mode = resolved.mode(cells[0].modes)
-
-    def sort_key(cell: Cell) -> tuple[bool, bool, float]:
-        mean, _ = cell.statistics(metric)
-        if mean is None or math.isnan(mean):
-            return True, cell.is_biased(), 0.0
-        rank = {"max": -mean, "min": clamp_rounding_error(mean, metric), None: 0.0}[mode]
-        return False, cell.is_biased(metric), rank
-
-    return sorted(cells, key=sort_key)

@@ -5,9 +5,9 @@ It is the first of these that the experiment has:
 1. the first entry of `figures`;
 2. the cost of its `targets`;
 3. the quality within its `budget`;
-4. the quality over a swept number.
-
-Without any, the report opens with the trade between quality and cost, or with the largest difference.
+4. the quality over a swept number;
+5. the trade between quality and cost, if costs differ widely;
+6. the final values.
 """
 
 from collections.abc import Sequence
@@ -15,16 +15,15 @@ from dataclasses import dataclass
 from typing import Literal
 
 from gossipsim.config import Figure
-from gossipsim.config.trainer_options import read_cost_budget
 from gossipsim.report.facets import MAX_UNSPLIT_CURVES
 from gossipsim.report.metrics import list_step_metrics
 from gossipsim.report.style import ONE_NODE, Styles
 from gossipsim.results import Cell, is_number
 from gossipsim.results.cells import build_grid, get_metric
 from gossipsim.results.coordinates import TOPOLOGY, Grid
-from gossipsim.results.lead import Lead, group_choices, is_condition
+from gossipsim.results.lead import Lead, name_figure_metric
 from gossipsim.results.matching import select_figure_cells
-from gossipsim.results.recorded_run import has_one_node
+from gossipsim.results.rivals import compares_topologies, group_rivals, is_condition
 from gossipsim.utils.containers import group_by
 
 
@@ -32,7 +31,7 @@ from gossipsim.utils.containers import group_by
 class Opening:
     """A `metric` of some cells of one task and model, `over` a setting or a counter."""
 
-    kind: Literal["figure", "target", "budget", "number"]
+    kind: Literal["figure", "target", "budget", "number", "trade", "final"]
     cells: Sequence[Cell]
     metric: str
     over: str
@@ -43,46 +42,31 @@ class Opening:
         return _is_numeric(self.cells, self.over)
 
 
-def choose_opening(cells: Sequence[Cell], lead: Lead, figures: Sequence[Figure]) -> Opening | None:
-    """None if the experiment states no question about these cells."""
+def choose_opening(cells: Sequence[Cell], lead: Lead, figures: Sequence[Figure]) -> Opening:
+    """The question about the cells of one task and model."""
     if figures and (opening := _open_with_figure(cells, figures[0])):
         return opening
     if lead.metric is None or len(cells) < 2:
-        return None
+        return Opening("final", cells, lead.metric or "", "optimizer")
     if lead.target is not None:
         reached = [cell for cell in cells if not cell.is_biased(lead.target)]
         return Opening("target", cells, lead.target, _choose_number(reached) or _choose_setting(cells))
     number = _choose_number(cells)
-    if counter := _find_budget_counter(cells):
+    if counter := lead.budget:
         has_curves = not get_metric(cells, lead.metric).is_summary
-        is_crowded = max(map(len, group_choices(cells).values())) > MAX_UNSPLIT_CURVES
+        is_crowded = max(map(len, group_rivals(cells).values())) > MAX_UNSPLIT_CURVES
         axis = counter if has_curves and not is_crowded else _choose_setting(cells)
         return Opening("budget", cells, lead.metric, number or axis)
     if number is not None:
         return Opening("number", cells, lead.metric, number)
-    return None
-
-
-def read_budget(cell: Cell) -> dict[str, float]:
-    """The limits of a cell that has a complete run, by counter."""
-    return read_cost_budget(cell.complete[0].spec.get("trainer", {}))
-
-
-def _find_budget_counter(cells: Sequence[Cell]) -> str | None:
-    """The counter that limits all cells. A single node sends no bytes, so it may have a length instead."""
-    complete = [cell for cell in cells if cell.complete]
-    linked = [cell for cell in complete if not has_one_node(cell.runs[0])] or complete
-    for counter in read_budget(linked[0]):
-        if all(counter in read_budget(cell) for cell in linked):
-            return counter
-    return None
+    if lead.cost is not None:
+        return Opening("trade", cells, lead.metric, lead.cost)
+    return Opening("final", cells, lead.metric, "spectral_gap" if compares_topologies(cells) else "strategy")
 
 
 def _open_with_figure(cells: Sequence[Cell], figure: Figure) -> Opening | None:
     cells = select_figure_cells(figure, cells)
-    metric = figure.metric
-    if (figure.best_so_far or figure.value == "best") and get_metric(cells, metric).has_curve:
-        metric = f"best_{metric}"
+    metric = name_figure_metric(cells, figure)
     if any(cell.values(metric) for cell in cells) or figure.metric in list_step_metrics(cells):
         return Opening("figure", cells, metric, figure.over, figure)
     return None

@@ -8,8 +8,8 @@ from gossipsim.report.style import ONE_NODE, Composition, Styles
 from gossipsim.results import COUNTERS, Cell
 from gossipsim.results.cells import build_grid
 from gossipsim.results.coordinates import TOPOLOGY
-from gossipsim.results.methods import METHODS
 from gossipsim.results.recorded_run import has_one_node
+from gossipsim.results.rivals import METHODS
 
 
 @dataclass(frozen=True)

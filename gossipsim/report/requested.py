@@ -12,8 +12,9 @@ from gossipsim.report.tables import (
     Row,
     Table,
     build_cell_table,
-    build_entries,
+    build_entry,
     build_lead_table,
+    build_paper_table,
     build_pivot_table,
     list_main_metrics,
 )
@@ -27,10 +28,12 @@ from gossipsim.report.typesetting import (
 )
 from gossipsim.results import Results
 from gossipsim.results.baselines import FRONTIER, Baseline, Difference, compare_with_baseline, compare_with_frontier
+from gossipsim.results.caveats import list_caveats
 from gossipsim.results.cells import Cell, get_ranking_mode
 from gossipsim.results.columns import format_comparison
+from gossipsim.results.contest import Ranking
 from gossipsim.results.coordinates import format_setting
-from gossipsim.results.lead import choose_lead
+from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.matching import select_runs
 from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.tables import format_csv
@@ -56,36 +59,102 @@ def format_table(
     """A table of the winners as text; see :meth:`Results.to_latex`."""
     if spread not in SPREADS:
         raise ValueError(f"spread must be one of {', '.join(SPREADS)}, got {spread!r}")
+    if rows and not columns:
+        raise ValueError(f"{spell_option('rows')} requires {spell_option('columns')}")
+    cells = _select_cells(results, where)
     names = _split(metrics)
-    if columns and form == "csv" and not names:  # scripts need headings that do not depend on the nodes' agreement
-        names = list_main_metrics(filter_results(results.winners, where).cells)[:1]
-    table = _build_table(results, names, _split(rows), _split(columns), where)
-    if not (metrics or columns or baseline or form == "csv"):  # the table for a reader who has asked for nothing
-        table = build_lead_table(table.cells, choose_lead(table.cells), table.metrics)
+    lead = choose_lead(cells, figures=results.figures)
+    if columns or baseline:
+        names = names or _choose_scores(cells, lead, for_programs=form == "csv")
+    if form == "csv" and baseline and not metrics:
+        names = names[:1]
+
+    if columns:
+        _require_single_metric(results, _split(metrics))
+        axes = _split(rows) or ["optimizer"], ",".join(_split(columns))
+        tables = [build_pivot_table(cells, *axes, name, with_units=form != "csv") for name in names]
+        if not metrics:
+            tables = [replace(table, explanation=lead.note) for table in tables]
+    elif names:
+        tables = [_build_named_table(results, cells, names)]
+    else:
+        tables = [_build_default_table(cells, lead, form)]
     if percent:
-        table = table.to_percent()
+        tables = _convert_to_percent(tables)
+
+    if form == "csv":
+        return _format_csv(results, tables, baseline)
+    if baseline is not None:
+        tests = [test for table in tables for test in _tabulate_tests(results, table, baseline)]
+        tables = [*tables, *tests] if columns else tests
     typeset = {"latex": format_latex, "text": format_text}.get(form, format_markdown)
+    return "\n".join(typeset(table, spread=spread) for table in tables)
+
+
+def _select_cells(results: Results, where: Sequence[str]) -> list[Cell]:
+    if not results.winners.runs:
+        raise ValueError(f"{results.directory}: no winner of the tuning has a result yet")
+    return filter_results(results.winners, where).cells
+
+
+def _choose_scores(cells: Sequence[Cell], lead: Lead, *, for_programs: bool) -> list[str]:
+    """The default metrics of tables that show one at a time."""
+    if not lead.scores:
+        raise ValueError(f"no complete run has recorded a metric to rank by; give {spell_option('metrics')}")
+    if for_programs:  # they need first columns that do not depend on the nodes' agreement
+        return list(dict.fromkeys([*list_main_metrics(cells)[:1], *lead.scores]))
+    return lead.scores
+
+
+def _require_single_metric(results: Results, names: Sequence[str]) -> None:
+    if len(names) > 1 or any(_is_text_column(results.winners, name) for name in names):
+        given = spell_option("metrics", ",".join(names))
+        raise ValueError(f"{given}: with {spell_option('columns')}, give a single metric")
+
+
+def _build_default_table(cells: Sequence[Cell], lead: Lead, form: str) -> Table:
+    if form == "csv":
+        return build_cell_table(cells, list(dict.fromkeys([*list_main_metrics(cells), *lead.scores])))
+    if form == "latex":
+        return build_paper_table(cells, lead)
+    return build_lead_table(cells, lead, list_main_metrics(cells))
+
+
+def _convert_to_percent(tables: Sequence[Table]) -> list[Table]:
+    """Raises ValueError unless one of the tables has a score from 0 to 1."""
+    converted = []
+    errors = []
+    for table in tables:
+        try:
+            converted.append(table.to_percent())
+        except ValueError as error:
+            converted.append(table)
+            errors.append(error)
+    if len(errors) == len(tables):
+        raise errors[0]
+    return converted
+
+
+def _format_csv(results: Results, tables: Sequence[Table], baseline: Baseline | None) -> str:
     if baseline is None:
-        return table_to_csv(table) if form == "csv" else typeset(table, spread=spread)
-    compared = list(dict.fromkeys(table.metrics)) if metrics else table.metrics[:1]
-    if not compared:
-        raise ValueError("no complete run has recorded a metric to compare")
-    if form == "csv" and (columns or len(compared) > 1):
+        return table_to_csv(*tables)
+    table = tables[0]
+    if table.pivot_metric or len(set(table.metrics)) != 1:
         raise ValueError("--baseline with --format csv takes a single metric, and no --columns")
-    parts = [typeset(table, spread=spread)] if columns else []
-    for metric in compared:
-        differences = _compare_cells(results, table, metric, baseline)
-        if form == "csv":
-            return _differences_to_csv(differences, 100 if metric in table.percent else 1)
-        parts.append(typeset(_tabulate_differences(differences, table, metric, baseline), spread=spread))
-    return "\n".join(parts)
+    metric = table.metrics[0]
+    return _differences_to_csv(_compare_cells(results, table, metric, baseline), 100 if metric in table.percent else 1)
+
+
+def _tabulate_tests(results: Results, table: Table, baseline: Baseline) -> Iterator[Table]:
+    for metric in dict.fromkeys(table.metrics):
+        yield _tabulate_differences(_compare_cells(results, table, metric, baseline), table, metric, baseline)
 
 
 def list_differences(results: Results, metric: str, baseline: Baseline) -> list[dict[str, Any]]:
     """The rows of :meth:`Results.compare`."""
     if _is_text_column(results, metric):
         raise ValueError(f"{metric!r} is not a metric; there are {', '.join(results.metrics)}")
-    table = _build_table(results, [metric], [], [], ())
+    table = build_cell_table(_select_cells(results, ()), [metric])
     differences = _compare_cells(results, table, table.metrics[0], baseline)
     if unmatched := [each.labels for each in differences if each.baseline is None]:
         more = f", and of {len(unmatched) - 1} more" if len(unmatched) > 1 else ""
@@ -112,23 +181,10 @@ def _split(names: Names) -> list[str]:
     return list(names or ())
 
 
-def _build_table(
-    results: Results, names: list[str], rows: list[str], columns: list[str], where: Sequence[str]
-) -> Table:
+def _build_named_table(results: Results, cells: Sequence[Cell], names: Sequence[str]) -> Table:
     results = results.winners
-    if not results.runs:
-        raise ValueError(f"{results.directory}: no winner of the tuning has a result yet")
     texts = [name for name in names if _is_text_column(results, name)]
     metrics = [name for name in names if name not in texts]
-    cells = filter_results(results, where).cells
-    if columns:
-        if texts or len(metrics) > 1:
-            given = spell_option("metrics", ",".join(names))
-            raise ValueError(f"{given}: with {spell_option('columns')}, give a single metric")
-        metric = metrics[0] if metrics else None
-        return build_pivot_table(cells, rows or ["optimizer"], ",".join(columns), metric)
-    if rows:
-        raise ValueError(f"{spell_option('rows')} requires {spell_option('columns')}")
     table = build_cell_table(cells, metrics or None)
     for name in texts:
         if name not in table.heads:
@@ -207,6 +263,7 @@ def _tabulate_differences(differences: Sequence[Difference], table: Table, metri
         text_columns=titles,
         explanation=_explain_differences(baseline, are_alike=not remarks),
         footnotes=footnotes,
+        caveats=list_caveats(table.cells, [metric], with_disparities=False),
     )
 
 
@@ -224,7 +281,8 @@ def _build_difference_rows(
             size += f" ({remarks.index(each.differs) + 1})"
         labels.append(each.labels)
         texts.append([size, *test])
-    entries = build_entries([base, *(each.cell for each in members)], metric)
+    ranking = Ranking([base, *(each.cell for each in members)], metric)
+    entries = [build_entry(cell, ranking) for cell in ranking.cells]
     for names, entry, own in zip(labels, entries, texts, strict=True):
         number = None
         if entry is not None:  # its tests are in the row, so the best entry needs no asterisk

@@ -1,186 +1,188 @@
-"""The sentences about the first figure of a report: which cell is best under each condition, and by how much."""
+"""The sentences of a headline. The opening selects two cells to state, and their ranking has the verdict."""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
-from typing import NamedTuple
+from functools import cached_property, partial
 
-from gossipsim.report.effects import explain_doubt, measure_gap
-from gossipsim.report.facets import Setting, list_settings, locate_cell, select_varying
+from gossipsim.report.effects import measure_gap
+from gossipsim.report.facets import Setting, group_with_baselines, list_settings, locate_cell
 from gossipsim.report.labels import join_words
-from gossipsim.report.metrics import format_cost, format_mean, format_price, rank_cells
-from gossipsim.report.opening import Opening, read_budget
-from gossipsim.report.references import ReferenceCell, match_references, name_owner, split_references
-from gossipsim.report.style import Composition, Styles
-from gossipsim.report.tables import get_ranking_mean
-from gossipsim.report.trade_offs import find_unequal_cost, name_choice
+from gossipsim.report.metrics import format_cost, format_mean, format_price, is_share
+from gossipsim.report.opening import Opening
+from gossipsim.report.references import ReferenceCell, match_references, name_owner
+from gossipsim.report.style import ONE_NODE, Composition, Styles
 from gossipsim.results import COUNTERS, Cell, Run
-from gossipsim.results.cells import get_ranking_mode, label_metric
+from gossipsim.results.budgets import read_budget
+from gossipsim.results.cells import label_metric
+from gossipsim.results.contest import Contest, Ranking, get_ranking_mean
+from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.differences import COST_TOLERANCE
-from gossipsim.results.lead import is_condition
+from gossipsim.results.frontier import list_frontier
 from gossipsim.results.matching import find_line
-from gossipsim.results.metrics import is_cost, prefers_log_scale
+from gossipsim.results.metrics import is_cost, is_never_negative, prefers_log_scale
 from gossipsim.results.recorded_run import has_one_node
+from gossipsim.results.rivals import METHODS, list_conditions
 from gossipsim.results.within_round import select_for_axis
-from gossipsim.utils.containers import group_by
 
 _MAX_NAMED = 3  # cells in one sentence
 
+CLOSE_POINTS = 0.01
+"""An accuracy within one point is close, as papers on compression count it."""
 
-class _Named(NamedTuple):
-    name: str
-    cell: Cell
+CLOSE_FRACTION = 0.02
+"""Another score or a loss is close within this fraction."""
+
+CLOSE_ERROR_FRACTION = 0.5
+NEGLIGIBLE_ERROR = 1e-12
+"""An error spans decades, so it is close within a factor of two, or if both are at the level of rounding."""
 
 
 @dataclass(frozen=True)
 class Standing:
-    """The cells of the first figure under one `condition`, such as "nodes=64"; it is "" if there is only one.
+    """The rivals under one `condition`, such as "nodes=64"; it is "" if there is only one.
 
     Attributes:
-        settings: The settings that name a cell, apart from a number on the horizontal axis.
-        references: The baselines of the figure, including single nodes.
-        limit: The cost within which all values were reached, such as "8 s"; "" if there is none.
+        settings: The settings that name a line: all in which the rivals differ, apart from the `axis`.
+        axis: The setting along a line of the first figure; None if each cell is a line of its own.
+        single_nodes: The baselines that are stated, but do not compete.
+        cut: The cost at which curves of different lengths were cut, such as "8 s"; otherwise "".
     """
 
     opening: Opening
     condition: str
-    cells: Sequence[Cell]
+    ranking: Ranking
     settings: Mapping[str, Setting]
-    references: Sequence[ReferenceCell]
-    limit: str
+    axis: Setting | None
+    single_nodes: Sequence[ReferenceCell]
+    cut: str
 
     @property
     def metric(self) -> str:
-        return self.opening.metric
+        return self.ranking.metric
 
     @cached_property
-    def ranked(self) -> list[Cell]:
-        """The cells in which every seed has a value, best first."""
-        return rank_cells([cell for cell in self.cells if get_ranking_mean(cell, self.metric) is not None], self.metric)
+    def rival(self) -> Cell | None:
+        """The cell beside which the best one is stated."""
+        best, *others = self.ranking.ranked
+        if not others:
+            return None
+        if self.opening.kind == "trade" and (cheaper := self._choose_cheaper()):
+            return cheaper
+        methods = [key for path, key in self.settings.items() if path in METHODS]
+        of_other_lines = [cell for cell in others if self._name_line(cell) != self._name_line(best)]
+        of_other_methods = [cell for cell in of_other_lines if locate_cell(cell, methods) != locate_cell(best, methods)]
+        # Along a single line, the neighbor of the best cell would not show how much the setting matters.
+        return next(iter(of_other_methods or of_other_lines), others[-1])
 
-    @cached_property
-    def lines(self) -> list[list[Cell]]:
-        """The ranked cells that differ only in the number on the horizontal axis."""
-        return list(group_by(self.ranked, self._name_line).values())
+    def _choose_cheaper(self) -> Cell | None:
+        """The cheapest cell that is close to the best, or else the best of the cheaper ones."""
+        frontier = list_frontier(self.ranking.ranked, self.metric, self.opening.over)
+        cheaper = [cell for _, cell in frontier[:-1] if cell is not self.ranking.best]
+        return next(iter([*filter(self._is_close, cheaper), *reversed(cheaper)]), None)
 
-    @cached_property
-    def rival(self) -> _Named | None:
-        """The cell beside which the best one is stated: its best baseline, the best of the next line, or the worst."""
-        # Over a condition such as the nodes, the figure shows how far the lines part.
-        if self.opening.is_over_number and not self._varies_number and len(self.ranked) > 1:
-            return _Named(self._name(self.ranked[-1]), self.ranked[-1])
-        if len(self.ranked) < 2:
-            return next(iter(self._baselines), None)
-        for baseline in self._baselines:
-            # A user with many nodes cannot choose to have one.
-            if has_one_node(baseline.cell.runs[0]) == has_one_node(self.ranked[0].runs[0]):
-                return baseline
-        cell = self.lines[1][0] if len(self.lines) > 1 else self.ranked[-1]
-        return _Named(self._name(cell), cell)
+    def _is_close(self, cell: Cell) -> bool:
+        values = [get_ranking_mean(each, self.metric) or 0.0 for each in (cell, self.ranking.best)]
+        if is_share(self.ranking.cells, self.metric):
+            return math.isclose(*values, abs_tol=CLOSE_POINTS)
+        if is_never_negative(self.metric):
+            return math.isclose(*values, rel_tol=CLOSE_ERROR_FRACTION, abs_tol=NEGLIGIBLE_ERROR)
+        return math.isclose(*values, rel_tol=CLOSE_FRACTION)
 
     @property
     def spread(self) -> float:
         """How much the choice matters."""
-        cells = [*self.ranked, self.rival.cell] if self.rival else self.ranked
-        means = [cell.statistics(self.metric)[0] or 0.0 for cell in cells]
+        means = [cell.statistics(self.metric)[0] or 0.0 for cell in self.ranking.ranked]
         if prefers_log_scale(self.metric) and min(means) > 0:
             return math.log(max(means) / min(means))
         return max(means) - min(means)
 
     def describe(self) -> str:
         """The best cell beside its rival: the size of their difference, their costs, and then any doubt."""
-        if not self._is_ranked:
+        if not self.ranking.has_direction:
             return self._describe_range()
-        best = self.ranked[0]
-        subject = self._name(best)
-        if self._varies_number and (self.references or len(self.lines) > 1):
-            line = self._name_line(best) or name_owner(best, self.opening.over)
-            subject = f"{line} at its best, {self._name_number(best)},"
-        within = f" within {self.limit}" if self.limit and not is_cost(self.metric) else ""
-        if self.rival is None:
-            return f"{subject} {self._describe_value(best)}{within}."
-
-        name, rival = self.rival
+        best = self.ranking.best
+        rival = self.rival
+        subject = self._name_at_best(best)
+        cost = self._choose_cost([best, rival or best])
+        value = self._format(best, cost)
+        within = f" within {self._limit}" if self._limit else ""
         if is_cost(self.metric):
-            text = f"{subject} {self._describe_value(best)}, against {self._format(rival)} with {name}"
+            text = f"{subject} reaches the target after {value}"
+            if rival is not None:
+                text += f", against {self._format(rival)} with {self._name_at_best(rival)}"
+        elif rival is None:
+            text = f"{subject} reaches {value}{within}"
         else:
-            cost = self._choose_cost([best, rival])
-            values = f"{self._format(best, cost)} against {self._format(rival, cost)}"
-            text = f"{subject} {self._describe_gap(self.rival)}{within}: {values}"
-        if doubt := self._explain_doubt(rival):
-            text += f", but {doubt}"
-        return f"{text}."
+            text = f"{subject} {self._describe_gap(rival)}{within}: {value} against {self._format(rival, cost)}"
+        return f"{text}{self._describe_doubt()}."
+
+    def _describe_gap(self, rival: Cell) -> str:
+        gap = measure_gap("", self.ranking.best, rival, {}, self.metric)
+        if gap is None:
+            return f"is level with {self._name_at_best(rival)}"
+        return f"leads {self._name_at_best(rival)} by {gap.format_size()}"
+
+    def _describe_doubt(self) -> str:
+        """The doubt about the stated gap, or else about the closest other one; "" if there is none."""
+        ranking = self.ranking
+        if self.rival is None or ranking.is_best(self.rival):
+            return ""
+        doubts = ranking.doubts
+        if self._compares_lines:  # a line may lead the others, although its best point is uncertain
+            doubts = [(cell, why) for cell, why in doubts if self._name_line(cell) != self._name_line(ranking.best)]
+        if not doubts:
+            return ""
+        closest, _ = doubts[0]
+        about_rival = [why for cell, why in doubts if cell is self.rival]
+        if ranking.is_best(closest):
+            return f", but {', and '.join([*about_rival, f'it is level with {self._name(closest)}'])}"
+        if about_rival:
+            return f", but {about_rival[0]}"
+        return f", but its lead over {self._name(closest)} is uncertain"
 
     def list_details(self) -> Iterator[str]:
         """Further cells of the figure, and those that may be as good as the best."""
-        if not self._is_ranked:
+        ranking = self.ranking
+        if not ranking.has_direction:
             return
-        best = self.ranked[0]
-        stated = self.rival.cell if self.rival else None
-        others = [cell for cell in self.ranked[1:] if cell is not stated]
-        further = [each for each in self._baselines if each.cell is not stated]
-        further += [_Named(self._name(cell), cell) for cell in others[-1:]]
+        best = ranking.best
+        if self.rival is not None and (self.opening.over == "spectral_gap" or list(self.settings) == [TOPOLOGY]):
+            first, second = (cell.statistics("spectral_gap")[0] for cell in (best, self.rival))
+            if first is not None and second is not None and first != second:
+                yield f"Their spectral gaps are {first:.2g} and {second:.2g}."
+        further = [(each.name, each.cell) for each in self.single_nodes if each.fits(best)][:_MAX_NAMED]
+        further += [(self._name(cell), cell) for cell in ranking.ranked[1:] if cell is not self.rival][-1:]
         if further:
-            cost = self._choose_cost([best, *(each.cell for each in further)])
-            values = [f"{self._format(cell, cost)} with {name}" for name, cell in further]
-            yield f"For comparison: {'; '.join(values)}."
-        for doubt, cells in group_by(others, self._explain_doubt).items():
-            if doubt:
-                yield f"On average, {self._name(best)} is ahead of {self._list_names(cells)}, but {doubt}."
-        missing = [cell for cell in self.cells if cell.is_biased(self.metric)]
+            cost = self._choose_cost([best, *(cell for _, cell in further)])
+            yield f"For comparison: {'; '.join(f'{self._format(cell, cost)} with {name}' for name, cell in further)}."
+        close = [cell for cell, _ in ranking.doubts if cell is not self.rival and not cell.is_biased(self.metric)]
+        if close:
+            yield f"Not shown to be worse than the best: {self._list_names(close)}."
+        missing = [cell for cell in ranking.cells if cell.is_biased(self.metric)]
         if missing and is_cost(self.metric):
             yield f"Not every seed reaches the target with {self._list_names(missing)}."
-
-    @cached_property
-    def _is_ranked(self) -> bool:
-        return get_ranking_mode([*self.cells, *(each.cell for each in self.references)], self.metric) is not None
+        if self.cut:
+            yield "The curves are compared where the shortest one ends, and the tables have their final values."
 
     def _describe_range(self) -> str:
-        ordered = sorted(self.ranked, key=lambda cell: cell.statistics(self.metric)[0] or 0.0)
+        ordered = sorted(self.ranking.ranked, key=lambda cell: cell.statistics(self.metric)[0] or 0.0)
         if len(ordered) == 1:
             return f"{self._name(ordered[0])} ends at {self._format(ordered[0])}."
         low, high = (f"{self._format(cell)} with {self._name(cell)}" for cell in (ordered[0], ordered[-1]))
-        after = f" after {self.limit}" if self.limit else ""
-        return f"{label_metric(self.metric, self.cells)} ranges from {low} to {high}{after}."
+        after = f" after {self._limit}" if self._limit else ""
+        return f"{label_metric(self.metric, self.ranking.cells)} ranges from {low} to {high}{after}."
 
-    def _describe_value(self, cell: Cell) -> str:
-        if is_cost(self.metric):
-            return f"reaches the target after {self._format(cell)}"
-        return f"reaches {self._format(cell)}"
-
-    def _describe_gap(self, rival: _Named) -> str:
-        better, worse = rank_cells([self.ranked[0], rival.cell], self.metric)
-        gap = measure_gap("", better, worse, {}, self.metric)
-        if gap is None:
-            return f"is level with {rival.name}"
-        verb = "trails" if better is rival.cell else "leads"
-        return f"{verb} {rival.name} by {gap.format_size()}"
-
-    def _explain_doubt(self, cell: Cell) -> str:
-        """Why its difference from the best cell may not hold; "" if it is significant, or if there is none."""
-        better, worse = rank_cells([self.ranked[0], cell], self.metric)
-        gap = measure_gap("", better, worse, {}, self.metric)
-        if gap is None or gap.comparison.significant:
-            return ""
-        return explain_doubt(gap.comparison)
-
-    @cached_property
-    def _baselines(self) -> list[_Named]:
-        """The first few baselines of the best cell, best first."""
-        fitting = {id(each.cell): each for each in self.references if each.fits(self.ranked[0])}
-        named = []
-        for cell in rank_cells([each.cell for each in fitting.values()], self.metric):
-            if get_ranking_mean(cell, self.metric) is not None:
-                named.append(_Named(self._find_given_name(cell) or fitting[id(cell)].name, cell))
-        return named[:_MAX_NAMED]
+    @property
+    def _limit(self) -> str:
+        """The cost within which all values were reached, such as "8 s and 1 GB"; "" if there is none."""
+        return self.cut or " and ".join(format_cost(value, counter) for counter, value in self.ranking.budget.items())
 
     def _choose_cost(self, cells: Sequence[Cell]) -> str | None:
-        """The cost that a fair sentence about these cells must state."""
-        is_cut_at_cost = bool(self.limit) and self.opening.over in ("sim_time", "bytes_sent", "bits_sent")
-        if is_cut_at_cost or _format_budget(self.cells) or is_cost(self.metric):
+        is_cut_at_cost = bool(self.cut) and self.opening.over in ("sim_time", "bytes_sent", "bits_sent")
+        if is_cut_at_cost or is_cost(self.metric):
             return None
-        return find_unequal_cost(cells)
+        return self.ranking.choose_stated_cost(cells)
 
     def _format(self, cell: Cell, cost: str | None = None) -> str:
         value = format_mean(cell, self.metric, self.opening.cells)
@@ -189,25 +191,31 @@ class Standing:
         return f"{value} {format_price(cell, cost)}"
 
     @cached_property
-    def _varies_number(self) -> bool:
-        return self.opening.is_over_number and len(set(map(self._name_number, self.cells))) > 1
-
-    def _name_number(self, cell: Cell) -> str:
-        path = self.opening.over
-        return f"{path.rpartition('.')[2]}={cell.coordinates.swept[path].short_label}"
-
-    def _find_given_name(self, cell: Cell) -> str | None:
-        line = find_line(self.opening.figure, cell) if self.opening.figure else None
-        return line.name if line else None
+    def _compares_lines(self) -> bool:
+        """Whether the figure has several lines over a setting."""
+        return 1 < len(set(map(self._name_line, self.ranking.cells))) < len(self.ranking.cells)
 
     def _name_line(self, cell: Cell) -> str:
-        return self._find_given_name(cell) or name_choice(cell, self.settings)
+        line = find_line(self.opening.figure, cell) if self.opening.figure else None
+        return (line and line.name) or _name_choice(cell, self.settings)
+
+    def _name_point(self, cell: Cell) -> str:
+        """The place of a cell on its line; "" for a baseline without that setting."""
+        return self.axis(cell) if self.axis else ""
 
     def _name(self, cell: Cell) -> str:
-        parts = [self._name_line(cell)]
-        if self._varies_number:
-            parts.append(self._name_number(cell))
-        return " at ".join(filter(None, parts)) or name_owner(cell, self.opening.over)
+        preposition = " on " if self.opening.over == TOPOLOGY else " at "
+        parts = filter(None, [self._name_line(cell), self._name_point(cell)])
+        return preposition.join(parts) or name_owner(cell, self.opening.over)
+
+    def _name_at_best(self, cell: Cell) -> str:
+        """The name of the best cell of a line."""
+        if not self._compares_lines or not self._name_point(cell):
+            return self._name(cell)
+        line = self._name_line(cell) or name_owner(cell, self.opening.over)
+        if cell is not self.ranking.best and self._name_point(self.ranking.best):
+            return f"{line} ({self._name_point(cell)})"
+        return f"{line} at its best ({self._name_point(cell)})"
 
     def _list_names(self, cells: Sequence[Cell]) -> str:
         names = list(dict.fromkeys(map(self._name, cells)))
@@ -216,53 +224,88 @@ class Standing:
         return join_words(names)
 
 
-def list_standings(opening: Opening) -> list[Standing]:
+def _name_choice(cell: Cell, settings: Mapping[str, Setting]) -> str:
+    """Such as "tracking, SGD on ring"."""
+    labels = {path: key(cell) for path, key in settings.items()}
+    graph = labels.pop(TOPOLOGY, "")
+    if cell.coordinates.graph_replacement and any(labels.values()):
+        graph = ""
+    method = ", ".join(filter(None, reversed(labels.values())))
+    return " on ".join(filter(None, (method, graph)))
+
+
+def list_standings(opening: Opening, contest: Contest) -> list[Standing]:
     """One for each condition that has a result. The one in which the choice matters most comes first."""
     styles = Styles.from_cells(opening.cells)
     parts = Composition.from_cells(opening.cells)
-    axis = split_references(opening.cells, opening.over, styles, parts)
-    without = [opening.over, *axis.parts.find_dependent_paths(opening.over)] if opening.is_over_number else []
-    names = list_settings(axis.cells, axis.styles, axis.parts, without)
-    settings = list_settings(axis.cells, axis.styles, axis.parts)
-    groups = _group_by_condition(opening, axis.cells, settings)
-    alone = [cell for cell in axis.cells if has_one_node(cell.runs[0])]
-    linked = [cell for cell in axis.cells if not has_one_node(cell.runs[0])]
+    settings = list_settings(opening.cells, styles, parts)
+    alone = [cell for cell in opening.cells if has_one_node(cell.runs[0])]
+    linked = [cell for cell in opening.cells if not has_one_node(cell.runs[0])]
+    single_nodes = match_references(Ranking(alone, opening.metric).ranked, linked, settings)
+
     standings = []
-    for condition, group in groups.items():
-        cells = group
-        limit = _format_budget(group)
-        if opening.over in COUNTERS and not limit:
-            cells, limit = _cut_at_common_cost(group, opening.over)
-        references = axis.references
-        if not any(has_one_node(cell.runs[0]) for cell in group):
-            references = references + match_references(alone, linked, settings)
-        standing = Standing(opening, condition, cells, select_varying(cells, names), references, limit)
-        if standing.ranked:
-            standings.append(standing)
-    standings.sort(key=lambda standing: -standing.spread)
-    # Equal cells, such as the copies of one node for each graph, need no sentence of their own.
-    return standings[:1] + [each for each in standings[1:] if each.spread > 0 or len(each.ranked) == 1]
+    for condition, whole in _list_rankings(opening, contest, settings):
+        ranking = whole
+        cut = ""
+        if opening.kind == "figure" and opening.over in COUNTERS and not any(map(read_budget, whole.cells)):
+            cells, cut = _cut_at_common_cost(list(whole.cells), opening.over)
+            ranking = Ranking(cells, opening.metric)
+        names, axis = _choose_names(opening, ranking.cells, styles, parts)
+        references = [] if any(has_one_node(cell.runs[0]) for cell in whole.cells) else single_nodes
+        if ranking.ranked:
+            standings.append(Standing(opening, condition, ranking, names, axis, references, cut))
+    standings.sort(key=lambda each: (has_one_node(each.ranking.best.runs[0]), -each.spread, each.condition))
+    # The copies of one node for each graph are equal, and need no sentence of their own.
+    return standings[:1] + [
+        each for each in standings[1:] if each.spread or not has_one_node(each.ranking.best.runs[0])
+    ]
 
 
-def _group_by_condition(opening: Opening, cells: list[Cell], settings: Mapping[str, Setting]) -> dict[str, list[Cell]]:
-    """The cells among which a user can choose, by the name of their condition. Without any choice, all cells."""
-    paths = list(filter(is_condition, settings))
-    if (figure := opening.figure) is not None:
-        if figure.lines:  # the user compares these, whatever they differ in
-            paths = [path for path in paths if path == figure.over]
-        if figure.panels is not None:
-            paths.append(figure.panels)
-    keys = [key for path, key in settings.items() if path in paths]
-    groups = group_by(cells, lambda cell: ", ".join(filter(None, locate_cell(cell, keys))))
-    return {name: group for name, group in groups.items() if len(group) > 1} or {"": cells}
+def _list_rankings(opening: Opening, contest: Contest, settings: Mapping[str, Setting]) -> list[tuple[str, Ranking]]:
+    """Those of the contest that have several cells, with the names of their conditions.
+
+    A figure may ask for others: its `lines` are compared whatever they differ in, and each of its `panels` by itself.
+    """
+    paths = list_conditions(opening.cells)
+    rankings = list(contest.rankings.values())
+    figure = opening.figure
+    if figure is not None and (figure.lines or figure.panels):
+        paths = [path for path in paths if not figure.lines or path == figure.over]
+        paths.append(figure.panels or "")
+        keys = [settings[path] for path in paths if path in settings]
+        groups = group_with_baselines(opening.cells, keys).values()
+        rankings = [Ranking(cells, opening.metric) for cells in groups]
+
+    named = []
+    for ranking in rankings:
+        values = [max(map(settings[path], ranking.cells)) for path in dict.fromkeys(paths) if path in settings]
+        if len(rankings) > 1 and all(has_one_node(cell.runs[0]) for cell in ranking.cells):
+            values = [ONE_NODE, *(value for value in values if value != ONE_NODE)]
+        if len(ranking.cells) > 1:
+            named.append((", ".join(filter(None, values)), ranking))
+    return named or [("", Ranking(opening.cells, opening.metric))]
 
 
-def _format_budget(cells: Sequence[Cell]) -> str:
-    """Such as "8 s and 1 GB"; "" unless all have the same."""
-    budgets = {tuple(read_budget(cell).items()) for cell in cells if cell.complete}
-    if len(budgets) != 1:
-        return ""
-    return " and ".join(format_cost(value, counter) for counter, value in budgets.pop())
+def _choose_names(
+    opening: Opening, cells: Sequence[Cell], styles: Styles, parts: Composition
+) -> tuple[dict[str, Setting], Setting | None]:
+    """The settings that name the lines of some rivals, and the one along these lines."""
+    settings = list_settings(cells, styles, parts)
+    over = opening.over
+    if opening.is_over_number and len({cell.swept.get(over) for cell in cells}) > 1:
+        without = [over, *parts.find_dependent_paths(over)]
+        return list_settings(cells, styles, parts, [path for path in without if path not in METHODS]), partial(
+            _name_number, over
+        )
+    if opening.kind == "figure" and over in settings and over not in METHODS and len(settings) > 1:
+        axis = settings.pop(over)
+        return settings, axis
+    return settings, None
+
+
+def _name_number(path: str, cell: Cell) -> str:
+    coordinate = cell.coordinates.swept.get(path)
+    return f"{path.rpartition('.')[2]}={coordinate.short_label}" if coordinate else ""
 
 
 def _cut_at_common_cost(cells: list[Cell], counter: str) -> tuple[list[Cell], str]:

@@ -22,8 +22,8 @@ from gossipsim.results import Cell, Results, Run
 from gossipsim.results.cells import build_grid
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Coordinates, Grid, is_name
 from gossipsim.results.labels import Label
-from gossipsim.results.methods import compares_topologies
 from gossipsim.results.recorded_run import has_one_node
+from gossipsim.results.rivals import compares_topologies
 from gossipsim.spec import is_spec
 from gossipsim.spec.topologies import TOPOLOGIES, find_topology_family
 

@@ -1,13 +1,12 @@
 """The tables of the report and of papers, before they are typeset: cells by metrics, or one metric by two axes.
 
-Numbers are means over the complete seeds of a cell. In each column the best one is marked, and whether it is
-significantly better than all others.
+Numbers are means over the complete seeds of a cell. Their marks come from a
+:class:`~gossipsim.results.contest.Contest`.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace
 from pathlib import Path
 
@@ -22,16 +21,16 @@ from gossipsim.report.facets import (
     locate_cell,
     match_baselines,
 )
-from gossipsim.report.labels import format_range, join_labels, split_shared_labels
-from gossipsim.report.remarks import explain_disparities
+from gossipsim.report.labels import format_range, join_labels, join_words, split_shared_labels
 from gossipsim.results import (
     LABELS,
     Cell,
     Results,
     Summary,
-    compare,
     list_recorded_metrics,
 )
+from gossipsim.results.budgets import leaves_budget_unspent
+from gossipsim.results.caveats import list_caveats
 from gossipsim.results.cells import (
     build_grid,
     explain_cut_rounds,
@@ -41,15 +40,19 @@ from gossipsim.results.cells import (
     get_ranking_mode,
     label_metric,
 )
+from gossipsim.results.contest import Contest, Ranking
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Grid
-from gossipsim.results.lead import Lead, choose_lead, group_choices
-from gossipsim.results.methods import METHODS, group_rivals
+from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.metrics import GRAPH_PROPERTIES
+from gossipsim.results.rivals import group_rivals, list_conditions
 from gossipsim.results.run_metrics import Metric, find_metric
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.spelling import get_spelling, spell_option
 
 TRAIN_SECONDS = "train_seconds"
+
+MAX_PAPER_METRICS = 3
+"""More columns with a spread rarely fit beside the labels."""
 
 
 @dataclass(frozen=True)
@@ -66,6 +69,7 @@ class Entry:
     significant: bool = False
     within_round: bool = False
     cell: Cell | None = field(default=None, compare=False, repr=False)
+    ranking: Ranking | None = field(default=None, compare=False, repr=False)
 
     def to_percent(self) -> Entry:
         n, *values = astuple(self.summary)
@@ -74,7 +78,7 @@ class Entry:
 
 @dataclass(frozen=True)
 class Row:
-    """Labels, then an entry per column. Rows of one `block` were compared with each other.
+    """Labels, then an entry per column. Rows of one `block` have the same conditions.
 
     ``cell`` is None if a row has several. ``texts`` follow the numbers.
     """
@@ -111,7 +115,9 @@ class Table:
     explanation: str = ""
     """The part of the note about these texts."""
     footnotes: Sequence[str] = ()
-    """What a reader must see with the table, in any format."""
+    """What the rows' texts refer to."""
+    caveats: Sequence[str] = ()
+    """What may explain the marks, besides the labels. In LaTeX, they are comments."""
 
     def label(self, metric: str) -> str:
         """The title of a metric, with its unit."""
@@ -216,8 +222,8 @@ class Table:
             spread += ", at the last evaluation"
 
         parts = [*self._describe_layout(), explain_marks(self.cells, best=best, star=star, spread=spread)]
-        if best and len({row.block for row in self.rows}) > 1:
-            parts.append("Best values are marked per column and row group.")
+        if best:
+            parts += self._describe_conditions()
         if any(entry.within_round for entry in entries):
             parts.append(explain_cut_rounds(self.cells))
         parts += _describe_seeds(entries, metrics)
@@ -225,6 +231,14 @@ class Table:
         if labels := dict.fromkeys(metric.label() for metric in metrics if not metric.is_comparable(runs)):
             parts.append(f"Not comparable across different feasible sets: {', '.join(labels)}.")
         return " ".join(filter(None, [*parts, self.explanation]))
+
+    def _describe_conditions(self) -> Iterator[str]:
+        grid = build_grid(self.cells)
+        conditions = [grid.shorten(path) for path in list_conditions(self.cells) if grid.count([path]) > 1]
+        if conditions and not self.text_columns:
+            yield f"Best values are marked among entries with the same {join_words(conditions)}."
+        elif len({row.block for row in self.rows}) > 1:
+            yield "Best values are marked per row group."
 
     def _describe_layout(self) -> Iterator[str]:
         if self.shared:
@@ -249,7 +263,6 @@ def build_cell_table(
     *,
     heads: Sequence[str] | None = None,
     rank_by: str | None = None,
-    group: Callable[[Sequence[Cell]], dict[tuple[str, ...], list[Cell]]] = group_rivals,
 ) -> Table:
     """A row per cell, best first among its rivals, and a column per metric.
 
@@ -257,7 +270,6 @@ def build_cell_table(
         metrics: default: the main ones.
         heads: labels to show; default: the optimizer, and those that differ.
         rank_by: metric that sorts the rows; default: the first column; "": keep the order.
-        group: Divides the cells into rivals.
 
     Raises:
         ValueError: for a metric that no complete run has recorded.
@@ -272,22 +284,16 @@ def build_cell_table(
         heads = [*heads, "tuned"]
     if rank_by is None:
         rank_by = next(iter(column_metrics), "")
+    contests = [Contest(cells, metric) for metric in column_metrics]
     rows: list[Row] = []
-    for block, members in group(cells).items():
-        ordered = report_metrics.rank_cells(members, rank_by) if rank_by else members
-        rows += _build_cell_rows(ordered, heads, column_metrics, block)
-    titles = [label_metric(metric, cells) for metric in column_metrics]
-    footnotes = explain_disparities(cells, [*grid.paths, *column_metrics])
-    return Table([*heads, "n"], titles, column_metrics, rows, list(cells), footnotes=footnotes)
-
-
-def _build_cell_rows(
-    rivals: Sequence[Cell], heads: Sequence[str], metrics: Sequence[str], block: tuple[str, ...]
-) -> Iterator[Row]:
-    columns = [build_entries(rivals, metric) for metric in metrics]
-    for cell, *numbers in zip(rivals, *columns, strict=True):
-        labels = cell.labels | {"tuned": format_tuned_values(cell)}
-        yield Row([*(labels[head] for head in heads), format_seeds(cell)], numbers, block, cell)
+    for block, rivals in group_rivals(cells).items():
+        ordered = report_metrics.rank_cells(rivals, rank_by) if rank_by else rivals
+        for cell in ordered:
+            labels = cell.labels | {"tuned": format_tuned_values(cell)}
+            numbers = [build_entry(cell, contest.get_ranking(cell)) for contest in contests]
+            rows.append(Row([*(labels[head] for head in heads), format_seeds(cell)], numbers, block, cell))
+    titles = ["steps" if metric == "step" else label_metric(metric, cells) for metric in column_metrics]
+    return Table([*heads, "n"], titles, column_metrics, rows, list(cells), caveats=list_caveats(cells, column_metrics))
 
 
 def build_report_table(cells: Sequence[Cell], lead: Lead | None = None, *, with_seconds: bool = True) -> Table:
@@ -299,16 +305,24 @@ def build_report_table(cells: Sequence[Cell], lead: Lead | None = None, *, with_
     is_own_loop = all(run.own_loop for cell in cells for run in cell.runs)  # whose seconds include more than training
     if with_seconds and not is_own_loop:
         metrics.append(TRAIN_SECONDS)
-    if lead.metric is not None and lead.metric not in metrics:
-        metrics.insert(0, lead.metric)
-    return build_cell_table(cells, metrics, heads=("optimizer", "cell"), rank_by=lead.metric or "")
+    metrics[:0] = [name for name in lead.scores if name not in metrics]
+    if lead.budget is not None:
+        metrics.append("step")
+    return build_cell_table(cells, metrics, heads=("optimizer", "cell"), rank_by=next(iter(lead.scores), ""))
 
 
 def build_lead_table(cells: Sequence[Cell], lead: Lead, further: Sequence[str] = ()) -> Table:
     """A row per cell with the leading metrics, and `further` ones."""
-    group = group_choices if lead.cost or lead.target or lead.clock else group_rivals
-    table = build_cell_table(cells, lead.extend(further), rank_by=lead.target, group=group)
+    table = build_cell_table(cells, lead.extend(further), rank_by=next(iter(lead.scores), None))
     return replace(table, explanation=lead.note)
+
+
+def build_paper_table(cells: Sequence[Cell], lead: Lead) -> Table:
+    """A row per cell with the leading metrics, and with further main ones as far as a page has room."""
+    if lead.clock == lead.budget and not any(map(leaves_budget_unspent, cells)):  # the column would repeat the budget
+        lead = replace(lead, clock=None)
+    further = [name for name in list_main_metrics(cells) if name not in lead.metrics]
+    return build_lead_table(cells, lead, further[: max(0, MAX_PAPER_METRICS - len(lead.metrics))])
 
 
 def build_first_table(cells: Sequence[Cell], settings: Mapping[str, Setting], lead: Lead) -> Table:
@@ -325,22 +339,23 @@ def list_main_metrics(cells: Sequence[Cell]) -> list[str]:
     return list(dict.fromkeys(filter(None, [lead.averaged or lead.metric, *main])))
 
 
-def build_pivot_table(cells: Sequence[Cell], rows: Sequence[str], columns: str, metric: str | None) -> Table:
+def build_pivot_table(
+    cells: Sequence[Cell], rows: Sequence[str], columns: str, metric: str, *, with_units: bool = True
+) -> Table:
     """One metric, with a row per value of `rows` and a column per value of `columns`: axes, separated by commas.
 
-    The values of the last axis in `rows` are compared with each other, in each column. The other axes form row groups,
-    and so do tasks and models that differ. An axis is task, model, optimizer (without its tuned values), cell, or a
-    swept path in its full or short form.
+    An axis is task, model, optimizer (without its tuned values), cell, or a swept path in its full or short form.
+
+    Args:
+        with_units: False labels a budget as the configuration has it, for programs.
 
     Raises:
         ValueError: for an axis or a metric that does not exist, or if several cells share one entry.
     """
-    lead = choose_lead(cells) if metric is None else Lead(metric)
-    metric = lead.metric
-    if metric is None:
-        raise ValueError(f"no complete run has recorded a metric to rank by; give {spell_option('metrics')}")
     (metric,) = _resolve_metrics([metric], cells)
     grid = Grid(cell.coordinates.replace_labels(**cell.runs[0].method_labels) for cell in cells)
+    if not with_units:
+        grid = Grid(cell.drop_units() for cell in grid.cells)
     row_axes = list(map(grid.resolve, rows))
     column_axes = [grid.resolve(name.strip()) for name in columns.split(",")]
     for label in ("model", "task"):
@@ -352,17 +367,17 @@ def build_pivot_table(cells: Sequence[Cell], rows: Sequence[str], columns: str, 
     lines, headings = _fill_pivot(cells, places)
     groups = group_by(headings, lambda title: headings[title][0])
     titles = [title for group in groups.values() for title in group]
+    contest = Contest(cells, metric)
     return Table(
         list(map(grid.shorten, row_axes)),
         titles,
         [metric] * len(titles),
-        _build_pivot_rows(lines, titles, metric),
+        _build_pivot_rows(lines, row_axes, titles, contest),
         list(cells),
         pivot_metric=metric,
         column_axes=list(map(grid.shorten, column_axes)),
         column_values=[headings[title] for title in titles],
-        explanation=lead.note,
-        footnotes=explain_disparities(cells, [*row_axes, *column_axes, metric]),
+        caveats=contest.list_caveats(),
     )
 
 
@@ -403,16 +418,20 @@ def _check_one_cell_per_entry(grid: Grid, axes: Sequence[str]) -> None:
 
 
 def build_comparison_table(cells: Sequence[Cell], settings: Mapping[str, Setting], metric: str) -> Table | None:
-    """One metric with methods in rows, and graphs or another condition in columns; None unless settings form a grid.
+    """One metric with methods in rows, and graphs or a condition in columns; None unless settings form a grid.
 
     Args:
-        settings: those in which the cells differ, conditions first. Further conditions form row groups.
+        settings: those in which the cells differ. Further conditions form row groups.
     """
-    choices = (add_dependent(cells, settings, [path]) for path in settings)
+    conditions = list_conditions(cells)
+    candidates = sorted(settings, key=lambda path: path not in conditions)
+    # Graphs take the rows only if no method needs them.
+    graphs = [TOPOLOGY] if {TOPOLOGY} < settings.keys() - conditions else []
+    choices = (add_dependent(cells, settings, [path]) for path in (*graphs, *candidates))
     columns = next((choice for choice in choices if is_crossed(cells, settings, choice)), None)
     if columns is None or count_values(cells, settings.values()) < len(cells):
         return None
-    paths = [path for path in settings if path not in columns]
+    paths = [path for path in candidates if path not in columns]
     heads = shorten_paths(paths)
     places = []
     for cell in cells:
@@ -422,8 +441,8 @@ def build_comparison_table(cells: Sequence[Cell], settings: Mapping[str, Setting
         places.append((tuple(labels.values()), locate_cell(cell, columns.values())))
     lines, headings = _fill_pivot(cells, places)
     titles = list(headings)
-    compared = len(add_dependent(cells, settings, paths[-1:]).keys() & {*paths} | {*METHODS} & {*paths})
-    rows = _build_pivot_rows(lines, titles, metric, compared)
+    contest = Contest(cells, metric)
+    rows = _build_pivot_rows(lines, paths, titles, contest)
     shared, _ = split_shared_labels([cell.coordinates for cell in cells])
     return Table(
         heads,
@@ -433,25 +452,23 @@ def build_comparison_table(cells: Sequence[Cell], settings: Mapping[str, Setting
         list(cells),
         shared,
         metric,
-        footnotes=explain_disparities(cells, [*settings, metric]),
+        caveats=contest.list_caveats(),
     )
 
 
 def _build_pivot_rows(
-    grid: Mapping[tuple[str, ...], Mapping[str, Cell]], titles: Sequence[str], metric: str, compared: int = 1
+    lines: Mapping[Place, Mapping[str, Cell]], axes: Sequence[str], titles: Sequence[str], contest: Contest
 ) -> list[Row]:
-    """The rows, in blocks that differ only in their last `compared` labels; each column of a block has a best entry."""
-    for labels in grid:
-        if "" in labels:  # a baseline is compared with all values of a setting that it lacks
-            compared = max(compared, len(labels) - labels.index(""))
+    """The rows in the order of their `axes`. A block ends where a condition among the outer axes changes."""
+    conditions = list_conditions(contest.cells)
     rows = []
-    for block, members in group_by(grid, lambda labels: labels[:-compared]).items():
-        columns = []
-        for title in titles:
-            present = {labels: grid[labels][title] for labels in members if title in grid[labels]}
-            columns.append(dict(zip(present, build_entries(list(present.values()), metric, count=True), strict=True)))
-        rows += [Row(list(labels), [column.get(labels) for column in columns], block) for labels in members]
-    return rows
+    for outer, members in group_by(lines, lambda labels: labels[:-1]).items():
+        block = tuple(label for axis, label in zip(axes, outer, strict=False) if axis in conditions)
+        for labels in members:
+            cells = map(lines[labels].get, titles)
+            numbers = [cell and build_entry(cell, contest.get_ranking(cell), count=True) for cell in cells]
+            rows.append(Row(list(labels), numbers, block))
+    return [row for block in group_by(rows, lambda row: row.block).values() for row in block]
 
 
 def _resolve_metrics(names: Sequence[str], cells: Sequence[Cell]) -> list[str]:
@@ -470,77 +487,23 @@ def get_task_and_model(cell: Cell) -> tuple[str, ...]:
     return cell.labels["task"], cell.labels["model"]
 
 
-def build_entries(cells: Sequence[Cell], metric: str, *, count: bool = False) -> list[Entry | None]:
-    """The entries of cells that are compared with each other; with `count`, they state missing seeds."""
-    marks = mark_cells(cells, metric)
-    entries = [_build_entry(cell, metric, mark, count=count) for cell, mark in zip(cells, marks, strict=True)]
-    is_clear = has_clear_winner(cells, metric)
-    return [entry and replace(entry, significant=is_clear and entry.mark == "best") for entry in entries]
-
-
-def _build_entry(cell: Cell, metric: str, mark: str, *, count: bool) -> Entry | None:
+def build_entry(cell: Cell, ranking: Ranking, *, count: bool = False) -> Entry | None:
+    """The entry of a cell among its rivals; with `count`, it states missing seeds."""
+    metric = ranking.metric
     summary = cell.summary(metric)
     if summary is None:
         return None
     resolved = get_metric([cell], metric)
-    if resolved.source == "network":
-        if len(set(cell.values(metric).values())) == 1:  # it has a spread only if each seed has its own graph
+    if resolved.source == "network" or metric == "step":
+        if len(set(cell.values(metric).values())) == 1:  # it has a spread only if each seed has its own graph or links
             summary = replace(summary, std=None, ci95=None)
         return Entry(summary, cell=cell)
     seeds = ""
     if summary.n < len(cell.runs if count else cell.complete):
         seeds = f"{summary.n} of {len(cell.runs)}"
-    return Entry(summary, mark, seeds, within_round=cell.ends_within_round and not resolved.is_summary, cell=cell)
-
-
-def mark_cells(cells: Sequence[Cell], metric: str) -> list[str]:
-    """ "best", "tie" or "" for each cell; no marks if there is nothing to compare.
-
-    A cell ties if the 95% confidence interval of its difference from the best contains 0. A cell with one seed has no
-    interval: it can be the best, but never ties.
-    """
-    if (mode := get_ranking_mode(cells, metric)) is None:
-        return [""] * len(cells)
-    means = {index: mean for index, cell in enumerate(cells) if (mean := get_ranking_mean(cell, metric)) is not None}
-    if len(means) < 2:
-        return [""] * len(cells)
-    best = (max if mode == "max" else min)(means, key=lambda index: means[index])
-    return [_mark_cell(cell, cells[best], metric, means.get(n), means[best]) for n, cell in enumerate(cells)]
-
-
-def get_ranking_mean(cell: Cell, metric: str) -> float | None:
-    """The mean that a cell is ranked by; None if the mean is biased."""
-    mean, _ = cell.statistics(metric)
-    if mean is None or cell.is_biased(metric) or not math.isfinite(mean):
-        return None
-    return report_metrics.clamp_rounding_error(mean, metric)
-
-
-def _mark_cell(cell: Cell, best: Cell, metric: str, mean: float | None, best_mean: float) -> str:
-    if mean is None:
-        return ""
-    if math.isclose(mean, best_mean, rel_tol=1e-14):  # equal means of different accuracies can differ by rounding
-        return "best"
-    comparison = compare(cell, best, metric)
-    return "tie" if comparison is not None and comparison.undecided else ""
-
-
-def has_clear_winner(cells: Sequence[Cell], metric: str) -> bool:
-    """Whether the best cell is significantly better than each other cell that has a value.
-
-    All tests must succeed, so their number needs no correction. A cell that cannot be tested is not shown to be worse.
-    """
-    mode = get_ranking_mode(cells, metric)
-    ranked = report_metrics.rank_cells([cell for cell in cells if cell.values(metric)], metric)
-    if mode is None or len(ranked) < 2:
-        return False
-    best, *others = ranked
-    for other in others:
-        lead = compare(best, other, metric)
-        # On the seeds that both share, the order can differ from the order of their means.
-        if lead is None or not lead.significant or (lead.difference > 0) != (mode == "max"):
-            return False
-    return get_ranking_mean(best, metric) != get_ranking_mean(others[0], metric)
+    mark = ranking.mark(cell)
+    is_within_round = cell.ends_within_round and not resolved.is_summary
+    return Entry(summary, mark, seeds, mark == "best" and ranking.is_clear, is_within_round, cell, ranking)
 
 
 def _has_equal_seeds(cell: Cell) -> bool:
@@ -561,7 +524,7 @@ def explain_marks(cells: Sequence[Cell], *, best: str, star: str, spread: str) -
             f"{best}: best value. One seed per cell does not show that others are worse.": bool(best) and not several,
             f"{best}: best mean.": bool(best) and several,
             f"{star}: significantly better than each of the others (t-tests at the 5% level, paired by seed, or "
-            "Welch's if seeds are not shared; not corrected for the number of columns and row groups).": (
+            "Welch's if seeds are not shared; not corrected for the number of metrics and conditions).": (
                 bool(best and star) and several
             ),
             "Cells with one seed cannot be tested.": several and has_single_seed,

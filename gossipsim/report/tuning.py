@@ -7,11 +7,12 @@ from functools import partial
 from typing import Any, TypeVar
 
 from gossipsim.config.sweep import get_tuned_path
-from gossipsim.report.labels import join_words, name_lines
+from gossipsim.report.labels import join_words
 from gossipsim.report.provenance import format_count
 from gossipsim.results import Cell, Results, Run, Selection
+from gossipsim.results.cell_names import name_lines
 from gossipsim.results.cells import format_tuned_value, format_tuned_values, get_metric, label_metric
-from gossipsim.results.methods import METHODS
+from gossipsim.results.rivals import METHODS
 from gossipsim.results.selection import read_tuned_number
 from gossipsim.utils.containers import group_by
 

@@ -13,6 +13,7 @@ import shutil
 import statistics
 import textwrap
 import unicodedata
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
@@ -26,7 +27,7 @@ from gossipsim.report.tables import (
     Entry,
     Table,
     build_comparison_table,
-    build_lead_table,
+    build_paper_table,
     build_report_table,
     group_by_folder,
     list_main_metrics,
@@ -63,7 +64,8 @@ _MIN_LABEL_LETTERS = 14  # of a label that wraps
 def write_paper_tables(results: Results, metric: str | None = None) -> list[Path]:
     """Writes ``tables/<task>/<model>.tex`` and ``.md``: the main metrics of the selected cells.
 
-    If settings form a grid, these files have the leading metric over it, and ``<model>/<metric>.tex`` each main one.
+    If settings form a grid, ``<model>/<metric>.tex`` has each main metric over it. So do the first two files, unless
+    they need further columns: for the first figure, a target, or the steps within a budget.
     That folder also has the report's tables of all metrics and of the costs of targets.
     ``tables/protocol`` and ``tables/winners``, in both formats, describe the tuning.
     """
@@ -73,11 +75,14 @@ def write_paper_tables(results: Results, metric: str | None = None) -> list[Path
     origin = f"{results.name}, experiment key {results.key[:12]}"
     for stem, cells in group_by_folder(results, "tables").items():
         settings = list_settings(cells, styles, parts)
-        lead = choose_lead(cells, metric)
+        lead = choose_lead(cells, metric, results.figures)
         main_metrics = list_main_metrics(cells)
         names = dict.fromkeys([*lead.metrics, *main_metrics])
         pivots = [pivot for name in names if (pivot := build_comparison_table(cells, settings, name))]
-        first = replace(pivots[0], explanation=lead.note) if pivots else build_lead_table(cells, lead, main_metrics)
+        if pivots and len(lead.scores) == 1 and lead.budget is None:
+            first = replace(pivots[0], explanation=lead.note)
+        else:
+            first = build_paper_table(cells, lead)
         tables = {stem: first, stem / ALL_METRICS: build_report_table(cells, lead, with_seconds=False)}
         tables |= {stem / safe_name(pivot.pivot_metric): pivot for pivot in pivots}
         if costs := build_cost_table(cells, results.targets):
@@ -120,7 +125,7 @@ def format_latex(table: Table, *, spread: Spread = "std", origin: str = "") -> s
     table = table.condense()
     note = table.note(best="Bold", spread=SPREADS[spread])
     tabular = _format_tabular(table, spread)
-    comments = [origin, note, r"Needs \usepackage{booktabs}."]
+    comments = [origin, note, *table.caveats, r"Needs \usepackage{booktabs}."]
     if missing := sorted(character for character in set(tabular) if not _is_known_to_pdflatex(character)):
         comments.append(f"Needs XeLaTeX or LuaLaTeX, with fontspec and a font that has: {' '.join(missing)}")
     return "".join(f"% {' '.join(text.split())}\n" for text in comments if text) + tabular
@@ -253,7 +258,12 @@ def format_markdown(table: Table, *, spread: Spread = "std") -> str:
     )
     note = escaped.note(best="**Bold**", star=r"\*", spread=SPREADS[spread])
     pipes = "\n".join(f"| {' | '.join(row)} |" for row in rows)
-    parts = (escape_markdown(_format_title(table)), pipes, *map(escape_markdown, table.footnotes), note)
+    parts = (
+        escape_markdown(_format_title(table)),
+        pipes,
+        *map(escape_markdown, [*table.footnotes, *table.caveats]),
+        note,
+    )
     return "\n\n".join(filter(None, parts)) + "\n"
 
 
@@ -266,7 +276,8 @@ def format_text(table: Table, *, spread: Spread = "std") -> str:
         columns.append(Column(title + _format_arrow(table, metric), [_format_plain_entry(row[index]) for row in texts]))
     width = shutil.get_terminal_size().columns
     notes = [
-        textwrap.fill(text, width) for text in (*table.footnotes, table.note(best="Brackets", spread=SPREADS[spread]))
+        textwrap.fill(text, width)
+        for text in (*table.footnotes, *table.caveats, table.note(best="Brackets", spread=SPREADS[spread]))
     ]
     return "\n".join(filter(None, (_format_title(table), fit_table(columns, width).plain, *notes))) + "\n"
 
@@ -276,8 +287,21 @@ def _format_title(table: Table) -> str:
     return table.pivot_metric and table.label(table.pivot_metric) + _format_arrow(table, table.pivot_metric)
 
 
-def table_to_csv(table: Table) -> str:
-    """One line per row: labels, then mean, std, ci95, n and mark of each column, unrounded."""
+def table_to_csv(table: Table, *others: Table) -> str:
+    """One line per row: labels, then mean, std, ci95, n and mark of each column, unrounded.
+
+    Args:
+        others: Tables with the same rows, whose columns follow.
+    """
+    columns, rows = _list_csv_values(table)
+    for other in others:
+        further_columns, further_rows = _list_csv_values(other)
+        columns += further_columns
+        rows = [row | further for row, further in zip(rows, further_rows, strict=True)]
+    return format_csv([*table.heads, *columns], rows)
+
+
+def _list_csv_values(table: Table) -> tuple[list[str], list[dict[str, float | str]]]:
     titles = [f"{table.pivot_metric}[{title}]" for title in table.columns] if table.pivot_metric else table.metrics
     rows = []
     for line in table.rows:
@@ -289,7 +313,7 @@ def table_to_csv(table: Table) -> str:
         rows.append(row)
     columns = [f"{title}_{name}" for title in titles for name in ("mean", "std", "ci95", "n", "mark")]
     columns += [name for title in titles if any((name := f"{title}_within_round") in row for row in rows)]
-    return format_csv([*table.heads, *columns], rows)
+    return columns, rows
 
 
 def escape_latex(text: str) -> str:
@@ -365,6 +389,8 @@ class _NumberText:
 def _choose_column_formatter(table: Table, metric: str, spread: Spread) -> Callable[[Summary], _NumberText]:
     if resolve_metric(metric).unit == "bytes":
         return partial(_format_bytes, spread=spread)
+    if metric == "step":
+        return partial(_format_decimals, spread=spread, decimals=0)
     summaries = []
     for row in table.rows:
         for entry, name in zip(row.numbers, table.metrics, strict=True):
@@ -382,16 +408,24 @@ def _format_entries(table: Table, spread: Spread) -> list[list[_NumberText | Non
             return None
         return replace(formatters[metric](entry.summary), suffix=_format_suffix(entry))
 
-    texts = [list(map(format_entry, line.numbers, table.metrics)) for line in table.rows]
-    for block in {line.block for line in table.rows}:
-        members = [(line, row) for line, row in zip(table.rows, texts, strict=True) if line.block == block]
-        for column in range(len(table.columns)):
-            marked = _mark_column([line.numbers[column] for line, _ in members], [row[column] for _, row in members])
-            for (_, row), text in zip(members, marked, strict=True):
-                row[column] = text
-    for line, row in zip(table.rows, texts, strict=True):
-        row += [_NumberText(text, is_text=True) for text in line.texts]
-    return texts
+    def mark_entry(entry: Entry | None, metric: str) -> _NumberText | None:
+        """The best entry is bold, and so are complete rivals that are printed with the same digits."""
+        text = format_entry(entry, metric)
+        if entry is None or text is None or (entry.seeds and not entry.mark):
+            return text
+        alike = [other for other in by_text[metric, text] if other.ranking is entry.ranking]
+        is_unique = all(other.mark == "best" for other in alike)
+        return replace(text, bold=any(other.mark == "best" for other in alike), starred=entry.significant and is_unique)
+
+    by_text = defaultdict(list)
+    for line in table.rows:
+        for entry, metric in zip(line.numbers, table.metrics, strict=True):
+            if entry is not None:
+                by_text[metric, format_entry(entry, metric)].append(entry)
+    return [
+        [*map(mark_entry, line.numbers, table.metrics), *(_NumberText(text, is_text=True) for text in line.texts)]
+        for line in table.rows
+    ]
 
 
 def _format_suffix(entry: Entry) -> str:
@@ -402,17 +436,6 @@ def _format_bytes(summary: Summary, spread: Spread) -> _NumberText:
     numbers, _, unit = format_bytes(summary.mean, getattr(summary, spread)).rpartition(" ")
     mean, _, deviation = numbers.partition(" ± ")
     return _NumberText(mean, deviation, unit=unit)
-
-
-def _mark_column(entries: Sequence[Entry | None], texts: Sequence[_NumberText | None]) -> list[_NumberText | None]:
-    """Marks the best entry, and complete ones that are printed with the same digits."""
-    pairs = list(zip(entries, texts, strict=True))
-    best = [text for entry, text in pairs if entry and entry.mark == "best"]
-    bold = [entry is not None and text in best and bool(entry.mark or not entry.seeds) for entry, text in pairs]
-    return [
-        replace(text, bold=True, starred=entry.significant and sum(bold) == 1) if is_bold and entry and text else text
-        for (entry, text), is_bold in zip(pairs, bold, strict=True)
-    ]
 
 
 def _choose_formatter(summaries: Sequence[Summary], spread: Spread) -> Callable[[Summary], _NumberText]:
@@ -426,12 +449,12 @@ def _choose_formatter(summaries: Sequence[Summary], spread: Spread) -> Callable[
         return lambda summary: _format_scientific(summary, spread)
     scale = statistics.median(spreads) if spreads else (statistics.median(finite) if finite else 1.0) / 100
     decimals = min(max(1 - math.floor(math.log10(scale)), 0), _MAX_DECIMALS)
+    return partial(_format_decimals, spread=spread, decimals=decimals)
 
-    def format_summary(summary: Summary) -> _NumberText:
-        width = getattr(summary, spread)
-        return _NumberText(f"{summary.mean:.{decimals}f}", "" if width is None else f"{width:.{decimals}f}")
 
-    return format_summary
+def _format_decimals(summary: Summary, spread: Spread, decimals: int) -> _NumberText:
+    width = getattr(summary, spread)
+    return _NumberText(f"{summary.mean:.{decimals}f}", "" if width is None else f"{width:.{decimals}f}")
 
 
 def _format_scientific(summary: Summary, spread: Spread) -> _NumberText:

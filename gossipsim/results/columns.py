@@ -3,6 +3,7 @@
 import math
 from collections.abc import Sequence
 
+from gossipsim.config.trainer_options import read_cost_budget
 from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.statistics import Comparison
 
@@ -22,6 +23,22 @@ def format_bytes(value: float, spread: float | None = None) -> str:
     power = next((power for power in range(len(units)) if abs(value) < 1000 ** (power + 1)), len(units) - 1)
     deviation = f" ± {spread / 1000**power:.2g}" if spread else ""
     return f"{value / 1000**power:.4g}{deviation} {units[power]}"
+
+
+def format_budget(path: str, value: object) -> str:
+    """A swept budget with its units; "" for any other setting.
+
+    >>> format_budget("trainer.params.budget", {"bytes_sent": 3e6}), format_budget("trainer.params.budget.sim_time", 8)
+    ('3 MB', '8 s')
+    """
+    parent, _, name = path.rpartition(".")
+    if parent == "trainer.params.budget":
+        value = {name: value}
+    elif path != "trainer.params.budget":
+        return ""
+    limits = read_cost_budget({"params": {"budget": value}})
+    texts = [f"{limit:g} s" if counter == "sim_time" else format_bytes(limit) for counter, limit in limits.items()]
+    return " and ".join(texts)
 
 
 def format_comparison(comparison: Comparison, scale: float = 1.0) -> tuple[str, str]:
@@ -46,6 +63,8 @@ def format_column(statistics: Sequence[tuple[float | None, float | None]], metri
     """
     if resolve_metric(metric).unit == "bytes":
         return ["-" if mean is None else format_bytes(mean, std) for mean, std in statistics]
+    if metric == "step":
+        return ["-" if mean is None else f"{mean:,.0f}" for mean, _ in statistics]
     means, deviations = [mean for mean, _ in statistics], [std for _, std in statistics]
     mean_format, std_format = _choose_formats(means, deviations)
     mean_texts = _align_points(["-" if mean is None else format(mean, mean_format) for mean in means])

@@ -15,6 +15,7 @@ from typing import Any
 
 from gossipsim.config.names import format_cell_label, format_swept_value, shorten_paths
 from gossipsim.config.sweep import is_spec_path
+from gossipsim.results.columns import format_budget
 from gossipsim.results.files import LABELS
 from gossipsim.results.labels import Label
 from gossipsim.utils.containers import group_by
@@ -50,14 +51,18 @@ class Coordinate:
     Attributes:
         label: The value as text, or the name that the user has given it.
         short_label: The same for legends and titles, with long lists and texts cut off.
+        has_unit: Whether the labels are those of a budget, such as "3 MB".
     """
 
     value: Any
     label: str
     short_label: str
+    has_unit: bool = False
 
     @classmethod
     def of(cls, path: str, value: Any, name: str | None = None) -> Coordinate:
+        if name is None and (amount := format_budget(path, value)):
+            return cls(value, amount, amount, has_unit=True)
         label = format_setting(Label.of(path, value, name))
         return cls(value, label, name or format_swept_value(value, is_spec_path(path)))
 
@@ -93,6 +98,14 @@ class Coordinates(Mapping[str, str]):
 
     def keep_labels(self, names: Collection[str]) -> Coordinates:
         return replace(self, labels={name: label for name, label in self.items() if name in names})
+
+    def drop_units(self) -> Coordinates:
+        """The same with budgets labeled as the configuration has them."""
+        swept = dict(self.swept)
+        for path, coordinate in swept.items():
+            if coordinate.has_unit:
+                swept[path] = replace(coordinate, label=format_setting(coordinate.value))
+        return replace(self, swept=swept)
 
     def replace_labels(self, **labels: str) -> Coordinates:
         return replace(self, labels={**self.labels, **labels})

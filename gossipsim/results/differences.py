@@ -15,7 +15,7 @@ from gossipsim.results.cells import Cell
 from gossipsim.results.columns import format_bytes
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.existing import align_specs
-from gossipsim.results.methods import METHODS
+from gossipsim.results.rivals import METHODS
 from gossipsim.results.run_record import RunRecord
 from gossipsim.results.short_rounds import find_short_round
 from gossipsim.spec import is_spec

@@ -8,17 +8,17 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from gossipsim.config import Figure
+from gossipsim.results.budgets import find_budget_counter
 from gossipsim.results.cells import (
     Cell,
     Run,
-    build_grid,
     describe_node_sample,
     get_metric,
     get_ranking_mode,
     list_recorded_metrics,
     name_metric,
 )
-from gossipsim.results.coordinates import COMPONENTS
 from gossipsim.results.frontier import read_cost
 from gossipsim.results.metrics import (
     AVERAGED_MODEL,
@@ -30,27 +30,15 @@ from gossipsim.results.metrics import (
     select_primary_metric,
 )
 from gossipsim.results.recorded_run import has_one_node
+from gossipsim.results.rivals import group_rivals
 from gossipsim.results.run_metrics import APART_TOLERANCE
 from gossipsim.results.targets import name_cost_column
-from gossipsim.utils.containers import group_by
 
 MAX_TERMINAL_METRICS = 4
 """Besides the nodes' models and the cost."""
 
 WIDE_COST_RATIO = 3.0
 """Costs differ widely from this factor on. It is above 2, which tracking pays for its second message."""
-
-_CONDITIONS = (
-    "task",
-    "model",
-    "partition",
-    "network.nodes",
-    "network.links",
-    "network.byzantine",
-    "trainer.params.privacy",
-    "trainer.params.budget",
-)
-"""The settings that are given to a user. The others, such as the graph and the method, are a choice."""
 
 
 @dataclass(frozen=True)
@@ -64,6 +52,8 @@ class Lead:
         note: A line on the model that was scored, if it needs one.
         target: The cost of the first target that a cell has reached, such as "bytes_to_val_accuracy_0.9".
         clock: "sim_time", if time was simulated.
+        figure: The metric of the first figure in the configuration.
+        budget: The counter that limits all cells, which then differ in their steps.
     """
 
     metric: str | None
@@ -72,6 +62,13 @@ class Lead:
     note: str = ""
     target: str | None = None
     clock: str | None = None
+    figure: str | None = None
+    budget: str | None = None
+
+    @property
+    def scores(self) -> list[str]:
+        """The metrics that every default table has, in any layout. The first one decides the headline."""
+        return list(dict.fromkeys(filter(None, [self.figure, self.target, self.metric])))
 
     @property
     def metrics(self) -> list[str]:
@@ -79,7 +76,8 @@ class Lead:
 
     def extend(self, metrics: Sequence[str]) -> list[str]:
         """The leading metrics, followed by these."""
-        names = [self.metric, self.averaged, self.target, self.cost, self.clock, *metrics]
+        steps = "step" if self.budget else None
+        names = [self.metric, self.averaged, self.figure, self.target, self.cost, steps, self.clock, *metrics]
         return list(dict.fromkeys(filter(None, names)))
 
     def explain_columns(self, cells: Sequence[Cell], metrics: Sequence[str]) -> str:
@@ -92,6 +90,8 @@ class Lead:
 
     def name_column(self, metric: str, runs: Sequence[Run]) -> str:
         """The heading of a metric in the terminal."""
+        if metric == "step":
+            return "steps"
         if metric == self.averaged:
             return f"{metric} ({AVERAGED_MODEL})"
         if metric == self.metric and self.averaged:
@@ -99,18 +99,29 @@ class Lead:
         return name_metric(metric, runs)
 
 
-def choose_lead(cells: Sequence[Cell], requested: str | None = None) -> Lead:
+def choose_lead(cells: Sequence[Cell], requested: str | None = None, figures: Sequence[Figure] = ()) -> Lead:
     """The lead of some cells. A `requested` metric ranks them if they have it."""
     if not cells:
         return Lead(None)
-    cost = _choose_wide_cost(cells)
+    cost = choose_wide_cost(cells)
+    budget = find_budget_counter(cells)
     clock = "sim_time" if any(read_cost(cell, "sim_time") for cell in cells) else None
     if requested is not None and any(cell.values(requested) for cell in cells):
-        return Lead(requested, cost=None if cost == requested else cost, clock=clock)
+        return Lead(requested, cost=None if cost == requested else cost, clock=clock, budget=budget)
     lead = choose_metric([run for cell in cells for run in cell.complete])
     if lead.metric is None:
         return lead
-    return replace(lead, cost=cost, target=_choose_target(cells), clock=clock)
+    if figures and any(cell.values(name_figure_metric(cells, figures[0])) for cell in cells):
+        lead = replace(lead, figure=name_figure_metric(cells, figures[0]))
+    return replace(lead, cost=cost, target=_choose_target(cells), clock=clock, budget=budget)
+
+
+def name_figure_metric(cells: Sequence[Cell], figure: Figure) -> str:
+    """The value with which the lines of a figure end, by its name in tables."""
+    metric = get_metric(cells, figure.metric)
+    if (figure.best_so_far or figure.value == "best") and metric.has_curve:
+        return f"best_{metric.name}"
+    return metric.name
 
 
 def choose_metric(runs: Sequence[Run]) -> Lead:
@@ -177,9 +188,10 @@ def _choose_target(cells: Sequence[Cell]) -> str | None:
     return None
 
 
-def _choose_wide_cost(cells: Sequence[Cell]) -> str | None:
+def choose_wide_cost(cells: Sequence[Cell]) -> str | None:
+    """The cost of these cells, if it differs widely between rivals."""
     cost = choose_cost(cells)
-    if any(measure_cost_ratio(choices, cost) >= WIDE_COST_RATIO for choices in group_choices(cells).values()):
+    if any(measure_cost_ratio(choices, cost) >= WIDE_COST_RATIO for choices in group_rivals(cells).values()):
         return cost
     return None
 
@@ -188,14 +200,3 @@ def measure_cost_ratio(cells: Sequence[Cell], cost: str) -> float:
     """The highest cost over the lowest. A cell without any, such as training alone, is a control and does not count."""
     prices = [price for cell in cells if (price := read_cost(cell, cost))]
     return max(prices, default=1.0) / min(prices, default=1.0)
-
-
-def is_condition(path: str) -> bool:
-    return path.startswith(_CONDITIONS)
-
-
-def group_choices(cells: Sequence[Cell]) -> dict[tuple[str, ...], list[Cell]]:
-    """The cells among which a user can choose: those with the same data, model, nodes and links."""
-    grid = build_grid(cells)
-    conditions = list(filter(is_condition, [*COMPONENTS, *grid.varying]))
-    return group_by(cells, lambda cell: grid.list_labels(cell.coordinates, conditions))

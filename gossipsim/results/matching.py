@@ -96,6 +96,8 @@ def _match(run: Run, path: str, wanted: Any) -> Match:
         return Match.EXACT
     for value in (run.swept.get(path), get_nested(run.spec, path)):
         names += _list_aliases(value)
+    if path in run.coordinates.swept:  # such as "3 MB"
+        names.append(run.coordinates.swept[path].label)
     if path == TOPOLOGY and run.graph_replacement is not None:
         names.append(run.graph_replacement)
     if wanted in names or _parse_value(wanted) in names:

@@ -22,6 +22,7 @@ from gossipsim.config.shipped import RESULTS_PREFIX, find_builtin_results
 from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.results.archive import RECORDS, unpack_archive
 from gossipsim.results.baselines import REAL_COLUMNS, Baseline
+from gossipsim.results.caveats import list_caveats
 from gossipsim.results.cells import (
     Cell,
     Run,
@@ -69,7 +70,6 @@ from gossipsim.results.selection import (
     select_candidates,
     select_cells,
 )
-from gossipsim.results.short_rounds import explain_short_rounds
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.targets import target_columns
 from gossipsim.results.versions import describe_version_differences
@@ -320,7 +320,8 @@ class Results:
         """Compares each of the :attr:`winners` with the baseline that has the same swept settings, paired by seed.
 
         Args:
-            metric: Any metric of a table: a final value, a best value, or the cost of a target.
+            metric: Any metric of a table: a final value, a best value, or the cost of a target. "test_accuracy" is
+                that of the averaged model, and "local_test_accuracy_mean" that of the nodes' own models.
             baseline: Its labels, as in :meth:`where`, such as ``{"strategy": "gossip"}``. In joined results,
                 "frontier" compares each cell of the later experiments with the best cell of the first that sends no
                 more bytes, or else with the cheapest. The validation set chooses that cell, and the column `baseline`
@@ -408,8 +409,9 @@ class Results:
         """The complete run with the best final value of a metric, among the :attr:`winners`.
 
         Args:
-            metric: default: a held-out accuracy if there is one (validation first), else a loss. With
-                `personal`, or if nodes never communicate, it is measured on the nodes' own models.
+            metric: default: a held-out accuracy if there is one (validation first), else a loss. It is that of
+                the averaged model, even if tables lead with the nodes' own models. These count only with
+                `personal`, or if nodes never communicate.
 
         Raises:
             ValueError: if no complete run has the metric, or its direction is unknown.
@@ -473,17 +475,17 @@ class Results:
         head, *rows = self._tabulate(plain_names=True)
         cells = "".join(f"<th>{escape(text)}</th>" for text in head)
         body = "".join(f"<tr>{''.join(f'<td>{escape(text)}</td>' for text in row)}</tr>" for row in rows)
-        note = " ".join(self._list_notes())
+        note = escape(" ".join(self._list_notes()), quote=False)
         return f"<table><thead><tr>{cells}</tr></thead><tbody>{body}</tbody></table>{note}"
 
     def _list_notes(self) -> list[str]:
         cells = self._select_shown().cells
-        lead = choose_lead(cells)
+        lead = choose_lead(cells, figures=self.figures)
         metrics = select_terminal_metrics(cells, lead)
         notes = (
             lead.explain_columns(cells, metrics),
             explain_cut_rounds(cells),
-            explain_short_rounds(cells),
+            *list_caveats(cells, metrics),
             explain_test_division(cells, metrics),
         )
         return [note for note in notes if note]
@@ -494,7 +496,7 @@ class Results:
 
     def _tabulate(self, *, plain_names: bool) -> list[list[str]]:
         cells = self._select_shown().cells
-        lead = choose_lead(cells)
+        lead = choose_lead(cells, figures=self.figures)
         columns = _list_label_columns(cells)
         if self.selections:
             columns["tuned"] = list(map(format_tuned_values, cells))

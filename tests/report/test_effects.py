@@ -36,10 +36,10 @@ def build_headline(folder: Path, accuracies: dict[tuple[str, str], tuple[float, 
     return " ".join(html.unescape(re.sub("<.*?>", "", article)).split())
 
 
-def test_headline_states_the_largest_significant_difference_with_its_interval(tmp_path: Path) -> None:
+def test_report_states_the_largest_significant_difference_with_its_interval(tmp_path: Path) -> None:
     text = build_headline(tmp_path, ACCURACIES | {("star", "gossip"): (0.10, 0.89, 0.88)})
     low, high = stats.ttest_rel(ACCURACIES["ring", "tracking"], ACCURACIES["ring", "gossip"]).confidence_interval()
-    assert "M tracking beats gossip by 19 points in test accuracy (ring)." in text
+    assert "M gossip on complete is level with tracking on complete: 91.0% against 91.0%." in text
     assert f"by 19 points (ring; 95% interval: {100 * low:.3g} to {100 * high:.3g})." in text
     assert "Larger, but less certain: tracking leads gossip by 26.7 points (star; 95% interval: −" in text
 
@@ -53,7 +53,7 @@ def test_headline_begins_with_the_methods(tmp_path: Path, by_graph: float, by_me
         for j, method in enumerate(["gossip", "tracking"])
     }
     text = build_headline(tmp_path, accuracies, seeds=1)
-    assert text.startswith(f"digits · M tracking leads gossip by {100 * by_method:g} points in test accuracy")
+    assert text.startswith(f"digits · M tracking on star leads gossip on star by {100 * by_method:g} points")
     assert f"topology: star leads ring by {100 * by_graph:g} points" in text
 
 
@@ -65,7 +65,7 @@ def test_one_pair_of_three_is_not_significant_by_itself(tmp_path: Path) -> None:
     assert "c beats a by 22.7 points" in build_headline(tmp_path / "starred", accuracies)
     accuracies["ring", "b"] = (0.7, 0.9, 0.5)
     text = build_headline(tmp_path / "tied", accuracies)
-    assert "c leads a by 22.7 points in test accuracy, but 3 seeds are too few to be sure" in text
+    assert "c leads b by 12.7 points: 82.7% against 70.0%, but 3 seeds are too few to be sure" in text
     assert "to be sure among 3 pairs" in text
 
 
@@ -84,7 +84,7 @@ def test_equal_differences_of_all_seeds_are_not_taken_for_certainty(tmp_path: Pa
     accuracies = {("ring", "a"): (0.90, 0.92, 0.94), ("ring", "b"): (0.91, 0.93, 0.95)}
     _, high = stats.ttest_ind(*reversed(accuracies.values()), equal_var=False).confidence_interval()
     text = build_headline(tmp_path, accuracies)
-    assert "b leads a by 1 point in test accuracy, but 3 seeds are too few to be sure." in text
+    assert "b leads a by 1 point: 93.0% against 92.0%, but 3 seeds are too few to be sure." in text
     assert f"to {100 * high:.3g})" in text
 
 
@@ -101,7 +101,7 @@ def test_tables_have_methods_in_rows_and_star_only_clear_winners(tmp_path: Path)
     assert [rows[0], *rows[2:]] == [
         "| strategy | ring | star | complete |",
         "| gossip | 0.710 ± 0.010 | 0.790 ± 0.165 | **0.910 ± 0.010** |",
-        r"| tracking | **0.900 ± 0.010**\* | **0.890 ± 0.010** | **0.910 ± 0.010** |",
+        "| tracking | 0.900 ± 0.010 | 0.890 ± 0.010 | **0.910 ± 0.010** |",
     ]
 
 

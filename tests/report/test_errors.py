@@ -40,7 +40,7 @@ def test_errors_that_span_decades_are_tested_in_logarithms():
     assert row["factor"] == pytest.approx(stats.gmean(STALLED) / stats.gmean(EXACT))
     assert [row["factor_low"], row["factor_high"]] == pytest.approx(np.exp(expected.confidence_interval()))
     assert "×2.99e+04" in results.to_markdown(ERROR, baseline={"optimizer": "exact"})
-    assert read_headline(*results.runs).finding == "exact beats stalled by a factor of 29,900 in suboptimality."
+    assert read_headline(*results.runs).finding.startswith("exact leads stalled by a factor of 29,900: 0.0002")
 
 
 @pytest.mark.parametrize("other", [[2, 5, 4], [0, 1e-4, 1e-3], [1e-9, 1e-9, 50]], ids=["close", "zero", "outlier"])

@@ -11,6 +11,7 @@ from gossipsim.execution.summary import print_summary
 from gossipsim.report.curves import build_curve
 from gossipsim.report.facets import list_settings
 from gossipsim.report.figures.frontier import draw_trade_off
+from gossipsim.report.opening import choose_opening
 from gossipsim.report.page.headline import build_headline
 from gossipsim.report.style import Composition, Styles
 from gossipsim.results.lead import Lead, choose_lead
@@ -30,7 +31,8 @@ def make_graph_run(graph, averaged, nodes, sent=1000, strategy="KGT", links="fas
 def read_headline(*runs):
     results = make_results(*runs)
     settings = list_settings(results.cells, Styles.from_results(results), Composition.from_results(results))
-    return build_headline(results.cells, settings, choose_lead(results.cells))
+    lead = choose_lead(results.cells)
+    return build_headline(results.cells, settings, lead, choose_opening(results.cells, lead, ()))
 
 
 def test_nodes_that_end_apart_come_first_in_every_view():
@@ -40,9 +42,7 @@ def test_nodes_that_end_apart_come_first_in_every_view():
     for text in (repr(results), results.to_markdown(), screen.getvalue()):
         assert text.index("nodes' models") < text.index("averaged model")
         assert text.index("0.32") < text.index("0.78")
-    assert read_headline(*results.runs).finding.startswith(
-        "complete leads ring by 45 points in test accuracy of the nodes"
-    )
+    assert read_headline(*results.runs).finding.startswith("complete leads ring by 45 points: 77.0% against 32.0%")
     with pytest.warns(gs.ExperimentWarning, match="chosen by test_accuracy"):
         assert results.best() is results.runs[0], "its default stays"
 
@@ -99,9 +99,9 @@ def test_nodes_that_were_not_evaluated_get_one_line():
 @pytest.mark.parametrize(
     ("accuracy", "finding"),
     [
-        (0.895, "ring comes close to the best for less: the nodes reach 89.5% for 1 kB, against 90.0% for 9 kB"),
-        (0.5, "complete leads: the nodes reach 90.0% for 9 kB, against 50.0% for 1 kB with ring."),
-        (0.95, "ring leads at the lowest cost: the nodes reach 95.0% for 1 kB, against 90.0% for 9 kB"),
+        (0.895, "complete leads ring by 0.5 points: 90.0% for 9 kB against 89.5% for 1 kB, but with one seed"),
+        (0.5, "complete leads ring by 40 points: 90.0% for 9 kB against 50.0% for 1 kB, but with one seed"),
+        (0.95, "ring leads complete by 5 points: 95.0% for 1 kB against 90.0% for 9 kB, but with one seed"),
     ],
 )
 def test_headline_states_the_trade(accuracy, finding):
@@ -112,8 +112,8 @@ def test_headline_states_the_trade(accuracy, finding):
 def test_time_is_traded_only_on_the_same_links():
     seconds = {("ring", "fast"): 1, ("complete", "fast"): 2, ("ring", "slow"): 10, ("complete", "slow"): 80}
     runs = [make_graph_run(graph, 0.9, 0.9, links=links, sim_time=time) for (graph, links), time in seconds.items()]
-    expected = "With slow, ring leads at the lowest cost: 90.0% in 10 s, against 90.0% in 80 s with complete."
-    assert read_headline(*runs).finding == expected
+    expected = "ring is level with complete: 90.0% in 10 s against 90.0% in 80 s."
+    assert dict(read_headline(*runs).conditions)["slow"] == expected
     assert choose_lead(make_results(*runs[:3]).cells).cost is None
 
 

@@ -78,7 +78,7 @@ def test_opening_follows_its_order():
     kinds = [find_opening(each).kind for each in (figure, target, budget, sweep_radius())]
     assert kinds == ["figure", "target", "budget", "number"]
     assert find_opening(target).metric == "sim_seconds_to_test_accuracy_0.6"
-    assert find_opening(race()) is None
+    assert find_opening(race()).kind == "trade"
 
 
 def test_own_parameter_named_budget_limits_no_cost():
@@ -87,12 +87,12 @@ def test_own_parameter_named_budget_limits_no_cost():
 
 def test_number_that_follows_from_the_method_is_no_axis():
     runs = make_seeds({"strategy": "a", "lr": 1}, [0.5]) + make_seeds({"strategy": "b", "lr": 2}, [0.6])
-    assert find_opening(make_results(*runs)) is None
+    assert find_opening(make_results(*runs)).kind == "final"
 
 
 def test_headline_states_the_best_number_beside_its_baseline():
     headline = read_headline(sweep_radius().where(topology="ring"))
-    assert headline.finding == "FW at its best, radius=2, trails SGD by 10 points: 80.0% against 90.0%."
+    assert headline.finding == "SGD leads FW at its best (radius=2) by 10 points: 90.0% against 80.0%."
     assert dict(headline.effects)["optimizer"].startswith("SGD beats FW by 40 points (radius=1;")
 
 

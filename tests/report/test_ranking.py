@@ -5,9 +5,14 @@ from typing import Any
 
 import pytest
 
-from gossipsim.report.tables import build_report_table, explain_marks, mark_cells
+from gossipsim.report.tables import build_report_table, explain_marks
 from gossipsim.results import Cell, Run
 from gossipsim.results.cells import format_seeds
+from gossipsim.results.contest import Ranking
+
+
+def mark_cells(cells, metric):
+    return list(map(Ranking(cells, metric).mark, cells))
 
 
 def cell(name: str, *values: float, first: int = 0, metric: str = "test_accuracy", **more: Any) -> Cell:

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
+from gossipsim.report.opening import choose_opening
 from gossipsim.report.page.headline import build_headline
 from gossipsim.report.requested import filter_results
 from gossipsim.report.tables import Entry, Row, Table, build_cell_table, build_pivot_table
@@ -86,7 +87,7 @@ def test_latex_has_the_spread_that_its_note_names(results: Results, spread: Any)
 
 def test_the_headline_has_the_standard_deviation_and_the_interval_of_the_best(results: Results) -> None:
     cells = [cell for cell in results.selected_cells if cell.labels["cell"] == "nodes=4, complete_graph"]
-    found = build_headline(cells, {}, Lead("test_accuracy"))
+    found = build_headline(cells, {}, Lead("test_accuracy"), choose_opening(cells, Lead("test_accuracy"), ()))
     raw = {name: ends(results, "test_accuracy", optimizer=name, cell="nodes=4, complete_graph") for name in NAMES}
     best = max(raw.values(), key=lambda values: float(np.mean(values)))
     mean, std = np.mean(best), np.std(best, ddof=1)
@@ -121,27 +122,23 @@ def test_csv_is_not_rounded(results: Results) -> None:
             assert int(row[f"test_loss[{topology}]_n"]) == len(values)
 
 
-def test_a_pivot_compares_within_columns_and_blocks(results: Results) -> None:
+def test_a_pivot_marks_the_best_entry_of_each_condition(results: Results) -> None:
     grid = build_pivot_table(results.selected_cells, ["nodes", "optimizer"], "topology", "test_accuracy")
     assert grid.columns == ["cycle_graph", "complete_graph"]
-    for column in range(2):
-        for nodes in "48":
-            block = [line for line in grid.rows if line.labels[0] == nodes]
-            able = [line.numbers[column] for line in block]
-            assert all(able)
-            marks = [number.mark for number in able if number]
-            assert marks.count("best") == 1
-            lacking = [number.seeds for number in able if number and number.seeds]
-            assert lacking == (["2 of 3"] if (column, nodes) == (0, "8") else [])
+    for nodes in "48":
+        entries = [entry for line in grid.rows if line.labels[0] == nodes for entry in line.numbers]
+        best = max(entry.summary.mean for entry in entries)
+        assert [entry.summary.mean for entry in entries if entry.mark == "best"] == [best]
+        assert [entry.seeds for entry in entries if entry.seeds] == (["2 of 3"] if nodes == "8" else [])
 
 
 def test_pivot_rejects_ambiguous_entries_with_a_hint(results: Results) -> None:
     with pytest.raises(ValueError, match=r"they differ in network\.nodes; add it to --rows, or .*--where 'nodes=4'"):
-        build_pivot_table(results.selected_cells, ["optimizer"], "topology", None)
+        build_pivot_table(results.selected_cells, ["optimizer"], "topology", "test_accuracy")
     with pytest.raises(ValueError, match=r"add it to rows, or .*results\.where\(nodes='4'\)"):
         results.to_latex(columns="topology")
     with pytest.raises(ValueError, match=r"'colour' is not an axis.*topology"):
-        build_pivot_table(results.selected_cells, ["optimizer"], "colour", None)
+        build_pivot_table(results.selected_cells, ["optimizer"], "colour", "test_accuracy")
     with pytest.raises(ValueError, match="recorded 'f1'; there are epoch"):
         build_cell_table(results.selected_cells, ["f1"])
     assert len(filter_results(results.winners, ["nodes=8", f"optimizer={NAMES[0]}"]).cells) == 2
@@ -224,7 +221,7 @@ def test_latex_compiles(results: Results, tmp_path: Path, engine: str) -> None:
     """Both tables have a Chinese letter, so pdflatex gets them without it."""
     grids = [
         build_cell_table(results.selected_cells),
-        build_pivot_table(results.selected_cells, ["nodes", "optimizer"], "topology", None),
+        build_pivot_table(results.selected_cells, ["nodes", "optimizer"], "topology", "test_accuracy"),
     ]
     tables = "\n\n".join(format_latex(grid, origin="50% of \\x") for grid in grids)
     assert tables.count("% Needs XeLaTeX or LuaLaTeX, with fontspec and a font that has: 学\n") == 2

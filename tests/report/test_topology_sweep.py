@@ -11,6 +11,7 @@ from matplotlib.figure import Figure
 
 from gossipsim import report
 from gossipsim.report.facets import choose_facets, list_settings
+from gossipsim.report.opening import choose_opening
 from gossipsim.report.page.headline import build_headline
 from gossipsim.report.page.sections import shares_random_graph
 from gossipsim.report.style import Composition, Styles
@@ -34,9 +35,12 @@ def sweep(tmp_path_factory):
 def test_graphs_are_the_lines_and_the_subject_of_the_headline(sweep):
     styles, parts = Styles.from_results(sweep), Composition.from_results(sweep)
     assert choose_facets(sweep.cells, styles, parts).arrange(sweep.cells)[0] == ["nodes=4", "nodes=8"]
-    headline = build_headline(sweep.cells, list_settings(sweep.cells, styles, parts), choose_lead(sweep.cells))
-    assert headline.finding.startswith("complete_graph beats cycle_graph by")
-    assert headline.details[0].endswith(f"their spectral gaps are 1 and {ring_gap(4):.2g}.")
+    lead = choose_lead(sweep.cells)
+    headline = build_headline(
+        sweep.cells, list_settings(sweep.cells, styles, parts), lead, choose_opening(sweep.cells, lead, ())
+    )
+    assert headline.finding.startswith("With nodes=4, complete_graph leads cycle_graph by")
+    assert headline.details[1].endswith(f"Their spectral gaps are 1 and {ring_gap(4):.2g}.")
     assert [setting for setting, _ in headline.effects] == ["topology", "nodes"]
 
 

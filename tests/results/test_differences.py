@@ -77,7 +77,7 @@ def test_an_unfair_entry_shows_in_every_table(options, text, recwarn):
     assert "same other settings" not in compared
     name = text.partition(":")[0]
     for table in (results.to_latex("test_accuracy"), results.to_latex("test_accuracy", columns="strategy")):
-        assert f"also differ: {name} from" in table.partition(r"\bottomrule")[2].replace("\\_", "_")
+        assert f"% Compared entries also differ: {name} from" in table
 
 
 def test_a_fair_entry_gets_no_remark():

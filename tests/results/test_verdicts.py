@@ -14,12 +14,12 @@ from typer.testing import CliRunner
 
 from gossipsim.caller import ExperimentWarning
 from gossipsim.cli import app
-from gossipsim.execution.summary import _find_best_cell
 from gossipsim.report.effects import measure_effects
 from gossipsim.report.tables import build_cell_table
 from gossipsim.results import Results, Run, compare, load
 from gossipsim.results.baselines import compare_with_baseline
 from gossipsim.results.comparison import compare_experiments
+from gossipsim.results.contest import Ranking
 from gossipsim.results.statistics import adjust_holm
 from tests.results import fake_experiment
 
@@ -134,7 +134,7 @@ def test_all_views_agree_on_which_seeds_are_lost(ending, is_lost):
     best = results.cells[2 if is_lost else 0]
     first = build_cell_table(results.cells, [METRIC]).rows[0]
     assert (first.cell, first.numbers[0].mark, first.numbers[0].significant) == (best, "best", not is_lost)
-    assert _find_best_cell(results.cells, METRIC) is best
+    assert Ranking(results.cells, METRIC).best is best
     assert list_effects(results)[0].gaps[0].better == best.swept["strategy"]
     assert compare_experiments(build_methods([[0.9, 0.91, 0.93, 0.9]]), results, METRIC).pairs[0].incomplete == [3]
 
@@ -155,7 +155,7 @@ def test_first_of_two_settings_groups_the_columns():
     text = build(GRID).to_latex(columns=["nodes", "strategy"], percent=True)
     assert r" & \multicolumn{2}{c}{4} & \multicolumn{2}{c}{8} \\" in text
     assert r"optimizer & a & b & a & b \\" in text
-    assert r"SGD & $71.0 \pm 1.0$ & $82.3 \pm 2.1$ & $52.0 \pm 2.6$" in text
+    assert r"SGD & $71.0 \pm 1.0$ & $\mathbf{82.3 \pm 2.1}$\rlap{$^*$} & $52.0 \pm 2.6$" in text
 
 
 def test_gate_matches_winners_by_method_without_their_tuning_seeds():

@@ -52,7 +52,7 @@ from gossipsim.report.tuning import sweep_candidates
 from gossipsim.results import COUNTERS, Cell, Results, safe_name
 from gossipsim.results.cells import count_incomplete_plotted, label_metric, list_plotted_metrics
 from gossipsim.results.lead import choose_lead
-from gossipsim.results.methods import METHODS
+from gossipsim.results.rivals import METHODS
 
 MAX_METRICS = 14  # per task and model
 MAX_STEP_METRICS = 6
@@ -76,10 +76,10 @@ def _iter_plots(results: Results, provenance: Provenance, requested: str | None)
     if not {*METHODS} & {*settings}:  # optimizers can be listed without a sweep
         settings.append("optimizer")
     for directory, cells in group_by_folder(results.winners, "plots").items():
-        lead = choose_lead(cells, requested)
+        lead = choose_lead(cells, requested, results.figures)
         yield from _draw_metrics(directory, cells, styles, parts, provenance)
-        if opening := choose_opening(cells, lead, results.figures if requested is None else ()):
-            yield from draw_opening(directory, opening, styles, parts, provenance)
+        opening = choose_opening(cells, lead, results.figures if requested is None else ())
+        yield from draw_opening(directory, opening, styles, parts, provenance)
         yield from draw_trade_off(directory, cells, styles, parts, provenance, lead)
         for metric in filter(None, (lead.metric, lead.averaged)):
             yield from draw_finals(directory, cells, styles, parts, settings, provenance, metric)

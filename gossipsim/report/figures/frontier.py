@@ -36,9 +36,9 @@ from gossipsim.results.cells import label_metric
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.files import safe_name
 from gossipsim.results.frontier import is_entry, list_frontier, read_cost
-from gossipsim.results.lead import Lead, is_condition
-from gossipsim.results.methods import METHODS
+from gossipsim.results.lead import Lead
 from gossipsim.results.metrics import format_label, is_finite, is_number
+from gossipsim.results.rivals import METHODS, list_conditions
 from gossipsim.utils.containers import group_by
 
 _BUDGET_PATHS = ("strategy.params", "network.compression")
@@ -58,7 +58,7 @@ def draw_trade_off(
         return
     cells = select_priced_cells(cells, metric, x)
     settings = list_settings(cells, styles, parts, without=METHODS)
-    conditions = add_dependent(cells, settings, list(filter(is_condition, settings)))
+    conditions = add_dependent(cells, settings, [path for path in settings if path in list_conditions(cells)])
     facets = Facets.split(styles, parts, conditions)
     if not cells or count_values(cells, facets.keys) > MAX_PANELS or len(_group_methods(cells, facets)) > MAX_LINES:
         return

@@ -19,10 +19,10 @@ from gossipsim.config import Figure
 from gossipsim.report.curves import Curve, build_curve, explain_missing_axis
 from gossipsim.report.facets import MAX_LINES, Facets
 from gossipsim.report.figures.names import shorten_compound_names, shorten_name
-from gossipsim.report.labels import name_lines
 from gossipsim.report.provenance import format_count
 from gossipsim.report.style import PALETTE, Composition, Style
 from gossipsim.results import Cell, Run, get_metric_value, is_number, summarize
+from gossipsim.results.cell_names import name_lines
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.matching import run_matches_all
 from gossipsim.results.targets import Targets

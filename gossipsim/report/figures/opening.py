@@ -29,12 +29,12 @@ from gossipsim.results.cells import label_metric
 def draw_opening(
     directory: Path, opening: Opening, styles: Styles, parts: Composition, provenance: Provenance
 ) -> Iterator[Plot]:
-    """Draws it, unless it is one of the `figures` or the quality over a number, which every report has."""
+    """Draws it for a target or a budget. Every report has the figures of the other openings anyway."""
     metric = opening.metric
     over = opening.over
     if opening.kind == "target" and opening.is_over_number:
         yield from draw_finals(directory, opening.cells, styles, parts, [over], provenance, metric)
-    if opening.kind == "figure" or opening.is_over_number:
+    if opening.kind not in ("target", "budget") or opening.is_over_number:
         return
 
     figure = Figure(name=opening.kind, metric=metric, over=over)

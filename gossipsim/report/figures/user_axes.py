@@ -34,11 +34,11 @@ from gossipsim.report.figures.graph_properties import build_property_handles, dr
 from gossipsim.report.figures.levels import build_level_handles, build_levels
 from gossipsim.report.figures.lines import Line
 from gossipsim.report.figures.names import fit_names
-from gossipsim.report.labels import name_lines
 from gossipsim.report.provenance import format_count
 from gossipsim.report.references import split_references
 from gossipsim.report.style import DASHES, MARKERS, PALETTE, Composition, Style, Styles, make_distinct
 from gossipsim.results import COUNTERS, Cell, Results, Run
+from gossipsim.results.cell_names import name_lines
 from gossipsim.results.cells import build_grid
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Coordinates
 from gossipsim.results.files import LABELS

@@ -152,7 +152,7 @@ def build_explorer(cells: Sequence[Cell], facets: Facets, lead: Lead, *, max_num
     if not choices:
         return None
 
-    axes = _list_axes(plotted_cells, payload)
+    axes = _list_axes(plotted_cells, payload, lead.budget)
     cell_styles = [facets.styles.of(cell) for cell in plotted_cells]
     filters = _build_filters(cells)
     groups = _build_legend(plotted_cells, cell_styles, filters, facets)
@@ -203,14 +203,16 @@ def _choose_point_count(cell_count: int, max_numbers: int) -> int:
     return max(MIN_POINTS, min(MAX_POINTS, affordable))
 
 
-def _list_axes(cells: Sequence[Cell], payload: Sequence[Mapping[str, Any]]) -> list[str]:
-    """The x axes for which any metric has lines, with the main axis first."""
+def _list_axes(cells: Sequence[Cell], payload: Sequence[Mapping[str, Any]], budget: str | None) -> list[str]:
+    """The x axes for which any metric has lines, with the counter of a budget first, or else the main axis."""
     runs = [run for cell in cells for run in cell.plotted]
     main_axis = choose_x_axis(runs)
     available = {axis for metric_data in payload for axis in metric_data["lines"]}
     if any(run.own_loop for run in runs):  # whose seconds include more than training
         available.discard("train_seconds")
-    return sorted((axis for axis in CURVE_AXES if axis in available), key=lambda axis: axis != main_axis)
+    return sorted(
+        (axis for axis in CURVE_AXES if axis in available), key=lambda axis: (axis != budget, axis != main_axis)
+    )
 
 
 def format_script_json(**values: object) -> Markup:

@@ -4,18 +4,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from gossipsim.report import metrics as report_metrics
-from gossipsim.report.effects import Effect, Gap, measure_effects
+from gossipsim.report.effects import Effect, measure_effects
 from gossipsim.report.facets import Setting
 from gossipsim.report.labels import join_labels, split_shared_labels
-from gossipsim.report.metrics import format_mean, format_price
 from gossipsim.report.opening import Opening
 from gossipsim.report.standings import list_standings
-from gossipsim.report.trade_offs import TradeOff, find_unequal_cost, list_trade_offs
 from gossipsim.results import Cell
 from gossipsim.results.cells import describe_node_sample, get_metric, label_metric
-from gossipsim.results.differences import format_disparities, list_disparities
+from gossipsim.results.contest import Contest
 from gossipsim.results.lead import Lead
-from gossipsim.results.methods import compares_topologies
 from gossipsim.results.metrics import NODE_MODELS, format_label
 from gossipsim.results.targets import find_target
 
@@ -34,7 +31,8 @@ class Headline:
         others: The number of cells that it was compared with.
         finding: The one sentence on top; "" if nothing is compared.
         details: The values behind that sentence.
-        conditions: The trade-off under each further condition, by its name.
+        conditions: The finding under each further condition, by its name.
+        caveats: What else may explain these findings.
         effects: The test of each setting, by its name. These stand further down.
     """
 
@@ -51,13 +49,12 @@ class Headline:
     finding: str = ""
     details: Sequence[str] = ()
     conditions: Sequence[tuple[str, str]] = ()
+    caveats: Sequence[str] = ()
     effects: Sequence[tuple[str, str]] = ()
 
 
-def build_headline(
-    cells: Sequence[Cell], settings: Mapping[str, Setting], lead: Lead, opening: Opening | None = None
-) -> Headline:
-    """The finding about the `opening`; without one, the trade with cost or the largest effect of the `settings`."""
+def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting], lead: Lead, opening: Opening) -> Headline:
+    """The finding about the `opening`, and the test of each of the `settings`."""
     metric = lead.metric or ""
     headline = _describe_best(cells, lead)
     if headline.best is None:
@@ -66,15 +63,11 @@ def build_headline(
     headline = replace(
         headline, effects=[(each.setting, _describe_test(each, headline.others + 1)) for each in effects]
     )
-    if opening is not None:
-        return _add_standings(headline, opening, lead)
-    if not get_metric(cells, metric).is_comparable(run for cell in cells for run in cell.runs):
-        return replace(headline, finding=f"The {headline.metric} does not rank different feasible sets.")
-    if trade_offs := list_trade_offs(cells, settings, lead):
-        return _add_trade_offs(headline, trade_offs)
-    if not effects:
+    contest = Contest(opening.cells, opening.metric)
+    headline = replace(headline, caveats=contest.list_caveats([*lead.metrics, opening.over]))
+    if len(cells) == 1 and opening.figure is None:
         return headline
-    return _add_effect(headline, effects[0], cells, settings, metric)
+    return _add_standings(headline, opening, contest, lead)
 
 
 def _describe_best(cells: Sequence[Cell], lead: Lead) -> Headline:
@@ -103,11 +96,11 @@ def _describe_best(cells: Sequence[Cell], lead: Lead) -> Headline:
     )
 
 
-def _add_standings(headline: Headline, opening: Opening, lead: Lead) -> Headline:
+def _add_standings(headline: Headline, opening: Opening, contest: Contest, lead: Lead) -> Headline:
     label = headline.metric if opening.metric == lead.metric else label_metric(opening.metric, opening.cells)
-    standings = list_standings(opening)
+    standings = list_standings(opening, contest)
     if not standings:
-        return replace(headline, finding=f"The first figure shows the {label}.")
+        return replace(headline, finding=f"The first figure shows the {label}." if opening.figure else "")
     first, *others = standings
     finding = first.describe()
     if first.condition:
@@ -117,37 +110,10 @@ def _add_standings(headline: Headline, opening: Opening, lead: Lead) -> Headline
         metric, value = target
         subject = f"The target is {value:g} in {label_metric(metric, opening.cells)}."
     details = [subject, *first.list_details()]
-    if not get_metric(opening.cells, opening.metric).is_comparable(run for cell in first.cells for run in cell.runs):
+    if not get_metric(opening.cells, opening.metric).is_comparable(
+        run for cell in first.ranking.cells for run in cell.runs
+    ):
         details.append("They do not rank different feasible sets.")
-    conditions = [(each.condition, each.describe()) for each in others[:_MAX_CONDITIONS]]
-    return replace(headline, finding=finding, details=details, conditions=conditions)
-
-
-def _add_effect(
-    headline: Headline, effect: Effect, cells: Sequence[Cell], settings: Mapping[str, Setting], metric: str
-) -> Headline:
-    details = []
-    costs = ""
-    if stated := effect.stated:
-        better, worse = stated.cells
-        cost = find_unequal_cost(stated.cells)
-        if cost is not None:
-            costs = f"{format_price(better, cost)} against {format_mean(worse, cost, cells)}"
-        details.append(_describe_means(stated, metric, with_spectral_gaps=compares_topologies(cells)))
-        disparities = list_disparities(better, worse, besides=[*settings, *better.swept])
-        if differs := format_disparities(each for each in disparities if each.name != cost):
-            details.append(f"They also differ in {differs}.")
-    details += _describe_coverage(effect, headline.others + 1)
-    return replace(headline, finding=effect.describe(headline.metric, costs, with_interval=False), details=details)
-
-
-def _add_trade_offs(headline: Headline, trade_offs: Sequence[TradeOff]) -> Headline:
-    first, *others = trade_offs
-    finding = first.describe()
-    if first.condition:
-        finding = f"With {first.condition}, {finding}"
-    cost = "simulated time" if first.cost == "sim_time" else "the traffic of all nodes"
-    details = [f"Quality is the {headline.metric}, and cost is {cost}.", *first.describe_extremes()]
     conditions = [(each.condition, each.describe()) for each in others[:_MAX_CONDITIONS]]
     return replace(headline, finding=finding, details=details, conditions=conditions)
 
@@ -164,12 +130,3 @@ def _describe_coverage(effect: Effect, total: int) -> list[str]:
     if 2 * effect.cells >= total:
         return []
     return [f"Only {effect.cells} of {total} cells differ from another in this setting alone."]
-
-
-def _describe_means(gap: Gap, metric: str, *, with_spectral_gaps: bool) -> str:
-    means = [format_mean(cell, metric, gap.cells) for cell in gap.cells]
-    text = f"The two end at {means[0]} and {means[1]}"
-    first, second = (cell.statistics("spectral_gap")[0] for cell in gap.cells)
-    if with_spectral_gaps and first is not None and second is not None:
-        text += f", and their spectral gaps are {first:.2g} and {second:.2g}"
-    return f"{text}."

@@ -44,6 +44,7 @@ from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.metrics import COST_AXES
 from gossipsim.results.private_paths import hide_paths
+from gossipsim.results.rivals import compares_topologies
 from gossipsim.results.run_warnings import merge_stored_warnings
 from gossipsim.results.selection import format_edge_warnings
 from gossipsim.results.statistics import ROUNDING
@@ -223,13 +224,13 @@ def _build_sections(
     page_sections = []
     for index, (files, cells) in enumerate(groups.items()):
         task, model = get_task_and_model(cells[0])
-        lead = choose_lead(cells, metric)
+        lead = choose_lead(cells, metric, results.figures)
         table = build_report_table(cells, lead)
         settings = list_settings(cells, styles, parts)
         facets = choose_facets([cell for cell in cells if cell.plotted], styles, parts)
         own_plots = [plot for plot in plots if (plot.task, plot.model) == (task, model)]
         opening = choose_opening(cells, lead, results.figures if metric is None else ())
-        first_plot = _find_plot(opening, [*own_plots, *asked]) if opening else _choose_plot(own_plots, styles, lead)
+        first_plot = _find_plot(opening, [*own_plots, *asked])
         asked = [plot for plot in asked if plot is not first_plot]  # a figure of several models is shown once
         first_table = None
         if lead.averaged or (lead.metric and len(cells) > 1):
@@ -261,14 +262,11 @@ def _build_sections(
 def _find_plot(opening: Opening, plots: Sequence[Plot]) -> Plot | None:
     if opening.figure is not None:
         return next((plot for plot in plots if (plot.section, plot.title) == ("asked", opening.figure.name)), None)
+    if opening.kind in ("trade", "final"):  # not every sweep has a figure over that axis
+        axes = opening.over, "topology" if compares_topologies(opening.cells) else "optimizer"
+        finals = [plot for plot in plots if plot.section == "final"]
+        return min(finals, key=lambda plot: [plot.x != axis for axis in axes], default=None)
     return next((plot for plot in plots if plot.subject == (opening.metric, opening.over)), None)
-
-
-def _choose_plot(plots: Sequence[Plot], styles: Styles, lead: Lead) -> Plot | None:
-    """The first figure of an experiment without a question: the final values over their cost, or else by method."""
-    axes = ("spectral_gap", "topology") if styles.compares_topologies else ("strategy", "optimizer")
-    finals = [plot for plot in plots if plot.section == "final"]
-    return min(finals, key=lambda plot: [plot.x != axis for axis in (lead.cost, *axes)], default=None)
 
 
 def _build_shards(results: Results, pictures: Mapping[Path, Picture]) -> list[Shards]:

@@ -1,0 +1,104 @@
+"""The caveats of a comparison: what may explain its verdict, besides the settings that it shows."""
+
+from collections.abc import Collection, Iterator, Sequence
+from typing import NamedTuple
+
+from gossipsim.results.budgets import find_budget_counter, leaves_budget_unspent, read_budget
+from gossipsim.results.cell_names import name_lines
+from gossipsim.results.cells import Cell, build_grid, get_metric
+from gossipsim.results.differences import list_disparities
+from gossipsim.results.lead import choose_wide_cost
+from gossipsim.results.rivals import group_rivals
+from gossipsim.results.short_rounds import explain_short_rounds
+from gossipsim.utils.containers import get_nested
+
+_MAX_NAMED_CELLS = 3
+_NETWORK_COSTS = ("bytes_sent", "bits_sent", "sim_time")
+
+
+class _Value(NamedTuple):
+    number: float
+    text: str
+    cell: str
+
+
+def list_caveats(cells: Sequence[Cell], shown: Collection[str], *, with_disparities: bool = True) -> list[str]:
+    """The sentences that every view of these cells has beside its verdict.
+
+    Args:
+        shown: The metrics and counters of the view.
+        with_disparities: False if the view lists them for each pair of cells.
+    """
+    caveats = [_explain_unspent_budgets(cells), _explain_all_to_all(cells, shown)]
+    if with_disparities:
+        caveats += [_explain_disparities(cells, shown), explain_short_rounds(cells)]
+    return list(filter(None, caveats))
+
+
+def _explain_unspent_budgets(cells: Sequence[Cell]) -> str:
+    unspent = []
+    for cell, name in zip(cells, name_lines([cell.coordinates for cell in cells]), strict=True):
+        if leaves_budget_unspent(cell):
+            shares = [(cell.statistics(counter)[0] or 0.0) / limit for counter, limit in read_budget(cell).items()]
+            unspent.append((max(shares), name))
+    if not unspent:
+        return ""
+    parts = [f"{name} spent {share:.0%}" for share, name in sorted(unspent)]
+    if len(parts) > _MAX_NAMED_CELLS:
+        parts[_MAX_NAMED_CELLS:] = [f"{len(parts) - _MAX_NAMED_CELLS} more also ended early"]
+    return f"The budget did not end all runs: {'; '.join(parts)}. Steps, epochs or early stopping ended them first."
+
+
+def _explain_all_to_all(cells: Sequence[Cell], shown: Collection[str]) -> str:
+    charged = list(filter(_pays_all_to_all, cells))
+    if len(charged) in (0, len(cells)):
+        return ""
+    shows_cost = any(get_metric(cells, name).field in _NETWORK_COSTS for name in shown)
+    if not (shows_cost or any(map(read_budget, charged)) or choose_wide_cost(cells)):
+        return ""
+    return (
+        "AllReduce is charged as all-to-all, N/2 times the bytes of a real all-reduce on N nodes. "
+        'Set collective="direct" for a fair cost.'
+    )
+
+
+def _pays_all_to_all(cell: Cell) -> bool:
+    """Compressed messages cannot be added on their way, and two nodes send the same either way."""
+    spec = cell.runs[0].spec
+    path = str(get_nested(spec, "strategy.class"))
+    if not (path.startswith("gossipsim.strategies.") and path.endswith(".AllReduce")):
+        return False
+    is_plain = not get_nested(spec, "strategy.params.collective") and not get_nested(spec, "network.compression")
+    return is_plain and get_nested(spec, "network.nodes", 1) > 2
+
+
+def _explain_disparities(cells: Sequence[Cell], metrics: Collection[str]) -> str:
+    """The extremes of all that differs between rivals, besides their labels and these metrics."""
+    shown = [*build_grid(cells).paths, *metrics]
+    if counter := find_budget_counter(cells):  # whole rounds never fill it exactly, and a large rest has its own caveat
+        shown.append(counter)
+    widest: dict[str, tuple[_Value, _Value]] = {}
+    for rivals in group_rivals(cells).values():
+        for name, (low, high) in _find_extremes(rivals, shown):
+            if name not in widest or high.number * widest[name][0].number > widest[name][1].number * low.number:
+                widest[name] = low, high
+    parts = [
+        f"{name} from {low.text} ({low.cell}) to {high.text} ({high.cell})"
+        for name, (low, high) in widest.items()
+        if name not in (*shown, "within_round", "last round")  # which have their own notes
+    ]
+    return f"Compared entries also differ: {'; '.join(parts)}." if parts else ""
+
+
+def _find_extremes(cells: Sequence[Cell], besides: Collection[str]) -> Iterator[tuple[str, tuple[_Value, _Value]]]:
+    """The lowest and the highest value of each count that differs; of other things, two values."""
+    names = name_lines([cell.coordinates for cell in cells])
+    first = next((index for index, cell in enumerate(cells) if cell.complete), 0)
+    values: dict[str, list[_Value]] = {}
+    for cell, name in zip(cells, names, strict=True):
+        for each in list_disparities(cells[first], cell, besides) if cell is not cells[first] else ():
+            numbers = each.numbers or (0, 1)
+            values.setdefault(each.name, [_Value(numbers[0], each.first, names[first])])
+            values[each.name].append(_Value(numbers[1], each.second, name))
+    for name, own in values.items():
+        yield name, (min(own, key=lambda value: value.number), max(own, key=lambda value: value.number))

@@ -1,0 +1,187 @@
+"""The verdict on a sweep: the best cell under each condition, its lead over each rival, and the doubt about it.
+
+The terminal, the headline and all tables format a :class:`Contest`. None of them ranks or tests cells itself, so
+neither the order of a sweep nor the layout of a table changes a verdict.
+"""
+
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+from gossipsim.results.budgets import find_budget_counter, leaves_budget_unspent, read_budget
+from gossipsim.results.caveats import list_caveats
+from gossipsim.results.cells import Cell, get_metric, get_ranking_mode
+from gossipsim.results.differences import COST_TOLERANCE
+from gossipsim.results.frontier import read_cost
+from gossipsim.results.lead import choose_cost
+from gossipsim.results.metrics import is_never_negative
+from gossipsim.results.recorded_run import has_one_node
+from gossipsim.results.rivals import group_rivals
+from gossipsim.results.statistics import Comparison, compare
+
+_EQUAL_MEANS = 1e-14  # equal means of different accuracies can differ by rounding
+_FEW_SEEDS = 5  # with fewer, an interval reaches more than three standard errors to each side
+
+_UNTESTED = {
+    "one seed only": "with one seed, that may be chance",
+    "no variance": "there is no test without variance between the seeds",
+    "lost seeds": "there is no test with lost seeds",
+}
+
+
+@dataclass(frozen=True)
+class Ranking:
+    """Rivals by one metric."""
+
+    cells: Sequence[Cell]
+    metric: str
+
+    @cached_property
+    def ranked(self) -> list[Cell]:
+        """The cells in which every seed has a value, best first. In a tie, the cheaper one comes first."""
+        cost = choose_cost(self.cells)
+        cells = [cell for cell in self.cells if get_ranking_mean(cell, self.metric) is not None]
+        cells.sort(key=lambda cell: (read_cost(cell, cost) or 0.0, cell.labels["optimizer"], _list_labels(cell)))
+        return rank_cells(cells, self.metric)
+
+    @property
+    def best(self) -> Cell:
+        return self.ranked[0]
+
+    @cached_property
+    def has_direction(self) -> bool:
+        """Whether the metric measures the success of these cells."""
+        return get_ranking_mode(self.cells, self.metric) is not None
+
+    def is_best(self, cell: Cell) -> bool:
+        """Whether a cell has the best mean of several."""
+        mean = get_ranking_mean(cell, self.metric)
+        if mean is None or not self.has_direction or len(self.ranked) < 2:
+            return False
+        return math.isclose(mean, get_ranking_mean(self.best, self.metric) or 0.0, rel_tol=_EQUAL_MEANS)
+
+    def mark(self, cell: Cell) -> str:
+        """The mark "best"; "tie" if the 95% interval of its difference from the best contains 0; otherwise ""."""
+        if self.is_best(cell):
+            return "best"
+        if get_ranking_mean(cell, self.metric) is None or not self.is_best(self.best):
+            return ""
+        gap = compare(cell, self.best, self.metric)
+        return "tie" if gap is not None and gap.undecided else ""
+
+    @cached_property
+    def doubts(self) -> list[tuple[Cell, str]]:
+        """The cells with a value that the best one is not shown to beat, each with the reason. The closest is first."""
+        with_lost_seeds = [cell for cell in self.cells if cell.values(self.metric) and cell.is_biased(self.metric)]
+        doubts = [(cell, self._explain_doubt(cell)) for cell in (*self.ranked[1:], *with_lost_seeds)]
+        return [(cell, reason) for cell, reason in doubts if reason]
+
+    @cached_property
+    def is_clear(self) -> bool:
+        """Whether the best cell significantly beats each rival. All tests must succeed, so none is corrected."""
+        return bool(self.ranked) and self.is_best(self.best) and not self.doubts
+
+    def _explain_doubt(self, cell: Cell) -> str:
+        if self.is_best(cell):
+            return "their means are equal"
+        gap = compare(self.best, cell, self.metric)
+        if gap is None:
+            return _UNTESTED["lost seeds"]
+        if not gap.significant:
+            return explain_doubt(gap)
+        if (gap.difference > 0) != (cell.mode(self.metric) == "max"):
+            return "the seeds that both have give the opposite order"
+        return ""
+
+    @cached_property
+    def budget(self) -> dict[str, float]:
+        """The limits that all rivals have, and have spent; {} if there are none."""
+        budgets = [read_budget(cell) for cell in self.cells if cell.complete]
+        if not budgets or budgets.count(budgets[0]) < len(budgets) or any(map(leaves_budget_unspent, self.cells)):
+            return {}
+        return budgets[0]
+
+    def choose_stated_cost(self, cells: Sequence[Cell]) -> str | None:
+        """The cost that a fair sentence about some cells must state. That one node sends nothing needs no mention."""
+        if self.budget:
+            return None
+        if counter := find_budget_counter(cells):
+            return counter
+        cost = choose_cost(cells)
+        prices = [read_cost(cell, cost) or 0.0 for cell in cells if not has_one_node(cell.runs[0])]
+        if prices and max(prices) > (1 + COST_TOLERANCE) * min(prices):
+            return cost
+        return None
+
+
+class Contest:
+    """The cells of a view by one metric.
+
+    Attributes:
+        rankings: The rivals under each condition, by its labels.
+    """
+
+    def __init__(self, cells: Sequence[Cell], metric: str) -> None:
+        self.cells = cells
+        self.metric = metric
+        self.rankings = {condition: Ranking(rivals, metric) for condition, rivals in group_rivals(cells).items()}
+        self._by_cell = {id(cell): ranking for ranking in self.rankings.values() for cell in ranking.cells}
+
+    def get_ranking(self, cell: Cell) -> Ranking:
+        """A cell with its rivals."""
+        return self._by_cell[id(cell)]
+
+    def list_caveats(self, shown: Collection[str] = ()) -> list[str]:
+        """What a reader must know beside the verdict, in a view that has these further metrics."""
+        return list_caveats(self.cells, [self.metric, *shown])
+
+
+def explain_doubt(comparison: Comparison) -> str:
+    """Why a difference that is not significant may not hold."""
+    if comparison.p is None:
+        return _UNTESTED[comparison.untested]
+    if comparison.n < _FEW_SEEDS:
+        return f"{comparison.n} seeds are too few to be sure"
+    return f"with {comparison.n} seeds, that may be chance"
+
+
+def _list_labels(cell: Cell) -> list[str]:
+    return sorted(coordinate.label for coordinate in cell.coordinates.swept.values())
+
+
+def get_ranking_mean(cell: Cell, metric: str) -> float | None:
+    """The mean that a cell is ranked by; None if the mean is biased."""
+    mean, _ = cell.statistics(metric)
+    if mean is None or cell.is_biased(metric) or not math.isfinite(mean):
+        return None
+    return clamp_rounding_error(mean, metric)
+
+
+def clamp_rounding_error(value: float, metric: str) -> float:
+    """The value used for ranking: errors below zero are rounding errors and count as zero.
+
+    >>> clamp_rounding_error(-2e-16, "suboptimality"), clamp_rounding_error(-3.0, "test_loss")
+    (0.0, -3.0)
+    """
+    return max(value, 0.0) if is_never_negative(metric) else value
+
+
+def rank_cells(cells: Sequence[Cell], metric: str) -> list[Cell]:
+    """Best mean first, then cells with a biased mean, then those without a value.
+
+    Keeps the order if the direction of the metric is unknown, or its values cannot be compared.
+    """
+    resolved = get_metric(cells, metric)
+    mode = None
+    if cells and resolved.is_comparable(run for cell in cells for run in cell.runs):
+        mode = resolved.mode(cells[0].modes)
+
+    def sort_key(cell: Cell) -> tuple[bool, bool, float]:
+        mean, _ = cell.statistics(metric)
+        if mean is None or math.isnan(mean):
+            return True, cell.is_biased(), 0.0
+        rank = {"max": -mean, "min": clamp_rounding_error(mean, metric), None: 0.0}[mode]
+        return False, cell.is_biased(metric), rank
+
+    return sorted(cells, key=sort_key)

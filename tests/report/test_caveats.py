@@ -1,0 +1,73 @@
+"""A caveat stands wherever its verdict does, and a budget is shown with its unit and its steps."""
+
+import io
+from dataclasses import replace
+
+import pytest
+from rich.console import Console
+
+from gossipsim.execution.summary import print_summary
+from gossipsim.report.page.render import _build_sections
+from gossipsim.report.requested import format_table
+from tests.helpers import spec
+from tests.results.in_memory import make_results, make_run
+
+BUDGET = {"budget": {"bytes_sent": 3e6}}
+GOSSIP = spec("gossipsim.strategies.LocalThenGossip")
+PLAIN = spec("gossipsim.strategies.AllReduce")
+DIRECT = spec("gossipsim.strategies.AllReduce", collective="direct")
+
+
+def make_method(strategy, trainer, accuracy, sent, steps=20, **swept):
+    settings = {"strategy": strategy, "trainer": {"params": trainer}, "network": {"nodes": 8}}
+    last = {"step": steps, "round": steps, "bytes_sent": sent, "sample_gradients": 8 * steps, "test_accuracy": accuracy}
+    swept["strategy"] = strategy["class"]
+    run = make_run(dict.fromkeys(last, 0), last, cell=str(swept), swept=swept, spec=settings)
+    return replace(run, directory=make_results().directory / "runs/T/M" / run.key)
+
+
+def list_views(results):
+    screen = io.StringIO()
+    print_summary(Console(file=screen, width=200), results)
+    (section,) = _build_sections(results, [], {}, None)
+    comments = [line for line in results.to_latex().splitlines() if line.startswith("%")]
+    tables = results.to_markdown(), results.to_markdown(columns="strategy")
+    return [screen.getvalue(), repr(results), *tables, " ".join(comments), " ".join(section.headline.caveats)]
+
+
+@pytest.mark.parametrize(
+    ("caveat", "trainer", "baseline", "sent", "steps", "applies"),
+    [
+        ("LocalThenGossip spent 28%", BUDGET | {"steps": 20}, DIRECT, 8.4e5, 20, True),
+        ("spent", BUDGET | {"steps": 900}, DIRECT, 2.9e6, 20, False),
+        ("all-to-all", BUDGET, PLAIN, 3e6, 70, True),
+        ("all-to-all", BUDGET, DIRECT, 3e6, 20, False),
+        ("all-to-all", {}, PLAIN, 8.4e5, 20, True),
+        ("gradients from 160", {}, DIRECT, 3e6, 70, True),
+        ("gradients from", BUDGET, DIRECT, 3e6, 70, False),
+    ],
+)
+def test_caveat_is_in_all_views_or_in_none(caveat, trainer, baseline, sent, steps, applies):
+    results = make_results(make_method(GOSSIP, trainer, 0.8, sent, steps), make_method(baseline, trainer, 0.9, 3e6))
+    assert [caveat in view for view in list_views(results)] == [applies] * 6
+
+
+def test_headline_states_the_real_costs_of_an_unspent_budget():
+    trainer = BUDGET | {"steps": 20}
+    results = make_results(make_method(GOSSIP, trainer, 0.8, 8.4e5), make_method(DIRECT, trainer, 0.9, 2.9e6))
+    (section,) = _build_sections(results, [], {}, None)
+    assert "10 points: 90.0% for 2.9 MB against 80.0% for 840 kB" in section.headline.finding
+    assert section.explorer.axes[0] == "bytes_sent"
+
+
+def test_swept_budget_has_its_unit_and_its_steps_except_for_programs():
+    runs = []
+    for sent, steps in (3e5, 37), (3e6, 373):
+        swept = {"trainer.params.budget.bytes_sent": sent}
+        runs.append(make_method(GOSSIP, {"budget": {"bytes_sent": sent}}, 0.8, sent, steps, **swept))
+    results = make_results(*runs)
+    for text in (results.to_markdown(), results.to_latex(), repr(results)):
+        assert all(part in text for part in ("300 kB", "3 MB", "steps", "373"))
+        assert "373." not in text
+    assert "test_accuracy[300000.0]_mean" in format_table(results, "csv", columns="bytes_sent")
+    assert results.where(bytes_sent=3e6).runs == results.where(bytes_sent="3 MB").runs == runs[1:]

@@ -1,0 +1,101 @@
+"""All views of a sweep name its planted winners, with the same doubt, in any order and any layout."""
+
+import io
+import re
+
+import pytest
+from rich.console import Console
+
+from gossipsim.execution.summary import print_summary
+from gossipsim.report.figures.compose import build_custom_figure
+from gossipsim.report.page.render import _build_sections
+from gossipsim.report.style import Composition, Styles
+from gossipsim.report.typesetting import write_paper_tables
+from tests.report.planted import plant_sweep
+
+MARKDOWN_MARK = r"\*\*(0\.[3-8]\d*)[^|*]*\*\*(\\\*)?"
+LATEX_MARK = r"bf\{(0\.[3-8]\d*)[^&\n*]*(\*)?"
+TERMINAL_MARK = r"\x1b\[1;32m *(0\.[3-8]\d*)()"
+
+
+def read_marks(text, pattern):
+    """The marked values of the planted metric, each with whether it has an asterisk. Other metrics are smaller."""
+    return {(round(float(value), 3), bool(star)) for value, star in re.findall(pattern, text)}
+
+
+def check_tables(sweep, results):
+    expected = {(sweep.list_winners(rivals)[0].mean, sweep.is_clear(rivals)) for rivals in sweep.groups}
+    write_paper_tables(results)
+    paper = results.directory / "tables/T/M"
+    assert read_marks(paper.with_suffix(".md").read_text(), MARKDOWN_MARK) == expected
+    assert read_marks(paper.with_suffix(".tex").read_text(), LATEX_MARK) == expected
+    assert read_marks(results.to_markdown(), MARKDOWN_MARK) == expected
+    assert read_marks(results.to_latex(), LATEX_MARK) == expected
+    axes = ["optimizer", *results.swept]
+    for columns in axes:
+        rows = [axis for axis in axes if axis != columns]
+        assert read_marks(results.to_markdown(rows=rows, columns=columns), MARKDOWN_MARK) == expected, columns
+
+    screen = io.StringIO()
+    print_summary(
+        Console(file=screen, width=200, force_terminal=True, color_system="standard", no_color=False), results
+    )
+    assert read_marks(screen.getvalue(), TERMINAL_MARK) == {(mean, False) for mean, _ in expected}
+    assert sweep.metric in repr(results)
+    return expected
+
+
+def check_sentence(sweep, sentence):
+    """Returns the mean of the cell that a sentence calls the best."""
+    claim, _, values = sentence.partition(": ")
+    number, percent = re.match(r"([\d.]+)(%?)", values).groups()
+    mean = round(float(number) / (100 if percent else 1), 3)
+    (rivals,) = (group for group in sweep.groups if sweep.list_winners(group)[0].mean == mean)
+    winners = sweep.list_winners(rivals)
+    subject, verb, _ = re.split(" (leads|is level with) ", claim)
+    names = [[value for value in cell.settings.values() if isinstance(value, str)] for cell in winners]
+    assert any(all(name in subject for name in own) for own in names), sentence
+    if len(winners) > 1:
+        assert "level with" in sentence or "at its best" in subject, sentence
+    elif "at its best" in claim:  # a claim about two methods, whatever their other cells do
+        is_clear = sweep.is_clear(rivals, lambda a, b: a.settings["optimizer"] != b.settings["optimizer"])
+        assert (verb, ", but " in sentence) == ("leads", not is_clear), sentence
+    else:
+        assert (verb, ", but " in sentence) == ("leads", not sweep.is_clear(rivals)), sentence
+    return mean
+
+
+def check_report(sweep, results, marks):
+    """Returns the mean of the headline's winner."""
+    (section,) = _build_sections(results.winners, [], {}, None)
+    for table in (section.comparison, section.table):
+        entries = [pair for row in table.rows for pair in zip(table.metrics, row.numbers, strict=True)]
+        best = [entry for metric, entry in entries if metric == sweep.metric and entry and entry.mark == "best"]
+        assert {(round(entry.summary.mean, 3), entry.significant) for entry in best} == marks
+    headline = section.headline
+    means = [check_sentence(sweep, text) for text in (headline.finding, *dict(headline.conditions).values())]
+    assert sorted(means) == sorted(mean for mean, _ in marks)
+    if sweep.figure_axis and sweep.shape != "graphs":
+        assert {"SGD", "FW"} <= set(re.findall(r"\w+", headline.finding))
+    return means[0]
+
+
+@pytest.mark.sampled(7)
+@pytest.mark.parametrize("seed", range(210))
+def test_all_views_name_the_planted_winners(seed, tmp_path):
+    sweep = plant_sweep(seed)
+    opening_winners = set()
+    for order in range(2):
+        results = sweep.build_results(tmp_path / str(order), order=2 * seed + order)
+        opening_winners.add(check_report(sweep, results, check_tables(sweep, results)))
+    assert len(opening_winners) == 1
+
+
+@pytest.mark.slow
+def test_first_figure_shows_the_planted_winners(tmp_path):
+    for sweep in filter(lambda sweep: sweep.figure_axis, map(plant_sweep, range(70))):
+        results = sweep.build_results(tmp_path, order=0)
+        looks = Styles.from_results(results), Composition.from_results(results)
+        panels = build_custom_figure(results, results.figures[0], *looks).axes
+        drawn = {round(float(y), 3) for axes in panels for line in axes.lines for y in line.get_ydata()}
+        assert {sweep.list_winners(rivals)[0].mean for rivals in sweep.groups} <= drawn
