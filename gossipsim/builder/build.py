@@ -15,6 +15,7 @@ from gossipsim.builder.cache import cached, clear_caches, select_specs
 from gossipsim.builder.clients import explain_renumbering, list_node_names
 from gossipsim.builder.devices import choose_probe_device, move_loss
 from gossipsim.builder.facts import Facts
+from gossipsim.builder.link_notes import warn_about_budget
 from gossipsim.builder.models import CPU
 from gossipsim.builder.node_config import (
     build_node_config,
@@ -91,7 +92,8 @@ def collect_warnings(objects: RunObjects, facts: Facts) -> list[Issue]:
         return warn_network(algorithm), [*warn_cell(run, algorithm, facts), *_warn_clients(objects), *about_loss]
 
     about_network, others = cached("warnings", select_specs(run, *CELL), warn_all_seeds)
-    return about_network + list(map(run.origins.locate, [*others, *warn_seed(run, objects.trainer, algorithm, facts)]))
+    about_seed = [*warn_seed(run, objects.trainer, algorithm, facts), *warn_about_budget(objects)]
+    return about_network + list(map(run.origins.locate, [*others, *about_seed]))
 
 
 def _warn_clients(objects: RunObjects) -> Iterator[Issue]:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 
 import numpy as np
 from rich.filesize import decimal
 
 from gossipsim.algorithm import Algorithm
 from gossipsim.algorithm.link_checks import claims_server, may_have_server
+from gossipsim.builder.budget import PATH as BUDGET_PATH
 from gossipsim.builder.facts import Facts
-from gossipsim.builder.run_objects import RunObjects
+from gossipsim.builder.run_objects import RunObjects, get_budget
+from gossipsim.config import Issue
 from gossipsim.network import Links
 from gossipsim.network.clock import list_endpoints
 from gossipsim.network.speeds import describe_speeds
@@ -26,7 +29,8 @@ def list_link_notes(objects: RunObjects, facts: Facts) -> list[str]:
     notes = [
         _describe_speeds(objects.algorithm),
         _describe_server_site(objects),
-        _describe_charged_mean(objects.algorithm),
+        _describe_charged_mean(objects),
+        _describe_idle_budget(objects),
         _describe_monitoring(objects, facts),
         *objects.alignment.notes,
     ]
@@ -55,20 +59,61 @@ def _describe_server_site(objects: RunObjects) -> str | None:
     return f"{server} stands at {name}, the most central site; `server` of the links chooses another"
 
 
-def _describe_charged_mean(algorithm: Algorithm) -> str | None:
-    """Says how the clock times a mean of all nodes, if the user has not chosen that."""
+def warn_about_budget(objects: RunObjects) -> Iterator[Issue]:
+    """Warnings about a run that gets fewer steps than its budget seems to buy."""
+    budget = get_budget(objects.trainer)
+    algorithm = objects.algorithm
+    if budget is None or algorithm.nodes == 1 or algorithm.is_isolated:
+        return
+    if budget.rehearsed is not None and not budget.rehearsed.spends_budget:
+        share = max(budget.rehearsed.costs[name] / limit for name, limit in budget.limits.items())
+        problem = f"the given steps or epochs end the run after {share:.0%} of its budget"
+        yield Issue.at(BUDGET_PATH, f"{problem}; to compare at equal cost, remove or raise them")
+    if _spends_budget_on_all_to_all(objects):
+        yield Issue.at(
+            "strategy",
+            f"{type(algorithm.strategy).__name__} is charged as all-to-all, {algorithm.nodes / 2:g} times the bytes "
+            'of a real all-reduce, so its budget buys fewer steps; set collective="direct"',
+        )
+
+
+def _describe_idle_budget(objects: RunObjects) -> str | None:
+    """A baseline that sends nothing needs its steps, so this is no warning."""
+    budget = get_budget(objects.trainer)
+    is_baseline = objects.algorithm.nodes == 1 or objects.algorithm.is_isolated
+    if is_baseline and budget is not None and budget.rehearsed is not None and not budget.rehearsed.spends_budget:
+        return "the given steps or epochs end a run without messages before it has spent its budget"
+    return None
+
+
+def _spends_budget_on_all_to_all(objects: RunObjects) -> bool:
+    budget = get_budget(objects.trainer)
+    algorithm = objects.algorithm
+    if budget is None or algorithm.nodes <= 2 or algorithm.claims.over != "complete" or not _has_plain_mean(algorithm):
+        return False
+    return "bytes_sent" in budget.limits or getattr(algorithm.links, "times_messages", False)
+
+
+def _has_plain_mean(algorithm: Algorithm) -> bool:
+    """Whether a mean of all nodes could be an all-reduce, but has no `collective`."""
     claims = algorithm.claims
-    if algorithm.nodes == 1 or not getattr(algorithm.links, "times_messages", False) or claims.collective is not None:
-        return None
     is_robust = getattr(algorithm.strategy, "attack_tolerance", None) is not None
     if algorithm.compressor is not None or claims.compressor is not None or is_robust:
-        return None  # such messages cannot be added on their way, under torchrun either
-    if claims.over == "server":
-        charged = "passes all models through the link of one server"
-    elif claims.over == "complete" and claims.messages is None:
-        charged = "sends each node's row to all other nodes"
-    else:
+        return False  # such messages cannot be added on their way, under torchrun either
+    is_mean = claims.over == "server" or (claims.over == "complete" and claims.messages is None)
+    return is_mean and claims.collective is None and algorithm.nodes > 1
+
+
+def _describe_charged_mean(objects: RunObjects) -> str | None:
+    """Says how the clock times a mean of all nodes, if the user has not chosen that and gets no warning."""
+    algorithm = objects.algorithm
+    is_timed = getattr(algorithm.links, "times_messages", False)
+    if not is_timed or not _has_plain_mean(algorithm) or _spends_budget_on_all_to_all(objects):
         return None
+    if algorithm.claims.over == "server":
+        charged = "passes all models through the link of one server"
+    else:
+        charged = "sends each node's row to all other nodes"
     name = type(algorithm.strategy).__name__
     return f'in simulated time, {name} {charged}; collective="direct" gives the cost under torchrun'
 

@@ -24,7 +24,7 @@ from gossipsim.builder.link_notes import list_link_notes
 from gossipsim.builder.model_source import find_model_source
 from gossipsim.builder.optimum import explain_unused_optimum
 from gossipsim.builder.probe import build_trainer, depends_on_length, probe, probe_seed
-from gossipsim.builder.run_objects import RunObjects, get_budget
+from gossipsim.builder.run_objects import RunObjects
 from gossipsim.builder.shared_draws import list_shared_draws
 from gossipsim.builder.trials import run_seed_trials, run_trials, try_reading_in_fork
 from gossipsim.builder.warnings import warn_seed, warn_targets
@@ -193,9 +193,6 @@ class _RunChecker:
             notes.append(facts.task.job)
         if reason := explain_unused_optimum(objects, facts.optimizer.oracles):
             notes.append(f"suboptimality is not recorded, since the task's optimum does not apply: {reason}")
-        budget = get_budget(objects.trainer)
-        if budget and budget.rehearsed and not budget.rehearsed.spends_budget:
-            notes.append("the given steps or epochs end a run before it has spent its budget")
         has_own_graph = uses_seed(run.network["topology"])
         # The user's classes may draw from the seed when they are built, and the number of rounds may depend on it.
         has_own_parts = has_user_code([run.trainer, run.strategy, run.network])

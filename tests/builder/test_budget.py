@@ -257,3 +257,24 @@ class Thrifty(gs.trainers.SupervisedTrainer):
 
 def test_own_attributes_of_a_trainer_are_no_budget():
     assert count_steps(small({}) | {"trainer": spec(f"{__name__}.Thrifty", steps=7)}) == 7
+
+
+@pytest.mark.parametrize(
+    ("strategy", "steps", "message"),
+    [
+        (
+            "LocalThenGossip",
+            3,
+            "after 30% of its budget; to compare at equal cost, remove or raise them (only for nodes=4)",
+        ),
+        ("AllReduce", 99, "AllReduce is charged as all-to-all, 2 times"),
+        (spec("AllReduce", collective="direct"), 99, None),
+        (spec("FedAvg", local_steps=1), 99, None),
+        ("LocalOnly", 3, None),
+    ],
+)
+def test_budget_that_buys_fewer_steps_than_it_could_warns_before_training(strategy, steps, message):
+    trainer = {"budget": {"bytes_sent": 10 * ROUND_BYTES}, "steps": steps}
+    document = small(trainer, links=None, strategy=strategy, grid={"network.nodes": [1, 4]})
+    texts = [str(warning) for warning in preflight(plan(document)).warnings if "budget" in str(warning)]
+    assert [message in text for text in texts] == ([True] if message else [])
