@@ -103,6 +103,7 @@ def train(
     eval_samples: Sweepable[int | None] = None,
     eval_batch_size: Sweepable[int | None] = None,
     targets: Mapping[str, float | Sequence[float]] | None = None,
+    figures: Sequence[Mapping[str, Any]] | None = None,
     patience: Sweepable[int | None] = None,
     watch: Sweepable[str | None] = None,
     keep_best: Sweepable[bool | None] = None,
@@ -172,6 +173,7 @@ def train(
         eval_batch_size: Samples per forward pass in evaluations. None: chosen from the data and the model.
         targets: Values of metrics, such as `{"test_accuracy": [0.8, 0.9]}`. The results have the rounds, bytes and time
             that each run needs to reach them. Unlike `until`, they do not stop a run.
+        figures: Figures for the report, as in a file. The first one opens the report, and tables have its metric.
         patience: Early stopping: a run stops after this number of evaluations without a better `watch` metric.
         watch: Metric for `patience`, `keep_best` and ReduceLROnPlateau. None: "val_loss", or else "train_loss". With
             `personal`, or if nodes never communicate, "local_val_loss_mean" replaces "val_loss".
@@ -249,8 +251,9 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> dict[str, Any]:
     }
     if (metrics := arguments["metrics"]) and _read_task_params(entry["task"]).get("metrics") is not metrics:
         config["metrics"] = {name: _convert_metric(metric) for name, metric in metrics.items()}
-    if arguments["targets"] is not None:
-        config["targets"] = arguments["targets"]
+    for name in ("targets", "figures"):
+        if arguments[name] is not None:
+            config[name] = arguments[name]
     if starts_apart:
         config["trainer"]["params"]["init"] = "independent"
     if arguments["byzantine"] is not None:

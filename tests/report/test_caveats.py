@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
+import gossipsim as gs
 from gossipsim.execution.summary import print_summary
 from gossipsim.report.page.render import _build_sections
 from gossipsim.report.requested import format_table
@@ -71,3 +72,12 @@ def test_swept_budget_has_its_unit_and_its_steps_except_for_programs():
         assert "373." not in text
     assert "test_accuracy[300000.0]_mean" in format_table(results, "csv", columns="bytes_sent")
     assert results.where(bytes_sent=3e6).runs == results.where(bytes_sent="3 MB").runs == runs[1:]
+
+
+def test_metric_of_a_figure_from_python_is_printed(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    figures = [{"name": "worst", "metric": "local_test_accuracy_worst", "over": "step"}]
+    results = gs.train("LogisticRegression", "DigitsSupervisedTask", nodes=4, steps=1, engine="loop", figures=figures)
+    head, row = results.overview()
+    shown = float(row[head.index("local_test_accuracy_worst")])
+    assert shown == pytest.approx(results.runs[0].last["local_test_accuracy_worst"], abs=1e-4)
