@@ -6,7 +6,7 @@ operations that it has called. They leave out what the checks have already found
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Collection, Iterator, Mapping, Set
 from typing import Any
 
 from gossipsim.algorithm.algorithm import Algorithm
@@ -19,12 +19,22 @@ from gossipsim.network import Links
 from gossipsim.utils.spelling import spell_setting, spell_value
 
 
-def warn_unused_settings(algorithm: Algorithm, runner: RoundRunner, optimizer_spec: Mapping[str, Any]) -> list[str]:
-    """One warning per setting, with its name and the remedy."""
+def warn_unused_settings(
+    algorithm: Algorithm, runner: RoundRunner, optimizer_spec: Mapping[str, Any], swept: Collection[str] = ()
+) -> list[str]:
+    """One warning per setting, with its name and the remedy. `swept` has the paths of the run's cell."""
     used = runner.list_used_operations()
     if used is None:
         return []
-    return [*_warn_network(algorithm, runner, used), *_warn_local_update(algorithm, runner, optimizer_spec, used)]
+    about_network = [] if _is_silent_baseline(algorithm, swept) else _warn_network(algorithm, runner, used)
+    return [*about_network, *_warn_local_update(algorithm, runner, optimizer_spec, used)]
+
+
+def _is_silent_baseline(algorithm: Algorithm, swept: Collection[str]) -> bool:
+    """Whether a sweep has made this cell send nothing. The settings of the network are then meant for the others."""
+    if algorithm.nodes == 1 and "network.nodes" in swept:
+        return True
+    return algorithm.claims.over == "none" and ("strategy" in swept or "strategy.class" in swept)
 
 
 def _warn_clock(algorithm: Algorithm, runner: RoundRunner) -> Iterator[str]:

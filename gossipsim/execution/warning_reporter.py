@@ -52,6 +52,8 @@ class WarningReporter:
         self.add(
             warn_undefined_metrics(results) + format_edge_warnings(results.selections) + warn_not_converged(results)
         )
+        if "radius_share" in plan.metrics and results.metrics and "radius_share" not in results.metrics:
+            self.add(["metrics: no run has recorded radius_share, which needs a norm ball for each constrained weight"])
         self.add(warn_about_missing_winners(results.selections))
         self.add(advise_on_targets(results.cells, results.targets))
         if not all(path.exists() for path in self._outputs):

@@ -286,7 +286,8 @@ class Evaluator:
             return warnings
         if self._never_logged:
             warnings.append(f"log: the task has no {', '.join(self._never_logged)}")
-        if undefined := [name for name in self._undefined if name not in self._never_logged]:
+        # A baseline has no radius. The experiment warns if none of its runs has one.
+        if undefined := [name for name in self._undefined if name not in (*self._never_logged, "radius_share")]:
             warnings.append(f"not recorded, because the task or the model has none: {', '.join(undefined)}")
         return warnings
 

@@ -159,7 +159,8 @@ class ResultWriter:
             description["start_moved"] = run.evaluator.start_moved
         warnings = [*description["warnings"], *run.evaluator.warnings, *strategy_warnings, *self._warnings]
         if self._status == "complete":  # a diverged run may have ended before a setting could take effect
-            warnings += warn_unused_settings(components.algorithm, run.loop.runner, components.run.optimizer)
+            spec = components.run
+            warnings += warn_unused_settings(components.algorithm, run.loop.runner, spec.optimizer, spec.cell)
             if (budget := run.trainer.budget_option) is not None:
                 warnings += budget.warn_about_spending(run.mix, has_all_steps=run.nodes.step == run.trainer.steps)
         return description | {"warnings": warnings}
