@@ -20,28 +20,39 @@ from gossipsim.execution.terminal import print_plain
 from gossipsim.spec.formulas import SEED_FORMULA
 
 
-def print_header(
-    console: Console, experiment: Experiment, pending: Sequence[RunEntry], executor: Executor, *, new: bool = False
-) -> None:
-    """Prints the number of runs, the experiment directory, the network, and the labels that all runs share.
+class Header:
+    """Prints the lines before each stage of a command. Later stages leave out what an earlier one has printed."""
 
-    Args:
-        new: Whether --exp-id is of no use: with --new, or in a call from Python.
-    """
-    existing = len(experiment.entries) - len(pending)
-    note = f", {existing} already finished" if existing else ""
-    runs = f"{len(experiment.entries)} run{'s' if len(experiment.entries) > 1 else ''}"
-    print_plain(console, f"{experiment.plan.name}: {runs}{note} -> {experiment.directory}")
-    print_plain(console, describe_training(experiment.plan, executor.count, executor.describe_route))
-    if (shared_draws := describe_shared_draws(experiment.plan)) is not None:
-        print_plain(console, shared_draws)
-    print_shared_labels(console, experiment.entries)
-    for note in sorted(experiment.plan.notes):
-        print_plain(console, note)
-    if pending and experiment.plan.study is not None:
-        print_plain(console, f"stage: {_describe_stage(experiment.plan.study)}")
-    if not (existing or new) and (suggestion := experiment.suggest_experiment()) is not None:
-        print_plain(console, suggestion)
+    def __init__(self) -> None:
+        self._printed: set[str] = set()
+
+    def print(
+        self, console: Console, experiment: Experiment, pending: Sequence[RunEntry], executor: Executor, *, new: bool
+    ) -> None:
+        """Prints the number of runs, the experiment directory, the network, and the labels that all runs share.
+
+        Args:
+            new: Whether --exp-id is of no use: with --new, or in a call from Python.
+        """
+        plan = experiment.plan
+        existing = len(experiment.entries) - len(pending)
+        lines = [describe_shared_draws(plan), _describe_shared_labels(experiment.entries), *sorted(plan.notes)]
+        if not self._printed:
+            note = f", {existing} already finished" if existing else ""
+            runs = _format_count({len(experiment.entries)}, "run", "runs")
+            title = f"{plan.name}: {runs}{note} -> {experiment.directory}"
+            lines[:0] = [title, describe_training(plan, executor.count, executor.describe_route)]
+        for line in lines:
+            self.print_once(console, line)
+        if pending and plan.study is not None:
+            print_plain(console, f"stage: {_describe_stage(plan.study)}")
+        if not (existing or new):
+            self.print_once(console, experiment.suggest_experiment())
+
+    def print_once(self, console: Console, line: str | None) -> None:
+        if line and line not in self._printed:
+            self._printed.add(line)
+            print_plain(console, line)
 
 
 def _describe_stage(study: Study) -> str:
@@ -55,9 +66,15 @@ def _describe_stage(study: Study) -> str:
 
 def print_shared_labels(console: Console, entries: Sequence[RunEntry]) -> None:
     """Prints the labels that all runs share, which progress lines and the final table leave out."""
-    varying = find_varying([(locate_run(entry.run), entry.run.seed) for entry in entries])
-    if entries and (line := format_shared(locate_run(entries[0].run), entries[0].run.seed, varying)):
+    if line := _describe_shared_labels(entries):
         print_plain(console, line)
+
+
+def _describe_shared_labels(entries: Sequence[RunEntry]) -> str:
+    if not entries:
+        return ""
+    varying = find_varying([(locate_run(entry.run), entry.run.seed) for entry in entries])
+    return format_shared(locate_run(entries[0].run), entries[0].run.seed, varying)
 
 
 def describe_training(

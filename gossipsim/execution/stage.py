@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -21,7 +21,7 @@ from gossipsim.execution.display import Display, print_warnings
 from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.executor import Executor, ObserverGroup, RunCollector, RunWarnings, TotalStepsWriter
 from gossipsim.execution.experiment import Experiment
-from gossipsim.execution.header import print_header
+from gossipsim.execution.header import Header
 from gossipsim.execution.layout import choose_layout
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.newest import warn_about_conflicts
@@ -72,6 +72,7 @@ class Stage:
     warnings: WarningReporter
     evidence: Evidence
     ranks: TorchrunExecutor | None = None
+    header: Header = field(default_factory=Header)
 
     def with_options(self, **changes: Any) -> Stage:
         return replace(self, options=replace(self.options, **changes))
@@ -163,14 +164,13 @@ class Stage:
     ) -> None:
         pending = list_pending(decisions)
         if pending or not experiment.plan.has_next_stage:
-            print_header(self.console, experiment, pending, executor, new=self.options.new or self.options.reuse)
+            self.header.print(self.console, experiment, pending, executor, new=self.options.new or self.options.reuse)
         if changes := describe_changes(decisions):
             is_quiet_call = self.console.quiet and self.options.reuse  # it also prints the line about reuse
             print_plain(make_console() if is_quiet_call else self.console, changes)
         for line in describe_unextended(decisions, "shorter run elsewhere"):
             print_plain(self.console, line)
-        if layout is not None:
-            print_plain(self.console, layout)
+        self.header.print_once(self.console, layout)
 
     def _describe_interruption(self, plan: Plan, directory: Path) -> str:
         experiment = Experiment(plan, directory, self.evidence)

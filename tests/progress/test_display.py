@@ -20,7 +20,7 @@ from gossipsim.cli import app
 from gossipsim.config import plan
 from gossipsim.execution.display import HEARTBEAT, Display
 from gossipsim.execution.experiment import Experiment
-from gossipsim.execution.header import print_header
+from gossipsim.execution.header import Header
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.progress import Estimate, Line, Overall, Pace, UnderWay, Work, render_progress
 from gossipsim.execution.run_entry import RunEntry
@@ -170,7 +170,7 @@ SWEEP = {"network.nodes": [4], "network.topology": ["gossipsim.network.ring", "g
 def run_lines(experiment: Experiment, *, terminal: bool = False) -> list[str]:
     """The output of an experiment up to its table."""
     screen, file = console(200, terminal=terminal)
-    print_header(screen, experiment, experiment.entries, LocalExecutor(1), new=True)
+    Header().print(screen, experiment, experiment.entries, LocalExecutor(1), new=True)
     display = Display(screen, experiment.entries, experiment.entries)
     for entry in experiment.entries:
         display.started(entry)

@@ -2,6 +2,7 @@
 
 import pytest
 
+import gossipsim as gs
 from gossipsim.builder.preflight import preflight
 from gossipsim.config import plan
 from gossipsim.execution.header import describe_training
@@ -43,3 +44,11 @@ def test_header_says_how_the_rows_travel(ranks, transport, route, monkeypatch):
     monkeypatch.setenv("GOSSIPSIM_TRANSPORT", transport)
     executor = LocalExecutor(ranks, in_process=False)
     assert route in describe_training(plan(config()), executor.count, executor.describe_route)
+
+
+def test_study_prints_its_header_once(tmp_path, capsys):
+    optimizer = {"class": "SGD", "tune": {"lr": [0.01, 0.1]}}
+    document = config(optimizer=optimizer, trainer={"steps": 1, "engine": "loop"}, selection={"seeds": [7]})
+    gs.run(document, workflow=tmp_path, overrides={"network.links": gs.network.Links(compute=0.1, latency=0.1)})
+    output = capsys.readouterr().out
+    assert [output.count(text) for text in ("4 nodes on", "\nlinks: ", "stage: ")] == [1, 1, 2]
