@@ -78,6 +78,10 @@ def _find_network_problems(algorithm: Algorithm) -> tuple[list[Issue], list[Issu
     for k, issue in enumerate(issues):
         if issue.kind == "not doubly_stochastic":
             issues[k] = replace(issue, message="; ".join([issue.message, *_list_other_strategies(algorithm)]))
+        elif issue.kind == "not symmetric":  # the other methods of a sweep may accept this graph
+            name = type(algorithm.strategy).__name__
+            need = f"{name} needs symmetric weights; in a sweep, `zip` can leave out this combination"
+            issues[k] = replace(issue, message=f"{issue.message}; {need}")
     remedy = "for nodes that train alone, use the strategy LocalOnly"
     if issues and algorithm.network.certificate()["edges"] == 0:
         issues[0] = replace(issues[0], message=f"{issues[0].message}; {remedy}")

@@ -16,6 +16,7 @@ from gossipsim.builder.rehearsal import Rehearsal, RehearsalFailed, RunRefused, 
 from gossipsim.builder.run_objects import RunObjects
 from gossipsim.config import RunSpec
 from gossipsim.config.build_errors import BuildErrors, config_error
+from gossipsim.network.speeds import warn_about_units
 from gossipsim.nodes import OutOfSteps
 from gossipsim.spec.formulas import find_variables
 from gossipsim.trainers.budget import Budget, Costs, RehearsedLength
@@ -59,7 +60,9 @@ def fit_to_budget(budget: Budget, draft: RunObjects, facts: Facts) -> RehearsedL
     try:
         return RehearsedLength(*rehearse(draft, facts, "budget", direct))
     except RunRefused as refusal:
-        raise config_error(PATH, str(refusal)) from None
+        # A wrong unit explains a budget that is far too small, but warnings are only shown without errors.
+        units = list(warn_about_units(getattr(draft.algorithm.links, "speed_models", {})))
+        raise config_error(PATH, ", or check the links: ".join([str(refusal), *units[:1]])) from None
     except RehearsalFailed as failure:
         _check_settings(draft, facts)
         raise config_error(PATH, f"{failure}; set steps instead") from None

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import json
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -419,6 +420,10 @@ def to_edge_model(name: str, value: float | EdgeModel) -> EdgeModel:
     Raises:
         ValueError: If `value` is neither; the message starts with `name`.
     """
+    if isinstance(value, str) and Path(value).suffix[1:].isalpha():
+        unit = {"latency": {"unit": "ms"}, "bandwidth": {"unit": "Mbit/s"}}.get(name, {})
+        spec = json.dumps({"class": "PerEdge", "params": {"path": value, **unit}})
+        raise ValueError(f"{name} must be a number or a model of messages; for a file, write {spec}")
     return _to_model(name, value, "of_edges", "messages such as PerEdge")
 
 

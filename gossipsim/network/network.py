@@ -267,10 +267,12 @@ class Network:
         if not sums and not self._has_property("doubly_stochastic"):
             warnings.append(self._describe_not_stochastic("doubly_stochastic"))
         if "symmetric" in needs and not self._has_property("symmetric"):
-            errors.append(
+            asymmetry = (
                 self._describe_field("weights") + f" is not symmetric (W[i, j] differs from W[j, i]); "
                 f"use an undirected topology with {PACKAGE}MetropolisHastings"
             )
+            asymmetry.kind = "not symmetric"
+            errors.append(asymmetry)
         if "static" in needs and self.period != 1:
             errors.append(
                 self._describe_field("topology") + f" changes from round to round; "

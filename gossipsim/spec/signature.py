@@ -284,7 +284,7 @@ def _find_call_problems(
                 problems.append((param_path, problem))
         elif not accepted.anything:
             names = [param for param in accepted.hints if not param.startswith("_")]
-            hint = suggest_elsewhere(name) or did_you_mean(name, names)
+            hint = _suggest_nested(name, params) or suggest_elsewhere(name) or did_you_mean(name, names)
             allowed = f"; it takes {', '.join(names)}" if names else "; it takes no params"
             problems.append((param_path, f"{path} takes no '{name}'{hint or allowed}"))
     for name in accepted.required:
@@ -292,6 +292,14 @@ def _find_call_problems(
             needs = _describe_expected(accepted.hints[name])
             problems.append((("params", name), f"missing: {path} requires '{name}'{needs}"))
     return problems
+
+
+def _suggest_nested(name: str, params: Mapping[str, Any]) -> str:
+    """The hint for a parameter of a part within this one, such as the radius of an optimizer's set."""
+    for key, value in params.items():
+        if isinstance(value, Mapping) and isinstance(value.get("class"), str) and name in read_hints(value["class"], 0):
+            return f" (did you mean '{key}.params.{name}'?)"
+    return ""
 
 
 def _describe_expected(hint: object) -> str:
