@@ -17,7 +17,7 @@ from torch.optim import SGD, Adam, lr_scheduler
 from torch.utils.checkpoint import checkpoint
 
 from gossipsim import testing
-from gossipsim.engines.fast.engine import CompiledStep
+from gossipsim.engines.fast.steps import CompiledStep
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.nodes import NodeConfig, Nodes
 from gossipsim.world import World
