@@ -20,12 +20,14 @@ from __future__ import annotations
 import dataclasses
 import math
 import warnings
+from collections.abc import Sequence
 from typing import Any, Literal
 
 import torch
 from torch import Tensor
 
 from gossipsim.optim.constrained import Block, Gamma, Member, Params, RuledOptimizer, Sets
+from gossipsim.optim.constraints import ConstraintSet, Unconstrained
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.optim.step_sizes import Objective, Rule
 from gossipsim.spec.ranges import Momentum, NonNegative
@@ -147,7 +149,7 @@ class StochasticFrankWolfe(RuledOptimizer):
             return
         for part in (part for member in members for part in member.parts()):
             v = self._find_vertex(part)
-            part.approach(v, _rescale_lr(group, part, v))
+            part.approach(v, rescale_lr(group, part, v))
 
     def _estimate_gradient(self, member: Member, beta: float, group: dict[str, Any]) -> Tensor:
         """Updates m and returns d."""
@@ -166,17 +168,22 @@ class StochasticFrankWolfe(RuledOptimizer):
         return {**super().__getstate__(), "_estimator": self._estimator}
 
 
-def _rescale_lr(group: dict[str, Any], member: Member, v: Tensor | None) -> Gamma:
+def rescale_lr(group: dict[str, Any], member: Member, v: Tensor | None) -> Gamma:
     """lr times the factor of `rescale`, clipped to [0, 1]; `lr` for unconstrained parameters."""
+    if v is None or group["rescale"] != "gradient":
+        return rescale_lr_for_set(group, member.one, member.shape)
+    distances = member.norms(member.x - v)
+    gammas = (float(group["lr"]) * member.norms(member.g) / distances).clamp(max=1).masked_fill(distances == 0, 0)
+    # A number is not rounded to 16 bits, and a CPU reads it for free.
+    return float(gammas) if gammas.is_cpu and not member.stacked else gammas.to(v.dtype)
+
+
+def rescale_lr_for_set(group: dict[str, Any], feasible_set: ConstraintSet, shape: Sequence[int]) -> float:
+    """:func:`rescale_lr` for the factors that do not depend on the gradient."""
     lr = float(group["lr"])
-    if v is None:
+    if isinstance(feasible_set, Unconstrained):
         return lr
-    if group["rescale"] == "gradient":
-        distances = member.norms(member.x - v)
-        gammas = (lr * member.norms(member.g) / distances).clamp(max=1).masked_fill(distances == 0, 0)
-        # A number is not rounded to 16 bits, and a CPU reads it for free.
-        return float(gammas) if gammas.is_cpu and not member.stacked else gammas.to(v.dtype)
     if group["rescale"] == "diameter":
-        diameter = member.one.diameter(member.shape)
+        diameter = feasible_set.diameter(shape)
         return min(lr / diameter, 1.0) if diameter > 0 else 0.0  # the set is a single point
     return min(lr, 1.0)

@@ -16,8 +16,9 @@ from torch import Tensor
 
 from gossipsim.engines.accumulation import LossTerm
 from gossipsim.engines.base import UNFIT_BATCH, EngineContext, is_finite
+from gossipsim.engines.fast.frank_wolfe import CompiledFrankWolfe, has_frank_wolfe_kernels
 from gossipsim.engines.fast.network import MAX_COMPILED_BATCH, CompiledModel, make_rows_contiguous
-from gossipsim.engines.fast.steps import HAS_FUSED_ROUNDING, KERNEL_OPTIONS, CompiledStep, has_step_kernel
+from gossipsim.engines.fast.steps import HAS_FUSED_ROUNDING, KERNEL_OPTIONS, CompiledStep
 from gossipsim.engines.fast.tape import Call
 from gossipsim.engines.layout import aligned, allocate_padded, list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
@@ -55,13 +56,21 @@ class CompiledEngine(StackedEngine):
         block_ranges = split_into_blocks(context.batches.sizes, BLOCK_BYTES // node_bytes)
         super().__init__(context, bitwise=True, block_ranges=block_ranges)
         self._network, self._gradient = network, torch.empty_like(context.X[0])
-        self._steps: list[CompiledStep] = []
         self._shard_parts: list[ShardPart] | None = None
-        if type(self.optimizers[0]) in KERNEL_OPTIONS:
-            self._steps = [
-                CompiledStep(block.optimizer, block.parameters, context.layout, context.X[block.slice])
-                for block in self.blocks
-            ]
+        self._steps = list(map(self._compile_step, self.blocks))
+
+    def _compile_step(self, block: Block) -> CompiledStep | CompiledFrankWolfe | None:
+        arguments = block.optimizer, block.parameters, self._context.layout, self._context.X[block.slice]
+        if type(block.optimizer) in KERNEL_OPTIONS:
+            return CompiledStep(*arguments)
+        if has_frank_wolfe_kernels(block.optimizer) and self._context.recipe.clip_grad_norm is None:
+            return CompiledFrankWolfe(*arguments)
+        return None
+
+    def _get_steps(self) -> list[CompiledStep | CompiledFrankWolfe]:
+        """The compiled step of each block; [] if the optimizers take the next step themselves."""
+        first = self._steps[0]
+        return list(filter(None, self._steps)) if first is not None and first.is_applicable else []
 
     def describe_batches(self, ahead: int = 0) -> Tensor:
         sizes = self._context.batches.sizes
@@ -83,23 +92,30 @@ class CompiledEngine(StackedEngine):
         return zlib.crc32(describe_batch(batch).encode()) if self._network.accepts_batch(*batch) else UNFIT_BATCH
 
     def step(self, rows: Sequence[int], G: Tensor) -> None:
-        if not (self._steps and has_step_kernel(self.optimizers[0])):
+        steps = self._get_steps()
+        if not steps:
             super().step(rows, G)
             return
         self._require_all_nodes(rows)
-        for block, step in zip(self.blocks, self._steps, strict=True):
-            self._step_block(step, make_rows_contiguous(G[block.slice].to(self._gradient)))
+        for block, step in zip(self.blocks, steps, strict=True):
+            self._step_block(block, step, make_rows_contiguous(G[block.slice].to(self._gradient)))
 
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
         self._require_all_nodes(rows)
+        steps = self._get_steps()
         for index, block in enumerate(self.blocks):
-            step = self._steps[index] if self._steps and has_step_kernel(block.optimizer) else None
-            if step is not None and self._context.noise is None:
-                self._backpropagate(block, step.begin() | {"gradient": self._gradient}, keep_losses, step.calls)
+            step = steps[index] if steps else None
+            if step is not None and self._context.noise is None and not step.needs_gradient_rows:
+                tensors = step.begin(self._gradient)
+                self._backpropagate(block, tensors, keep_losses, step.calls)
+                self._mark_rows(block, step.finish(tensors))
             else:
                 G = allocate_padded((len(block.rows), len(self._gradient)), self._gradient)
                 self._write_gradients(block, None, G, keep_losses)
-                self._step_block(step, G) if step else self._clip_and_step(block, self._split_gradients(block, G))
+                if step is not None:
+                    self._step_block(block, step, G)
+                else:
+                    self._clip_and_step(block, self._split_gradients(block, G))
             self._forget_batch(block)
 
     def compute_objectives(
@@ -122,8 +138,14 @@ class CompiledEngine(StackedEngine):
             for index in torch.split(torch.stack([shards[k] for k in rows]), max_samples, dim=1):
                 yield slice(rows.start, rows.stop), index.shape[1] / lengths[rows.start], self._gather_samples(index)
 
-    def _step_block(self, step: CompiledStep, G: Tensor) -> None:
-        self._steps[0].program.run(len(G), step.begin() | {"gradient": G})
+    def _step_block(self, block: Block, step: CompiledStep | CompiledFrankWolfe, G: Tensor) -> None:
+        tensors = step.begin(G)
+        step.program.run(len(G), tensors)
+        self._mark_rows(block, step.finish(tensors))
+
+    def _mark_rows(self, block: Block, non_finite: list[int]) -> None:
+        if non_finite:
+            self._context.finiteness.mark_non_finite([block.rows[k] for k in non_finite])
 
     def _write_gradients(self, block: Block, points: Tensor | None, rows: Tensor, keep_losses: bool) -> None:
         X = self._context.X if points is None else points
@@ -265,8 +287,7 @@ class CompiledLoopEngine(LoopEngine):
         if not self._is_shared:
             super().step(rows, G)
         elif (step := self._get_kernel_step()) is not None:
-            tensors = step.begin({k: self.optimizers[k] for k in rows})
-            tensors["gradient"] = make_rows_contiguous(G.to(self._context.X))
+            tensors = step.begin(make_rows_contiguous(G.to(self._context.X)), {k: self.optimizers[k] for k in rows})
             for k in rows:
                 step.program.run(1, tensors, first=k)
         else:
@@ -277,8 +298,8 @@ class CompiledLoopEngine(LoopEngine):
         if not self._prepare_shared_batches(rows):
             super().descend(rows, keep_losses)
         elif self._context.noise is None and (step := self._get_kernel_step()) is not None:
-            tensors = step.begin({k: self.optimizers[k] for k in rows})
-            self._backpropagate_adjacent(rows, tensors | {"gradient": self._gradient}, step.calls)
+            tensors = step.begin(self._gradient, {k: self.optimizers[k] for k in rows})
+            self._backpropagate_adjacent(rows, tensors, step.calls)
         else:
             G = self._gradient.expand_as(self._context.X)  # one row serves each node in turn
             for k in rows:
@@ -298,7 +319,8 @@ class CompiledLoopEngine(LoopEngine):
         return self._get_views(self._gradient)
 
     def _get_kernel_step(self) -> CompiledStep | None:
-        return self._kernel_step if has_step_kernel(self.optimizers[0]) else None
+        step = self._kernel_step
+        return step if step is not None and step.is_applicable else None
 
     def _prepare_shared_batches(self, rows: Sequence[int]) -> bool:
         """Draws the batches, and returns whether the nodes still share a model. They cannot if one needs autograd."""

@@ -35,20 +35,50 @@ SETTINGS_PER_PARAMETER = 8
 """Numbers that describe the step of one parameter."""
 
 
+class StateRows:
+    """The state of optimizers in rows like X (n, d), which kernels can address.
+
+    Attributes:
+        rows: By the name of the entry in `Optimizer.state`.
+    """
+
+    def __init__(self, layout: RowLayout, X: Tensor) -> None:
+        self._layout = layout
+        self._X = X
+        self._views: dict[str, list[Tensor]] = {}
+        self.rows: dict[str, Tensor] = {}
+
+    def bind(self, state: dict[str, Any], name: str, index: int, row: int | None = None) -> None:
+        """Makes an entry in the state of the parameter with this index a view into all rows, or into one."""
+        if name not in self.rows:  # the row of a node takes memory from its first step on
+            self.rows[name] = allocate_padded(self._X.shape, self._X)
+            self._views[name] = self._layout.stacked_views(self.rows[name])
+        view = self._views[name][index]
+        if row is not None:
+            view = view[row]
+        previous = state.get(name)
+        if previous is None or previous.data_ptr() != view.data_ptr():  # the first step, or from a checkpoint
+            state[name] = view.zero_() if previous is None else view.copy_(previous)
+
+
 class CompiledStep:
-    """The step of an optimizer on the rows X (n, d). It must be :func:`has_step_kernel`.
+    """The step of an optimizer on the rows X (n, d). Its class must be in :data:`KERNEL_OPTIONS`.
 
     Attributes:
         calls: One call per parameter.
     """
 
+    needs_gradient_rows = False
+
     def __init__(self, optimizer: Optimizer, parameters: Sequence[Tensor], layout: RowLayout, X: Tensor) -> None:
-        self._optimizer, self._parameters, self._layout, self._X = optimizer, parameters, layout, X
+        self._optimizer = optimizer
+        self._parameters = parameters
+        self._X = X
         self._is_sgd = type(optimizer) is torch.optim.SGD
         groups = {id(p): number for number, group in enumerate(optimizer.param_groups) for p in group["params"]}
         self._groups = {index: groups[id(p)] for index, p in enumerate(parameters) if id(p) in groups}
         self._settings = X.new_zeros(len(parameters) * SETTINGS_PER_PARAMETER)
-        self._state: dict[str, tuple[Tensor, list[Tensor]]] = {}
+        self._state = StateRows(layout, X)
         kernel, state = (sgd, ["momentum_buffer"]) if self._is_sgd else (adam, ["exp_avg", "exp_avg_sq"])
         rows = [ROW, GRADIENT, *map(Address, state)]
         self.calls: tuple[Call, ...] = ()
@@ -57,13 +87,18 @@ class CompiledStep:
             settings = Address("settings", index * SETTINGS_PER_PARAMETER)
             self.calls += ((kernel, columns.stop - columns.start, settings, *(row + columns.start for row in rows)),)
 
+    @property
+    def is_applicable(self) -> bool:
+        """Whether the kernel fits the next step. A scheduler can change any option between steps."""
+        return uses_only_options(self._optimizer, KERNEL_OPTIONS[type(self._optimizer)])
+
     @cached_property
     def program(self) -> Program:
         """The calls by themselves, without a gradient before them."""
         return calls_to_program(self.calls, self._X.dtype)
 
-    def begin(self, by_row: Mapping[int, Optimizer] | None = None) -> dict[str, Tensor]:
-        """Counts a step, and returns the tensors that the calls need besides the gradient.
+    def begin(self, gradient: Tensor, by_row: Mapping[int, Optimizer] | None = None) -> dict[str, Tensor]:
+        """Counts a step, and returns the tensors that the calls need.
 
         Args:
             by_row: For SGD with a state per node: the optimizers of the rows that take the step.
@@ -73,43 +108,30 @@ class CompiledStep:
             group = self._optimizer.param_groups[group_index]
             values = self._prepare_sgd(index, group, by_row) if self._is_sgd else self._prepare_adam(index, group)
             settings[index, : len(values)] = values
-        state = {name: rows for name, (rows, _) in self._state.items()}
-        return {"momentum_buffer": self._X, "row": self._X, "settings": self._settings} | state  # X is a placeholder
+        placeholder = {"momentum_buffer": self._X}
+        return {"row": self._X, "gradient": gradient, "settings": self._settings} | placeholder | self._state.rows
+
+    def finish(self, tensors: Mapping[str, Tensor]) -> list[int]:
+        """The calls are the whole step, and pass gradients that are not finite on to the rows."""
+        return []
 
     def _prepare_sgd(self, index: int, group: dict[str, Any], by_row: Mapping[int, Optimizer] | None) -> list[float]:
         if group["momentum"]:
-            self._bind_state(index, "momentum_buffer", by_row)
+            owners = [(None, self._optimizer)] if by_row is None else by_row.items()
+            for row, optimizer in owners:
+                self._state.bind(optimizer.state[self._parameters[index]], "momentum_buffer", index, row)
         return [-group["lr"], group["weight_decay"], group["momentum"], group["nesterov"]]
 
     def _prepare_adam(self, index: int, group: dict[str, Any]) -> list[float]:
         state = self._optimizer.state[self._parameters[index]]
         step = state.setdefault("step", torch.tensor(0.0)).add_(1).item()
-        self._bind_state(index, "exp_avg")
-        self._bind_state(index, "exp_avg_sq")
+        self._state.bind(state, "exp_avg", index)
+        self._state.bind(state, "exp_avg_sq", index)
         lr, decay, (beta1, beta2) = group["lr"], group["weight_decay"], group["betas"]
         decays = [0, 1 - lr * decay] if group["decoupled_weight_decay"] else [decay, 1]
         rate = -lr / (1 - beta1**step)
         correction = 1 / math.sqrt(1 - beta2**step)
         return [rate, *decays, 1 - beta1, beta2, 1 - beta2, correction, group["eps"]]
-
-    def _bind_state(self, index: int, name: str, by_row: Mapping[int, Optimizer] | None = None) -> None:
-        """Makes an entry of the optimizer's state, or of those of single rows, a view into rows like X."""
-        if name not in self._state:
-            rows = allocate_padded(self._X.shape, self._X)  # the row of a node takes memory from its first step on
-            self._state[name] = rows, self._layout.stacked_views(rows)
-        stacked = self._state[name][1][index]
-        owners = [(self._optimizer, stacked)] if by_row is None else [(own, stacked[k]) for k, own in by_row.items()]
-        for optimizer, view in owners:
-            state = optimizer.state[self._parameters[index]]
-            previous = state.get(name)
-            if previous is None or previous.data_ptr() != view.data_ptr():  # the first step, or from a checkpoint
-                state[name] = view.zero_() if previous is None else view.copy_(previous)
-
-
-def has_step_kernel(optimizer: Optimizer) -> bool:
-    """Whether a kernel takes this optimizer's next step. A scheduler can change any option between steps."""
-    options = KERNEL_OPTIONS.get(type(optimizer))
-    return options is not None and uses_only_options(optimizer, options)
 
 
 @native()
