@@ -428,7 +428,22 @@ CORRECTIONS = (
         condition=lambda run: _may_follow_labels(run.spec),
         detector="follows_graph_labels",
     ),
+    Correction(
+        "weight_shares",
+        revision=7,
+        faulty_since=6,
+        text="radius_share covers all constrained weights",
+        condition=lambda run: "radius_share" in run.spec.metrics and _may_mix_sets(run.spec),
+        detector="shares_other_radii",
+        changes_training=False,
+    ),
 )
+
+
+def _may_mix_sets(run: RunSpec) -> bool:
+    """Whether the optimizer may have the k-sparse polytope, or sets of several kinds."""
+    kinds = {spec["class"].rpartition(".")[2] for spec in iter_specs(run.optimizer["params"].get("constraint"))}
+    return _is_foreign(run.optimizer) or "KSparsePolytope" in kinds or len(kinds) > 1
 
 
 def _may_send_together(run: Settings) -> bool:
@@ -528,6 +543,7 @@ def list_corrections(run: RunSpec, since: int = 0) -> list[str]:
 def may_lack_correction(run: Run, revision: int) -> bool:
     """Whether a correction up to `revision` may affect a stored run. Loading must not run code, so no detector does."""
     sections: dict[str, Any] = {name: run.spec[name] for name in SECTIONS}
+    sections["metrics"] = {name: {} for name in run.last if name == "radius_share"}  # the spec of a run has no metrics
     settings = Settings(RunSpec(**sections, cell=run.swept, labels=run.labels, origins=Origins({})))
     missing = [row for row in CORRECTIONS if row.is_missing_in(run.revision) and row.revision <= revision]
     return any(row.changes_values and row.condition(settings) for row in missing)

@@ -35,7 +35,7 @@ from gossipsim.config import ConfigError, RunSpec
 from gossipsim.data.columns import Entries
 from gossipsim.data.forms import is_frame
 from gossipsim.data.problem import Problem
-from gossipsim.engines.layout import have_same_values
+from gossipsim.engines.layout import have_same_values, list_trainable_parameters
 from gossipsim.files.numbers import read_numbers
 from gossipsim.given import find_object_paths
 from gossipsim.mixing.messages import Compressed, Compression
@@ -48,6 +48,7 @@ from gossipsim.nodes import Nodes
 from gossipsim.nodes.buffers import read_persistent_buffers
 from gossipsim.nodes.personal import Personal
 from gossipsim.optim.constrained import ConstrainedOptimizer, RuledOptimizer
+from gossipsim.optim.constraints import KSparsePolytope, NormBall
 from gossipsim.optim.muon import Muon
 from gossipsim.optim.roles import (
     Assignment,
@@ -73,6 +74,7 @@ from gossipsim.tasks.text_samples import TOKENS, to_python
 from gossipsim.tasks.tokenizers import tokenize_serially
 from gossipsim.trainers.merging import list_batch_norms
 from gossipsim.trainers.metrics import MAX_OUTPUT_BYTES
+from gossipsim.trainers.model_metrics import find_weight_balls
 from gossipsim.trainers.record_schedule import LOG_SPACED
 from gossipsim.utils.streams import seeded
 from gossipsim.world import single_thread_mode
@@ -118,6 +120,16 @@ def draws_weights(run: RunSpec) -> bool:
 def is_constrained(run: RunSpec) -> bool:
     """Whether a parameter has a bounded set."""
     return probe(run)[1].optimizer.oracles.is_constrained
+
+
+def shares_other_radii(run: RunSpec) -> bool:
+    """Whether a constrained weight has the k-sparse polytope, or another set beside the balls of other parameters."""
+    objects, facts = probe(run)
+    sets = facts.optimizer.oracles.sets
+    balls = find_weight_balls(list_trainable_parameters(objects.models.build_first_model(run.seed)), sets)
+    if balls:
+        return any(isinstance(ball, KSparsePolytope) for ball in balls.values())
+    return any(isinstance(feasible_set, NormBall) for feasible_set in sets)
 
 
 def has_tied_lora(run: RunSpec) -> bool:

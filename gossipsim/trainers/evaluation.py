@@ -26,7 +26,6 @@ from gossipsim.data.splits import Split
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.objective import COUNTED_ORACLES
-from gossipsim.optim.constraints.base import NormBall
 from gossipsim.results import mode_of
 from gossipsim.results.convergence import GRADIENT_MEASURES
 from gossipsim.results.metrics import COUNTERS, MEAN_SQUARE_DISTANCE, PERSONAL_SPREAD, get_base_metric
@@ -45,6 +44,7 @@ from gossipsim.trainers.model_metrics import (
     PARAMETER_METRICS,
     compute_radius_share,
     count_nonzeros,
+    find_weight_balls,
     parse_pruned_metric,
     prune_by_magnitude,
     select_model_metrics,
@@ -224,12 +224,12 @@ class Evaluator:
 
     def _measure_nodes(self, names: Sequence[str]) -> MetricValues:
         """Those of `names` that are means over the honest nodes, and are defined for this run."""
-        sets = self._oracles.sets
+        views = self.nodes.layout.views
         hosted: dict[str, list[float]] = {}
         if "nonzeros_per_node" in names:
             hosted["nonzeros_per_node"] = [count_nonzeros(row) for row in self.nodes.X]
-        if "radius_share" in names and any(isinstance(ball, NormBall) for ball in sets):
-            hosted["radius_share"] = [compute_radius_share(self.nodes.layout.views(row), sets) for row in self.nodes.X]
+        if "radius_share" in names and (balls := find_weight_balls(self.reported.model.parameters, self._oracles.sets)):
+            hosted["radius_share"] = [compute_radius_share(views(row), balls) for row in self.nodes.X]
         means: MetricValues = {}
         for name, values in hosted.items():
             by_node = self.reported.gather_per_node(torch.tensor(values, dtype=torch.float64))

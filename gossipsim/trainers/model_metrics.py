@@ -18,12 +18,12 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import torch
 from torch import Tensor
 
-from gossipsim.optim.constraints.base import ConstraintSet, NormBall
+from gossipsim.optim.constraints import ConstraintSet, NormBall, Unconstrained
 
 _PRUNED = re.compile(r"(?P<metric>.+)_pruned_(?P<sparsity>0(?:\.\d+)?)")
 
@@ -45,14 +45,20 @@ def compute_rank(*parameters: Tensor) -> float:
     return float(sum(int(torch.linalg.matrix_rank(matrix)) for matrix in matrices))
 
 
-def compute_radius_share(parameters: Sequence[Tensor], sets: Sequence[ConstraintSet | None]) -> float:
-    """The largest ratio of a weight's norm to the radius of its ball. NaN without a ball, or if it is not finite."""
-    in_balls = [(x, ball) for x, ball in zip(parameters, sets, strict=True) if isinstance(ball, NormBall)]
+def find_weight_balls(parameters: Sequence[Tensor], sets: Sequence[ConstraintSet | None]) -> dict[int, NormBall]:
+    """The balls of the constrained weights, by the index of the parameter; {} if one of them has another set."""
+    constrained = [k for k, own in enumerate(sets) if own is not None and not isinstance(own, Unconstrained)]
     # A bias at its boundary says little about the model.
-    weights = [(x, ball) for x, ball in in_balls if x.dim() > 1] or in_balls
-    if not all(x.isfinite().all() for x, _ in weights):
+    weights = [k for k in constrained if parameters[k].dim() > 1] or constrained
+    balls = {k: own for k, own in enumerate(sets) if k in weights and isinstance(own, NormBall)}
+    return balls if len(balls) == len(weights) else {}
+
+
+def compute_radius_share(parameters: Sequence[Tensor], balls: Mapping[int, NormBall]) -> float:
+    """The largest ratio of a weight's norm to the radius of its ball. NaN if a weight is not finite."""
+    if not all(parameters[k].isfinite().all() for k in balls):
         return math.nan
-    return max((float(ball.norm(x.clone())) / ball.r for x, ball in weights), default=math.nan)
+    return max(float(ball.norm(parameters[k].clone())) / ball.r for k, ball in balls.items())
 
 
 PARAMETER_METRICS: dict[str, Callable[..., float]] = {"nonzeros": count_nonzeros, "rank": compute_rank}

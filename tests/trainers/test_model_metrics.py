@@ -10,7 +10,8 @@ import torch
 from torch.nn.utils import prune
 
 import gossipsim as gs
-from gossipsim.config import ConfigError
+from gossipsim.compat.corrections import list_corrections
+from gossipsim.config import ConfigError, plan
 from gossipsim.optim.constraints import L1
 from gossipsim.tasks import DigitsSupervisedTask
 from gossipsim.trainers import SupervisedTrainer
@@ -50,6 +51,26 @@ def test_metrics_of_the_nodes_match_numpy(processes: int, tmp_path: Path) -> Non
     assert run.last["nonzeros_per_node"] == pytest.approx(nonzeros)
     assert run.last["nonzeros"] > nonzeros
     assert run.last["radius_share"] == pytest.approx(np.mean([np.abs(weight).sum() / 3 for weight, _ in models]))
+
+
+@pytest.mark.parametrize(
+    ("weights", "share", "corrections"),
+    [
+        (helpers.spec("KSparsePolytope", radius=2, k=40), lambda w: max(w.max(), w.sum() / 40) / 2, ["weight_shares"]),
+        (helpers.spec("Box", lower=-1, upper=1), lambda w: None, ["weight_shares"]),
+        (helpers.spec("Linf", radius=2), lambda w: w.max() / 2, []),
+    ],
+    ids=["polytope", "box", "ball"],
+)
+def test_radius_share_never_reports_the_bias_for_constrained_weights(weights, share, corrections, tmp_path):
+    sets = helpers.spec("ByShape", matrices=weights, others=helpers.spec("L2", radius=100))
+    optimizer = helpers.spec("StochasticFrankWolfe", constraint=sets)
+    config = helpers.config(
+        helpers.DIGITS, "LogisticRegression", optimizer, nodes=1, trainer={"steps": 3}, metrics={"radius_share": "max"}
+    )
+    (run,) = gs.run(config, workflow=tmp_path, processes=1).runs
+    assert run.last.get("radius_share") == pytest.approx(share(run.model().linear.weight.detach().abs().numpy()))
+    assert list_corrections(plan(config).runs[0], since=6) == corrections
 
 
 def test_undefined_metric_is_reported(tmp_path: Path) -> None:

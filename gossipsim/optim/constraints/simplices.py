@@ -11,7 +11,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from gossipsim.optim.constraints.base import Radius, Scaled, VectorSet, as_vectors, max_excess, propagate_nan
+from gossipsim.optim.constraints.base import NormBall, Radius, Scaled, VectorSet, as_vectors, max_excess, propagate_nan
 from gossipsim.optim.constraints.norms import find_largest
 from gossipsim.optim.constraints.projection import (
     ProjectedInFloat64,
@@ -164,7 +164,7 @@ class Hypersimplex(VectorSet, Scaled):
 
 
 @dataclass(frozen=True)
-class KSparsePolytope(VectorSet, Scaled):
+class KSparsePolytope(VectorSet, NormBall):
     """sum |x_i| <= radius k, |x_i| <= radius: the convex hull of vectors with k entries +-radius.
 
     The oracle returns -radius sign(g) at the k largest |g_i|. If k is at least the number of entries, the set is the
@@ -191,6 +191,11 @@ class KSparsePolytope(VectorSet, Scaled):
 
     def _resolve_k(self, shape: Sequence[int]) -> int:
         return min(resolve_count(self.k, math.prod(shape)), math.prod(shape))
+
+    def norm(self, x: Tensor) -> Tensor:
+        """max(||x||_inf, ||x||_1 / k)."""
+        magnitudes = x.abs()
+        return torch.maximum(magnitudes.max(), magnitudes.sum() / self._resolve_k(x.shape))
 
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
         largest = find_largest(g, self._resolve_k(shape))
