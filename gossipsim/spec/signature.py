@@ -290,8 +290,21 @@ def _find_call_problems(
     for name in accepted.required:
         if name not in params and name not in offered:
             needs = _describe_expected(accepted.hints[name])
-            problems.append((("params", name), f"missing: {path} requires '{name}'{needs}"))
+            problems.append((("params", name), f"missing: {path} requires '{name}'{needs}{_suggest_value(path, name)}"))
     return problems
+
+
+def _suggest_value(path: str, name: str) -> str:
+    """A feasible set or a radius with which a network learns, for a built-in part that lacks one."""
+    if not path.startswith("gossipsim.optim."):
+        return ""
+    if name == "constraint":
+        return '; for a network, try {"class": "L2", "params": {"radius": "auto*10"}}'
+    if name == "radius" and path.endswith(".L1"):  # this ball is thin: it contains n weights from about sqrt(n) on
+        return '; try 20 for a linear model, and for a network KSparsePolytope with the radius "auto*10" and k=0.02'
+    if name == "radius":
+        return '; for a network, try "auto*10", which follows the initial norm of each parameter'
+    return ""
 
 
 def _suggest_nested(name: str, params: Mapping[str, Any]) -> str:

@@ -19,7 +19,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
 
 from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
@@ -49,6 +48,7 @@ from gossipsim.trainers.model_metrics import (
     prune_by_magnitude,
     select_model_metrics,
 )
+from gossipsim.trainers.radius_advice import warn_about_small_sets
 from gossipsim.trainers.reported_model import ReportedModel, compute_mean
 from gossipsim.trainers.train_objective import TrainObjective
 
@@ -71,7 +71,7 @@ class Evaluator:
         self._oracles = nodes.oracles
 
         self.start_moved = float(getattr(nodes.template_optimizer, "start_moved", 0.0))
-        self._start_collapsed = _has_collapsed(nodes.template, self.start_moved)
+        self._set_warnings = warn_about_small_sets(nodes, self.start_moved)
         self.reported = ReportedModel(nodes, plan)
 
         self.task = Problem(nodes.task).bind_task(nodes.template)
@@ -262,11 +262,7 @@ class Evaluator:
         warnings = []
         if moved := self.start_moved:
             warnings.append(describe_projection(moved))
-        if self._start_collapsed:
-            warnings.append(
-                "the projection removed most of the initial model, so the feasible set may be too small to learn in; "
-                'raise its radius, or use "auto*20", which follows the initial norm of each parameter'
-            )
+        warnings += self._set_warnings
         if self.plan.optimum is not None and not self.objective.knows_optimum:
             warnings.append("suboptimality is not recorded: the task's optimum is not in the optimizer's feasible set")
         derives_all = getattr(type(self.task), "metrics_fn", None) is LanguageModeling.metrics_fn
@@ -299,12 +295,3 @@ class Evaluator:
         if 0 < evaluated < honest:
             description["evaluated_nodes"] = {"local": evaluated, "own": honest}
         return description
-
-
-def _has_collapsed(model: nn.Module, moved: float) -> bool:
-    """Whether a projection has moved a network by more than the norm that is left. Linear models may be that small."""
-    if not moved:
-        return False
-    trainable = [p.detach() for p in model.parameters() if p.requires_grad]
-    is_network = sum(p.dim() > 1 for p in trainable) > 1
-    return is_network and moved > math.hypot(*(float(p.norm()) for p in trainable))
