@@ -429,6 +429,13 @@ CORRECTIONS = (
         detector="follows_graph_labels",
     ),
     Correction(
+        "link_direction",
+        revision=7,
+        text="the headings origin and destination give the direction of a link",
+        condition=lambda run: list_link_files(run.spec),
+        detector="lists_receivers_first",
+    ),
+    Correction(
         "weight_shares",
         revision=7,
         faulty_since=6,
@@ -517,6 +524,13 @@ def list_graph_files(run: RunSpec) -> list[Mapping[str, Any]]:
     """The params of each `edge_list` in the topology of a run."""
     specs = iter_specs(run.network.get("topology"))
     return [spec["params"] for spec in specs if re.fullmatch(r"gossipsim\.network\..*edge_list", spec["class"])]
+
+
+def list_link_files(run: RunSpec) -> list[str]:
+    """The paths of the directed edge lists and of the tables of links in a run."""
+    tables = [spec["params"] for spec in iter_specs(run.network.get("links")) if spec["class"].endswith(".PerEdge")]
+    graphs = [params for params in list_graph_files(run) if params.get("directed_edges")]
+    return [params["path"] for params in (*tables, *graphs) if params.get("path")]
 
 
 def _may_leave_out_nodes(run: Settings) -> bool:

@@ -7,6 +7,7 @@ Each takes the run, and observes the objects that it builds, or the first steps 
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -30,18 +31,20 @@ from gossipsim.builder.model_factory import build_node_optimizer
 from gossipsim.builder.models import build_model_optimizer
 from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.probe import probe
-from gossipsim.compat.corrections import list_graph_files
+from gossipsim.compat.corrections import list_graph_files, list_link_files
 from gossipsim.config import ConfigError, RunSpec
 from gossipsim.data.columns import Entries
 from gossipsim.data.forms import is_frame
 from gossipsim.data.problem import Problem
 from gossipsim.engines.layout import have_same_values, list_trainable_parameters
 from gossipsim.files.numbers import read_numbers
+from gossipsim.files.paths import read_input_file
 from gossipsim.given import find_object_paths
 from gossipsim.mixing.messages import Compressed, Compression
 from gossipsim.models.lora import skips_tied_layers
 from gossipsim.network import Links, PerEdge
 from gossipsim.network.graph_files.contents import is_edge
+from gossipsim.network.graph_files.edge_columns import find_named_ends
 from gossipsim.network.graph_files.reading import read_edges
 from gossipsim.network.renumbered import RenumberedNetwork
 from gossipsim.nodes import Nodes
@@ -171,6 +174,18 @@ def lists_other_edges(run: RunSpec) -> bool:
         edges = read_edges(params["path"], params.get("format"))
         if edges.has_counts or any(u != v and not is_edge(data) for u, v, data in edges.links):
             return True
+    return False
+
+
+def lists_receivers_first(run: RunSpec) -> bool:
+    """Whether a file of links has the heading origin or destination, and its receivers before its senders."""
+    for path in list_link_files(run):
+        head = read_input_file(path)[:4096].replace(b"\0", b"").decode(errors="ignore")
+        for line in head.lower().splitlines():
+            words = re.findall(r"\w+", line)
+            ends = find_named_ends(words)
+            if ends and ends[0] > ends[1] and {words[end] for end in ends} & {"origin", "destination"}:
+                return True
     return False
 
 

@@ -3,6 +3,7 @@
 import copy
 import warnings
 from dataclasses import replace
+from pathlib import Path
 
 import networkx as nx
 import numpy as np
@@ -491,3 +492,13 @@ def test_estimates_follow_the_claims():
     row_bytes = facts.optimizer.parameters * facts.optimizer.itemsize
     assert objects.algorithm.simulate_round(facts.optimizer) == 0.75
     assert objects.algorithm.count_bytes_sent(facts.optimizer, 3, begun=False) == 3 * 8 * row_bytes
+
+
+@pytest.mark.parametrize(
+    ("heading", "is_affected"), [("destination,source", 1), ("source,destination", 0), ("to,from", 0)]
+)
+def test_links_that_were_read_in_reverse_lack_a_correction(heading, is_affected):
+    pairs = [f"{a},{b},0.1" for a in SITES for b in SITES if a != b]
+    Path("pings.csv").write_text("\n".join([f"{heading},latency", *pairs]))
+    run = plan_run(Links(latency=PerEdge(path="pings.csv")))
+    assert list_corrections(run, since=6) == ["link_direction"] * is_affected
