@@ -15,7 +15,8 @@ from functools import partial
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
-from gossipsim.strategies.local_steps import Steps, steps_of
+from gossipsim.spec.ranges import PositiveInt
+from gossipsim.strategies.local_steps import Steps, choose_local_steps, steps_of, train_locally
 from gossipsim.strategies.strategy import Claims
 
 # The default strategy, and the pattern of all others: the formulas above, the claims that tests measure, and a round.
@@ -30,15 +31,25 @@ class LocalThenGossip:
 
     Args:
         local_steps: Optimizer steps between two exchanges, or a rule such as `GrowingSteps`.
+        local_epochs: Passes of each node over its own shard per round, instead of `local_steps`. A step of the run is
+            then a whole round.
     """
 
-    def __init__(self, local_steps: Steps = 1) -> None:
-        self.local_steps = local_steps
-        characteristic = partial(_characteristic, local_steps=local_steps) if isinstance(local_steps, int) else None
+    local_epochs: int | None = None
+    _epochs: int | None = None  # a subclass may give the public name another meaning
+
+    def __init__(self, local_steps: Steps = 1, *, local_epochs: PositiveInt | None = None) -> None:
+        self.local_steps = choose_local_steps(local_steps, 1, local_epochs)
+        characteristic = None
+        if local_epochs is not None:
+            self.local_epochs = self._epochs = local_epochs
+        elif isinstance(local_steps, int):
+            characteristic = partial(_characteristic, local_steps=local_steps)
         self.claims = Claims(
             exact=False,
             exact_lmo=False,
             characteristic=characteristic,
+            full_participation=local_epochs is None,
             closure=True,
             keeps_feasible=True,
             tolerates_delays=True,
@@ -49,9 +60,7 @@ class LocalThenGossip:
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         steps = steps_of(self.local_steps, mix.round)
-        # Unlike a `for` loop, `repeat` promises that the rows are not read in between, which saves `Decentralized` a
-        # copy of them in every step.
-        nodes.repeat(nodes.descend, steps)
+        train_locally(nodes, nodes.descend, steps, self._epochs, reset_optimizer=False)
         mix.update(nodes.X)
 
 

@@ -31,5 +31,14 @@ def test_local_epochs_keep_layout_and_resume() -> None:
 
 
 @pytest.mark.slow
+def test_gossip_with_local_epochs_keeps_the_laws_on_unequal_shards() -> None:
+    config = _configure("LocalThenGossip", local_epochs=1)
+    config["partition"] = {"class": "Dirichlet", "params": {"alpha": 0.3}}
+    config["trainer"]["params"] |= {"batch_size": 128}
+    testing.layout(config, processes=(1, 3))
+    testing.resume(config)
+
+
+@pytest.mark.slow
 def test_own_loop_equals_the_run() -> None:
     testing.own_loop(_configure("FedAvg", local_steps=2, participation=0.5, reset_optimizer=True), steps=6)

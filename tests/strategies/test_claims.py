@@ -127,6 +127,7 @@ def test_one_node_follows_the_claimed_update(strategy):
         (partial(FedAvg, client_weights="samples"), {"exact": None, "by_samples": True}),
         (partial(FedAvg, participation=0.5), PARTIAL),
         (partial(FedAvg, local_epochs=1), PARTIAL),
+        (partial(LocalThenGossip, local_epochs=1), PARTIAL),
         (partial(FedAvg, nnm=True), {"exact": False, "characteristic": None, "keeps_feasible": False}),
         (FedProx, {"closure": True}),
         (partial(FedProx, 2, mu=0.0), {"closure": True}),
