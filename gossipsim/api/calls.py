@@ -52,7 +52,7 @@ from gossipsim.execution.terminal import is_main_process, make_console, print_er
 from gossipsim.given import is_instance
 from gossipsim.results import Results
 from gossipsim.spec import did_you_mean
-from gossipsim.utils.spelling import use_spelling
+from gossipsim.utils.spelling import advise_on_rounds, use_spelling
 
 P = ParamSpec("P")
 
@@ -160,7 +160,7 @@ def _check_argument_names(function: str, signature: inspect.Signature, positiona
     for name in names:
         if name in signature.parameters:
             continue
-        hint = did_you_mean(name, signature.parameters)
+        hint = advise_on_rounds(name) or did_you_mean(name, signature.parameters)
         if (path := find_full_path(name)) and ".params." in path:
             hint = f'; it is a parameter of the {path.partition(".")[0]}: pass overrides={{"{path}": ...}}'
         raise TypeError(f"{function}() got an unexpected keyword argument {name!r}{hint}")

@@ -33,7 +33,7 @@ from gossipsim.spec.formulas import is_formula, is_single_formula
 from gossipsim.spec.kinds import KINDS
 from gossipsim.spec.signature import read_hints, suggest_key
 from gossipsim.spec.text import MAX_NAME_LENGTH, Mismatch
-from gossipsim.utils.spelling import name_json_type
+from gossipsim.utils.spelling import advise_on_rounds, name_json_type
 
 DEFAULT_TRAINER = "gossipsim.trainers.SupervisedTrainer"
 DEFAULT_STRATEGY = "gossipsim.strategies.LocalThenGossip"
@@ -82,6 +82,17 @@ class ScheduleSpec(Spec):
     """A learning-rate scheduler of torch."""
 
     every: Literal["epoch", "step"] = Field("epoch", description="When the scheduler is stepped.")
+
+    @field_validator("every", mode="before")
+    @classmethod
+    def _refuse_rounds(cls, every: object) -> object:
+        if every in ("round", "rounds"):
+            raise PydanticCustomError(
+                "schedule",
+                'expected "epoch" or "step"; with local_epochs, "step" is once per round, and with K local_steps, use '
+                '"step" and multiply the lengths of the schedule by K',
+            )
+        return every
 
 
 def list_swept_values(written: Any) -> Any:
@@ -633,7 +644,7 @@ def _reword_error(adapter: TypeAdapter[Any], path: Path, details: Any) -> tuple[
         return path, f"expected 1 to {context.get('max_length', 100)} characters, got {describe_value(value)}"
     if error_type in ("literal_error", "spec"):
         return path, Mismatch.of(value, lambda: context["expected"], takes_container=False)
-    if error_type in ("zip", "seeds", "gate", "claim", "figure", "selection", "fault"):
+    if error_type in ("zip", "seeds", "gate", "claim", "figure", "selection", "fault", "schedule"):
         return path, details["msg"]
     return path, f"{details['msg']}, got {describe_value(value)}"
 
@@ -652,6 +663,8 @@ def find_full_path(name: str) -> str | None:
 def suggest_full_path(name: str, besides: str = "") -> str:
     """The hint with the result of :func:`find_full_path`; empty without one, or if it is in the section `besides`."""
     path = find_full_path(name)
+    if path is None and besides in ("", "trainer"):
+        return advise_on_rounds(name)
     if path is None or path.partition(".")[0] == besides:
         return ""
     return f" (did you mean '{path}'?)"

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from gossipsim.config.trainer_options import COST_NAMES
 from gossipsim.mixing import Mix
 from gossipsim.spec import did_you_mean
+from gossipsim.utils.spelling import advise_on_rounds
 
 Costs = dict[str, float]
 """The `bytes_sent` of a run, and its `sim_time` if it has a clock."""
@@ -51,7 +52,8 @@ class Budget:
             raise ValueError(f"budget is empty; {expected}")
         for name, limit in self.limits.items():
             if name not in COST_NAMES:
-                raise ValueError(f"budget: unknown cost {name!r}{did_you_mean(name, COST_NAMES)}; {expected}")
+                hint = did_you_mean(name, COST_NAMES)
+                raise ValueError(f"budget: unknown cost {name!r}{hint}; {expected}{advise_on_rounds(name)}")
             if not 0 < limit < math.inf:
                 raise ValueError(f"budget: {name} must be positive and finite, got {limit}")
 

@@ -17,6 +17,7 @@ from gossipsim.spec import did_you_mean
 from gossipsim.trainers.buffers import list_stored_buffers
 from gossipsim.trainers.callbacks import Callback, Training
 from gossipsim.trainers.reported_model import ReportedModel
+from gossipsim.utils.spelling import advise_on_rounds
 from gossipsim.utils.trees import Tree
 
 
@@ -208,8 +209,11 @@ class TargetStopper(Callback):
     def _is_reached(self, metric: str, target: float, record: Mapping[str, Any]) -> bool:
         base = metric.removeprefix(RELATIVE)
         if metric not in record and base not in record:
-            raise ValueError(f"until: {metric} is not recorded; recorded are {', '.join(record)}")
+            recorded = ", ".join(record)
+            raise ValueError(f"until: {metric} is not recorded; recorded are {recorded}{advise_on_rounds(metric)}")
         mode = mode_of(base, self._modes)
         if mode is None:
+            if base == "round":
+                raise ValueError(f"until takes targets of metrics, not a length{advise_on_rounds(base)}")
             raise ValueError(f"until: {format_unknown_mode(base)}")
         return is_reached(metric, target, record, self.start, mode)

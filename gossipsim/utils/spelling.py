@@ -124,3 +124,17 @@ def _format_in_python(value: object) -> str:
         entries = [f"{_format_in_python(key)}: {_format_in_python(item)}" for key, item in value.items()]
         return f"{{{', '.join(entries)}}}"
     return repr(value) if isinstance(value, bool | None) else json.dumps(value)
+
+
+def advise_on_rounds(name: object) -> str:
+    """What to write for a length in rounds, as the end of a message; "" if `name` does not ask for one.
+
+    >>> bool(advise_on_rounds("num_rounds")), bool(advise_on_rounds("background"))
+    (True, False)
+    """
+    if not {"round", "rounds"} & {*str(name).split("_")}:
+        return ""
+    return (
+        "; for R rounds of E local epochs, set steps=R and give the strategy local_epochs=E; "
+        "for R rounds of K local_steps, set steps=R*K"
+    )
