@@ -1,5 +1,7 @@
 """The caveats of a comparison: what may explain its verdict, besides the settings that it shows."""
 
+import itertools
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 
@@ -8,7 +10,9 @@ from gossipsim.results.cell_names import name_lines
 from gossipsim.results.cells import Cell, build_grid, get_metric
 from gossipsim.results.differences import list_disparities
 from gossipsim.results.lead import choose_wide_cost
+from gossipsim.results.metrics import format_label
 from gossipsim.results.rivals import group_rivals
+from gossipsim.results.running_statistics import find_fair_metric, read_statistics
 from gossipsim.results.short_rounds import explain_short_rounds
 from gossipsim.utils.containers import get_nested
 
@@ -29,7 +33,7 @@ def list_caveats(cells: Sequence[Cell], shown: Collection[str], *, with_disparit
         shown: The metrics and counters of the view.
         with_disparities: False if the view lists them for each pair of cells.
     """
-    caveats = [_explain_unspent_budgets(cells), _explain_all_to_all(cells, shown)]
+    caveats = [_explain_unspent_budgets(cells), _explain_all_to_all(cells, shown), _explain_statistics(cells, shown)]
     if with_disparities:
         caveats += [_explain_disparities(cells, shown), explain_short_rounds(cells)]
     return list(filter(None, caveats))
@@ -70,6 +74,27 @@ def _pays_all_to_all(cell: Cell) -> bool:
         return False
     is_plain = not get_nested(spec, "strategy.params.collective") and not get_nested(spec, "network.compression")
     return is_plain and get_nested(spec, "network.nodes", 1) > 2
+
+
+def _explain_statistics(cells: Sequence[Cell], shown: Collection[str]) -> str:
+    """Gives the best averaged model of either kind, under the first condition that has both."""
+    names = dict(zip(map(id, cells), name_lines([cell.coordinates for cell in cells]), strict=True))
+    for rivals, metric in itertools.product(group_rivals(cells).values(), shown):
+        averaged = find_fair_metric(rivals, metric)
+        if averaged is None or not all(cell.values(averaged) for cell in rivals if read_statistics(cell)):
+            continue
+        values = defaultdict(list)
+        for cell in filter(read_statistics, rivals):
+            mean = cell.statistics(averaged)[0] or 0.0
+            values[read_statistics(cell)].append(_Value(mean, f"{mean:.4f}", names[id(cell)]))
+        choose = max if rivals[0].mode(averaged) == "max" else min
+        equal, local = choose(values["equal"]), choose(values["local"])
+        return (
+            f"The running statistics of BatchNorm are averaged with {equal.cell}, but stay on each node with "
+            f"{local.cell}. That alone can separate the nodes' models. "
+            f"The {format_label(averaged)} of their averaged models is {equal.text} and {local.text}."
+        )
+    return ""
 
 
 def _explain_disparities(cells: Sequence[Cell], metrics: Collection[str]) -> str:

@@ -18,6 +18,7 @@ from gossipsim.results.lead import choose_cost
 from gossipsim.results.metrics import is_never_negative
 from gossipsim.results.recorded_run import has_one_node
 from gossipsim.results.rivals import group_rivals
+from gossipsim.results.running_statistics import find_fair_metric
 from gossipsim.results.statistics import Comparison, compare
 
 _EQUAL_MEANS = 1e-14  # equal means of different accuracies can differ by rounding
@@ -92,6 +93,10 @@ class Ranking:
             return explain_doubt(gap)
         if (gap.difference > 0) != (cell.mode(self.metric) == "max"):
             return "the seeds that both have give the opposite order"
+        if averaged := find_fair_metric([self.best, cell], self.metric):
+            check = compare(self.best, cell, averaged)
+            if check is None or not check.significant or check.difference * gap.difference < 0:
+                return "BatchNorm's statistics may explain that, since the averaged models do not confirm it"
         return ""
 
     @cached_property

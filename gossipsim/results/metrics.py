@@ -338,6 +338,16 @@ def strip_node_statistic(recorded: str) -> str:
     return _STATISTIC.sub("", recorded.replace("local_", "", 1))
 
 
+def name_single_model(recorded: str) -> str:
+    """:func:`strip_node_statistic`, also for the nodes' own test data, which is all of it for a single model.
+
+    >>> name_single_model("own_test_accuracy_mean"), name_single_model("local_val_loss_worst")
+    ('test_accuracy', 'val_loss')
+    """
+    is_own = get_node_prefix(recorded) == "own"
+    return strip_node_statistic(recorded.replace("own_", "local_", 1) if is_own else recorded)
+
+
 def format_label(recorded: str, sample: str = "") -> str:
     """The name of a metric in tables and plots. `sample` names the nodes that it covers, if not all.
 

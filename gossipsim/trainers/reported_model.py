@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import zlib
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -102,6 +104,16 @@ class ReportedModel:
             description["reported_model"] = "present nodes"
         return description
 
+    def classify_statistics(self) -> str | None:
+        """Whether the nodes' running statistics are "equal" or "local"; None without any, or if models are personal."""
+        names = [name for name, _ in self.nodes.template.named_buffers() if name.endswith("running_mean")]
+        if not names or self.world.nodes == 1 or self.has_personal_models:
+            return None
+        hosted = self.nodes.engine.buffers() if len(self.nodes) else []
+        digests = [_digest_buffers(buffers, names) for buffers in hosted]
+        by_node = self.select_reported(self.gather_per_node(torch.tensor(digests, dtype=torch.float64)))
+        return "local" if len(by_node.unique()) > 1 else "equal"
+
     # The model
 
     @property
@@ -156,3 +168,7 @@ class ReportedModel:
             for name, values in columns.items()
             if set(values) != {self.model.initial_attributes.get(name)}
         }
+
+
+def _digest_buffers(buffers: Mapping[str, torch.Tensor], names: Sequence[str]) -> int:
+    return zlib.crc32(b"".join(buffers[name].double().numpy(force=True).tobytes() for name in names if name in buffers))

@@ -55,6 +55,7 @@ class ResultWriter:
             if self._ends_outside():
                 strategy_warnings.append(ENDS_OUTSIDE)
             end_norm = self._measure_end_norm()
+            statistics = run.evaluator.reported.classify_statistics()
             digest = hashlib.sha256()
             rows = stream_rows(world, run.nodes.X)
             rows = rows._replace(pieces=_add_to_digest(digest, rows.pieces))
@@ -69,6 +70,8 @@ class ResultWriter:
                         write_npz(file, arrays)
             if world.rank == 0:
                 summary = self._summarize(digest.hexdigest(), end_norm) | self._describe(strategy_warnings)
+                if statistics is not None:
+                    summary["running_statistics"] = statistics
                 write_json(directory / "summary.json", summary, durable=False)
 
     def _list_arrays(self, rows: StreamedArray) -> dict[str, StreamedArray]:

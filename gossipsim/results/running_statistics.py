@@ -1,0 +1,25 @@
+"""Rivals of which only some average the running statistics of BatchNorm.
+
+A server averages them. Over a graph, each node keeps those of its own shard, and is tested with them on all classes.
+So the nodes' models can differ by several points although their parameters are equal. The averaged model has the mean
+of the statistics under every strategy.
+"""
+
+from collections.abc import Iterable
+
+from gossipsim.results.cells import Cell
+from gossipsim.results.metrics import HELD, name_single_model
+
+
+def read_statistics(cell: Cell) -> str | None:
+    """Whether the nodes of a cell end with "equal" or with "local" statistics; None if that does not apply."""
+    return next(filter(None, (run.summary.get("running_statistics") for run in cell.complete)), None)
+
+
+def find_fair_metric(cells: Iterable[Cell], metric: str) -> str | None:
+    """The same metric of the averaged model, if the statistics may decide `metric` among these cells."""
+    if not {"equal", "local"} <= set(map(read_statistics, cells)):
+        return None
+    prefix = "best_" if metric.startswith("best_") else ""
+    averaged = prefix + name_single_model(metric.removeprefix(prefix).removeprefix(HELD))
+    return None if averaged == metric else averaged

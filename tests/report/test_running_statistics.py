@@ -1,0 +1,56 @@
+"""BatchNorm does not decide the winner between a server and gossip."""
+
+from dataclasses import replace
+
+import pytest
+from torch import nn
+
+import gossipsim as gs
+from gossipsim.results.contest import Ranking
+from tests.results.in_memory import make_results, make_run
+
+NODES = "local_test_accuracy_mean"
+
+
+def make_seeds(name, statistics, of_nodes, averaged):
+    for seed, noise in enumerate([0.001, -0.002, 0.001] if name == "server" else [0, 0, 0]):
+        last = {"step": 1, NODES: of_nodes + noise, "test_accuracy": averaged + noise}
+        run = make_run(last, seed=seed, cell=name, swept={"strategy": name})
+        yield replace(run, summary={**run.summary, "running_statistics": statistics})
+
+
+@pytest.mark.parametrize(
+    ("statistics", "averaged", "is_clear"),
+    [
+        ("local", 0.945, False),
+        ("local", 0.98, False),
+        ("local", 0.91, True),
+        ("equal", 0.945, True),
+        (None, 0.98, True),
+    ],
+)
+def test_a_significant_lead_needs_the_averaged_models(statistics, averaged, is_clear):
+    results = make_results(*make_seeds("server", "equal", 0.945, 0.945), *make_seeds("ring", statistics, 0.9, averaged))
+    assert Ranking(results.cells, NODES).is_clear == is_clear
+    for view in (repr(results), results.to_markdown(), results.to_latex()):
+        assert (f"averaged models is 0.9450 and {averaged:.4f}" in view) == (statistics == "local")
+    assert "BatchNorm" not in results.to_markdown("test_accuracy")
+
+
+class FrozenNorm(nn.BatchNorm1d):
+    def train(self, mode=True):
+        return super().train(False)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    ("norm", "expected"),
+    [(nn.BatchNorm1d(4), ["equal", "local"]), (FrozenNorm(4).eval(), ["equal"] * 2), (nn.GroupNorm(2, 4), [None] * 2)],
+)
+def test_runs_record_whether_their_statistics_differ(norm, expected, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    model = nn.Sequential(nn.Flatten(), nn.Linear(64, 4), norm, nn.Linear(4, 10))
+    methods = gs.sweep("FedAvg", "LocalThenGossip")
+    results = gs.train(model, "DigitsSupervisedTask", nodes=3, strategy=methods, steps=2, engine="loop")
+    assert [run.summary.get("running_statistics") for run in results.runs] == expected
+    assert ("running statistics" in results.to_markdown(NODES)) == ("local" in expected)
