@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Protocol
 
-from gossipsim.results.metrics import HELD, Mode, strip_node_statistic
+from gossipsim.results.metrics import HELD, Mode, name_single_model
 from gossipsim.utils.containers import get_nested
 
 MAX_AGREED_CONSENSUS = 1e-8
@@ -49,7 +49,7 @@ def find_field(run: RecordedRun, metric: str) -> str:
     if metric.startswith(HELD):
         return _find_held_field(run, metric.removeprefix(HELD))
     if has_one_node(run):
-        return strip_node_statistic(metric)
+        return name_single_model(metric)
     return metric
 
 

@@ -81,3 +81,13 @@ def test_metric_of_a_figure_from_python_is_printed(tmp_path, monkeypatch):
     head, row = results.overview()
     shown = float(row[head.index("local_test_accuracy_worst")])
     assert shown == pytest.approx(results.runs[0].last["local_test_accuracy_worst"], abs=1e-4)
+
+
+def test_one_node_has_an_accuracy_beside_personal_models():
+    own = {"own_test_accuracy_mean": 0.95, "local_test_accuracy_mean": 0.4, "personal_spread": 1.0}
+    runs = [
+        make_run(last, cell=str(nodes), swept={"network.nodes": nodes}, spec={"network": {"nodes": nodes}})
+        for nodes, last in [(1, {"test_accuracy": 0.8765}), (4, {"test_accuracy": 0.5, **own})]
+    ]
+    results = make_results(*runs)
+    assert all("0.8765" in text for text in (results.to_markdown(), results.to_markdown(columns="nodes")))
