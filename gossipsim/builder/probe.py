@@ -74,6 +74,7 @@ from gossipsim.spec.formulas import eval_length_formulas, has_formulas, uses_see
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.tasks.metrics import build_metrics, resolve_metric_modes
+from gossipsim.tasks.set_checks import warn_about_augmented_shares
 from gossipsim.tasks.text import LanguageModeling
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.components import get_schedule_unit
@@ -325,7 +326,9 @@ def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
         "batches are collated from the data set": problem.loads_batches,
         "the data set has random transforms with their own generator": problem.randomness == "own",
     }
-    notes = *problem.assumptions, *get_hosting(run).notes, problem.choices
+    notes = [*problem.assumptions, *get_hosting(run).notes, problem.choices]
+    if isinstance(problem.task, DatasetTask) and problem.randomness:
+        notes += warn_about_augmented_shares(problem.task.sources)
     return TaskFacts(
         name=type(task).__name__,
         splits=frozenset(problem.datasets.keys() - {"train"}),

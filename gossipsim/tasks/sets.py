@@ -23,6 +23,7 @@ from gossipsim.files.paths import FileError
 from gossipsim.files.tables import NeedsTableOption
 from gossipsim.tasks.batches import Key, is_nested
 from gossipsim.tasks.node_files import is_per_node_path, list_node_paths
+from gossipsim.tasks.set_checks import warn_about_class_numbers
 from gossipsim.tasks.table import TableTask, read_pairs
 from gossipsim.tasks.text_samples import read_text_sets
 from gossipsim.utils.streams import seeded
@@ -93,6 +94,7 @@ class Sets:
         }
         if self.hosting.size > 1:
             self._add_remote_sources()
+        warn_about_data(*warn_about_class_numbers(self.sources, self.names, self.hosting))
 
     def __key_state__(self) -> dict[str, Any]:
         """The attributes in stored keys. The fingerprint of a run covers the names."""

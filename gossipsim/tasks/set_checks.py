@@ -1,0 +1,119 @@
+"""Two traps of torchvision's data sets: folders that number their classes differently, and augmented held-out data."""
+
+import os
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from torch.utils.data import ConcatDataset, Subset
+
+from gossipsim.data.in_memory import fetch_samples
+from gossipsim.data.sources import Source
+from gossipsim.utils.streams import seeded
+from gossipsim.world.hosting import Hosting
+
+_SAMPLES_PER_CLASS = 3
+"""Several, since a transform may add noise to the labels."""
+
+_MAX_NAMED_CLASSES = 4
+
+
+def _list_bases(dataset: Any) -> list[Any]:
+    """The data sets that subsets and concatenations take their samples from. A subclass may change these."""
+    if type(dataset) is Subset:
+        return _list_bases(dataset.dataset)
+    if type(dataset) is ConcatDataset:
+        return [base for part in dataset.datasets for base in _list_bases(part)]
+    return [dataset]
+
+
+def warn_about_augmented_shares(sources: Mapping[str, Sequence[Source]]) -> list[str]:
+    """For random training data: a warning if a held-out set takes its samples from the same data sets."""
+    bases = {
+        role: {id(base) for source in own if not source.is_remote for base in _list_bases(source.dataset)}
+        for role, own in sources.items()
+    }
+    train = bases.pop("train")
+    roles = [role for role, own in bases.items() if train and train <= own]
+    if not roles:
+        return []
+    return [
+        f"the samples for {' and '.join(roles)} come from the training set and have its random transforms, so their "
+        "metrics are too poor; move those transforms to augment=, as in augment=gs.data.RandomCrop(4), or pass a "
+        "separate set without them"
+    ]
+
+
+def warn_about_class_numbers(
+    sources: Mapping[str, Sequence[Source]], clients: Mapping[str, Sequence[str]], hosting: Hosting
+) -> list[str]:
+    """A warning if samples of one class have different labels in two data sets. Collective."""
+    bases = {id(base): (place, base) for place, base in reversed(list(_name_bases(sources, clients)))}
+    signatures = hosting.gather_nodes("class names", [_describe_classes(base) for _, base in bases.values()])
+    if len(signatures) < 2 or (None not in signatures and len(set(signatures)) == 1):
+        return []  # no sample needs to be read
+
+    labels = [(place, _read_labels(base)) for place, base in bases.values()]
+    places: dict[str, dict[int, str]] = defaultdict(dict)
+    for place, by_class in sorted(hosting.gather_nodes("class labels", labels), key=lambda pair: pair[0]):
+        for name, label in by_class.items():
+            places[name].setdefault(label, place)
+    conflicts = [
+        f"{name} is {' and '.join(f'{label} in {place}' for label, place in by_label.items())}"
+        for name, by_label in sorted(places.items())
+        if len(by_label) > 1
+    ]
+    if not conflicts:
+        return []
+    if len(conflicts) > _MAX_NAMED_CLASSES:
+        conflicts[_MAX_NAMED_CLASSES:] = [f"{len(conflicts) - _MAX_NAMED_CLASSES} more"]
+    return [
+        f"the data sets number their classes differently ({'; '.join(conflicts)}); give each ImageFolder a folder for "
+        "every class and allow_empty=True, or a target_transform that maps its labels to one list of classes"
+    ]
+
+
+def _name_bases(
+    sources: Mapping[str, Sequence[Source]], clients: Mapping[str, Sequence[str]]
+) -> Iterator[tuple[str, Any]]:
+    """The data sets that name their classes, with their places in messages."""
+    for role, own in sources.items():
+        for node, source in enumerate(own):
+            owner = clients[role][node] if role in clients else f"node {node}"
+            place = f"{role} of {owner}" if len(own) > 1 else role
+            bases = [] if source.is_remote else _list_bases(source.dataset)
+            for index, base in enumerate(bases):
+                with suppress(Exception):  # it is a property in some classes, which subclasses may not support
+                    if isinstance(base.class_to_idx, Mapping):
+                        yield (f"part {index + 1} of {place}" if len(bases) > 1 else place), base
+
+
+def _describe_classes(dataset: Any) -> str | None:
+    """A text that is equal for data sets with the same numbers; None if only their samples can tell."""
+    return None if getattr(dataset, "target_transform", None) else repr(dataset.class_to_idx)
+
+
+def _read_labels(dataset: Any) -> dict[str, int]:
+    """The label that the samples of each class have. Empty unless they are pairs of an input and a number."""
+    labels = {}
+    with suppress(Exception), seeded(0, None, "data set"):  # training reports what is wrong with a sample
+        indices = defaultdict(list)
+        for index, name in enumerate(_list_sample_classes(dataset)):
+            indices[name].append(index)
+        for name, own in indices.items():
+            first, *others = {int(sample[1]) for sample in fetch_samples(dataset, own[:_SAMPLES_PER_CLASS])}
+            if not others and first >= 0:
+                labels[str(name)] = first
+    return labels
+
+
+def _list_sample_classes(dataset: Any) -> list[str]:
+    """The class of each sample. Folders are more reliable than `targets`, which users edit to correct the numbers."""
+    if hasattr(dataset, "samples") and hasattr(dataset, "root"):
+        root = os.path.expanduser(dataset.root)
+        folders = [str(path).removeprefix(root).lstrip(os.sep).partition(os.sep)[0] for path, _ in dataset.samples]
+        if set(folders) <= dataset.class_to_idx.keys():
+            return folders
+    names = {number: name for name, number in dataset.class_to_idx.items()}
+    return [names[int(target)] for target in dataset.targets]

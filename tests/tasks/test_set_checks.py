@@ -1,0 +1,88 @@
+"""Warnings about folders with other numbers for their classes, and about augmented held-out shares."""
+
+from pathlib import Path
+
+import pytest
+import torch
+from PIL import Image
+from torch.utils.data import ConcatDataset, Dataset, Subset, random_split
+
+import gossipsim as gs
+from gossipsim.data.sources import Source
+from gossipsim.tasks.set_checks import warn_about_augmented_shares, warn_about_class_numbers
+from gossipsim.world.hosting import Hosting
+
+KINDS = ["ash", "birch", "cedar"]
+
+
+@pytest.fixture(autouse=True)
+def _in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+class Trees(Dataset):
+    def __init__(self, kinds, target_transform=None):
+        self.class_to_idx = {kind: number for number, kind in enumerate(kinds)}
+        self.targets = list(range(len(kinds))) * 2
+        self.target_transform = target_transform
+
+    def __len__(self):
+        return len(self.targets)
+
+    def __getitem__(self, index):
+        return torch.ones(2), (self.target_transform or int)(self.targets[index])
+
+
+@pytest.mark.parametrize(
+    ("train", "conflict"),
+    [
+        (Trees(KINDS), None),
+        (Trees(KINDS[:2]), None),
+        (Trees(KINDS[1:], lambda label: label + 1), None),
+        (Trees(KINDS[::2]), "(cedar is 2 in test and 1 in train)"),
+        (Trees(KINDS, lambda label: 2 - label), "ash is 0 in test and 2 in train; cedar"),
+        (Subset(ConcatDataset([Trees(KINDS), Trees(KINDS[::2])]), range(9)), "1 in part 2 of train"),
+    ],
+)
+def test_returned_labels_are_compared_by_class(train, conflict):
+    warnings = warn_about_class_numbers({"train": [Source(train)], "test": [Source(Trees(KINDS))]}, {}, Hosting(1))
+    assert [conflict in text for text in warnings] == ([True] if conflict else [])
+
+
+def test_only_a_share_of_the_training_set_has_its_transforms():
+    train, val = random_split(Trees(KINDS), [4, 2])
+    sources = {"train": [Source(train)], "val": [Source(val)], "test": [Source(Trees(KINDS))]}
+    (warning,) = warn_about_augmented_shares(sources)
+    assert "samples for val come" in warning
+
+
+def make_folder(root, kinds, *, flips=False, allow_empty=False):
+    """Each kind has its own bright column."""
+    from torchvision import datasets, transforms
+
+    for kind in KINDS if allow_empty else kinds:
+        Path(root, kind).mkdir(parents=True)
+    for kind in kinds:
+        image = Image.new("L", (3, 1))
+        image.putpixel((KINDS.index(kind), 0), 255)
+        for number in range(5):
+            image.save(Path(root, kind, f"{number}.png"))
+    last = transforms.RandomHorizontalFlip() if flips else transforms.Normalize(0.5, 0.5)
+    return datasets.ImageFolder(root, transforms.Compose([transforms.ToTensor(), last]), allow_empty=allow_empty)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("follows_advice", [False, True])
+def test_warning_about_sites_is_stored_and_its_remedy_works(follows_advice):
+    kinds = {"north": KINDS[1:], "south": KINDS[::2]}
+    sites = {site: make_folder(site, own, allow_empty=follows_advice) for site, own in kinds.items()}
+    (run,) = gs.train("LogisticRegression", gs.per_node(sites), test=make_folder("test", KINDS), steps=30).runs
+    assert ("birch is 1 in test and 0 in train of north" in str(run.summary.get("warnings"))) != follows_advice
+    assert (run.last["test_accuracy"] == 1) == follows_advice
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flips", [False, True])
+def test_warning_about_a_share_needs_random_transforms(flips):
+    (run,) = gs.train("LogisticRegression", make_folder("all", KINDS, flips=flips), val=0.4, nodes=2, steps=1).runs
+    assert ("augment=" in str(run.summary.get("warnings"))) == flips
