@@ -66,7 +66,7 @@ class HostedModels:
         # The rows. Engines make the parameters of their models views into them.
         self.template = recipe.initial_model(0, world.device)
         layout = RowLayout(self.template)
-        X = allocate_zero_rows(len(ids), layout.d, recipe.dtype, world.device)
+        X = _allocate_models(len(ids), layout.d, recipe.dtype, world.device)
 
         # Data order and random streams are keyed by node, so they do not depend on the process that hosts it.
         keys = list(ids if streams is None else streams)
@@ -211,3 +211,18 @@ class HostedModels:
                 p.data.copy_(view)
             with seeded(self.recipe.seed, context.keys[k], f"optimizer {round_}"):
                 renew_optimizer(nodes[k].optimizer, self.recipe.optimizer(model)[0])
+
+
+def _allocate_models(count: int, parameters: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+    """The rows. An error of the allocator keeps its type, and gains the size and the remedies."""
+    try:
+        return allocate_zero_rows(count, parameters, dtype, device)
+    except (RuntimeError, MemoryError) as error:
+        if isinstance(error, MemoryError) or "memory" in str(error):
+            error.args = (
+                f"the models of {count:,} nodes with {parameters:,} parameters each need "
+                f"{count * parameters * dtype.itemsize / 1e9:,.1f} GB, which this process cannot allocate; an idle "
+                "client holds a model, too, and momentum needs as much again; use fewer nodes or a smaller model, "
+                f"freeze layers or use LoRA, or divide the nodes among machines with torchrun\n{error}",
+            )
+        raise
