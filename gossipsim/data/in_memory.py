@@ -22,8 +22,8 @@ from gossipsim.data.progress import iter_with_progress
 from gossipsim.data.sparse import build_dataset, join_rows
 from gossipsim.data.untouched import reading
 from gossipsim.introspection.identity import identify_object
+from gossipsim.utils.limits import get_machine_memory
 from gossipsim.utils.streams import has_drawn, seeded
-from gossipsim.world.limits import get_machine_memory
 from gossipsim.world.memory import measure_memory_budget
 from gossipsim.world.rank_devices import measure_gpu_share
 

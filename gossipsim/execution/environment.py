@@ -87,7 +87,7 @@ def describe_commit(folder: Path) -> dict[str, Any]:
 def describe_resources() -> dict[str, str]:
     """Versions, cores, GPUs and folders of this machine, for `gossipsim doctor`."""
     from gossipsim.files.idx import get_data_root
-    from gossipsim.world.limits import count_cores
+    from gossipsim.utils.limits import count_cores
 
     machine_info, root = describe_machine(), get_data_root(None)
     backends = torch.distributed.is_gloo_available(), torch.distributed.is_nccl_available()

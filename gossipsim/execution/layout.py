@@ -24,9 +24,9 @@ from gossipsim.execution.local import find_fork_problem
 from gossipsim.execution.options import Options
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.utils.containers import group_by
+from gossipsim.utils.limits import read_limits
 from gossipsim.world import can_fork, single_thread_mode
 from gossipsim.world.isolation import call_isolated
-from gossipsim.world.limits import read_limits
 
 SPEEDUP_EXPONENT = 0.6
 """A run on p ranks is about p^0.6 times as fast. That is 1.5 on two cores: less than for large runs."""

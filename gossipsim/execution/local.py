@@ -31,6 +31,7 @@ from gossipsim.given import is_instance
 from gossipsim.mixing import compile_kernels
 from gossipsim.spec.user_frames import join_frames
 from gossipsim.utils.containers import group_by
+from gossipsim.utils.limits import count_cores
 from gossipsim.world import (
     Failure,
     Ranks,
@@ -50,7 +51,6 @@ from gossipsim.world import (
 )
 from gossipsim.world.failure import ResumeRefuted
 from gossipsim.world.launcher import Emit
-from gossipsim.world.limits import count_cores
 from gossipsim.world.rendezvous import describe_local_route
 from gossipsim.world.transport import Transport
 

@@ -52,11 +52,11 @@ from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.evaluation_plan import EvaluationPlan, select_evaluated_nodes
 from gossipsim.utils.containers import group_by
+from gossipsim.utils.limits import count_cores
 from gossipsim.utils.text_table import Column
 from gossipsim.utils.torch_private import defer_compiler
 from gossipsim.utils.waiting import explain_wait
 from gossipsim.world import read_synced_clock, select_gpu, single_thread_mode
-from gossipsim.world.limits import count_cores
 
 
 def preview_decisions(plan: Plan, options: Options) -> tuple[Experiment, list[Decision], list[str]]:

@@ -44,6 +44,7 @@ _MERGED = {
     "testing.causes": "testing.operations",
     "verification.papers_page": "verification.findings",
     "world.failure_board": "world.failure",
+    "world.limits": "utils.limits",
     "world.turns": "world.in_memory",
     "own_loop:OwnData": "compat.placeholders:RecordedPart",
     "own_loop:OwnLoop": "compat.placeholders:RecordedPart",

@@ -31,10 +31,10 @@ from gossipsim.mixing import Mix
 from gossipsim.network import BaseGraph, Network, OnePeerExponential, Own, Weights, hypercube, path, ring, star, torus
 from gossipsim.spec import normalize_spec
 from gossipsim.strategies import Claims, convergence_rate, stability_limit
+from gossipsim.utils.limits import count_cores
 from gossipsim.utils.streams import generator
 from gossipsim.world import World, can_fork, single_thread_mode
 from gossipsim.world.forks import create_process
-from gossipsim.world.limits import count_cores
 
 Spec = str | Mapping[str, Any]
 Array = NDArray[np.float64]

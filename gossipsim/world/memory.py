@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from gossipsim.world.limits import OWN_STATUS, read_entry, read_limits
+from gossipsim.utils.limits import OWN_STATUS, read_entry, read_limits
 
 _is_data_limit_temporary = ContextVar("is_data_limit_temporary", default=False)
 

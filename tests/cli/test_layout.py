@@ -16,7 +16,7 @@ from gossipsim.execution.display import Display
 from gossipsim.execution.options import Options, parse_layout
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.strategies import LocalThenGossip
-from gossipsim.world.limits import Limits
+from gossipsim.utils.limits import Limits
 from tests.cli.conftest import Workplace
 from tests.helpers import FULL_BATCHES, config
 

@@ -16,7 +16,7 @@ from gossipsim.data import progress
 from gossipsim.data.columns import OnDemand
 from gossipsim.data.in_memory import to_tensor_dataset
 from gossipsim.tasks import DatasetTask
-from gossipsim.world import limits as world_limits
+from gossipsim.utils import limits as process_limits
 from gossipsim.world import memory
 
 
@@ -61,8 +61,8 @@ def test_ranks_share_half_of_the_limit_of_a_cgroup(
     (limit.parent / "step").mkdir(parents=True)
     (limit.parent / "step" / limit.name).write_text("max\n")
     (tmp_path / "own").write_text(f"1:cpu:/\n{line}\n")
-    monkeypatch.setattr(world_limits, "CGROUP", tmp_path)
-    monkeypatch.setattr(world_limits, "OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(process_limits, "CGROUP", tmp_path)
+    monkeypatch.setattr(process_limits, "OWN_CGROUPS", tmp_path / "own")
     limit.write_text(f"{2 * SIZE - 1}\n")
     assert not is_held(FIXED)
     limit.write_text(f"{2 * SIZE}\n")

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 
 from gossipsim.execution.environment import describe_resources
-from gossipsim.world.limits import count_cores
+from gossipsim.utils.limits import count_cores
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from gossipsim.world import limits
+from gossipsim.utils import limits
 
 
 @pytest.fixture
