@@ -140,6 +140,9 @@ def blank_plots(monkeypatch: pytest.MonkeyPatch) -> None:
     from PIL import Image
 
     monkeypatch.setattr(
+        "gossipsim.report.figures.workers.MIN_DRAWINGS_PER_PROCESS", 10**6
+    )  # a worker would render them
+    monkeypatch.setattr(
         "matplotlib.figure.Figure.savefig", lambda _, file, **__: Image.new("1", (1, 1)).save(file, "png")
     )
 

@@ -97,7 +97,7 @@ class Stage:
             self.warnings.add(Experiment(plan, directory, self.evidence).warnings())
         has_winners = all((directory / "tables" / name).exists() for name in ("winners.md", "winners.tex"))
         if self.options.report or (results.selections and not has_winners):
-            page = _make_report(results, self.console, full=self.options.report, plots=self.options.plots)
+            page = _make_report(results, self.console, self.options)
             return replace(results, report=page)
         return results
 
@@ -141,7 +141,7 @@ class Stage:
             if pending:  # with the modules that the runs have imported
                 store_code(experiment.plan, experiment.directory, self.evidence.module_texts)
         except BaseException as error:
-            _make_report(experiment.finish(executed.failures), self.console, full=False, plots=False)
+            _make_report(experiment.finish(executed.failures), self.console, replace(self.options, report=False))
             if isinstance(error, KeyboardInterrupt):
                 raise KeyboardInterrupt(self._describe_interruption(ahead.plan, experiment.directory)) from None
             raise
@@ -181,7 +181,7 @@ class Stage:
     def report(self, experiment: Experiment, execution: Execution) -> Results:
         """Reads the results, and writes their tables and the report."""
         results = experiment.finish(execution.failures)
-        page = _make_report(results, self.console, full=self.options.report, plots=self.options.plots)
+        page = _make_report(results, self.console, self.options)
         return replace(results, report=page)
 
     def warn_about_results(self, plan: Plan, results: Results) -> None:
@@ -213,8 +213,8 @@ def _print_reuse(counts: Mapping[Path, int], total: int, plan: Plan, options: Op
 
 
 @reduce_garbage_collection()
-def _make_report(results: Results, console: Console, *, full: bool, plots: bool) -> Path | None:
-    """Writes README.md, the tables of a tuned study and, if `full`, report.html, whose path is returned.
+def _make_report(results: Results, console: Console, options: Options) -> Path | None:
+    """Writes README.md, the tables of a tuned study and, if requested, report.html, whose path is returned.
 
     An error is printed and not raised: the results are complete, and `gossipsim report` can be run again.
     """
@@ -222,8 +222,12 @@ def _make_report(results: Results, console: Console, *, full: bool, plots: bool)
         from gossipsim.report import build, write_readme
 
         write_readme(results)
-        if full:
-            return build(results, figures=plots)
+        if options.report and options.plots and options.owns_process:
+            from gossipsim.execution.drawing import draw_report
+
+            return draw_report(results, console, in_one_process=options.processes == 1)
+        if options.report:
+            return build(results, figures=options.plots)
         if results.selections:
             from gossipsim.report.typesetting import write_paper_tables
 

@@ -3,6 +3,8 @@
 Nothing that trains is imported here, and matplotlib only once something is drawn.
 """
 
+from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -26,13 +28,19 @@ def plots(source: Path | str | Results) -> list[Path]:
     return [plot.png for plot in draw_plots(results, Provenance.of(results))]
 
 
-@explain_wait("drawing the figures and the report")
-def build(source: Path | str | Results, *, figures: bool = True, metric: str | None = None) -> Path:
+def build(
+    source: Path | str | Results,
+    *,
+    figures: bool = True,
+    metric: str | None = None,
+    processes: int = 1,
+    on_progress: Callable[[int, int], None] | None = None,
+) -> Path:
     """Draws ``plots/``, writes ``tables/`` and the self-contained ``report.html`` of an experiment.
 
     `source` is an experiment directory, a workflow (the experiment used last is taken) or loaded results. Without
     `figures`, ``plots/`` is skipped; the page draws its curves and graphs itself. `metric` ranks the cells in
-    place of the default.
+    place of the default. Up to `processes` processes draw, and `on_progress` gets the finished and the whole work.
 
     Returns:
         The path of the page.
@@ -52,10 +60,11 @@ def build(source: Path | str | Results, *, figures: bool = True, metric: str | N
         metric = resolved.name
         if not resolved.is_comparable(results.winners.runs):
             warn_caller([resolved.explain_different_sets()])
-    write_paper_tables(results, metric)
     page = results.directory / "report.html"
-    drawn = draw_plots(results, provenance, metric) if figures else []
-    write_text(page, render_page(results, drawn, provenance, metric))
+    with nullcontext() if on_progress else explain_wait("drawing the figures and the report"):
+        write_paper_tables(results, metric)
+        drawn = draw_plots(results, provenance, metric, processes, on_progress) if figures else []
+        write_text(page, render_page(results, drawn, provenance, metric))
     return page
 
 

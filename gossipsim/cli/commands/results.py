@@ -44,7 +44,8 @@ def report(
     ] = None,
 ) -> None:
     """Make the tables, plots and report.html of an experiment again: gossipsim report workflow/quickstart/exp_0001"""
-    from gossipsim.report import build, write_readme
+    from gossipsim.execution.drawing import draw_report
+    from gossipsim.report import write_readme
     from gossipsim.results import load, write_tables
     from gossipsim.results.archive import is_from_archive
     from gossipsim.results.run_metrics import find_metric
@@ -58,7 +59,7 @@ def report(
             results = copy_records(results, output)
     write_tables(results)
     write_readme(results)
-    page = build(results, metric=metric)
+    page = draw_report(results, make_console(quiet=as_json), metric)
     if as_json:
         plots = sorted((results.directory / "plots").rglob("*.png"))
         tables = [results.directory / name for name in ("results.csv", "results_mean.csv", "summary.json")]

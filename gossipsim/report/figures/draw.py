@@ -2,11 +2,13 @@
 
 Figures come as PNG and PDF under ``plots/<task>/<model>/``, those of partitions under ``plots/<task>/``, those of
 networks under ``plots/``. Their captions are in the report. Drawing is most of what a report costs: a figure and its
-legend are made once per set of cells and the curves in it replaced.
+legend are made once for several metrics, and the curves in it replaced.
 """
 
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import matplotlib as mpl
@@ -42,6 +44,7 @@ from gossipsim.report.figures.partition import collect_placements, draw_heat_map
 from gossipsim.report.figures.settings import Plot, configure_matplotlib, save_plot
 from gossipsim.report.figures.theory import GUIDE_LABEL, build_guides, has_guide
 from gossipsim.report.figures.topology import draw_networks
+from gossipsim.report.figures.workers import Drawing, OnProgress, draw_all
 from gossipsim.report.labels import format_range
 from gossipsim.report.opening import choose_opening
 from gossipsim.report.provenance import Provenance, format_count
@@ -58,34 +61,70 @@ MAX_METRICS = 14  # per task and model
 MAX_STEP_METRICS = 6
 _MINOR_AXES = ("step", "gradient_evals", "sample_gradients", "projections")  # with plots of two metrics only
 _GUIDE_AXES = ("epoch", "step", "round")  # the axes along which mixing is a straight line
+_CURVES_PER_DRAWING = 3  # they share a frame, but cannot be divided among processes
 
 
-def draw_plots(results: Results, provenance: Provenance, metric: str | None = None) -> list[Plot]:
+def draw_plots(
+    results: Results,
+    provenance: Provenance,
+    metric: str | None = None,
+    processes: int = 1,
+    on_progress: OnProgress | None = None,
+) -> list[Plot]:
     """Draws all figures of an experiment, whatever the reader's own matplotlib settings are."""
+    return draw_all(partial(_open_drawings, results, provenance, metric), processes, on_progress)
+
+
+@contextmanager
+def _open_drawings(results: Results, provenance: Provenance, metric: str | None) -> Iterator[list[Drawing]]:
     with mpl.rc_context(), warnings.catch_warnings():
         configure_matplotlib(collect_texts(results))
         warnings.filterwarnings("ignore", "Glyph .* missing")  # configure_matplotlib has warned
-        return list(_iter_plots(results, provenance, metric))
+        yield list(_list_drawings(results, provenance, metric))
 
 
-def _iter_plots(results: Results, provenance: Provenance, requested: str | None) -> Iterator[Plot]:
-    yield from draw_custom_figures(results, Styles.from_results(results), Composition.from_results(results), provenance)
+def _list_drawings(results: Results, provenance: Provenance, requested: str | None) -> Iterator[Drawing]:
+    looks = Styles.from_results(results), Composition.from_results(results)
+    yield partial(draw_custom_figures, results, *looks, provenance)
     styles = Styles.from_results(results.winners)
     parts = Composition.from_results(results.winners)
+    for directory, cells in group_by_folder(results.winners, "plots").items():
+        main_axis = choose_x_axis(run for cell in cells for run in cell.plotted)
+        planned = list(_plan_figures(cells, main_axis))
+        for start in range(0, len(planned), _CURVES_PER_DRAWING):
+            figures = planned[start : start + _CURVES_PER_DRAWING]
+            yield partial(_draw_metrics, directory, cells, styles, parts, provenance, main_axis, figures)
+        yield partial(_draw_comparisons, directory, cells, styles, parts, provenance, results, requested)
+    if results.selections:
+        yield partial(_draw_tuning, results, provenance)
+    yield partial(_draw_setup, results, provenance)
+
+
+def _draw_comparisons(
+    directory: Path,
+    cells: Sequence[Cell],
+    styles: Styles,
+    parts: Composition,
+    provenance: Provenance,
+    results: Results,
+    requested: str | None,
+) -> Iterator[Plot]:
+    """The final values of the cells of one task and model. Two of these figures can have the same file."""
     settings = list(results.swept)
     if not {*METHODS} & {*settings}:  # optimizers can be listed without a sweep
         settings.append("optimizer")
-    for directory, cells in group_by_folder(results.winners, "plots").items():
-        lead = choose_lead(cells, requested, results.figures)
-        yield from _draw_metrics(directory, cells, styles, parts, provenance)
-        opening = choose_opening(cells, lead, results.figures if requested is None else ())
-        yield from draw_opening(directory, opening, styles, parts, provenance)
-        yield from draw_trade_off(directory, cells, styles, parts, provenance, lead)
-        for metric in filter(None, (lead.metric, lead.averaged)):
-            yield from draw_finals(directory, cells, styles, parts, settings, provenance, metric)
-            yield from draw_spectral_gap(directory, cells, styles, parts, provenance, metric)
-        yield from draw_costs(directory, cells, styles, parts, results.swept, results.targets, provenance)
-    yield from _draw_tuning(results, provenance)
+    lead = choose_lead(cells, requested, results.figures)
+    opening = choose_opening(cells, lead, results.figures if requested is None else ())
+    yield from draw_opening(directory, opening, styles, parts, provenance)
+    yield from draw_trade_off(directory, cells, styles, parts, provenance, lead)
+    for metric in filter(None, (lead.metric, lead.averaged)):
+        yield from draw_finals(directory, cells, styles, parts, settings, provenance, metric)
+        yield from draw_spectral_gap(directory, cells, styles, parts, provenance, metric)
+    yield from draw_costs(directory, cells, styles, parts, results.swept, results.targets, provenance)
+
+
+def _draw_setup(results: Results, provenance: Provenance) -> Iterator[Plot]:
+    """The partitions and the graphs."""
     for placement in select_drawable(collect_placements(results)):
         title = "samples of each class at each node"
         plot = Plot(placement.task, "", "data", title, "", placement.png, format_caption(placement))
@@ -129,17 +168,22 @@ def _format_seeds_note(members: Sequence[Cell]) -> str:
 
 
 def _draw_metrics(
-    directory: Path, cells: Sequence[Cell], styles: Styles, parts: Composition, provenance: Provenance
+    directory: Path,
+    cells: Sequence[Cell],
+    styles: Styles,
+    parts: Composition,
+    provenance: Provenance,
+    main_axis: str,
+    figures: Sequence[tuple[str, str, str, str]],
 ) -> Iterator[Plot]:
-    """The curves of the cells of one task and model."""
+    """Some of the curves that :func:`_plan_figures` lists for the cells of one task and model."""
     labels = cells[0].labels
     plotted = [cell for cell in cells if cell.plotted]
     facets = choose_facets(plotted, styles, parts).share_baselines(plotted)
     groups, not_shown = limit_lines(group_lines(plotted, AxisPositions.for_curves(plotted), facets))
     visible = list({id(cell): cell for group in groups for _, cell in group.members}.values())
-    main_axis = choose_x_axis(run for cell in cells for run in cell.plotted)
     frames: dict[tuple[object, ...], Frame] = {}  # by their cells: not every cell has every metric
-    for section, metric, x, records in _plan_figures(cells, main_axis):
+    for section, metric, x, records in figures:
         cell_curves = _build_drawable_curves(visible, metric, x, records)
         if not cell_curves:
             continue
