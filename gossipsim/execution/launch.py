@@ -171,7 +171,8 @@ def launch(
         with defer_compiler():
             stage = begin_launch(plan, options, console, warnings)
             while plan.has_next_stage:
-                plan, results = _run_on_all_ranks(stage.with_options(report=False), plan, everywhere=True)
+                tuning = stage.with_options(report=False, prints_table=False)
+                plan, results = _run_on_all_ranks(tuning, plan, everywhere=True)
                 assert results is not None
                 stage = stage.with_options(exp_id=read_experiment_number(results.directory))
                 plan, issues = plan_next_stage(plan, results)

@@ -20,6 +20,7 @@ class Options:
     Attributes:
         reuse: Whether runs take the results that any experiment of the workflow has, instead of training again.
         owns_process: Whether the process runs only this command, so that its warnings are only printed.
+        prints_table: Whether the table of results is printed, before the report is drawn.
         plots: Whether the report comes with PNG and PDF files.
         raises: Whether the first failed run ends the experiment with its exception.
         chooses_layout: Whether the pending runs decide on `jobs`; see :mod:`~gossipsim.execution.layout`.
@@ -45,6 +46,7 @@ class Options:
     render: Callable[[Issue], Issue] = lambda issue: issue
     chooses_layout: bool = False
     submits_jobs: bool = False
+    prints_table: bool = False
 
 
 _DIGIT_LIMIT = 20

@@ -29,6 +29,7 @@ from gossipsim.execution.options import Options
 from gossipsim.execution.preparation import count_copies, describe_changes, describe_unextended, prepare_runs
 from gossipsim.execution.reuse import gather_evidence, warn_about_stored_metrics
 from gossipsim.execution.run_entry import RunEntry
+from gossipsim.execution.summary import print_results_table
 from gossipsim.execution.terminal import describe_restart, is_main_process, make_console, print_plain
 from gossipsim.execution.torchrun import TorchrunExecutor
 from gossipsim.execution.trackers import Tracking
@@ -181,7 +182,14 @@ class Stage:
     def report(self, experiment: Experiment, execution: Execution) -> Results:
         """Reads the results, and writes their tables and the report."""
         results = experiment.finish(execution.failures)
-        page = _make_report(results, self.console, self.options)
+        if self.options.prints_table:
+            print_results_table(self.console, results)
+        try:
+            page = _make_report(results, self.console, self.options)
+        except KeyboardInterrupt:
+            raise KeyboardInterrupt(
+                f"the results are stored; `gossipsim report {results.directory}` draws them"
+            ) from None
         return replace(results, report=page)
 
     def warn_about_results(self, plan: Plan, results: Results) -> None:

@@ -26,7 +26,13 @@ from gossipsim.utils.text_table import Column
 
 
 def print_summary(console: Console, results: Results) -> None:
-    """Prints the final table (mean and standard deviation over seeds), failures, and the path of the report."""
+    """Prints the table, failures, and the path of the report."""
+    print_results_table(console, results)
+    print_outcome(console, results)
+
+
+def print_results_table(console: Console, results: Results) -> None:
+    """Prints the final values, as mean and standard deviation over seeds, and the notes on them."""
     reported = results.winners if results.winners.runs else results
     lead = choose_lead(reported.cells, figures=results.figures)
     metrics = select_terminal_metrics(reported.cells, lead)
@@ -47,6 +53,10 @@ def print_summary(console: Console, results: Results) -> None:
         print_plain(console, caveat)
     if note := explain_test_division(reported.cells, metrics):
         print_plain(console, note)
+
+
+def print_outcome(console: Console, results: Results) -> None:
+    """Prints failures, and the path of the report as the last line."""
     if results.failed:
         console.print(f"{len(results.failed)} run(s) failed; see the error in run.json of each", style="red")
     output = ("report", results.report) if results.report else ("results", results.directory / "results.csv")

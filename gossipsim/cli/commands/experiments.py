@@ -8,6 +8,7 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -133,7 +134,7 @@ def run_experiment(options: Options) -> int:
     console = make_console(quiet=not is_main_process(), lasting=True)
     try:
         with nullcontext() if is_under_torchrun() else _sigterm_as_ctrl_c():
-            results = launch(options, console, everywhere=False)
+            results = launch(replace(options, prints_table=True), console, everywhere=False)
     except ConfigError as error:
         return report_errors(str(error))
     except CannotWrite as error:
@@ -143,14 +144,13 @@ def run_experiment(options: Options) -> int:
         return report_interrupt(interrupt)
     if results is None:
         return OK
-    return _print_results(console, results, options)
+    from gossipsim.execution.summary import print_outcome
+
+    print_outcome(console, results)
+    return _choose_exit_code(results, options)
 
 
-def _print_results(console: Console, results: Results, options: Options) -> int:
-    """Prints the summary of an experiment. Returns the exit code."""
-    from gossipsim.execution.summary import print_summary
-
-    print_summary(console, results)
+def _choose_exit_code(results: Results, options: Options) -> int:
     return FAILED if results.failed or (options.report and results.report is None) else OK
 
 
@@ -445,9 +445,11 @@ def _finish_experiment(stage: Stage, experiment: Experiment) -> int:
     """Makes tables and report, even if jobs have failed. Returns the exit code."""
     from gossipsim.execution.header import print_shared_labels
     from gossipsim.execution.stage import Execution
+    from gossipsim.execution.summary import print_outcome
 
-    results = stage.report(experiment, Execution(experiment.plan, failures={}))
-    stage.warn_about_results(experiment.plan, results)
     print_shared_labels(stage.console, experiment.entries)
-    code = _print_results(stage.console, results, stage.options)
+    results = stage.with_options(prints_table=True).report(experiment, Execution(experiment.plan, failures={}))
+    stage.warn_about_results(experiment.plan, results)
+    print_outcome(stage.console, results)
+    code = _choose_exit_code(results, stage.options)
     return FAILED if experiment.pending() else code
