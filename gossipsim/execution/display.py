@@ -8,6 +8,7 @@ from __future__ import annotations
 import bdb
 import builtins
 import os
+import re
 import sys
 import threading
 import time
@@ -39,7 +40,7 @@ from gossipsim.execution.progress import (
     format_title,
     render_progress,
 )
-from gossipsim.execution.progress.titles import locate_run
+from gossipsim.execution.progress.titles import list_title_forms, locate_run
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import print_plain
 from gossipsim.results import Results
@@ -52,6 +53,11 @@ REFRESH_RATE = 4
 
 HEARTBEAT = 30.0
 """Seconds between lines about the same run, if there are no bars."""
+
+_TYPICAL_NUMBERS = "test accuracy 0.9512 10.0 s"
+
+_CLASS_PATH = re.compile(r"""(?<![\w./"'`])(?:gossipsim|torch)\.(?!given\.)(?:[a-z_]+\.)+([A-Z]\w*)(?![\w(])""")
+"""A built-in class in a sentence. In quotes or with arguments, it is code to be copied."""
 
 
 @dataclass
@@ -107,8 +113,9 @@ class Display(Observer):
         self.console = console
         self.statuses: dict[str, int] = {}
         self._total, self._existing = len(entries), len(entries) - len(pending)
+        self._metric_width = 0
         self._jobs = 1  # maximum number of concurrent runs so far
-        self._varying = _find_varying_labels(entries)
+        self._choose_titles(entries)
         self._waiting = {entry: _estimate_work(entry) for entry in pending}
         self._active: dict[RunEntry, _ActiveRun] = {}
         self._estimate = Estimate()
@@ -141,8 +148,19 @@ class Display(Observer):
         with self._lock:
             self._existing += len(entries) - self._total - len(added)
             self._total = len(entries)
-            self._varying = _find_varying_labels(entries)
+            self._choose_titles(entries)
             self._waiting |= {entry: _estimate_work(entry) for entry in added}
+
+    def _choose_titles(self, entries: Sequence[RunEntry]) -> None:
+        """Chooses one form for the titles of all finished runs: the longest that leaves room for the numbers."""
+        self._varying = _find_varying_labels(entries)
+        forms = [list_title_forms(locate_run(entry.run), entry.run.seed, self._varying) for entry in entries]
+        widths = [max(map(len, titles)) for titles in zip(*forms, strict=True)] or [0]
+        room = sys.maxsize
+        if self.console.is_terminal:
+            room = self.console.width - len(f"{self._total}/{self._total} complete  {_TYPICAL_NUMBERS}")
+        self._title_form = next((form for form, width in enumerate(widths) if width <= room), -1)
+        self._title_width = min(widths[self._title_form], max(room, 0))
 
     def remove_bars(self) -> None:
         """Removes the bars. Progress is printed as lines from then on."""
@@ -186,12 +204,16 @@ class Display(Observer):
         if self._bar is not None and status == "complete":
             self._update_bar()
             return
-        figures = f"{run.main_metric} {seconds:.1f} s".strip()
         counter = f"{position:>{len(str(self._total))}}/{self._total}"
-        title = self._format_title(entry, len(f"{counter} {status}  {figures}"))
-        line = Text.assemble(
-            (counter, "dim"), " ", (status, STATUS_STYLES.get(status, "")), f" {title} ", (figures, "dim")
-        )
+        title = list_title_forms(locate_run(entry.run), entry.run.seed, self._varying)[self._title_form]
+        line = Text.assemble((counter, "dim"), " ", (status, STATUS_STYLES.get(status, "")), f" {title}")
+        line.pad_right(max(0, len(f"{counter} complete ") + self._title_width - len(line)))
+        metric = run.main_metric
+        if self.console.is_terminal:  # without a further note, the value is always that of the nodes
+            metric = metric.removesuffix(" (nodes)").replace("_", " ")
+        self._metric_width = max(self._metric_width, len(metric))
+        numbers = filter(None, [metric.ljust(self._metric_width), f"{seconds:.1f} s"])
+        line.append(f" {' '.join(numbers)}", "dim")
         print_plain(self.console, line)
         self._failures.ended(entry, status, failure)
 
@@ -260,7 +282,7 @@ class FailurePrinter(Observer):
 
 def print_warnings(console: Console, warnings: list[str]) -> None:
     for warning in warnings:
-        print_plain(console, f"warning: {warning}", "yellow")
+        print_plain(console, "warning: " + _CLASS_PATH.sub(r"\1", warning), "yellow")
 
 
 def warn_undefined_metrics(results: Results) -> list[str]:

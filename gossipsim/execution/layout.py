@@ -116,7 +116,7 @@ def _list_choices(runs: Sequence[RunSpec], options: Options, cores: int) -> list
 
 
 def _describe(choice: str) -> str:
-    return f"layout: {choice}; --jobs and --processes change that"
+    return f"layout: {choice}; see --jobs and --processes"
 
 
 def _measure_demand(runs: Sequence[RunSpec]) -> Demand | str:

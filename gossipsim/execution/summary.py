@@ -22,7 +22,8 @@ from gossipsim.results.contest import Contest
 from gossipsim.results.coordinates import Grid
 from gossipsim.results.files import LABELS
 from gossipsim.results.lead import MAX_TERMINAL_METRICS, Lead, choose_lead, select_terminal_metrics
-from gossipsim.utils.text_table import Column
+from gossipsim.results.metrics import format_label
+from gossipsim.utils.text_table import Column, is_shown
 
 
 def print_summary(console: Console, results: Results) -> None:
@@ -42,10 +43,13 @@ def print_results_table(console: Console, results: Results) -> None:
         labels = list_label_columns(build_grid(reported.cells))
         if reported.selections:
             labels.append(Column("tuned", list(map(format_tuned_values, reported.cells)), is_label=True))
-        print_table(console, [*labels, *_list_numbers(reported, metrics, lead)])
+        numbers = _list_numbers(reported, metrics, lead)
+        columns = [*labels, *numbers]
+        print_table(console, columns)
+        metrics = [name for name, own in zip(metrics, numbers, strict=False) if is_shown(own, columns, console.width)]
     if any(len(cell.complete) > 1 for cell in reported.cells):
         print_plain(console, "mean ± standard deviation of the last value over n complete seeds")
-    if note := lead.explain_columns(reported.cells, metrics):
+    if note := lead.explain_columns(reported.cells, metrics, format_label):
         print_plain(console, note)
     if note := explain_cut_rounds(reported.cells):
         print_plain(console, note)
@@ -83,11 +87,11 @@ def _list_numbers(results: Results, metrics: Sequence[str], lead: Lead) -> list[
     for metric in metrics:
         contest = Contest(cells, metric)
         styles = ["bold green" if contest.get_ranking(cell).is_best(cell) else "" for cell in cells]
-        title = lead.name_column(metric, results.runs).replace("_", " ")
+        title = lead.name_column(metric, results.runs, format_label)
         if lead.averaged is not None:  # the name of the model gets a line of its own
             title = title.replace(" (", "\n(")
         texts = format_metric_column(cells, metric)
-        columns.append(Column(title, texts, is_optional=metric not in lead.extend(metrics[:1]), styles=styles))
+        columns.append(Column(title, texts, is_optional=metric not in (metrics[0], *lead.essential), styles=styles))
     counts = [f"{len(cell.complete)}{f' (+{cell.diverged} diverged)' if cell.diverged else ''}" for cell in cells]
     columns.append(Column("n", list(map(mark_cut_round, counts, cells))))
     if any(run.verdict for run in results.runs):

@@ -329,7 +329,9 @@ def build_first_table(cells: Sequence[Cell], settings: Mapping[str, Setting], le
     """The table that opens a report: a single leading metric over the grid of settings, or else a row per cell."""
     if len(lead.metrics) == 1 and (pivot := build_comparison_table(cells, settings, lead.metrics[0])):
         return replace(pivot, explanation=lead.note)
-    return build_lead_table(cells, lead)
+    return replace(
+        build_cell_table(cells, lead.essential, rank_by=next(iter(lead.scores), None)), explanation=lead.note
+    )
 
 
 def list_main_metrics(cells: Sequence[Cell]) -> list[str]:

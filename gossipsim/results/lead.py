@@ -5,7 +5,7 @@ model, and no byte was counted for it. The nodes' own models then come first.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from gossipsim.config import Figure
@@ -74,29 +74,38 @@ class Lead:
     def metrics(self) -> list[str]:
         return self.extend([])
 
+    @property
+    def essential(self) -> list[str]:
+        """The :attr:`metrics` for a narrow table, in which a further metric of the first figure takes some room."""
+        if self.figure in (None, self.metric):
+            return self.metrics
+        return replace(self, averaged=None).metrics
+
     def extend(self, metrics: Sequence[str]) -> list[str]:
         """The leading metrics, followed by these."""
         steps = "step" if self.budget else None
         names = [self.metric, self.averaged, self.figure, self.target, self.cost, steps, self.clock, *metrics]
         return list(dict.fromkeys(filter(None, names)))
 
-    def explain_columns(self, cells: Sequence[Cell], metrics: Sequence[str]) -> str:
+    def explain_columns(self, cells: Sequence[Cell], metrics: Sequence[str], title: Callable[[str], str] = str) -> str:
         """The line below a table in the terminal, whose headings have no room for the model of each metric."""
         runs = [run for cell in cells for run in cell.complete]
         names = [name for name in metrics if name != self.averaged and get_metric(cells, name).is_averaged(runs)]
         if not names:
             return self.note
-        return f"Measured on the {AVERAGED_MODEL}: {', '.join(names)}."
+        titles = list(map(title, names))
+        separator = "; " if any("," in text for text in titles) else ", "
+        return f"Measured on the {AVERAGED_MODEL}: {separator.join(titles)}."
 
-    def name_column(self, metric: str, runs: Sequence[Run]) -> str:
-        """The heading of a metric in the terminal."""
+    def name_column(self, metric: str, runs: Sequence[Run], title: Callable[[str], str] = str) -> str:
+        """The heading of a metric in the terminal. By default, its `title` is its key."""
         if metric == "step":
             return "steps"
         if metric == self.averaged:
-            return f"{metric} ({AVERAGED_MODEL})"
+            return f"{title(metric)} ({AVERAGED_MODEL})"
         if metric == self.metric and self.averaged:
-            return f"{self.averaged} ({describe_node_sample(metric, runs) or NODE_MODELS})"
-        return name_metric(metric, runs)
+            return f"{title(self.averaged)} ({describe_node_sample(metric, runs) or NODE_MODELS})"
+        return title(metric) + name_metric(metric, runs).removeprefix(metric)
 
 
 def choose_lead(cells: Sequence[Cell], requested: str | None = None, figures: Sequence[Figure] = ()) -> Lead:

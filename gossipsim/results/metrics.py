@@ -355,6 +355,8 @@ def format_label(recorded: str, sample: str = "") -> str:
     'test accuracy, mean of 32 of 50 nodes'
     >>> format_label("test_accuracy"), format_label("local_val_loss_worst"), format_label("fw_gap")
     ('test accuracy', 'val loss, worst node', 'Frank-Wolfe gap')
+    >>> format_label("test_accuracy_pruned_0.95")
+    'test accuracy, 95% pruned'
     """
     if is_cost(recorded):
         return _format_cost_label(recorded, sample)
@@ -372,6 +374,8 @@ def format_label(recorded: str, sample: str = "") -> str:
                 statistic = NODE_MODELS
             data_note = ", own data" if prefix == "own" else ""
             return f"{format_label(inner[: match.start()])}{data_note}, {statistic}"
+    if pruned := re.fullmatch(r"(.+)_pruned_(0(?:\.\d+)?)", recorded):
+        return f"{format_label(pruned[1], sample)}, {100 * float(pruned[2]):g}% pruned"
     label = recorded.removeprefix("network.").replace("_", " ")
     if recorded in KNOWN_METRICS:
         label = KNOWN_METRICS[recorded].label

@@ -226,7 +226,7 @@ def _read_last(run: RecordedRun, field: str) -> Any:
 
 
 def _do_nodes_differ(run: RecordedRun, field: str) -> bool:
-    fields = [field]
+    fields = [field.partition("_pruned_")[0]]  # only the averaged model is pruned
     if field in _OBJECTIVE_METRICS:
         fields = [strip_node_statistic(name) for name in run.last if name.startswith("local_")]
     for name in fields:

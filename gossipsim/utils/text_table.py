@@ -4,6 +4,7 @@ A table that is too wide gives way in this order: headings break into lines, con
 optional columns are dropped, long labels break into lines, and the remaining columns continue in a further table.
 """
 
+import itertools
 import sys
 import textwrap
 from collections.abc import Sequence
@@ -46,16 +47,7 @@ def fit_table(columns: Sequence[Column], width: int = sys.maxsize) -> Text:
     """
     if _measure(columns) <= width:
         return _render(columns)
-    columns = [_break_title(column) for column in columns]
-
-    constants = []
-    if _measure(columns) > width:
-        constants = [column for column in columns if len(column.texts) > 1 and len(set(column.texts)) == 1]
-    if len(constants) == len(columns):
-        constants = []
-    columns = [column for column in columns if column not in constants]
-    while _measure(columns) > width and (optional := [column for column in columns if column.is_optional]):
-        columns.remove(optional[-1])
+    columns, constants = _select_columns(columns, width)
 
     labels = [column for column in columns if column.is_label]
     others = [column for column in columns if not column.is_label]
@@ -71,6 +63,25 @@ def fit_table(columns: Sequence[Column], width: int = sys.maxsize) -> Text:
     if shared:
         table.append("\n" + textwrap.fill(f"all rows: {'; '.join(shared)}", width, break_on_hyphens=False))
     return table
+
+
+def is_shown(column: Column, columns: Sequence[Column], width: int) -> bool:
+    """Whether :func:`fit_table` has room for one of the columns."""
+    return _measure(columns) <= width or _break_title(column) in itertools.chain(*_select_columns(columns, width))
+
+
+def _select_columns(columns: Sequence[Column], width: int) -> tuple[list[Column], list[Column]]:
+    """For a table that is too wide: the columns that stay, and the constant ones that move below it."""
+    columns = [_break_title(column) for column in columns]
+    constants = []
+    if _measure(columns) > width:
+        constants = [column for column in columns if len(column.texts) > 1 and len(set(column.texts)) == 1]
+    if len(constants) == len(columns):
+        constants = []
+    columns = [column for column in columns if column not in constants]
+    while _measure(columns) > width and (optional := [column for column in columns if column.is_optional]):
+        columns.remove(optional[-1])
+    return columns, constants
 
 
 def _measure_column(column: Column) -> int:

@@ -2,12 +2,15 @@
 
 import io
 import re
+from dataclasses import replace
 
 import pytest
 from rich.console import Console
 
+from gossipsim.execution.display import print_warnings
 from gossipsim.execution.launch import launch
 from gossipsim.execution.options import Options
+from gossipsim.execution.summary import print_results_table
 from gossipsim.results import load
 
 
@@ -36,3 +39,30 @@ def test_table_comes_before_the_figures_and_without_a_warning(interrupted):
     lines, results = interrupted
     assert len([line for line in lines if re.search(r"_graph .* ± ", line)]) == len(results.cells) == 6
     assert not any("warning" in line for line in lines)
+
+
+def test_progress_lines_are_aligned_and_have_one_form(interrupted):
+    lines = [line for line in interrupted[0] if "/12 complete" in line]
+    assert len(lines) == 12
+    assert all(re.search(r"_graph / seed \d +test accuracy", line) and len(line) <= 80 for line in lines)
+    assert len({line.index("test accuracy") for line in lines}) == 1
+
+
+@pytest.mark.parametrize("width", [72, 250])
+def test_footnote_names_only_the_columns_that_fit(interrupted, width):
+    console = Console(file=io.StringIO(), width=width)
+    print_results_table(console, replace(interrupted[1], figures=[]))
+    table, _, note = console.file.getvalue().partition("Measured on the averaged model: ")
+    assert ("val accuracy" in note) == ("val accuracy" in table) == (width > 80)
+
+
+def test_metric_has_a_title_in_the_terminal_and_its_key_in_python(interrupted):
+    lines, results = interrupted
+    assert "Measured on the averaged model: test accuracy, 95% pruned." in lines
+    assert "test_accuracy_pruned_0.95" in repr(results)
+
+
+def test_warnings_have_short_class_names_except_in_code():
+    console = Console(file=io.StringIO(), width=200)
+    print_warnings(console, ["gossipsim.optim.FrankWolfe needs gossipsim.tasks.TableTask(path)"])
+    assert read_lines(console) == ["warning: FrankWolfe needs gossipsim.tasks.TableTask(path)"]

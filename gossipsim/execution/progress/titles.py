@@ -67,16 +67,20 @@ def format_title(labels: Mapping[str, str], seed: int, varying: Collection[str],
     SGD / IID / seed 0
     SGD / IID / 0
     """
+    forms = list_title_forms(labels, seed, varying)
+    return next((title for title in forms if len(title) <= width), forms[-1])
+
+
+def list_title_forms(labels: Mapping[str, str], seed: int, varying: Collection[str]) -> list[str]:
+    """The whole title of a run, then without the names of its settings, and also without the word "seed"."""
     _, distinct = split_labels(labels, varying)
-    parts = {name: label for name, label in distinct.items() if label != UNSWEPT}
-    if "seed" in varying or not parts:
-        parts["seed"] = f"seed {seed}"
+    whole = {name: label for name, label in distinct.items() if label != UNSWEPT}
+    if "seed" in varying or not whole:
+        whole["seed"] = f"seed {seed}"
     _, variables = _divide_settings(labels, varying)
-    if variables and len(_SEPARATOR.join(parts.values())) > width:
-        parts["cell"] = ", ".join(variables.values())
-    if "seed" in parts and len(_SEPARATOR.join(parts.values())) > width:
-        parts["seed"] = str(seed)
-    return _SEPARATOR.join(parts.values())
+    short = whole | {"cell": ", ".join(variables.values())} if variables else whole
+    shortest = short | {"seed": str(seed)} if "seed" in short else short
+    return [_SEPARATOR.join(parts.values()) for parts in (whole, short, shortest)]
 
 
 def _divide_settings(labels: Mapping[str, str], varying: Collection[str]) -> tuple[dict[str, str], dict[str, str]]:
