@@ -49,8 +49,8 @@ def store_code(plan: Plan, experiment: Path, first_texts: dict[Path, bytes]) -> 
     is_called_by_user = find_script() is not None or hasattr(main, "get_ipython")
     modules = {
         _choose_path(name, Path(file), folders): module
-        for name, module, file in iter_loaded_files()
-        if module is not main and (name in needed or (is_called_by_user and is_project_file(Path(file), folders)))
+        for name, module, file in iter_loaded_files(None if is_called_by_user else sorted(needed))
+        if module is not main and (name in needed or is_project_file(Path(file), folders))
     }
     for path, text in _read_named_modules(plan, [module.__name__ for module in modules.values()], folders):
         first_texts.setdefault(path, text)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -14,6 +14,9 @@ from gossipsim.utils.user_code import is_user_file
 
 _ATTRIBUTE = "_gossipsim_text"
 """The attribute of a module's `__spec__` with its text. Each import and each reload makes a new spec."""
+
+_libraries: dict[str, ModuleType] = {}
+"""The modules that are known to be libraries. There are thousands, and every launch lists the others."""
 
 
 def keep_imported_texts() -> None:
@@ -40,13 +43,21 @@ def read_first_text(file: str) -> bytes:
         return stream.read()
 
 
-def iter_loaded_files() -> Iterator[tuple[str, ModuleType, str]]:
-    """Name, module and file of each imported module that is not a library."""
-    for name, module in list(sys.modules.items()):
-        if issubclass(type(module), ModuleType):
-            file = object.__getattribute__(module, "__dict__").get("__file__")  # getattr would load a lazy module
-            if isinstance(file, str) and os.path.isabs(file) and is_user_file(file):
-                yield name, module, file
+def iter_loaded_files(names: Iterable[str] | None = None) -> Iterator[tuple[str, ModuleType, str]]:
+    """Name, module and file of each imported module that is not a library. `names` limits the search."""
+    modules = (
+        sys.modules.copy() if names is None else {name: sys.modules[name] for name in names if name in sys.modules}
+    )
+    for name, module in modules.items():
+        if _libraries.get(name) is module or not issubclass(type(module), ModuleType):
+            continue
+        file = object.__getattribute__(module, "__dict__").get("__file__")  # getattr would load a lazy module
+        if not isinstance(file, str):
+            continue
+        if not is_user_file(file):
+            _libraries[name] = module
+        elif os.path.isabs(file):
+            yield name, module, file
 
 
 class _TextFinder:
@@ -59,6 +70,7 @@ class _TextFinder:
             return None  # a finder in between must get its turn
         spec = PathFinder.find_spec(name, path, target)
         _keep_text(spec)
+        _libraries.pop(name, None)  # a reload can find the user's copy of a library
         return spec
 
 
