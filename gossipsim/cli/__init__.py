@@ -22,8 +22,8 @@ app = typer.Typer(
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     help="Simulate decentralized training, in one process or many, with identical results.",
-    epilog="Start with: gossipsim run first_sweep\n\n"
-    "One process per node: torchrun --standalone --nproc_per_node=8 -m gossipsim.runner --config first_sweep",
+    epilog="Start with: gossipsim run pruning\n\n"
+    "One process per node: torchrun --standalone --nproc_per_node=8 -m gossipsim.runner --config pruning",
 )
 
 

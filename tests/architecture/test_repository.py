@@ -122,4 +122,4 @@ def test_docs_list_every_correction_under_its_effect() -> None:
 def test_readme_shows_the_shipped_sweep() -> None:
     shown = re.search(r"```json\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
     assert shown is not None
-    assert shown[1] == (ROOT / "configs/experiments/first_sweep.json").read_text()
+    assert shown[1] == (ROOT / "configs/experiments/pruning.json").read_text()

@@ -16,6 +16,7 @@ from tests.docs.test_tutorials import MODULES
 
 TUTORIAL = blocks(ROOT / "docs" / "tutorials" / "frank_wolfe.md")
 ACCURACY = "local_test_accuracy_mean"
+PRUNED = "test_accuracy_pruned_0.95"
 
 pytestmark = pytest.mark.slow
 
@@ -41,16 +42,18 @@ def run_command(line, *options, start=warm.run, typed="", exit_code=0):
     return outcome.stdout
 
 
-@pytest.mark.filterwarnings("ignore:.*wrong point")
+@pytest.mark.filterwarnings("error::gossipsim.ExperimentWarning")
 def test_sweep_of_the_readme_gives_its_table():
-    results = gs.run("first_sweep", processes=1, jobs=1)
-    for optimizer in ("SGD", "Frank-Wolfe"):
-        (row,) = re.findall(rf"^\| {optimizer} \|.*", (ROOT / "README.md").read_text(), re.MULTILINE)
-        shown = [float(mean) for mean in re.findall(r"([\d.]+) ±", row)]
-        means = [
-            np.mean([run.last[ACCURACY] for run in cell.runs]) for cell in results.where(optimizer=optimizer).cells
-        ]
-        assert means == pytest.approx(shown, abs=0.01)  # processors round differently
+    results = gs.run("pruning", processes=1, jobs=1)
+    rows = re.findall(
+        r"^\| (\S+) \| (\w+) \| ([\d.]+)±\S+ \| ([\d.]+)±", (ROOT / "README.md").read_text(), re.MULTILINE
+    )
+    assert len(rows) == len(results.cells)
+    for optimizer, graph, of_nodes, pruned in rows:
+        runs = results.where(optimizer=optimizer, topology=f"{graph}_graph").runs
+        # Processors round differently, which changes these runs about as much as another seed.
+        assert np.mean([run.last[ACCURACY] for run in runs]) == pytest.approx(float(of_nodes), abs=0.03)
+        assert np.mean([run.last[PRUNED] for run in runs]) == pytest.approx(float(pruned), abs=0.05)
 
 
 def test_tutorial_gives_the_same_bits_with_one_process_per_node():
