@@ -18,7 +18,6 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -480,5 +479,6 @@ def digest_platform() -> str:
     file = Path("/proc/cpuinfo")
     lines = file.read_text().splitlines() if file.exists() else []
     processor = sorted({line for line in lines if line.startswith(("model", "vendor_id", "cpu family", "CPU part"))})
-    versions = sys.version_info[:2], str(torch.__version__), np.__version__, version("gossipsim")
+    # Our own version is fixed, so that stored runs stay comparable. A release that changes bits lists a correction.
+    versions = sys.version_info[:2], str(torch.__version__), np.__version__, "0.1.0"
     return _compute_digest(processor, platform.machine(), torch.backends.cpu.get_cpu_capability(), versions)
