@@ -83,54 +83,28 @@ nav:
       - Personal layers: gallery/personal_layers.md
       - Frank-Wolfe: gallery/frank_wolfe.md
       - LoRA: gallery/lora.md
-  - How to:
-      - methods.md
+  - Guides:
       - python.md
       - data.md
-      - experiments.md
+      - fine_tuning.md
+      - methods.md
+      - constrained.md
       - graphs.md
       - networks.md
+      - experiments.md
       - results.md
-      - constrained.md
-      - tools.md
-      - fine_tuning.md
-      - own_loop.md
-      - frameworks.md
       - clusters.md
-      - failures.md
       - reuse.md
       - speed.md
+      - own_loop.md
       - extend.md
-  - Rules:
-      - Methods: reference/methods.md
-      - Training: reference/training.md
-      - Data: reference/data.md
-      - Sweeps and tuning: reference/experiments.md
-      - Graph files: reference/graphs.md
-      - Simulated networks: reference/networks.md
-      - reference/metrics.md
-      - Tables, tests and plots: reference/results.md
-      - reference/files.md
-      - Constrained optimization: reference/constrained.md
-      - Fine-tuning: reference/fine_tuning.md
-      - Your own loop: reference/own_loop.md
-      - Frameworks: reference/frameworks.md
-      - Clusters and GPUs: reference/clusters.md
-      - Failures and divergence: reference/failures.md
-      - Engines: reference/engines.md
-      - Your own parts: reference/extend.md
-      - Your own strategy: reference/own_strategy.md
-  - Explanations:
-      - simulation.md
-      - reproducibility.md
-      - engines.md
-  - Evidence:
-      - which_graph.md
-      - strategies.md
-      - optimizers.md
-      - papers.md
-      - benchmarks.md
-  - Reference:
+  - Appendix:
+      - Studies:
+          - which_graph.md
+          - strategies.md
+          - optimizers.md
+          - papers.md
+          - benchmarks.md
       - Python:
           - reference/python/index.md
           - gs.train: reference/python/train.md
@@ -146,6 +120,7 @@ nav:
       - reference/parts.md
       - reference/configuration.md
       - reference/commands.md
+      - reference/metrics.md
       - reference/compatibility.md
       - reference/systems.md
       - reference/earlier_versions.md

@@ -421,7 +421,7 @@ def compatibility() -> str:
         "## Conflicting settings",
         _conflicts(),
         "## Engines",
-        "The [engine](../engines.md) `loop` supports everything. `auto` selects another one only if it supports all "
+        "The [engine](../speed.md#engines) `loop` supports everything. `auto` selects another one only if it supports all "
         "features of the run, implements all operations of the model, and agrees with PyTorch in a trial. "
         "*On request* means that the engine must be set by name.",
         _engine_support(),

@@ -8,23 +8,13 @@ from pathlib import Path
 import gossipsim as gs
 from docs.study import ASSETS, fill_tables, format_mean, format_rows
 from gossipsim.report import plots
-from gossipsim.results import Cell, Results
+from gossipsim.results import Results
 from gossipsim.utils.containers import group_by
 
 PAGE = Path(__file__).with_name("which_graph.md")
 SPARSE_PAGE = PAGE.with_name("constrained.md")
 METRIC = "local_test_accuracy_mean"
-OPTIMIZERS = ("SGD", "Frank-Wolfe")
 NETWORKS = ("even", "jitter", "regions")
-
-
-def name_network(cell: Cell) -> str:
-    labels = cell.runs[0].labeled_values
-    method = labels["strategy"].partition(",")[0]
-    if method == "all-reduce":
-        return method
-    graph = labels["network.topology"]
-    return graph if method == "gossip" else f"{graph}, {method}"
 
 
 def tabulate_improvements(study: Results, improved: Results) -> str:
@@ -41,19 +31,9 @@ def tabulate_improvements(study: Results, improved: Results) -> str:
     return format_rows(["method", *NETWORKS], rows, names=1)
 
 
-def fill_page(study: Results) -> str:
-    rows = []
-    for nodes in (8, 32, 128):
-        for network, cells in group_by(study.winners.where(nodes=nodes).cells, name_network).items():
-            cells.sort(key=lambda cell: OPTIMIZERS.index(cell.labels["optimizer"]))
-            statistics = [cell.statistics(METRIC) for cell in cells]
-            rows.append([str(nodes), network, *(f"{100 * mean:.1f}±{100 * std:.1f}" for mean, std in statistics)])
-    heads = [f"{optimizer}, {steps}" for optimizer in ("SGD", "FW") for steps in (1, 4, 12)]
-    tables = {
-        "accuracy": format_rows(["nodes", "network", *heads], rows, names=2),
-        "improved": tabulate_improvements(gs.load("builtin:equal_time"), gs.load("builtin:equal_time_improved")),
-    }
-    return fill_tables(PAGE, tables)
+def fill_page() -> str:
+    table = tabulate_improvements(gs.load("builtin:equal_time"), gs.load("builtin:equal_time_improved"))
+    return fill_tables(PAGE, {"improved": table})
 
 
 def fill_sparse_page(study: Results, direct: Results) -> str:
@@ -69,7 +49,7 @@ def fill_sparse_page(study: Results, direct: Results) -> str:
 
 
 def main() -> None:
-    PAGE.write_text(fill_page(gs.load("builtin:which_graph")))
+    PAGE.write_text(fill_page())
     SPARSE_PAGE.write_text(fill_sparse_page(gs.load("builtin:sparse_mnist"), gs.load("builtin:sparse_mnist_direct")))
     for name in ("equal_time", "sparse_mnist"):
         (figure,) = [path for path in plots(f"builtin:{name}") if path.stem == name]

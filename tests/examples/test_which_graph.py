@@ -52,7 +52,7 @@ def test_archive_is_the_whole_experiment_and_fills_the_page(stored):
     assert [[run.seed for run in cell.complete] for cell in stored.selected_cells] == [list(range(5))] * 102
     assert {selection.metric for selection in stored.selections} == {"local_val_accuracy_mean"}
     assert not any(selection.at_edge for selection in stored.selections)
-    assert page.fill_page(stored) == page.PAGE.read_text()
+    assert page.fill_page() == page.PAGE.read_text()
 
 
 @pytest.mark.slow
