@@ -82,7 +82,7 @@ class TrainerOptions:
         accumulate: Gradient accumulation: number of micro-batches per batch.
         until: Early stopping: {metric: value}. The run completes at the first evaluation that reaches all targets. As
             for `patience` and `keep_best`, an evaluation within a round does not count, and is repeated at its end.
-            `epsilon` is a budget instead: the run completes at the last step that does not exceed it.
+            `epsilon` is a limit instead: the run completes at the last step that does not exceed it.
         label_smoothing: Weight of the uniform distribution in the targets of cross-entropy. Evaluations do not use it.
         eval_samples: Size of the fixed random subset of each data set that is evaluated during training. The last
             evaluation uses all samples, and so does one that may end the run by `until` or `tol`. If the optimum is
@@ -97,17 +97,17 @@ class TrainerOptions:
         eval_batch_size: Samples per forward pass in evaluations. null: that of a held-out DataLoader; else `batch_size`
             with `training_step`, `collate` or a pretrained model; else 1000, or fewer if the activations are large.
         patience: Early stopping: the run completes after this number of evaluations without a better `watch` metric.
-        keep_best: Store the mean model of the best evaluation, for `model(best=True)`. With `personal`, a
+        keep_best: Store the averaged model of the best evaluation, for `model(best=True)`. With `personal`, a
             `server_model`, or nodes that never communicate, also that of each node. null: if `patience` is set.
         watch: The metric for `patience`, `keep_best` and ReduceLROnPlateau. null: `val_loss`, or `train_loss` without a
             validation set; `val_accuracy` for a scheduler with the mode "max". With `personal`, or if nodes never
-            communicate, `local_val_loss_mean` and `local_val_accuracy_mean` replace those of the mean model.
+            communicate, `local_val_loss_mean` and `local_val_accuracy_mean` replace those of the averaged model.
         callbacks: Functions of the run that return further metrics for each evaluation, or objects with methods of
             `gossipsim.trainers.Callback`.
-        monitor: "full" computes the mean model for every record and snapshot. "light" does so only at evaluations and
-            for the fields in `log`, so that records send only scalars in between. Training does not change.
-        keep_nodes: Store the model of every node, and the last checkpoint for longer runs. false stores only the mean
-            model.
+        monitor: "full" computes the averaged model for every record and snapshot. "light" does so only at evaluations
+            and for the fields in `log`, so that records send only scalars in between. Training does not change.
+        keep_nodes: Store the model of every node, and the last checkpoint for longer runs. false stores only the
+            averaged model.
         tol: Early stopping: the run has converged at the first evaluation at which `fw_gap`, `grad_norm` or
             `grad_mapping`, the nodes' distance from their mean, and `feasibility` are at most this number.
         personal: Shell patterns of the parameters that each node trains but never sends, such as ["head.*"]. Buffers

@@ -31,7 +31,7 @@ def prepare(
 ) -> tuple[Any, ...]:
     """Replaces `accelerator.prepare(model, optimizer, ...)`. Call it on every rank.
 
-    From then on, the accelerator's `save_state` and `save_model` write the mean model, so every rank must call them.
+    From then on, the accelerator's `save_state` and `save_model` write the averaged model. Every rank must call them.
     `save_state` adds each rank's state, which `load_state` restores. `end_training` leaves the mean on every rank.
 
     Args:
@@ -113,7 +113,7 @@ def _prepare_without_ddp(accelerator: Accelerator, part: Any) -> Any:
 
 
 class _Checkpoints:
-    """Makes an accelerator save the mean model and each rank's state, for as long as the node trains."""
+    """Makes an accelerator save the averaged model and each rank's state, for as long as the node trains."""
 
     def __init__(self, accelerator: Accelerator, node: FrameworkNode) -> None:
         self._accelerator = accelerator

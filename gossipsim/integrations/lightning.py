@@ -1,6 +1,7 @@
 """Gossip instead of DDP in Lightning: a strategy for its Trainer, and one for Fabric.
 
-A checkpoint has the mean model, and loads like any other. The ranks' own states are in the folder `gossip` next to it.
+A checkpoint has the averaged model, and loads like any other.
+The ranks' own states are in the folder `gossip` next to it.
 """
 
 from __future__ import annotations
@@ -255,7 +256,7 @@ class FabricGossipStrategy(_Gossip, FabricDDPStrategy):
     """Gossip in Fabric: `Fabric(strategy=FabricGossipStrategy(strategy="DPSGD", topology="ring"))`.
 
     After `fabric.setup(model, optimizer)`, `fabric.strategy.gossip` is the :class:`~gossipsim.Decentralized`.
-    `fabric.save` writes the mean model. If the state has an optimizer, `save` and `load` include each rank's state.
+    `fabric.save` writes the averaged model. If the state has an optimizer, `save` and `load` include each rank's state.
 
     Args:
         settings: Arguments of :class:`~gossipsim.Decentralized`, and these of DDPStrategy: `cluster_environment`,

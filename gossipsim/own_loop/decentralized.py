@@ -91,7 +91,7 @@ class Decentralized:
         samples: Number of this node's training samples, for strategies with `client_weights="samples"`.
         name: Name of the folder in `workflow` that :meth:`log` writes. None: the name of the script.
         personal: Shell patterns of the parameters that this rank trains but never sends, such as ["head.*"]. They keep
-            this rank's values at the start and in the mean model, as do the buffers of modules that match entirely.
+            this rank's values at the start and in the averaged model, as do the buffers of modules that match entirely.
         max_age: Number of rounds that a node may run without a neighbor's answer. 0: every exchange waits.
         trace: Folder in which each rank records its run, for `gossipsim replay`.
 
@@ -361,7 +361,7 @@ class Decentralized:
         """Waits for all ranks as :meth:`join` does, disconnects, and restores the plain model and optimizer.
 
         Args:
-            mean: Leave the mean model on every rank, instead of each node's own.
+            mean: Leave the averaged model on every rank, instead of each node's own.
         """
         if self.is_closed:
             return

@@ -2,9 +2,9 @@
 
     X <- X - eta G(X)
 
-Node i approaches a minimizer of f_i, not of the mean objective. No node has the mean model, so tables show the nodes'
-own models. A round is one step, and sends nothing. With `merge`, the run ends with one-shot averaging. One node: the
-plain optimizer.
+Node i approaches a minimizer of f_i, not of the mean objective. No node has the averaged model, so tables show the
+nodes' own models. A round is one step, and sends nothing. With `merge`, the run ends with one-shot averaging. One node:
+the plain optimizer.
 """
 
 from gossipsim.mixing import Mix

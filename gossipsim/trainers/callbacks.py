@@ -80,7 +80,7 @@ class Training:
         return rows
 
     def mean_model(self) -> nn.Module:
-        """The mean model, or a strategy's `server_model`, in evaluation mode. Valid until the callback returns."""
+        """The averaged model, or a strategy's `server_model`, in evaluation mode. Valid until the callback returns."""
         self._stay_in_step(continues=True)
         return self.evaluator.reported.model_at(ConsensusState(self.evaluator.reported).model.clone())
 
