@@ -54,17 +54,14 @@ SHARED = {
 }
 """Params that mean the same in many parts, for those whose docstrings leave them out."""
 
-RELATIVES = {
-    "FedProx": "FedAvg",
-    "SCAFFOLD": "FedAvg",
-    "StreamingDiLoCo": "DiLoCo",
-    "UnconstrainedScion": "Scion",
-    "CIFAR100SupervisedTask": "CIFAR10SupervisedTask",
-    "FashionMNISTSupervisedTask": "MNISTSupervisedTask",
-    "plan": "run",
-    "slurm": "run",
-}
-"""Parts and commands whose table shows only how they differ from another one."""
+RELATIVES = {"plan": "run", "slurm": "run"}
+"""Commands whose table shows only how they differ from another one."""
+
+FILLED_IN = re.compile(r"(Number of nodes|.*, (provided by|from) the task)\.")
+"""Descriptions of params that add nothing to the introduction of the page of parts."""
+
+SHORT_ENTRY = 60
+"""An entry of up to this many characters is quicker to read again than to look up."""
 
 RADIUS = 'a number above 0, `"auto*V"`, or a function of (name, shape).'
 
@@ -315,19 +312,44 @@ def parts() -> str:
         "Built-in parts and their parameters. A configuration can also name any other importable class or function,",
         "such as those of `torch.optim`, `torch.optim.lr_scheduler` and networkx.",
         "",
+        "A run fills in the number of nodes (`n` or `nodes`), and a model's `input_shape` and `num_classes`. These are",
+        "listed only if they have a special meaning. [Algorithms](../algorithms.md) describes the strategies.",
+        "",
     ]
     for kind, title in KINDS.items():
         lines += [f"## {title}", ""]
-        tables = {part.name: list(_params(part)) for part in list_builtin_parts(kind) if part.ours}
+        owners: dict[str, str] = {}
         for part in list_builtin_parts(kind):
-            if part.path.startswith("gossipsim."):
-                text = _strategy_text(part) if kind == "strategy" else part.text or part.module_text
-                text = markdown(text).split("\n\n")[0]
-                more = f" [Formula and source](../algorithms.md#{part.name.lower()})" if kind == "strategy" else ""
-                lines += [f"### {part.name}", "", f"`{part.path}`{more}", ""]
-                table = _omit_shared_rows(part.name, tables) if part.ours else []
-                lines += [text if part.ours else escape(text), "", *table, ""]
+            if not part.path.startswith("gossipsim."):
+                continue
+            # MkDocs numbers the anchors of equal headings, as for the set and the regularizer L1.
+            namesakes = sum(line.lower() in (f"## {part.name.lower()}", f"### {part.name.lower()}") for line in lines)
+            anchor = f"{part.name}_{namesakes}" if namesakes else part.name
+            lines += [f"### {part.name}", "", _introduce_part(part), ""]
+            if part.ours:
+                lines += _list_params(_params(part), f"[`{part.name}`](#{anchor.lower()})", owners)
     return "\n".join(lines)
+
+
+def _introduce_part(part: Any) -> str:
+    if part.kind == "strategy":
+        return f"[`{part.path}`](../algorithms.md#{part.name.lower()})"
+    summary = markdown(part.text or part.module_text).split("\n\n")[0]
+    return f"`{part.path}`\n\n{summary if part.ours else escape(summary)}"
+
+
+def _list_params(entries: dict[str, str], link: str, owners: dict[str, str]) -> list[str]:
+    """The entries of a part. `owners` collects the link to the first part with each entry, for later parts to use."""
+    lines = []
+    shared: dict[str, list[str]] = {}
+    for name, entry in entries.items():
+        owner = owners.setdefault(entry, link)
+        if owner == link or len(entry) <= SHORT_ENTRY:
+            lines.append(entry)
+        else:
+            shared.setdefault(owner, []).append(f"`{name}`")
+    lines += [f"- {', '.join(names)}: see {owner}." for owner, names in shared.items()]
+    return [*lines, ""]
 
 
 def _omit_shared_rows(name: str, sections: dict[str, list[str]]) -> list[str]:
@@ -342,21 +364,31 @@ def _omit_shared_rows(name: str, sections: dict[str, list[str]]) -> list[str]:
     return [*own, "", f"It also takes {names}, as [`{relative}`](#{relative.lower()}) does."]
 
 
-def _params(part: Any) -> Iterator[str]:
+def _params(part: Any) -> dict[str, str]:
+    """The entry of each param, by its name."""
     from gossipsim.config.schema import build_params_schema
 
-    schema = build_params_schema(part)
-    if schema is None or not schema["properties"]:
-        return
-    required = schema.get("required", [])
-    yield "| param | type | default | |"
-    yield "|---|---|---|---|"
-    for name, each in schema["properties"].items():
-        default = "required" if name in required else f"`{json.dumps(each['default'])}`" if "default" in each else ""
-        default = "filled in" if name in part.offered and not default else default
+    schema = build_params_schema(part) or {}
+    entries = {}
+    for name, field in schema.get("properties", {}).items():
         shared = RADIUS if (part.kind, name) == ("constraint", "radius") else SHARED.get(name, "")
-        text = re.sub(r"^(a|[a-z]{3,})(?= )", lambda word: word[0].capitalize(), each.get("description", shared))
-        yield f"| `{name}` | {_type(each)} | {default} | {_cell(text)} |"
+        text = re.sub(r"^(a|[a-z]{3,})(?= )", lambda word: word[0].capitalize(), field.get("description", shared))
+        entry = f"- `{name}`"
+        notes = [_type(field)]
+        if name in schema.get("required", []):
+            notes.append("required")
+        elif "default" in field:
+            entry = f"- `{name}={json.dumps(field['default'])}`"
+        elif name in part.offered:
+            if FILLED_IN.fullmatch(text):
+                continue
+            notes.append("filled in")
+        else:
+            notes = [_cell_type(field), "optional"]
+        if any(notes):
+            entry += f" ({'; '.join(filter(None, notes))})"
+        entries[name] = f"{entry}: {escape(text)}" if text else entry
+    return entries
 
 
 def _cell(text: str) -> str:
@@ -413,16 +445,16 @@ def compatibility() -> str:
     """docs/reference/compatibility.md, with what strategies and engines support, and the settings that conflict."""
     sections = [
         "## Strategies",
-        "A strategy supports a setting if its [claims](../extend.md#a-strategy) meet these conditions:",
-        _requirements(),
-        "The built-in strategies, with their default params:",
+        "A strategy supports a setting if its [claims](../extend.md#a-strategy) meet these conditions. "
+        "The built-in strategies are listed for their default params.",
         _strategy_support(),
         "[Methods](../methods.md#choose-an-algorithm) lists what each one needs from the graph.",
         "## Conflicting settings",
+        "The error message gives the reason and the remedy.",
         _conflicts(),
         "## Engines",
-        "The [engine](../speed.md#engines) `loop` supports everything. `auto` selects another one only if it supports all "
-        "features of the run, implements all operations of the model, and agrees with PyTorch in a trial. "
+        "The [engine](../speed.md#engines) `loop` supports everything. `auto` selects another one only if it supports "
+        "all features of the run, implements all operations of the model, and agrees with PyTorch in a trial. "
         "*On request* means that the engine must be set by name.",
         _engine_support(),
     ]
@@ -433,35 +465,32 @@ def _table(header: list[str], rows: list[list[str]]) -> str:
     return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(header), *rows))
 
 
-def _requirements() -> str:
-    from gossipsim.algorithm.requirements import REQUIREMENTS
-
-    rows = [
-        [row.setting.name, row.claim, "refused" if row.is_fatal else "ignored, with a warning"] for row in REQUIREMENTS
-    ]
-    return _table(["setting", "claims", "otherwise"], rows)
-
-
 def _strategy_support() -> str:
     from gossipsim.algorithm.requirements import REQUIREMENTS
     from gossipsim.config.schema import list_builtin_parts
 
-    settings, rows = list(dict.fromkeys(row.setting for row in REQUIREMENTS)), []
-    for part in (part for part in list_builtin_parts("strategy") if part.ours):
-        claims = _default_claims(part)
-        unmet = {
-            row.setting: "no" if row.is_fatal else "ignored" for row in REQUIREMENTS[::-1] if not row.is_met(claims)
-        }
-        rows.append([f"`{part.name}`", *(unmet.get(setting, "yes") for setting in settings)])
-    return _table(["strategy", *(setting.name for setting in settings)], rows)
+    claims = {f"`{part.name}`": _default_claims(part) for part in list_builtin_parts("strategy") if part.ours}
+    rows = []
+    for row in REQUIREMENTS:
+        supported = [name for name in claims if row.is_met(claims[name])]
+        others = [name for name in claims if name not in supported]
+        if not others:
+            names = "all"
+        elif len(others) < len(supported):
+            names = f"all except {', '.join(others)}"
+        else:
+            names = f"only {', '.join(supported)}"
+        rows.append([row.setting.name, names, row.claim, "refused" if row.is_fatal else "ignored, with a warning"])
+    return _table(["setting", "built-in strategies", "claims", "otherwise"], rows)
 
 
 def _conflicts() -> str:
     from gossipsim.builder.compatibility import CONFLICTS
 
-    return _table(
-        ["setting", "with", "error"], [[row.setting.name, row.other.name, _cell(row.message)] for row in CONFLICTS]
-    )
+    excluded: dict[str, list[str]] = {}
+    for row in CONFLICTS:
+        excluded.setdefault(row.setting.name, []).append(row.other.name)
+    return _table(["setting", "refused with"], [[name, "; ".join(others)] for name, others in excluded.items()])
 
 
 def _engine_support() -> str:
@@ -469,21 +498,19 @@ def _engine_support() -> str:
 
     engines = {
         "`closed`": support.CLOSED,
-        "`fast`, compiled layers": support.COMPILED_LOOP,
-        "`fast`, faster kernels": support.CONVOLUTIONAL,
-        "`stacked`": support.STACKED,
-        "`stacked` on a GPU": support.STACKED_ON_GPU,
+        "`fast` (compiled)": support.COMPILED_LOOP,
+        "`fast` (kernels)": support.CONVOLUTIONAL,
+        "`stacked` (CPU)": support.STACKED,
+        "`stacked` (GPU)": support.STACKED_ON_GPU,
         "`functions`": support.FUNCTIONS,
     }
-    rows = [
-        [feature.value]
-        + [
-            "yes" if feature in engine.always else "on request" if feature in engine.on_request else "no"
-            for engine in engines.values()
-        ]
-        for feature in support.Feature
-    ]
-    return _table(["feature", *engines], rows)
+    features: dict[tuple[str, str], list[str]] = {}
+    for feature in support.Feature:
+        always = [name for name, engine in engines.items() if feature in engine.always]
+        on_request = [name for name, engine in engines.items() if feature in engine.on_request and name not in always]
+        features.setdefault((", ".join(always) or "none", ", ".join(on_request)), []).append(feature.value)
+    rows = [["; ".join(names), *supporters] for supporters, names in features.items()]
+    return _table(["features", "engines besides `loop`", "on request"], rows)
 
 
 # Configuration

@@ -189,6 +189,19 @@ def test_table_names_only_the_rows_that_equal_those_of_its_relative(generate: Mo
     assert generate._omit_shared_rows("run", sections) == sections["run"]
 
 
+def test_part_links_to_the_first_one_with_the_same_long_entry(generate: ModuleType) -> None:
+    entries = {"a": "- `a`: Short.", "b": "- `b`: " + "Long. " * 20}
+    owners: dict[str, str] = {}
+    assert generate._list_params(entries, "first", owners) == [*entries.values(), ""]
+    assert generate._list_params(entries, "second", owners) == [entries["a"], "- `b`: see first.", ""]
+
+
+def test_each_guide_ends_with_its_limits() -> None:
+    guides = (ROOT / "mkdocs.yml").read_text().split("- Guides:")[1].split("- Appendix:")[0]
+    for name in re.findall(r"\w+\.md", guides):
+        assert re.findall(r"^## (.+)", (ROOT / "docs" / name).read_text(), re.MULTILINE)[-1] == "Limits", name
+
+
 def test_markdown_converts_docstrings(generate: ModuleType) -> None:
     text = (
         "A :class:`~gossipsim.data.IID` of x_i < 1, `a_b <`.\n\n    x_i <- W x\n\nSource: one.\n\nArgs:\n    x: hidden"
