@@ -69,7 +69,7 @@ if "TMPDIR" not in os.environ and MEMORY.is_dir() and shutil.disk_usage(MEMORY).
 pytest_plugins = ["tests.sampling", "tests.skips", "tests.offline", "tests.gpu.card", "tests.huge_pages"]
 
 # The search for doctests would import the frameworks, which take seconds and make every fork larger.
-collect_ignore_glob = ["integrations/*_checks.py"]
+collect_ignore_glob = ["integrations/*_checks.py", "integrations/*_job.py"]
 
 WARNING_FILTERS = [
     # Advice on an experiment's settings. Laws and oracles choose unusual ones on purpose: rounds that are cut short,

@@ -13,7 +13,6 @@ import pytest
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
-from torchmetrics.classification import MulticlassF1Score
 
 import gossipsim as gs
 from gossipsim.compat.corrections import list_corrections
@@ -233,6 +232,8 @@ def test_names_are_not_in_the_key_but_other_names_train_again():
 
 
 def test_metrics_add_to_a_task():
+    from torchmetrics.classification import MulticlassF1Score
+
     metrics = {"median": lambda output, _: output.median(), "f1": MulticlassF1Score(2, average="micro")}
     run, _ = train(
         TableTask(write_table("all.csv"), l2=1.0, test="all.csv"), metrics=metrics, nodes=1, eval_batch_size=5

@@ -7,7 +7,6 @@ import warnings
 from functools import partial
 from pathlib import Path
 
-import cvxpy as cp
 import numpy as np
 import pytest
 import torch
@@ -73,6 +72,8 @@ def run_defw_by_hand():
 
 
 def solve(regularizer=lambda x: 0, constraint=lambda x: []):
+    import cvxpy as cp
+
     x = cp.Variable(DIM)
     smooth = cp.sum_squares(A.reshape(-1, DIM) @ x - B.reshape(-1)) / (2 * N * ROWS)
     problem = cp.Problem(cp.Minimize(smooth + regularizer(x)), constraint(x))
@@ -143,6 +144,8 @@ def soft_threshold(x, step):
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("regularizer", [regularizers.L1(0.1), soft_threshold])
 def test_default_with_a_regularizer_is_exact(regularizer) -> None:
+    import cvxpy as cp
+
     optimum = solve(lambda x: 0.1 * cp.norm1(x))
     (run,) = gs.minimize(loss, X0, data=DATA, regularizer=regularizer, optimum=optimum, steps=400, **FEW_RECORDS).runs
     assert run.last["distance"] < 1e-6
@@ -156,6 +159,8 @@ def test_default_with_a_regularizer_is_exact(regularizer) -> None:
 
 @pytest.mark.slow
 def test_metrics_refer_to_the_problems_set_whichever_optimizer_runs() -> None:
+    import cvxpy as cp
+
     x, value = solve(constraint=lambda x: [cp.abs(x) <= 0.1])
     optimizers = gs.sweep(gs.optim.ProjectedSGD, torch.optim.SGD)
     arguments = {"constraint": Cube(), "optimum": (x, value), "optimizer": optimizers, "lr": 0.1, "steps": 250}

@@ -14,7 +14,6 @@ from collections import UserList, deque
 from functools import partial
 from pathlib import Path
 
-import optuna
 import pandas as pd
 import pytest
 import torch
@@ -43,6 +42,8 @@ def list_statuses():
 
 
 def test_handles_hold_what_cannot_be_pickled(tmp_path):
+    import optuna
+
     with open(tmp_path / "log", "w") as file, tqdm(file=file) as bar:
         assert all(map(is_handle, [file, bar, threading.Lock(), optuna.create_study().ask()]))
     with_logger = pd.Series([1.0])
@@ -55,12 +56,16 @@ class Report:
         self.trial = trial
 
     def on_evaluation(self, run, record):
+        import optuna
+
         self.trial.report(record["train_loss"], run.step)
         if self.trial.should_prune():
             raise optuna.TrialPruned
 
 
 def test_trial_gets_the_reports_and_is_pruned(capsys):
+    import optuna
+
     runs = []
 
     def objective(trial):

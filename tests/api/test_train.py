@@ -10,14 +10,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import datasets
 import networkx as nx
 import numpy as np
 import pandas as pd
 import pytest
 import torch
-import torchmetrics
-import torchvision
 from scipy.sparse import csr_array
 from torch import nn
 from torch.utils.data import Subset, TensorDataset
@@ -69,41 +66,52 @@ def _halving(o: torch.optim.Optimizer) -> Any:
     return torch.optim.lr_scheduler.LambdaLR(o, lambda epoch: 0.5**epoch)
 
 
-FORMS: dict[str, list[Any]] = {
-    "model": [Net(3), lambda: Net(5), functools.partial(Net, hidden=6), "gossipsim.models.LogisticRegression"],
-    "train": [
-        (INPUTS.numpy(), LABELS.numpy()),
-        (csr_array(INPUTS.numpy()), LABELS.numpy()),
-        Subset(DATA, range(40)),
-        torchvision.datasets.FakeData(20, (1, 4, 4), 3, torchvision.transforms.ToTensor()),
-        datasets.Dataset.from_dict({"x": INPUTS.tolist(), "label": LABELS.tolist()}),
-        gs.tasks.DigitsSupervisedTask(train_size=40),
-    ],
-    "optimizer": [
-        torch.optim.Adam,
-        functools.partial(torch.optim.SGD, lr=0.1),
-        lambda params: torch.optim.SGD(params, lr=0.1),
-        "RMSprop",
-        torch.optim.AdamW([torch.zeros(1)], lr=0.01),
-        lambda model: torch.optim.SGD(model.layers.parameters(), lr=0.1),
-    ],
-    "schedule": [functools.partial(torch.optim.lr_scheduler.StepLR, step_size=1), _halving],
-    "topology": [nx.cycle_graph(4), nx.DiGraph(nx.cycle_graph(4)), nx.complete_graph, "star", "networkx.path_graph"],
-    "mixing": [np.full((4, 4), 0.25), lambda graph: np.eye(4) / 2 + 0.125, gs.network.Uniform],
-    "strategy": [Slower, Slower(gamma=0.5), gs.strategies.DiLoCo(local_steps=2), "gossipsim.strategies.EXTRA"],
-    "partition": [by_node, gs.data.Dirichlet(10.0), "gossipsim.data.IID"],
-    "loss": [lambda output, target: nn.functional.cross_entropy(output, target, label_smoothing=0.1)],
-}
+@pytest.fixture
+def forms():
+    import datasets
+    import torchvision
+
+    return {
+        "model": [Net(3), lambda: Net(5), functools.partial(Net, hidden=6), "gossipsim.models.LogisticRegression"],
+        "train": [
+            (INPUTS.numpy(), LABELS.numpy()),
+            (csr_array(INPUTS.numpy()), LABELS.numpy()),
+            Subset(DATA, range(40)),
+            torchvision.datasets.FakeData(20, (1, 4, 4), 3, torchvision.transforms.ToTensor()),
+            datasets.Dataset.from_dict({"x": INPUTS.tolist(), "label": LABELS.tolist()}),
+            gs.tasks.DigitsSupervisedTask(train_size=40),
+        ],
+        "optimizer": [
+            torch.optim.Adam,
+            functools.partial(torch.optim.SGD, lr=0.1),
+            lambda params: torch.optim.SGD(params, lr=0.1),
+            "RMSprop",
+            torch.optim.AdamW([torch.zeros(1)], lr=0.01),
+            lambda model: torch.optim.SGD(model.layers.parameters(), lr=0.1),
+        ],
+        "schedule": [functools.partial(torch.optim.lr_scheduler.StepLR, step_size=1), _halving],
+        "topology": [
+            nx.cycle_graph(4),
+            nx.DiGraph(nx.cycle_graph(4)),
+            nx.complete_graph,
+            "star",
+            "networkx.path_graph",
+        ],
+        "mixing": [np.full((4, 4), 0.25), lambda graph: np.eye(4) / 2 + 0.125, gs.network.Uniform],
+        "strategy": [Slower, Slower(gamma=0.5), gs.strategies.DiLoCo(local_steps=2), "gossipsim.strategies.EXTRA"],
+        "partition": [by_node, gs.data.Dirichlet(10.0), "gossipsim.data.IID"],
+        "loss": [lambda output, target: nn.functional.cross_entropy(output, target, label_smoothing=0.1)],
+    }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", range(6))
 @pytest.mark.parametrize("arguments", ["model optimizer mixing schedule", "train topology strategy partition loss"])
-def test_every_argument_takes_all_its_forms(arguments: str, form: int) -> None:
+def test_every_argument_takes_all_its_forms(arguments: str, form: int, forms) -> None:
     """Each run tries the next form of several arguments. Logistic regression has an output for each class."""
     fixed = {"topology": "complete"} if "model" in arguments else {"model": "LogisticRegression"}
-    forms = {name: FORMS[name][form] for name in arguments.split() if form < len(FORMS[name])}
-    assert [run.status for run in train(**fixed | forms).runs] == ["complete"]
+    chosen = {name: forms[name][form] for name in arguments.split() if form < len(forms[name])}
+    assert [run.status for run in train(**fixed | chosen).runs] == ["complete"]
 
 
 @pytest.mark.slow
@@ -143,6 +151,8 @@ def test_table_may_have_class_names_as_targets() -> None:
 
 
 def test_metrics_are_functions_or_objects() -> None:
+    import torchmetrics
+
     metrics = {"top": lambda output, target: float((output.argmax(1) == target).float().mean())}
     found = train(test=DATA, metrics=metrics | {"f1": torchmetrics.classification.MulticlassF1Score(3)}).runs[0].last
     assert found["test_top"] == pytest.approx(found["test_accuracy"])

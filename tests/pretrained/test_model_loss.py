@@ -7,7 +7,6 @@ import math
 from pathlib import Path
 from typing import Any
 
-import peft
 import pytest
 import torch
 from torch import Tensor, nn
@@ -45,6 +44,8 @@ def read_corrections(run: Any) -> list[str]:
 
 
 def build_adapted_bert() -> Any:
+    import peft
+
     return peft.get_peft_model(build_bert(), peft.LoraConfig(r=2, modules_to_save=["classifier"]))
 
 
@@ -136,6 +137,8 @@ def test_run_from_before_the_correction_is_not_reused(monkeypatch: pytest.Monkey
 @pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad=True")
 @pytest.mark.parametrize("has_adapters", [False, True])
 def test_reentrant_checkpoints_do_not_change_gradient_tracking(has_adapters: bool) -> None:
+    import peft
+
     samples, rows = list_samples(input_ids=TOKENS, labels=TOKENS[:, 0] % 3), []
     for checkpoints in (False, True):
         model = build_bert(hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0)

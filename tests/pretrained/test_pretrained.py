@@ -8,10 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import peft
 import pytest
 import torch
-import transformers
 from torch import nn
 from typer.testing import CliRunner
 
@@ -42,6 +40,9 @@ def train(model: Any, data: Any, **options: Any) -> Any:
 
 @pytest.mark.slow
 def test_adapter_and_merged_model_reload_with_the_same_outputs(monkeypatch: pytest.MonkeyPatch) -> None:
+    import peft
+    import transformers
+
     loads, load = [], transformers.AutoModelForSequenceClassification.from_pretrained
     with monkeypatch.context() as patch:
         loader = transformers.AutoModelForSequenceClassification

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 import torch
-import transformers
 from torch import Tensor, nn
 
 import gossipsim as gs
@@ -55,6 +54,8 @@ def mask_padding(encoded: Any) -> Tensor:
 
 
 def test_minilm_classifies_texts() -> None:
+    import transformers
+
     name, no_dropout = download_or_skip(MINILM), {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
     torch.manual_seed(0)
     model = transformers.AutoModelForSequenceClassification.from_pretrained(name, **no_dropout)
@@ -66,6 +67,8 @@ def test_minilm_classifies_texts() -> None:
 
 @pytest.mark.takes_turns
 def test_distilgpt2_learns_texts() -> None:
+    import transformers
+
     name = download_or_skip(DISTILGPT2)
     model = transformers.AutoModelForCausalLM.from_pretrained(name, attn_pdrop=0.0, embd_pdrop=0.0, resid_pdrop=0.0)
     tokenizer = transformers.AutoTokenizer.from_pretrained(name, pad_token="<|endoftext|>")
@@ -76,6 +79,8 @@ def test_distilgpt2_learns_texts() -> None:
 
 @pytest.mark.takes_turns
 def test_t5_learns_completions() -> None:
+    import transformers
+
     name = download_or_skip(T5_SMALL)
     model = transformers.AutoModelForSeq2SeqLM.from_pretrained(name, dropout_rate=0.0)
     tokenizer = transformers.AutoTokenizer.from_pretrained(name)

@@ -9,8 +9,6 @@ from unittest import mock
 
 import pytest
 import torch
-import transformers
-from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
 from torch import Tensor, nn
 
 import gossipsim as gs
@@ -46,6 +44,9 @@ def build_template(turn: str) -> str:
 
 def build_byte_tokenizer(turn: str = "{{ m.content }}<eot>") -> Any:
     """One token per byte. It adds a start token, and its chats end their turns with another token than texts."""
+    import transformers
+    from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
+
     special = ["<pad>", "<s>", "</s>", "<eot>", "<last>"]
     symbols = [*special, *sorted(pre_tokenizers.ByteLevel.alphabet())]
     backend = Tokenizer(models.BPE({symbol: k for k, symbol in enumerate(symbols)}, []))
@@ -160,6 +161,8 @@ def test_head_keeps_its_order_of_classes() -> None:
 
 
 def test_texts_are_cut_to_the_positions_that_roberta_can_use() -> None:
+    import transformers
+
     sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1, "intermediate_size": 8}
     config = transformers.RobertaConfig(vocab_size=len(VOCABULARY), max_position_embeddings=10, **sizes)
     samples = [{"text": "red " * 20, "label": k} for k in range(2)]
@@ -169,6 +172,8 @@ def test_texts_are_cut_to_the_positions_that_roberta_can_use() -> None:
 
 @pytest.mark.slow
 def test_trained_and_exported_classifiers_have_the_padding_token(tmp_path: Path, monkeypatch: Any) -> None:
+    import transformers
+
     monkeypatch.chdir(tmp_path)
     meet_oldest_runs(monkeypatch)
     build_gpt().save_pretrained("base")
@@ -193,6 +198,8 @@ CHATML = (
 
 @pytest.mark.slow
 def test_layouts_have_the_tokens_and_labels_of_a_real_tokenizer(monkeypatch: Any) -> None:
+    import transformers
+
     tokenizer = transformers.AutoTokenizer.from_pretrained(download_or_skip(SMOLLM2, weights=False))
     monkeypatch.setattr(dataset, "load_tokenizer", lambda _: tokenizer)  # loading it takes a second per task
     model = build_gpt(vocab_size=len(tokenizer), n_positions=128)
@@ -224,6 +231,8 @@ def test_layouts_have_the_tokens_and_labels_of_a_real_tokenizer(monkeypatch: Any
 
 @pytest.mark.slow
 def test_model_that_has_learned_a_chat_file_answers_and_stops(tmp_path: Path, monkeypatch: Any) -> None:
+    import transformers
+
     monkeypatch.chdir(tmp_path)
     answers = {"cat": "fur", "bird": "wing"}
     chats = [[{"role": "user", "content": q}, {"role": "assistant", "content": a}] for q, a in answers.items()]

@@ -13,7 +13,6 @@ import gossipsim as gs
 from gossipsim.tasks import DatasetTask, text_samples
 from tests.pretrained.tiny_models import build_bert, build_gpt, build_tokenizer, draw_texts
 
-BERT = build_tokenizer()
 CHAT = [{"role": "user", "content": "red\n\ncat"}, {"role": "assistant", "content": "sleeps"}]
 SHAREGPT = [{"from": "human", "value": "red\n\ncat"}, {"from": "gpt", "value": "sleeps"}]
 ALPACA = {"instruction": "red", "input": "cat", "output": "sleeps"}
@@ -65,7 +64,7 @@ def read_first_sample(task: DatasetTask) -> Any:
 )
 def test_labels_mean_the_same_in_all_forms(labels: list[Any], expected: list[Any], job: str) -> None:
     for data in save_in_all_forms(labels):
-        task = DatasetTask(data, tokenizer=BERT)
+        task = DatasetTask(data, tokenizer=build_tokenizer())
         batch = task.load(torch.arange(3), torch.device("cpu"))
         assert (repr(batch["labels"].tolist()), task.job) == (repr(expected), job), data
 
@@ -74,7 +73,9 @@ def test_labels_mean_the_same_in_all_forms(labels: list[Any], expected: list[Any
 def test_all_forms_give_the_same_run(capsys: pytest.CaptureFixture[str]) -> None:
     model, hashes = build_bert(), set()
     for data in save_in_all_forms([1.0, -1.0, 0.0, 1.0]):
-        (run,) = gs.train(model, data, tokenizer=BERT, nodes=2, steps=1, batch_size=2, eval_every=None).runs
+        (run,) = gs.train(
+            model, data, tokenizer=build_tokenizer(), nodes=2, steps=1, batch_size=2, eval_every=None
+        ).runs
         hashes.add(run.summary["params_sha256"])
         assert "".join(capsys.readouterr()).count("classifier: text -> label, 3 classes (-1, 0, 1)\n") == 1
     assert len(hashes) == 1
@@ -82,11 +83,11 @@ def test_all_forms_give_the_same_run(capsys: pytest.CaptureFixture[str]) -> None
 
 def test_whole_floats_are_quantities_for_one_output_or_an_own_loss() -> None:
     samples = [{"text": "cat", "label": label} for label in (-1.0, 3.0)]
-    task = DatasetTask(samples, tokenizer=BERT)
+    task = DatasetTask(samples, tokenizer=build_tokenizer())
     assert task.corrections == ("label_types",)
     fitted = task.for_model(build_bert(num_labels=1), task.train.tensors)
-    asked = DatasetTask(samples, tokenizer=BERT, num_classes=1)
-    for other in (fitted, asked, DatasetTask(samples, tokenizer=BERT, loss=torch.nn.MSELoss())):
+    asked = DatasetTask(samples, tokenizer=build_tokenizer(), num_classes=1)
+    for other in (fitted, asked, DatasetTask(samples, tokenizer=build_tokenizer(), loss=torch.nn.MSELoss())):
         assert (other.job, other.corrections, other.assumptions) == ("regression: text -> label", (), ())
         assert other.train.tensors[1].tolist() == [-1.0, 3.0]
         assert other.load(torch.arange(2), torch.device("cpu"))["labels"].tolist() == [-1.0, 3.0]
@@ -112,7 +113,7 @@ def test_chats_and_instructions_become_messages(sample: dict[str, Any]) -> None:
 
 def test_recurring_answers_are_classes_or_completions_by_the_model() -> None:
     samples = [{"prompt": "red", "response": answer} for answer in ("cat", "dog", "here") * 2]
-    task, default = (DatasetTask(samples, target=target, tokenizer=BERT) for target in ("response", None))
+    task, default = (DatasetTask(samples, target=target, tokenizer=build_tokenizer()) for target in ("response", None))
     assert (
         task.for_model(build_bert(), task.train.tensors).job
         == "classifier: prompt -> response, 3 classes (cat, dog, here)"
@@ -126,14 +127,14 @@ def test_recurring_answers_are_classes_or_completions_by_the_model() -> None:
 def test_scores_per_node_give_the_same_bits_in_two_processes() -> None:
     Path("site_0.csv").write_text("text;label\ncat;1\nred dog;2\n")
     Path("site_1.csv").write_text("text;label\ndog;0,5\nred cat;3\n")
-    options: dict[str, Any] = {"tokenizer": BERT, "nodes": 2, "steps": 2, "batch_size": 2, "new": True}
+    options: dict[str, Any] = {"tokenizer": build_tokenizer(), "nodes": 2, "steps": 2, "batch_size": 2, "new": True}
     model = build_bert(num_labels=1)
     one, two = (gs.train(model, "site_{node}.csv", processes=count, **options).runs[0] for count in (1, 2))
     assert (one.history, one.summary["params_sha256"]) == (two.history, two.summary["params_sha256"])
 
 
 def test_instructions_get_headings_without_a_chat_template() -> None:
-    sample = read_first_sample(DatasetTask([ALPACA], tokenizer=BERT))
+    sample = read_first_sample(DatasetTask([ALPACA], tokenizer=build_tokenizer()))
     assert sample["instruction"] == "### Instruction:\nred\n\n### Input:\ncat\n\n### Response:\n"
 
 
@@ -149,11 +150,11 @@ def test_instructions_get_headings_without_a_chat_template() -> None:
     ],
 )
 def test_warnings_name_the_argument_that_settles_them(sample: Any, job: str, advice: dict[str, Any]) -> None:
-    task = DatasetTask([sample], tokenizer=BERT)
+    task = DatasetTask([sample], tokenizer=build_tokenizer())
     assert task.job == job
     for warning, (param, name) in zip(task.assumptions, advice.items(), strict=True):
         assert f"{param}={name!r}" in warning
-    settled = DatasetTask([sample], tokenizer=BERT, **advice)
+    settled = DatasetTask([sample], tokenizer=build_tokenizer(), **advice)
     assert all(name in str(settled.job) for name in advice.values())
 
 
@@ -173,4 +174,4 @@ def test_limits_name_file_and_line(last: str, message: str, form: str, monkeypat
     monkeypatch.setattr(text_samples, "MAX_TEXT_LENGTH", 200)
     Path("texts.json").write_text(form.format('{"text": "a"}', last))
     with pytest.raises(ValueError, match=message):
-        DatasetTask("texts.json", tokenizer=BERT)
+        DatasetTask("texts.json", tokenizer=build_tokenizer())

@@ -6,8 +6,6 @@ import random
 from typing import Any
 
 import torch
-import transformers
-from tokenizers import Tokenizer, models, pre_tokenizers, processors
 
 WORDS = ["red", "green", "blue", "cat", "dog", "bird", "runs", "sleeps", "sings", "here", "there", "now"]
 SPECIAL = {
@@ -23,6 +21,9 @@ TOPICS = ("sport", "art", "news")
 
 def build_tokenizer(*, marks_ends: bool = True) -> Any:
     """Like that of BERT, or without `marks_ends` like that of GPT-2, which adds no tokens and cannot pad."""
+    import transformers
+    from tokenizers import Tokenizer, models, pre_tokenizers, processors
+
     backend = Tokenizer(models.WordPiece({word: k for k, word in enumerate(VOCABULARY)}, unk_token="[UNK]"))
     backend.pre_tokenizer = pre_tokenizers.Whitespace()
     if not marks_ends:
@@ -34,6 +35,8 @@ def build_tokenizer(*, marks_ends: bool = True) -> Any:
 
 
 def build_bert(head: str = "ForSequenceClassification", **settings: Any) -> Any:
+    import transformers
+
     torch.manual_seed(0)
     sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1, "intermediate_size": 8}
     usual = {"vocab_size": len(VOCABULARY), "max_position_embeddings": 32, "num_labels": 3, "initializer_range": 0.5}
@@ -41,6 +44,8 @@ def build_bert(head: str = "ForSequenceClassification", **settings: Any) -> Any:
 
 
 def build_gpt(head: str = "LMHeadModel", **settings: Any) -> Any:
+    import transformers
+
     torch.manual_seed(0)
     sizes = {"vocab_size": len(VOCABULARY), "n_embd": 8, "n_layer": 1, "n_head": 1, "n_positions": 32}
     usual = {"bos_token_id": 3, "eos_token_id": 3, "num_labels": 3, "initializer_range": 0.5}
@@ -48,6 +53,8 @@ def build_gpt(head: str = "LMHeadModel", **settings: Any) -> Any:
 
 
 def build_t5() -> Any:
+    import transformers
+
     torch.manual_seed(0)
     sizes = {"d_model": 8, "d_kv": 4, "d_ff": 8, "num_layers": 1, "num_heads": 1}
     config = transformers.T5Config(vocab_size=len(VOCABULARY), decoder_start_token_id=0, **sizes)

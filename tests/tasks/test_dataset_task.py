@@ -7,7 +7,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import datasets
 import numpy as np
 import pytest
 import torch
@@ -101,6 +100,8 @@ def _config(train: Any, model: Any = "gossipsim.models.LogisticRegression", **mo
 
 def _on_disk(folder: Path) -> dict[str, Any]:
     """A data set of Hugging Face."""
+    import datasets
+
     own = Own()
     columns = {"input_ids": own.x.tolist(), "label": [own[k][1] for k in range(len(own))]}
     datasets.Dataset.from_dict(columns).save_to_disk(str(folder))
@@ -263,6 +264,8 @@ def test_samples_that_cannot_be_used_are_refused(samples: list[Any], message: st
 
 def test_formats_of_hugging_face_are_kept() -> None:
     """The transform and the columns that are set; images are opened as pictures."""
+    import datasets
+
     rows = {"x": [[1.0, 2.0], [3.0, 4.0]], "data": [[9.0], [9.0]], "who": ["a", "b"], "label": [0, 1]}
     data = datasets.Dataset.from_dict(rows)
     doubled = data.with_transform(lambda batch: {"x": 2 * torch.tensor(batch["x"]), "label": batch["label"]})

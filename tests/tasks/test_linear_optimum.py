@@ -1,10 +1,8 @@
 """The optimum of linear models on tables: no gradient is left, and independent solvers find the same."""
 
-import cvxpy as cp
 import numpy as np
 import pytest
 import torch
-from sklearn.datasets import dump_svmlight_file
 
 from gossipsim.data import Dirichlet
 from gossipsim.data.sparse import SparseRows
@@ -21,6 +19,8 @@ NODES = 4
 @pytest.fixture(scope="module")
 def paths(tmp_path_factory):
     """Files for each loss: 120 samples of 5 features, some of which are of no use."""
+    from sklearn.datasets import dump_svmlight_file
+
     rng = np.random.default_rng(0)
     features = rng.standard_normal((120, 5)) * [1, 1, 10, 0.1, 1] + [0, 3, 0, 0, 0]
     features[:, 4] = features[:, 0] - 2 * features[:, 1]  # tells nothing new
@@ -78,6 +78,8 @@ def test_gradient_vanishes_at_the_optimum(sparse, objective, l2, intercept, path
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("l2", [1e-3, 1.0])
 def test_hinge_optimum_matches_a_reference_solver(l2, paths):
+    import cvxpy as cp
+
     task = TableTask(paths["hinge"], objective="hinge", l2=l2)
     shards = shards_of(task)
     optimum = task.optimum(linear(task, intercept=False), shards)

@@ -10,10 +10,8 @@ from typing import Any
 import pytest
 import sklearn.metrics as sk
 import torch
-import torchmetrics
 from torch import Tensor
 from torch.nn import functional
-from torchmetrics import classification, regression, wrappers
 
 from gossipsim.tasks.metrics import build_metrics, update_metric
 
@@ -57,6 +55,8 @@ def value(metric: Any, task: Some, output: Tensor, target: Tensor) -> Any:
 
 def without_arguments(room: Any) -> list[str]:
     """The metrics of torchmetrics that need no argument but `num_classes`."""
+    from torchmetrics import regression
+
     found = []
     for name in room.__all__:
         parameters = inspect.signature(getattr(room, name).__init__).parameters.values()
@@ -82,6 +82,8 @@ def data(kind: str) -> tuple[Some, Tensor, Tensor]:
 
 def by_hand(name: str, kind: str, output: Tensor, target: Tensor) -> Any:
     """The value that torchmetrics gives for the whole set, prepared as its manual says."""
+    from torchmetrics import classification, regression
+
     if kind == "numbers":
         return getattr(regression, name)()(output[:, 0], target)
     second = output.sigmoid() if kind == "one output" else output.softmax(-1)[..., 1]
@@ -96,6 +98,8 @@ def by_hand(name: str, kind: str, output: Tensor, target: Tensor) -> Any:
 @pytest.mark.filterwarnings("ignore:.* will save all targets")  # torchmetrics, about the memory of large sets
 @pytest.mark.parametrize("kind", ["one output", "two outputs", "three", "sequence", "numbers"])
 def test_every_metric_equals_its_value_on_the_whole_set_or_is_refused(kind: str) -> None:
+    from torchmetrics import classification, regression
+
     task, output, target = data(kind)
     refused: dict[str, str] = {}
     for room in (classification, regression):
@@ -142,6 +146,8 @@ TARGET = torch.tensor([1, 0, 1, 1])
 @pytest.mark.parametrize("name", ["BinaryAccuracy", "MulticlassAccuracy", "BinaryCalibrationError"])
 def test_probabilities_are_those_of_the_loss(loss: Loss, output: Tensor, target: Tensor, name: str) -> None:
     """Three of the logits lie between 0 and 1 or just below, where torchmetrics alone would take them as they are."""
+    from torchmetrics import classification
+
     expected = {
         "BinaryAccuracy": 3 / 4,
         "MulticlassAccuracy": (1 + 2 / 3) / 2,
@@ -154,6 +160,8 @@ def test_probabilities_are_those_of_the_loss(loss: Loss, output: Tensor, target:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["AUROC", "F1Score", "Accuracy", "CalibrationError", "MatthewsCorrCoef"])
 def test_labels_that_the_loss_ignores_do_not_count(name: str) -> None:
+    from torchmetrics import classification
+
     task, output, target = data("sequence")
     ignored = torch.rand(target.shape, generator=torch.Generator().manual_seed(1)) < 0.4
     path = f"torchmetrics.classification.Multiclass{name}"
@@ -219,6 +227,9 @@ def test_metric_is_nan_if_undefined_for_equal_targets(name: str, target: float, 
 
 @pytest.mark.slow
 def test_metrics_inside_wrappers_and_collections_are_adapted() -> None:
+    import torchmetrics
+    from torchmetrics import classification, wrappers
+
     task, output, target = data("two outputs")
     second = output.softmax(1)[:, 1]
     f1, recall = (getattr(classification, f"Binary{name}")()(second, target) for name in ("F1Score", "Recall"))
@@ -249,6 +260,8 @@ def test_metrics_inside_wrappers_and_collections_are_adapted() -> None:
 @pytest.mark.parametrize("name", ["F1Score", "AUROC", "AveragePrecision"])
 def test_multilabel_metrics_match_scikit_learn(name: str) -> None:
     """One of them has no samples, which F1 counts as 0 and the others leave out, as in scikit-learn."""
+    from torchmetrics import classification
+
     stream = torch.Generator().manual_seed(0)
     target = torch.randint(2, (50, 3), generator=stream) * torch.tensor([1, 0, 1])
     output = torch.randn(50, 3, generator=stream) + target

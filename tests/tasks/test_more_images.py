@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 import torch
 from scipy.io import savemat
-from torchvision.datasets import CIFAR100, SVHN
 
 from gossipsim.data import ByGroup, Groups
 from gossipsim.tasks import (
@@ -38,6 +37,8 @@ def _normalised(images: np.ndarray[Any, Any], training: np.ndarray[Any, Any]) ->
 
 
 def test_cifar_100_loads_only_verified_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from torchvision.datasets import CIFAR100
+
     folder = tmp_path / "cifar-100-python"
     folder.mkdir()
     pixels = {name: RNG.integers(0, 256, (200, 3072), dtype=np.uint8) for name in ("train", "test")}
@@ -56,6 +57,8 @@ def test_cifar_100_loads_only_verified_files(tmp_path: Path, monkeypatch: pytest
 
 
 def test_svhn_loads_labels_and_normalized_images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from torchvision.datasets import SVHN
+
     folder = tmp_path / "SVHN"
     folder.mkdir()
     images = RNG.integers(0, 256, (32, 32, 3, 40), dtype=np.uint8)

@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 import torch
 from scipy.sparse import csr_array, random_array
-from sklearn.datasets import dump_svmlight_file
 
 import gossipsim
 from gossipsim import testing
@@ -157,6 +156,8 @@ def test_losses_and_metrics_match_their_formulas(table):
 @pytest.fixture(scope="module")
 def sparse(tmp_path_factory):
     """A file with 2 % of 300 x 4000 cells filled."""
+    from sklearn.datasets import dump_svmlight_file
+
     rng = np.random.default_rng(0)
     features = csr_array(random_array((300, 4000), density=0.02, rng=rng, data_sampler=rng.standard_normal))
     path = tmp_path_factory.mktemp("sparse") / "rcv1"
@@ -194,6 +195,8 @@ def test_sparse_tables_obey_the_laws(sparse):
 @pytest.mark.slow
 def test_documented_table_example_runs(tmp_path, monkeypatch):
     """From an empty folder: EXTRA reaches the optimum, DGD does not."""
+    from sklearn.datasets import dump_svmlight_file
+
     monkeypatch.chdir(tmp_path)
     (example,) = [block for block in blocks(DOCS / "data.md") if block.title == "extra_dgd.json"]
     rng = np.random.default_rng(0)

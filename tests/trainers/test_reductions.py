@@ -14,7 +14,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset, default_collate
-from torchmetrics.classification import MulticlassAccuracy
 
 import gossipsim as gs
 from gossipsim.compat import detectors
@@ -74,6 +73,8 @@ def measure_whole_set(model: nn.Module, inputs: Tensor, targets: Tensor, name: s
 def test_records_equal_one_call_on_the_whole_set(
     seed: int, name: str, is_loaded: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    from torchmetrics.classification import MulticlassAccuracy
+
     loss, ignored = LOSSES[name]
     model, inputs, targets = draw_problem(seed, ignored)
     sizes = random.Random(-seed)

@@ -9,7 +9,6 @@ import pytest
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
-from torchmetrics.classification import MulticlassAUROC, MulticlassF1Score
 
 import gossipsim
 from gossipsim import testing
@@ -86,6 +85,8 @@ def evaluator(config: dict[str, Any]) -> tuple[Parts, Evaluator, nn.Module, torc
 
 @torch.no_grad()
 def test_metrics_are_those_of_the_whole_set(monkeypatch: pytest.MonkeyPatch) -> None:
+    from torchmetrics.classification import MulticlassAUROC, MulticlassF1Score
+
     parts, found, model, row = evaluator(
         config("Own", metrics={"auroc": "torchmetrics.classification.MulticlassAUROC"})
     )
