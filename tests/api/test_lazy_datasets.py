@@ -213,7 +213,8 @@ def test_thousand_nodes_with_workers_need_few_files():
         (run,), _ = train(Many(), {"num_workers": 2}, nodes=1000, steps=1)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-    assert run.status == "complete"
+    assert run.last["sample_gradients"] == len(Many())
+    assert len(np.unique(run.parameters(), axis=0)) == 1000
 
 
 @pytest.mark.sampled(0, slow=1)

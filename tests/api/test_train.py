@@ -111,7 +111,13 @@ def test_every_argument_takes_all_its_forms(arguments: str, form: int, forms) ->
     """Each run tries the next form of several arguments. Logistic regression has an output for each class."""
     fixed = {"topology": "complete"} if "model" in arguments else {"model": "LogisticRegression"}
     chosen = {name: forms[name][form] for name in arguments.split() if form < len(forms[name])}
-    assert [run.status for run in train(**fixed | chosen).runs] == ["complete"]
+    settings = fixed | {"steps": 6, "on_error": "raise"} | chosen
+    weights = train(**settings).runs[0].parameters()
+    # The forms above that equal the default cannot change the weights.
+    like_default = {"topology": (0, 1), "mixing": (0, 2), "strategy": (0, 1), "partition": (2,)}
+    for name in (name for name in chosen if form not in like_default.get(name, ())):
+        without = train(**{key: value for key, value in settings.items() if key != name}).runs[0].parameters()
+        assert not np.array_equal(weights, without), name
 
 
 @pytest.mark.slow

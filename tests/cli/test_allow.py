@@ -64,7 +64,8 @@ def test_check_with_allow_requires_a_config(place: Workplace) -> None:
 def test_allow_applies_to_python_api(place: Workplace) -> None:
     with pytest.raises(gossipsim.ConfigError, match="outside of what allow names: networkx"):
         gossipsim.run(config(), allow=["networkx"])
-    assert gossipsim.run(config(), allow=["torch.optim"]).runs[0].status == "complete"
+    (allowed,) = gossipsim.run(config(), allow=["torch.optim"]).runs
+    assert allowed.summary["params_sha256"] == gossipsim.run(config(), new=True).runs[0].summary["params_sha256"]
 
 
 @pytest.mark.slow

@@ -6,12 +6,14 @@ import heapq
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import networkx as nx
 import numpy as np
 import pytest
 import torch
+from scipy import sparse
 
 from gossipsim.algorithm.rounds import RoundRunner, connect
 from gossipsim.builder import Parts
@@ -105,11 +107,15 @@ def test_stale_gossip_trajectory(parts: Parts) -> None:
 
 
 @pytest.mark.slow
-def test_delays_are_uniform_and_any_two_independent() -> None:
+def test_delays_are_uniform_and_any_two_independent(parts: Parts) -> None:
     """Of 4,000 rounds: both directions of an edge, and two edges that share an end."""
     D1, count = 4, 4_000
-    a, b = (np.stack([draws(0, f"delay, {end}", t).random(3) for t in range(count)]) for end in ("receiver", "sender"))
-    delays = {(i, j): ((a[:, i] + b[:, j]) % 1 * D1).astype(int) for i, j in [(0, 1), (1, 0), (0, 2), (2, 1)]}
+    nodes, _ = _rounds(parts, StaleGossip(D1 - 1), 1)
+    complete = sparse.csr_array(np.ones((3, 3)))
+    splits = (
+        StaleGossip(D1 - 1)._split_by_delay(nodes, SimpleNamespace(matrix=complete, round=t)) for t in range(count)
+    )
+    delays = np.stack([sum(delay * W.toarray() for delay, W in enumerate(split)) for split in splits], axis=-1)
     for other in [(1, 0), (0, 2), (2, 1)]:
         table, *_ = np.histogram2d(delays[0, 1], delays[other], bins=D1)
         chi_squared = ((table - count / D1**2) ** 2 / (count / D1**2)).sum()

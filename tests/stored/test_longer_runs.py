@@ -68,7 +68,7 @@ def test_shorter_run_may_be_deleted_after_it_was_chosen(monkeypatch):
 
     train(4)
     monkeypatch.setattr(executor, "continue_from", delete_first)
-    assert train(6).status == "complete"
+    assert train(6).summary["params_sha256"] == train(6, new=True).summary["params_sha256"]
 
 
 def report_step(run):

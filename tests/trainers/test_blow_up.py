@@ -140,6 +140,7 @@ def test_sweep_continues_after_a_function_refuses_nan(processes):
         strict_square, torch.ones(2), nodes=3, lr=rates, steps=12, eval_every=None, processes=processes
     )
     assert [run.status for run in results.runs] == ["diverged", "complete"]
+    assert results.runs[1].parameters() == pytest.approx(0.5**12, rel=1e-3)  # each step halves x
 
 
 def test_guard_needs_a_run_and_evidence():

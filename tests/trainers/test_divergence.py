@@ -144,7 +144,8 @@ def test_damaged_message_is_detected(tmp_path: Path, processes: int, monkeypatch
 def test_conservation_check_tolerates_rounding(tmp_path: Path, dtype: torch.dtype) -> None:
     name = str(dtype).removeprefix("torch.")
     run = run_of(tmp_path, strategy="LocalThenGossip", dtype=name, steps=400, eval_every=None)
-    assert run.status == "complete"
+    assert (run.status, run.last["step"]) == ("complete", 400)
+    assert run.last["train_loss"] < run.history[0]["train_loss"]
 
 
 @pytest.mark.slow

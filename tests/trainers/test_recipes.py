@@ -166,6 +166,10 @@ def test_cifar_experiment_runs(tmp_path, monkeypatch):
     less |= {"trainer.params.epochs": 1, "network.nodes": 2, "model.params.width": 2}
     runs = gossipsim.run("cifar10_topologies", overrides=less).runs
     assert [run.summary["status"] for run in runs] == ["complete"] * 6
+    for run in runs:  # the test set has four images, and a new network predicts about evenly
+        assert run.last["test_accuracy"] * 4 in range(5)
+        assert run.history[0]["train_loss"] == pytest.approx(np.log(10), abs=0.5)
+        assert run.last["train_loss"] != run.history[0]["train_loss"]
 
 
 def test_the_moving_average_follows_its_formula():

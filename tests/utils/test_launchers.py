@@ -77,4 +77,5 @@ def test_train_warns_and_trains_alone(tmp_path: Path, monkeypatch: pytest.Monkey
     data = (torch.eye(8), torch.arange(8) % 2)
     with pytest.warns(ExperimentWarning, match="other than torchrun started 2 processes, .*set WORLD_SIZE=1"):
         results = gs.train(torch.nn.Linear(8, 2), data, nodes=2, steps=1, engine="loop")
-    assert [run.status for run in results.runs] == ["complete"]
+    (run,) = results.runs
+    assert (run.parameters().shape, run.last["sample_gradients"]) == ((2, 18), 8)
