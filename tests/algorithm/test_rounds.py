@@ -96,6 +96,7 @@ class ThroughNumpy(Plain):
         nodes.X.numpy()[:] -= LR * nodes.grad().numpy()
 
 
+@pytest.mark.slow
 def test_rounds_that_only_initialize_are_not_steps():
     run = _minimize(StartsLate())
     np.testing.assert_allclose(run.parameters(), _recur(lambda X: W @ _descend(X), 5), atol=1e-14)
@@ -205,6 +206,7 @@ def test_last_round_ends_after_its_gradient_but_takes_no_further_step(counts, st
     assert run.steps[-1]["batch_loss"] == pytest.approx(((before - CENTERS) ** 2).sum(1).mean() / 2)
 
 
+@pytest.mark.slow
 def test_law_of_the_own_loop_skips_rounds_that_a_script_cannot_finish():
     assert "own loop" not in testing.list_laws(_config(EndsWithGradient))
     assert "own loop" in testing.list_laws(_config(Subclass))

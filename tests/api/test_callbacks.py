@@ -33,6 +33,7 @@ class StopAtThree(gs.trainers.Callback):
             run.stop()
 
 
+@pytest.mark.slow
 def test_metrics_come_from_the_parameters_of_all_nodes():
     def loss(run):
         return {"own": cross_entropy(run.mean_model(), (X, Y))}

@@ -78,6 +78,7 @@ def write_sites(count):
 # Own test data
 
 
+@pytest.mark.slow
 def test_named_test_sets_are_matched_by_name_and_weighted_by_size():
     tests = {"south": CLIENTS["south"], "new": CLIENTS["east"], "north": CLIENTS["north"], "far": CLIENTS["east"]}
     run, told = train(gs.per_node(CLIENTS), test=gs.per_node(tests))
@@ -95,6 +96,7 @@ def test_weighted_mean_has_a_label_and_a_direction():
     assert mode_of("own_test_margin_weighted_weighted", {"margin_weighted": "min"}) == "min"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["leaf", "list"])
 def test_a_client_without_test_samples_leaves_the_others_theirs(form):
     tests = CLIENTS | {"east": (X[:0], Y[:0])}
@@ -109,6 +111,7 @@ def test_a_client_without_test_samples_leaves_the_others_theirs(form):
     assert run.last["own_test_loss_mean"] == pytest.approx(np.mean(losses))
 
 
+@pytest.mark.slow
 def test_own_test_images_have_the_rotation_of_their_node():
     images = X.view(-1, 1, 2, 2)
     test = images[:1].expand(12, 1, 2, 2), torch.zeros(12, dtype=torch.int64)
@@ -126,6 +129,7 @@ def split_by_site(labels, nodes, generator):
     return list(torch.arange(len(labels)).chunk(nodes))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("partition", "is_known"),
     [
@@ -159,6 +163,7 @@ def test_division_by_class_is_named_where_it_is_shown(form):
     assert "divided by class" not in results.to_markdown("test_loss")
 
 
+@pytest.mark.slow
 def test_test_samples_of_a_further_group_belong_to_no_node():
     write_table("train.csv", slice(18), site=["north"] * 6 + ["east"] * 12)
     write_table("test.csv", site=["north"] * 6 + ["east"] * 12 + ["south"] * 18)
@@ -170,6 +175,7 @@ def test_test_samples_of_a_further_group_belong_to_no_node():
 # The list of clients
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [str, TableTask, lambda path: partial(TableTask, path=path)])
 def test_files_give_the_number_of_nodes(make):
     paths = write_sites(9)
@@ -184,6 +190,7 @@ def test_unused_files_are_named():
     assert "and not site_2.csv, site_7.csv" in train("site_{node}.csv", nodes=2)[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", ["site_{node}.csv", gs.per_node(CLIENTS)])
 def test_one_node_pools_the_clients(data):
     write_sites(3)
@@ -202,6 +209,7 @@ def test_a_function_does_not_say_how_many_clients_it_has(nodes, message):
     assert message in train(gs.per_node(lambda node: (X, Y)), nodes=nodes)[1]
 
 
+@pytest.mark.slow
 def test_named_indices_order_the_test_sets_and_the_weights():
     indices = {name: range(36)[rows] for name, rows in ROWS.items()}
     models = {name: build(seed=seed) for seed, name in enumerate(sorted(CLIENTS))}
@@ -214,6 +222,7 @@ def test_named_indices_order_the_test_sets_and_the_weights():
         train((X, Y), partition=indices, test=gs.per_node({"north": (X, Y)}))
 
 
+@pytest.mark.slow
 def test_a_share_does_not_silently_renumber_saved_indices():
     message = "only the samples that remain after val=0.25"
     assert message in train((X, Y), partition=[range(10), range(10, 20)], val=0.25)[1]
@@ -221,6 +230,7 @@ def test_a_share_does_not_silently_renumber_saved_indices():
         train((X, Y), partition=[range(10), range(10, 36)], val=0.25)
 
 
+@pytest.mark.slow
 def test_names_are_not_in_the_key_but_other_names_train_again():
     named = gs.per_node(CLIENTS)
     assert identify_object(named) == identify_object(gs.per_node(list(CLIENTS.values())))
@@ -231,6 +241,7 @@ def test_names_are_not_in_the_key_but_other_names_train_again():
 # Tasks
 
 
+@pytest.mark.slow
 def test_metrics_add_to_a_task():
     from torchmetrics.classification import MulticlassF1Score
 
@@ -271,6 +282,7 @@ def test_files_per_node_have_the_categories_of_all():
     assert inputs[:, 4:].tolist() == [[0, 1]] * 6 + [[1, 0]] * 6
 
 
+@pytest.mark.slow
 def test_dropped_rows_are_counted():
     write_sites(2)
     write_table("site_1.csv", slice(6), a=[1, None, 2, None, 3, 4])

@@ -57,7 +57,7 @@ def test_clients_may_be_dicts_of_lists():
     assert_one_step(gs.train(build(), gs.per_node(clients), **ONE_STEP))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("test_names", ["cba", "xyz"])
 def test_leaf_files_give_one_node_per_client(test_names, tmp_path):
     (tmp_path / "train").mkdir()

@@ -150,12 +150,14 @@ def test_nodes_have_their_own_test_sets():
     assert run.last["own_test_loss_worst"] == pytest.approx(max(losses))
 
 
+@pytest.mark.slow
 def test_frames_are_matched_by_column_name():
     run = train(data=(TABLE[list("abcde")], TABLE.label), test=(TABLE[list("edcba")], TABLE.label))
     assert run.last["test_loss"] == pytest.approx(cross_entropy(run.model(), (X, Y)).item())
     assert train(data=TABLE, test=0.25, target="label").summary["split"] == {"train": 18, "val": 0, "test": 6}
 
 
+@pytest.mark.slow
 def test_table_file_trains_with_the_given_loss():
     TABLE.to_csv("table.csv", index=False)
     run = train(model := net(), "table.csv", loss=functional.multi_margin_loss)

@@ -119,6 +119,7 @@ FORMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_gives_the_same_weights_and_warnings(form, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

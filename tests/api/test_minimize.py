@@ -121,11 +121,13 @@ def test_default_with_a_set_is_defw(form: str) -> None:
     assert run.summary["warnings"] == []
 
 
+@pytest.mark.slow
 def test_data_per_node_gives_the_number_of_nodes() -> None:
     (run,) = gs.minimize(**{"x0": X0} | FORMS["a batch, a loss per sample"], steps=STEPS, **FEW_RECORDS).runs
     np.testing.assert_allclose(run.parameters(), run_defw_by_hand(), atol=1e-14)
 
 
+@pytest.mark.slow
 def test_default_without_a_set_is_exact() -> None:
     x, value = solve()
     (run,) = gs.minimize(
@@ -141,7 +143,7 @@ def soft_threshold(x, step):
     return np.sign(x) * np.maximum(np.abs(x) - 0.1 * step, 0)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("regularizer", [regularizers.L1(0.1), soft_threshold])
 def test_default_with_a_regularizer_is_exact(regularizer) -> None:
     import cvxpy as cp
@@ -308,6 +310,7 @@ def test_invalid_argument_is_named(arguments, message: str, tmp_path) -> None:
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_unused_arguments_get_a_warning() -> None:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")

@@ -80,6 +80,7 @@ def test_optimizer_factory_may_change_the_model(create):
     assert_equals_loop(run, model, create(model))
 
 
+@pytest.mark.slow
 def test_optimizer_and_scheduler_of_another_model_provide_their_settings():
     def create(model):
         optimizer = SGD(model.parameters(), lr=0.5, momentum=0.5)

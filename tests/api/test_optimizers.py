@@ -99,6 +99,7 @@ class Heads(nn.Module):
         return torch.einsum("bi,hoi->bo", x, self.weight)
 
 
+@pytest.mark.slow
 def test_unknown_module_gets_one_warning():
     with pytest.warns(gs.ExperimentWarning, match="1.weight of shape .2, 4, 4. is taken for a convolution") as caught:
         train(net(Heads()), optimizer="Muon", nodes=2, epochs=1, engine="loop")
@@ -150,6 +151,7 @@ def test_trials_find_traits(build, traits):
     assert try_optimizer(partial(copy.deepcopy, net()), build) == traits
 
 
+@pytest.mark.slow
 def test_optional_closure_is_passed_if_needed():
     model = net()
     trained = train(model, optimizer=partial(Sharpness, lr=0.1)).model()
@@ -165,6 +167,7 @@ def test_optional_closure_is_passed_if_needed():
     torch.testing.assert_close(trained.state_dict(), model.state_dict())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_nodes_share_the_weights_that_an_optimizer_draws(processes):
     model = net()
@@ -230,6 +233,7 @@ def build_scheduled(optimizer, scheduler, model, **changes):
     return build_node_optimizer(spec, model)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_built_in_optimizer_follows_every_scheduler(name):
     for scheduler_name in SCHEDULERS:
@@ -305,6 +309,7 @@ def test_only_common_entries_count_as_shared(split, trainable, overlaps):
     assert (describe_aliasing(model) is not None) == overlaps
 
 
+@pytest.mark.slow
 def test_one_parameter_in_two_layers_stays_tied():
     model = net(nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 4))
     model[3].weight = model[1].weight

@@ -50,6 +50,7 @@ def _adamw(params, decay=1 / 7):
     return torch.optim.AdamW(params, lr=1 / 3000, betas=(1 / 3, 2 / 3), eps=1 / 3e8, weight_decay=decay)
 
 
+@pytest.mark.slow
 def test_generated_names_are_shortened_and_stay_distinct():
     optimizers = gs.sweep(lambda params: _adamw(params, 1 / 7), lambda params: _adamw(params, 1 / 9))
     first, second = (run.labels["optimizer"] for run in _train(optimizer=optimizers).runs)

@@ -235,6 +235,7 @@ def test_texts_per_node_share_one_alphabet(tmp_path):
     assert (task.num_classes, task.test) == (4, None)
 
 
+@pytest.mark.slow
 def test_the_key_of_a_run_covers_the_file_of_each_node(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for rows in (20, 21):
@@ -244,6 +245,7 @@ def test_the_key_of_a_run_covers_the_file_of_each_node(tmp_path, monkeypatch):
         assert results.runs[0].summary["shard_sizes"] == [20, rows]
 
 
+@pytest.mark.slow
 def test_later_stages_of_a_study_have_the_files_of_the_nodes_in_their_keys(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for node in range(2):
@@ -254,6 +256,7 @@ def test_later_stages_of_a_study_have_the_files_of_the_nodes_in_their_keys(tmp_p
     assert list(map(sorted, files)) == [["t0.csv", "t1.csv"]] * 3
 
 
+@pytest.mark.slow
 def test_final_runs_that_an_earlier_release_stored_without_the_files_are_replaced(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for node in range(2):

@@ -131,6 +131,7 @@ def test_likely_mistakes_are_named(given, first_step, expected):
     assert all(expected in message for message in messages)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("oracle", [lambda g: g.sign(), lambda x: x.clamp(-1, 1)], ids=["maximum", "projection"])
 def test_oracle_that_does_not_minimize_is_named(oracle, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -156,6 +157,7 @@ def test_start_outside_the_set_matters_only_after_a_short_first_step(step_size, 
     assert ("x0 is outside" in messages) == warns
 
 
+@pytest.mark.slow
 def test_function_may_return_value_and_gradient():
     both, _ = minimize(lambda x, A, b: (squares(x, A, b), gradient(x, A, b)), ZEROS, grad=True, data=DATA)
     assert np.allclose(both.parameters(), np.linalg.lstsq(A.reshape(-1, 6), B.ravel())[0], atol=1e-6)
@@ -198,7 +200,7 @@ def test_l1_takes_a_weight_per_entry():
         make_problem(regularizer=regularizers.L1([1.0, 2.0]))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_each_node_may_have_its_own_start(processes):
     starts, W = A[:, 0], np.full((4, 4), 0.125) + 0.5 * np.eye(4)

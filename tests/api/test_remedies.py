@@ -92,6 +92,7 @@ def step_in_percent(model, batch):
     return {"loss": model(batch[0]).square().mean(), "accuracy": 95}
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error:.*never reaches")
 @pytest.mark.parametrize(
     ("metric", "source"),
@@ -144,6 +145,7 @@ def test_independent_start_of_a_finished_model_warns(is_module):
     assert any("same weights" in str(each.message) for each in caught) == is_module
 
 
+@pytest.mark.slow
 def test_given_starts_may_be_equal_on_the_first_nodes(recwarn):
     gs.minimize(
         lambda x: x.square().sum(), gs.per_node([torch.zeros(1), torch.zeros(1), torch.ones(1)]), lr=0.1, steps=1

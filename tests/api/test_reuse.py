@@ -94,6 +94,7 @@ def test_hidden_change_retrains_and_reports_the_reason(arguments, reason, capsys
     assert train(nodes=2, **arguments).directory == first.directory
 
 
+@pytest.mark.slow
 def test_one_trial_stands_for_all_stored_seeds(monkeypatch):
     def call():
         return gs.train(MODELS["forward pass"], (X, Y), steps=2, seeds=range(3), engine="loop", name="t")

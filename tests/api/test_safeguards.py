@@ -45,6 +45,7 @@ def build_frank_wolfe(parameters):
     return StochasticFrankWolfe(parameters, L1(RADIUS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["object", "function"])
 def test_frank_wolfe_starts_in_its_set_in_every_form(form):
     expected, _ = train(build_model(), optimizer=partial(StochasticFrankWolfe, constraint=L1(RADIUS)))
@@ -63,6 +64,7 @@ class Ball:
         return self.factor * g / g.norm().clamp_min(1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("factor", "is_wrong"), [(-9, False), (9, True)])
 def test_own_oracle_is_tried(factor, is_wrong):
     _, told = train(
@@ -79,6 +81,7 @@ class MeasuredBall(Ball):
         raise NotImplementedError
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("radius", "is_outside"), [(9, False), (0.1, True)])
 def test_violation_judges_the_end_if_the_projection_is_not_implemented(radius, is_outside):
     model = build_model()
@@ -93,6 +96,7 @@ def find_vertex_inexactly(g):
     return -2 * g / (g.norm() + 1e-3)
 
 
+@pytest.mark.slow
 def test_inexact_oracle_does_not_make_a_run_infeasible():
     optimizer = partial(gs.optim.FrankWolfe, constraint=find_vertex_inexactly)
     run, told = train(build_model(), optimizer=optimizer, nodes=1, steps=1)
@@ -111,11 +115,13 @@ def test_optimizer_that_communicates_is_refused():
         train(build_model(), optimizer=AveragingSGD, lr=0.1)
 
 
+@pytest.mark.slow
 def test_muon_of_torch_gets_the_warning_about_skewed_data():
     _, told = train(build_model(), optimizer=torch.optim.Muon, lr=0.02, partition=gs.data.Shards(1))
     assert "converges to the wrong point" in told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "params", "expected"),
     [
@@ -133,6 +139,7 @@ def test_recommended_strategy_runs_with_the_same_settings(strategy, params, expe
     assert "wrong point" not in told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "expected"), [("LocalThenGossip", "PushSum"), ("GradientTracking", "PushDIGing")])
 def test_directed_graph_leads_to_push_sum(strategy, expected):
     graph = nx.DiGraph([(0, 1), (1, 2), (2, 3), (3, 0), (0, 2)])
@@ -144,6 +151,7 @@ def test_directed_graph_leads_to_push_sum(strategy, expected):
     assert run.last["step"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("gamma", "steps", "warns"), [(None, 14, True), (None, 16, False), (0.01, 14, False)])
 def test_default_gamma_that_cannot_mix_is_named(gamma, steps, warns):
     strategy = partial(gs.strategies.CHOCO, compressor=gs.compression.Sign(), gamma=gamma)  # by default, 1/15 for d = 8
@@ -161,6 +169,7 @@ def test_metrics_fn_that_returns_a_number_is_named():
     assert "metrics_fn must return a dict" in run.error["message"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("length", "fits"), [(20, True), (2000, False), (10, False)])
 def test_schedule_is_judged_by_its_rates(length, fits):
     model = build_model()
@@ -175,24 +184,28 @@ def build_sites():
     return gs.per_node({name: (INPUTS[i::4], LABELS[i::4]) for i, name in enumerate(["east", "north", "hub", "west"])})
 
 
+@pytest.mark.slow
 def test_graph_is_matched_with_the_clients_by_name():
     named, _ = train(build_model(), build_sites(), topology=nx.star_graph(["hub", "west", "east", "north"]))
     numbered, _ = train(build_model(), build_sites(), topology=nx.star_graph([2, 3, 0, 1]), name="numbered")
     np.testing.assert_array_equal(named.parameters(), numbered.parameters())
 
 
+@pytest.mark.slow
 def test_same_graph_with_other_names_is_another_run():
     first, _ = train(build_model(), build_sites(), topology=nx.star_graph(["hub", "west", "east", "north"]))
     second, _ = train(build_model(), build_sites(), topology=nx.star_graph(["west", "hub", "east", "north"]))
     assert not np.array_equal(first.parameters(), second.parameters())
 
 
+@pytest.mark.slow
 def test_graph_with_a_misspelled_client_warns():
     _, told = train(build_model(), build_sites(), topology=nx.star_graph(["hub", "wset", "east", "north"]))
     assert "paired by position" in told
     assert "wset" in told
 
 
+@pytest.mark.slow
 def test_patterns_see_the_names_of_an_optimizer_object():
     model = build_model()
     rule = gs.optim.constraints.ByName({"weight": L1(RADIUS), "bais": L1(1.0)}, default=L1(9.0))
@@ -201,6 +214,7 @@ def test_patterns_see_the_names_of_an_optimizer_object():
     assert "'bais' of ByName matches no parameter" in told
 
 
+@pytest.mark.slow
 def test_patterns_may_use_the_names_within_a_submodule():
     model = nn.Sequential(build_model())
     rule = gs.optim.constraints.ByName({"weight": L1(RADIUS), "0.weight": L1(9.0)})
@@ -235,6 +249,7 @@ class HalvesStart(StochasticFrankWolfe):
         return float(self.param_groups[0]["params"][0].data.mul_(0.5).norm())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cls", "factor"), [(KeepsStart, 1), (HalvesStart, 0.5)])
 def test_subclass_decides_on_its_start(cls, factor):
     run, _ = train(build_model(), optimizer=partial(cls, constraint=L1(RADIUS), lr=1e-4, rescale=None))
@@ -249,6 +264,7 @@ def train_named_graph():
     return train(build_model(), build_sites(), topology=nx.star_graph(["hub", "west", "east", "north"]))[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "call"), [("feasible_start", train_infeasible_start), ("named_graph", train_named_graph)]
 )
@@ -264,6 +280,7 @@ class BoundaryTask(gs.tasks.QuadraticTask):
         return torch.tensor([0.3, 0.0], dtype=torch.float64)  # float32 rounds it up
 
 
+@pytest.mark.slow
 def test_optimum_on_the_boundary_survives_rounding():
     run, _ = train("Vector", partial(BoundaryTask, dim=2), optimizer=partial(gs.optim.FrankWolfe, constraint=L1(0.3)))
     assert run.last["distance"] == pytest.approx(np.linalg.norm(run.parameters().mean(0) - [0.3, 0.0]), abs=1e-6)

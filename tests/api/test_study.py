@@ -127,7 +127,7 @@ def list_tried(results, name):
     return list(dict.fromkeys(candidate.params[name] for candidate in selection.candidates))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rates", "widen", "tried", "best"),
     [
@@ -193,11 +193,13 @@ def test_optimizer_with_a_schedule_is_widened():
     assert list_tried(results, "lr") == [0.001, 0.01, 0.1]
 
 
+@pytest.mark.slow
 def test_best_run_is_a_final_run_of_a_winner():
     results = minimize(lr=gs.tune(0.1, 0.5, 0.9), selection={"seeds": [7]}, seeds=[0])
     assert (results.best().seed, results.best().tuned_values) == (0, {"lr": 0.5})
 
 
+@pytest.mark.slow
 def test_seed_in_both_lists_is_trained_once_with_a_warning():
     with pytest.warns(gs.ExperimentWarning, match=r"selection.seeds: they overlap .* in \[1\]"):
         results = minimize(lr=gs.tune(0.1, 0.4), selection={"seeds": [1, 5]}, seeds=[0, 1])

@@ -63,6 +63,7 @@ class Report:
             raise optuna.TrialPruned
 
 
+@pytest.mark.slow
 def test_trial_gets_the_reports_and_is_pruned(capsys):
     import optuna
 
@@ -93,6 +94,7 @@ class Write:
         print(os.getpid(), run.seed, run.labels["optimizer"], self.count, file=self.files["log"])
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*cannot be identified")
 @pytest.mark.parametrize("layout", [{"processes": 2}, {"jobs": 2}])
 def test_runs_share_a_handle_in_this_process_but_not_their_state(layout):
@@ -192,6 +194,7 @@ def train_with(cfg):
     )
 
 
+@pytest.mark.slow
 def test_key_is_that_of_the_plain_values():
     cfg = OmegaConf.create(SETTINGS)
     assert train_with(cfg).key == train_with(OmegaConf.to_container(cfg, resolve=True)).key
@@ -243,6 +246,7 @@ class Average:
         nodes.end_step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rate", "count"), [({}, 0), ({"lr": 0.1}, 1)])
 def test_only_given_rates_are_reported_as_unused(rate, count):
     with warnings.catch_warnings(action="ignore"):

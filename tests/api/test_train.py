@@ -156,6 +156,7 @@ def test_table_may_have_class_names_as_targets() -> None:
         train(train=table, target="knd")
 
 
+@pytest.mark.slow
 def test_metrics_are_functions_or_objects() -> None:
     import torchmetrics
 
@@ -174,6 +175,7 @@ def test_objects_and_class_paths_give_the_same_results(tmp_path: Path) -> None:
     assert ours.runs[0].history == theirs.runs[0].history
 
 
+@pytest.mark.slow
 def test_sweeps_are_crossed_and_named() -> None:
     results = train(
         strategy=gs.sweep(Slower(gamma=0.5), plain=gs.strategies.LocalThenGossip()),

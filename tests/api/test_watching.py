@@ -17,6 +17,7 @@ def normed():
     return net(nn.BatchNorm1d(4))
 
 
+@pytest.mark.slow
 def test_patience_stops_after_the_best_evaluation_and_keeps_its_model():
     run = train(normed, val=VAL, nodes=3, epochs=200, patience=3)
     losses = [record["val_loss"] for record in run.history[1:]]

@@ -119,6 +119,7 @@ def test_short_name_finds_a_strategy_that_is_not_imported_yet() -> None:
     assert _run_in_new_interpreter(code) == []
 
 
+@pytest.mark.slow
 def test_imports_keep_the_layer_contracts() -> None:
     assert lint_imports(config_filename=str(ROOT / "pyproject.toml"), no_cache=True) == 0
 
@@ -174,6 +175,7 @@ def test_lazy_exports_are_those_that_type_checkers_see(package: str) -> None:
         _ = module.Missing
 
 
+@pytest.mark.slow
 def test_modules_do_not_import_from_the_top_level_package() -> None:
     """Names of `gossipsim` itself are for users; inside, an import says which package it means."""
     assert [

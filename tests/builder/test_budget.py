@@ -136,12 +136,13 @@ def test_rehearsal_has_the_settings_of_the_run(setting, detail):
     check_against_training(document)
 
 
+@pytest.mark.slow
 def test_rehearsal_counts_the_state_and_the_closures_of_optimizers():
     check_against_training(classify(optimizer_state="mixed"))
     check_against_training(subjects.experiment("STORM", nodes=2, engine="loop"))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "name"),
     [("epidemic", "EpidemicLearning"), ("dfedsam", "DFedSAM"), ("hdo", "ZerothOrderHDO"), ("dispfl", "DisPFL")],
@@ -150,6 +151,7 @@ def test_strategies_of_users_are_rehearsed(file, name):
     check_against_training(classify() | {"strategy": runpy.run_path(str(PAPERS / f"{file}.py"))[name]})
 
 
+@pytest.mark.slow
 def test_seeds_have_their_own_steps_with_the_bits_of_these_and_form_one_curve():
     optimizer = SGD | {"schedule": spec("WarmupCosine") | {"every": "step"}}
     write = partial(small, links=JITTER, optimizer=optimizer, strategy=THREE_STEPS)
@@ -222,7 +224,7 @@ def minimize(**options):
     return gs.minimize(functions, torch.zeros(5, dtype=torch.float64), lr=0.001, engine="loop", **options)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("if_large", "message"),
     [(True, "exceeds its budget: bytes_sent is 2560"), (False, "not use up its budget: bytes_sent is 640")],
@@ -238,6 +240,7 @@ def test_large_run_that_reads_its_rows_is_refused(monkeypatch):
         count_steps(small(SECOND, strategy=f"{__name__}.Triggered"))
 
 
+@pytest.mark.slow
 def test_train_sweeps_budgets_beyond_the_default_epochs_and_takes_targets():
     data = torch.ones(8, 9), torch.ones(8, 1)
     budgets = gs.sweep(low={"bytes_sent": 2 * ROUND_BYTES}, high={"bytes_sent": 12 * ROUND_BYTES})

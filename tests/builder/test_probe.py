@@ -63,6 +63,7 @@ def test_cached_facts_equal_fresh_ones():
         assert describe(run) == expected
 
 
+@pytest.mark.slow
 def test_each_candidate_of_a_large_grid_is_tried_once(monkeypatch):
     tried = []
     for name in ("inspect_optimizer", "simulate_schedule", "select_personal"):
@@ -145,6 +146,7 @@ def _check_seeds(document, seeds):
         return {f"error: {issue.message}" for issue in error.issues}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "changes"),
     [

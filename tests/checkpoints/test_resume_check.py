@@ -57,7 +57,7 @@ def assert_undisturbed(run, parts, stored=()):
     assert (run.summary, run.history, run.steps) == (summary, expected.history, expected.steps)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HARMLESS)
 def test_harmless_attribute_is_named_and_the_run_continues(name, capsys):
     fail(HARMLESS[name])
@@ -67,7 +67,7 @@ def test_harmless_attribute_is_named_and_the_run_continues(name, capsys):
     assert_undisturbed(run, HARMLESS[name], stored=[warning])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("name", NEEDED)
 def test_run_that_needs_an_omitted_attribute_starts_again(name, processes):
@@ -78,7 +78,7 @@ def test_run_that_needs_an_omitted_attribute_starts_again(name, processes):
     assert_undisturbed(run, NEEDED[name])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SAVED)
 def test_state_in_and_around_built_in_parts_is_saved(name, capsys):
     fail(SAVED[name], step=9)

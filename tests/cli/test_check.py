@@ -114,6 +114,7 @@ def test_gate_where_selects_runs(results: gossipsim.Results, where: dict[str, An
     assert verdict.passed == (count > 0)
 
 
+@pytest.mark.slow
 def test_gate_values_and_aggregates(results: gossipsim.Results) -> None:
     last = [run.last["distance"] for run in results.runs]
     best = [run.best["distance"] for run in results.runs]

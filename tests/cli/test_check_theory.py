@@ -48,6 +48,7 @@ def _gates(outcomes: list[Outcome]) -> dict[str, bool | None]:
     return {outcome.gate: outcome.passed for outcome in outcomes}
 
 
+@pytest.mark.slow
 def test_graphs_match_their_spectra_and_oracles_need_tracking() -> None:
     gates = _gates([*check_networks(), *check_oracles()])
     assert len(gates) >= 9

@@ -18,6 +18,7 @@ def mnist(*seeds: int) -> Config:
     return config(task=task, model="gossipsim.models.LogisticRegression", optimizer=SGD, seeds=list(seeds))
 
 
+@pytest.mark.slow
 def test_changed_data_changes_run_keys(place: Workplace) -> None:
     save("data")
     assert place.run(mnist(0, 1)).code == 0

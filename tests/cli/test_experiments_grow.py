@@ -36,6 +36,7 @@ def trained(**params: Any) -> dict[str, Any]:
     return config(with_params(QUADRATIC, noise=0.1), trainer=FULL_BATCHES | params)
 
 
+@pytest.mark.slow
 def test_further_seeds_are_added(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     content = config(grid={"strategy": ["gossipsim.strategies.LocalThenGossip", GT]})
     monkeypatch.setattr("sys.argv", ["gossipsim", "begins"])
@@ -155,7 +156,7 @@ def test_a_whole_optimizer_that_is_swept_has_its_label_in_every_table(place: Wor
             assert {row["optimizer"] for row in table} == {"mine", "mine #2"}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("short", "long", "changes"),
     [
@@ -190,6 +191,7 @@ def test_longer_run_continues_the_finished_one(
     assert found.timing[0] == first.timing[0]
 
 
+@pytest.mark.slow
 def test_longer_run_resumes_after_interrupt_at_its_start(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     assert place.run(trained(steps=6)).code == 0
     before = files()
@@ -322,6 +324,7 @@ def test_cells_that_share_a_folder_stay_apart(place: Workplace) -> None:
     assert found == {"nodes=4": [0, 1, 3], "nodes=5": [2]}
 
 
+@pytest.mark.slow
 def test_runs_of_edited_code_are_set_aside(place: Workplace) -> None:
     source = "import torch\n\ndef ours(params):\n    return torch.optim.SGD(params, lr={})\n"
     grid = {"optimizer": ["edited.ours", ADAM]}

@@ -135,6 +135,7 @@ def test_other_methods_go_on_while_a_candidate_is_running(place: Workplace, monk
     assert not (place.folder / "wf/exp_0002/.unfinished").exists()
 
 
+@pytest.mark.slow
 def test_winner_does_not_wait_for_the_added_values_of_others(place: Workplace) -> None:
     study = config(trainer=LOOP | {"steps": 2}, selection={"seeds": [100], "widen": 1})
     study["tasks"][0]["optimizers"] = [

@@ -110,6 +110,7 @@ def test_user_metric_can_be_logged(place: Workplace) -> None:
     assert "log: the task has no test_marign" in summary
 
 
+@pytest.mark.slow
 def test_optimizer_is_tuned_by_target_cost(place: Workplace) -> None:
     """Both learning rates end at the optimum; the larger one is there first."""
     tuned = {"class": "torch.optim.SGD", "tune": {"lr": [0.2, 0.9]}}

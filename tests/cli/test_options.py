@@ -49,6 +49,7 @@ def test_config_can_be_given_as_an_option(place: Workplace) -> None:
     assert place.experiments() == ["exp_0001"]
 
 
+@pytest.mark.slow
 def test_exp_id_skips_finished_runs(place: Workplace) -> None:
     assert place.run(config(seeds=[0, 1])).code == 0
     before = _stamps(place)
@@ -171,6 +172,7 @@ def test_changes_between_experiments_in_one_process_are_detected(place: Workplac
         assert gossipsim.run(path, workflow=f"wf{dim}").runs[0].summary["parameters"] == dim
 
 
+@pytest.mark.slow
 def test_plan_shows_cells_and_their_cost(place: Workplace) -> None:
     """Four nodes on a ring send 8 rows of 5 float64 per exchange. Tracking has two per round, but one at first."""
     place.write("c.json", config(seeds=[0, 1], network={"nodes": 4}, strategy="gossipsim.strategies.GradientTracking"))

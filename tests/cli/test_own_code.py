@@ -32,6 +32,7 @@ def last(place: Workplace, experiment: int, seed: int) -> float:
     return consensus
 
 
+@pytest.mark.slow
 def test_edited_code_runs_again(place: Workplace) -> None:
     place.write("half.py", HALF)
     assert place.run(half(0, 1)).code == 0

@@ -46,6 +46,7 @@ def test_plan_matches_known_memory_rounds_and_bytes(place: Workplace) -> None:
     assert cell["cost"]["seconds"] is found["seconds"] is None
 
 
+@pytest.mark.slow
 def test_plan_extrapolates_memory_from_fewer_nodes(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     content = config(
         task=DIGITS,
@@ -67,6 +68,7 @@ def _first_run(content: Any) -> Any:
     return plan(content).runs[0]
 
 
+@pytest.mark.slow
 def test_planned_steps_rounds_and_bytes_are_those_of_the_run(place: Workplace) -> None:
     content = config(
         task=DIGITS,
@@ -117,6 +119,7 @@ def test_a_measurement_is_shared_by_runs_of_one_kind(place: Workplace) -> None:
     assert kinds({"optimizer.params.nesterov": [True, False], "optimizer.params.momentum": [0.9]}) == 2
 
 
+@pytest.mark.slow
 def test_a_strategy_that_breaks_does_not_end_the_plan(place: Workplace) -> None:
     place.write("c.json", config(strategy="mine.Breaks"))
     outcome = place.call("plan", "c.json")

@@ -45,7 +45,7 @@ def extra(strategy: str) -> dict[str, Any]:
     return experiment | {"workflow": "wf", "claims": [claim | {"where": {"strategy": "EXTRA"}}]}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "verdict"), [("gossipsim.strategies.EXTRA", "PASS"), ("broken.Forgetful", "FAIL")]
 )
@@ -68,6 +68,7 @@ def test_a_known_failure_is_shown_without_an_error_exit(place: Workplace) -> Non
     assert (outcome.code, json.loads(outcome.out)[0]["verdict"]) == (0, "FAIL")
 
 
+@pytest.mark.slow
 def test_graph_claims_need_no_run(place: Workplace) -> None:
     outcome = place.call("reproduce", "exponential", "--output", "papers.md")
     assert outcome.code == 0, outcome.out + outcome.err

@@ -93,7 +93,7 @@ def test_changed_result_is_named_and_run_again(harm: Callable[[Path], str], name
         gossipsim.load("wf")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["history.jsonl", "run.json", MANIFEST, "summary.json"])
 def test_report_warns_about_unreadable_results(name: str, place: Workplace) -> None:
     assert place.run(config(seeds=SEEDS)).code == 0

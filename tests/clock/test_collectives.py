@@ -37,7 +37,7 @@ METHODS = {
 }
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.slow
 @pytest.mark.parametrize("collective", ["ring", "tree", "server", "direct"])
 @pytest.mark.parametrize("name", METHODS)
 def test_collective_changes_the_cost_and_not_the_result(name, collective):

@@ -146,7 +146,7 @@ def test_a_round_that_ends_with_a_gradient_has_no_marks_unless_its_rows_change(t
     assert list_marks(run) == [(0, False), (2, True), (4, True), (6, False)]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "steps_per_round"), [(EndsWithGradient(), 1), (MixesAfterGradient(), 2)])
 def test_repetition_at_the_same_step_replaces_the_record(strategy, steps_per_round, train):
     (run,) = train(strategy, steps=6, eval_every=2, keep_best=True).runs
@@ -212,6 +212,7 @@ class MixesAfterLastGradient(OwnLocalSteps):
         nodes.X[:] = mix(nodes.X)
 
 
+@pytest.mark.slow
 def test_epochs_are_evaluated_at_the_ends_of_rounds_and_end_with_an_exchange(train_epochs):
     (run,) = train_epochs(gs.strategies.LocalThenGossip(LOCAL_STEPS)).runs
     assert list_marks(run) == [(0, False), (4, False), (8, False), (10, False)]
@@ -235,7 +236,7 @@ def test_own_strategy_that_cuts_the_last_epoch_gets_the_remedy(train_epochs):
     assert run.ends_within_round
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["SCAFFOLD", "KGT", "LTADMM", "DiLoCo", "StreamingDiLoCo", "FedProx", "ClippedGossip"])
 def test_short_last_round_equals_a_round_with_that_many_steps(name, train_epochs):
     method = getattr(gs.strategies, name)

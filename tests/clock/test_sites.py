@@ -96,6 +96,7 @@ def shuffle_sites(rng):
     return rng.permutation(SITES).tolist()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overlay", ["ring", "tree", "central server", "Gozo"])
 def test_times_equal_max_plus_products(overlay):
     rng = np.random.default_rng(1)
@@ -145,6 +146,7 @@ def test_order_of_tables_and_graph_changes_no_time(name, params):
     assert measure(build_links(reordered), name, params, graph) == measure(build_links(speeds), name, params) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["LocalAndGossip", "FedAvg", "AllReduce"])
 def test_order_of_clients_changes_no_time(name):
     links = build_links(draw_speeds(np.random.default_rng(2)))
@@ -311,11 +313,13 @@ def test_labels_of_traces_frames_and_gml_are_names():
         assert "graph_labels" in list_corrections(run, since=5)
 
 
+@pytest.mark.slow
 def test_server_can_stand_at_a_site_without_a_node():
     run = train(Links(latency=PerEdge(DISTANCES), server="Kiel"), SITES[:3], strategy=gs.strategies.LocalSGD(1))
     assert run.last["sim_time"] == ROUNDS * 2 * 4 / 8
 
 
+@pytest.mark.slow
 def test_array_with_an_empty_diagonal_trains():
     assert train(Links(latency=PerEdge(NEIGHBORS.to_numpy())), topology="path").last["sim_time"] == ROUNDS / 8
 
@@ -472,6 +476,7 @@ def test_changed_times_are_corrections(links, options, expected):
     assert list_corrections(plan_run(links, **options), since=5) == expected
 
 
+@pytest.mark.slow
 def test_subclass_of_the_clock_times_the_exchanges(tmp_path):
     class Toll(gs.network.Clock):
         def exchange(self, W, nbytes, departures=None):

@@ -38,7 +38,7 @@ PARTS = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("part", PARTS)
 def test_formula_equals_the_number_and_the_seeds_stay_one_cell(part):
     train(**{part: PARTS[part]("=seed")}, seeds=[0])
@@ -57,6 +57,7 @@ def test_winner_of_tuning_gets_the_problems_of_the_final_seeds():
     np.testing.assert_array_equal(results.winners.runs[0].parameters(), fixed.parameters())
 
 
+@pytest.mark.slow
 def test_header_names_the_shared_parts(capsys):
     train(topology="RandomMatching", seeds=[0, 1])
     assert "all seeds share one random graph (RandomMatching), task (QuadraticTask);" in capsys.readouterr().out

@@ -83,6 +83,7 @@ def _config(task: Any, partition: str) -> dict[str, Any]:
     return helpers.config(task, model, sgd, name="own", nodes=3, trainer=trainer, partition=partition)
 
 
+@pytest.mark.slow
 def test_node_models_are_evaluated_on_their_own_test_data(tmp_path: Path) -> None:
     config = _config(f"{__name__}.Signed", "gossipsim.data.ByGroup")
     runs = [gossipsim.run(config, processes=p, workflow=tmp_path / str(p)) for p in (1, 2)]

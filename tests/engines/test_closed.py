@@ -159,7 +159,7 @@ def test_closed_form_gradients_equal_autograd(problem: tuple[Any, Any], batch_si
     torch.testing.assert_close(closed.losses(), loop.losses(), rtol=tolerance, atol=0)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [SGD, MOMENTUM, PROJECTED, "torch.optim.Adam"])
 @pytest.mark.parametrize("task", [NOISY, LOGISTIC])
 def test_closed_run_equals_the_loop(task: Any, optimizer: Any, tmp_path: Path) -> None:

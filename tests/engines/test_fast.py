@@ -181,7 +181,7 @@ def _mlp(outputs=3):
     return nn.Sequential(nn.Linear(5, 21), nn.ReLU(), nn.Linear(21, outputs))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("name", LAYERS)
 def test_compiled_layer_gradients_equal_autograd(name, dtype):

@@ -54,7 +54,7 @@ def train(nodes, before_round=lambda _: None):
     return [nodes.X, nodes.losses(), nodes.gradient_evals, nodes.engine.sample_gradients, nodes.state_bytes()]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_shared_model_has_the_bits_of_a_model_per_node(name):
     build = partial(build_clients, model=lambda: mlp(nn.Dropout(0.1)), optimizer=OPTIMIZERS[name])

@@ -92,6 +92,7 @@ def branches():
     return Branches(conv=nn.Conv2d(1, 4, 9, 9), inner=nn.Linear(36, 36), norm=nn.GroupNorm(2, 4), last=nn.Linear(4, 3))
 
 
+@pytest.mark.slow
 def test_branches_with_different_layouts_are_compiled():
     assert compare_with_loop(model=branches, shape=IMAGE).compiled is not None
 
@@ -152,7 +153,7 @@ def test_only_plain_standard_losses_are_compiled(model, loss, targets, is_compil
     assert ("fast: compiled layers" if is_compiled else "its loss has no closed form") in nodes.engine_choice
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["auto", "fast"])
 def test_binary_cross_entropy_of_a_saturated_sigmoid_has_the_gradient_of_pytorch(engine):
     """In float32, the sigmoid of 18 is 1 and has no gradient; its exact derivative would be multiplied by 1e12."""

@@ -187,7 +187,7 @@ def test_every_file_is_tested_and_listed() -> None:
     assert [name for name in names if f"({name}.py)" not in (FOLDER / "README.md").read_text()] == []
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @each_method
 def test_strategy_equals_its_recursion(method: Method, tmp_path: Path) -> None:
     params = dict(method.params)

@@ -50,6 +50,7 @@ def test_the_strategy_obeys_the_laws(config: dict[str, Any]) -> None:
     testing.mean_preservation(config)
 
 
+@pytest.mark.slow
 def test_one_node_without_momentum_is_a_plain_loop(config: dict[str, Any]) -> None:
     config["strategy"]["params"]["beta"] = 0.0
     testing.degenerate(config)

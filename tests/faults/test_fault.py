@@ -125,6 +125,7 @@ def test_untriggered_faults_are_reported(place: Workplace, monkeypatch: pytest.M
     assert not list(place.folder.rglob(LEDGER))
 
 
+@pytest.mark.slow
 def test_corrupt_fault_damages_the_named_file(tmp_path: Path, untouched: dict[str, bytes]) -> None:
     corrupt = {"fault": "corrupt", "step": 30, "file": "checkpoint/*.json"}
     content = experiment(corrupt, RAISE | {"step": 31})

@@ -46,7 +46,7 @@ ORDINARY_CALLS = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ORDINARY_CALLS)
 def test_ordinary_call_equals_plain_pytorch(gpu, call):
     model = small.net()

@@ -35,6 +35,7 @@ def train(copies, **settings):
         return gs.train(build_model, (INPUTS, (INPUTS[:, 0] > 0).long()), device="cuda", new=True, **settings).runs[0]
 
 
+@pytest.mark.slow
 def test_auto_takes_the_loop_if_only_that_fits():
     assert "may not fit into the GPU's memory" in train(5.5).timing[0]["engine"]
 
@@ -51,6 +52,7 @@ def test_error_about_memory_names_the_loop():
         train(5.5, engine="stacked")
 
 
+@pytest.mark.slow
 def test_failed_loop_gets_other_remedies():
     run = train(2, engine="loop", on_error="record")
     assert "bytes; use fewer nodes per GPU" in run.error["message"]

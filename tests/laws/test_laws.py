@@ -123,7 +123,7 @@ def test_layout_of_every_learner(learner: str) -> None:
     testing.layout(experiment(learner, "GT-atc", "star", nodes=7), processes=(1, 4))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["exponential", "one-peer exponential", "hyper-hypercube"])
 def test_layout_of_directed_and_changing_graphs(topology: str) -> None:
     testing.layout(experiment(QUADRATIC, "GT-diging", topology), processes=(1, 3))

@@ -349,6 +349,7 @@ def test_resume_without_records_to_compare_keeps_the_law() -> None:
     assert testing.resume(experiment(QUADRATIC) | {"strategy": CountsRounds}, after=1) == 1
 
 
+@pytest.mark.slow
 def test_run_that_starts_again_breaks_the_resume_law() -> None:
     with pytest.raises(testing.LawBroken, match="starts again from step 0"):
         testing.resume(experiment(QUADRATIC) | {"strategy": RowsInAnAttribute})

@@ -87,7 +87,7 @@ def test_example_script(name, request, monkeypatch):
     follow_script((SCRIPTS / f"{name}.py").read_text())
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_own_parts_continue_with_their_state(processes, capsys):
     options = {"engine": "loop", "eval_every": 2, "processes": processes}

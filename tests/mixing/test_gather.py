@@ -230,6 +230,7 @@ def _exchange_on_rank(nodes, transport):
     return exchange_everything(World(nodes, transport))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [3])
 def test_exchanges_have_the_same_bits_over_a_network(ranks):
     expected, counters = exchange_everything(World(5))

@@ -84,6 +84,7 @@ def test_header_is_silent_unless_several_seeds_use_the_graph(settings):
     assert "graph" not in (describe_shared_draws(check(spec(BARABASI, m=2), **settings)) or "")
 
 
+@pytest.mark.slow
 def test_advice_for_a_disconnected_draw_works():
     sparse = partial(nx.erdos_renyi_graph, p=0.3)
     broken = [seed for seed in range(6) if not nx.is_connected(sparse(8, seed=seed))]

@@ -136,6 +136,7 @@ def test_absences_leave_return_and_join():
     assert Links(drop=0.5).present(3, 5, seed=0) is None
 
 
+@pytest.mark.slow
 def test_churn_is_a_markov_chain():
     leave, back, n, rounds = 0.1, 0.3, 50, 2000
     links = Links(churn={"leave": leave, "back": back})

@@ -166,6 +166,7 @@ def test_connected_over_a_period():
     assert Network(4, Alternating()).problems(DOUBLY) == ([], [])
 
 
+@pytest.mark.slow
 def test_unknown_period_examines_some_rounds():
     topology = Aperiodic()
     net = Network(5, topology)

@@ -51,6 +51,7 @@ def test_path_follows_the_file(tmp_path):
     assert np.array_equal(nx.to_numpy_array(build_network(plan(topology=tmp_path / "graph.gml")).graph(0)), SHIFT)
 
 
+@pytest.mark.slow
 def test_swept_matrices_have_their_own_graphs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     data = torch.randn(8, 2), torch.randn(8, 1)
@@ -91,6 +92,7 @@ class Kept:
         return self.last
 
 
+@pytest.mark.slow
 def test_topology_with_state_is_refused():
     generator = random.Random(0)
     for topology in (Kept, Schedule(lambda _: nx.random_regular_graph(3, 8, generator))):

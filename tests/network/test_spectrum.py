@@ -75,6 +75,7 @@ def test_spectrum_of_hypercube(dimension, solver):
     check(network.hypercube(2**dimension), eigenvalues)
 
 
+@pytest.mark.slow
 def test_sparse_solvers_agree_with_dense_ones(monkeypatch):
     for graph in (
         network.erdos_renyi(120, p=0.2),

@@ -65,7 +65,7 @@ def line(xs, ys):
     return slope.item(), (1 - (y - slope * x).square().sum() / y.square().sum()).item()
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize(("kind", "where"), CASES)
 def test_variants_converge_linearly(variant, kind, where):
@@ -116,6 +116,7 @@ def test_lazy_variants_need_fewer_oracle_calls(variant, kind, where):
     assert calls[1] <= 0.6 * calls[0]
 
 
+@pytest.mark.slow
 def test_lazy_variants_call_the_oracle_after_the_gradient_changes():
     problem = Quadratic("box", "face", variant="blended_pairwise", lazy=True)
     problem.run(300)

@@ -192,6 +192,7 @@ def test_closure_rules_never_increase_the_objective(f, rule):
     assert Linf(0.7).contains(problem.x.detach(), tol=1e-14)
 
 
+@pytest.mark.slow
 def test_backtracking_keeps_its_constant_where_rounding_hides_the_objective():
     problem = Problem(lambda x: 1e9 + 0.5 * (x - 0.2).square().sum(), torch.zeros(4, dtype=torch.float32))
     optimizer = FrankWolfe([problem.x], L2(1.0), step_size=Backtracking())

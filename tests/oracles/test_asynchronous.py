@@ -209,7 +209,7 @@ def _ad_psgd(events: Iterator[tuple[int, int]], lr: float = ETA) -> tuple[Array,
     return X, stale
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @on_every_graph
 def test_ad_psgd_trajectory(parts: Parts) -> None:
     nodes, _ = _rounds(parts, ADPSGD(), 101)
@@ -219,7 +219,7 @@ def test_ad_psgd_trajectory(parts: Parts) -> None:
     assert (nodes.step, nodes.gradient_evals) == (101, 101 * N)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @on_every_graph
 def test_ad_psgd_trajectory_by_the_clock(parts: Parts) -> None:
     seconds, latency, times = np.array([1.0, 1.13, 0.87, 10.0, 1.01, 0.92]), 0.3, []

@@ -74,6 +74,7 @@ def find_vertices(G):
     return -RADIUS * np.sign(G) * np.eye(D)[np.abs(G).argmax(1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [PGEXTRA, NIDS])
 def test_proximal_methods_match_their_recursions(strategy):
     lasso, V = Lasso(), (np.eye(N) + W) / 2
@@ -87,6 +88,7 @@ def test_proximal_methods_match_their_recursions(strategy):
     np.testing.assert_allclose(run.parameters(), X, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "L", "mu"), [(OPAPC(L=4.0, mu=0.2), 4.0, 0.2), (OPAPC(), 1 / LR, 1 / LR / 25)])
 def test_opapc_matches_its_recursion(strategy, L, mu):
     lasso, Q = Lasso(), np.eye(N) - W
@@ -118,6 +120,7 @@ def test_opapc_refuses_sets_and_regularizers(problem):
         gs.minimize(lambda x: (x * x).sum(), torch.ones(2), strategy=OPAPC(), lr=LR, **problem)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"penalty": 0.1, "augmented": True}, {"stochastic": True}])
 def test_fedfw_matches_its_recursion(settings):
     lasso, X, Y, average, penalty = Lasso(), X0, 0, 0, settings.get("penalty", 0)
@@ -137,6 +140,7 @@ def test_fedfw_matches_its_recursion(settings):
     assert run.last["lmo_calls"] == N * STEPS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("batch_size", "stochastic"), [(M - 1, True), (M, False)])
 def test_fedfw_is_stochastic_if_a_batch_is_smaller_than_the_data(batch_size, stochastic):
     settings = {"steps": 2, "constraint": constraints.L1(RADIUS), "batch_size": batch_size}
@@ -144,6 +148,7 @@ def test_fedfw_is_stochastic_if_a_batch_is_smaller_than_the_data(batch_size, sto
     np.testing.assert_array_equal(chosen.parameters(), given.parameters())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("convex", [True, False])
 def test_dstofw_matches_its_recursion(convex, monkeypatch):
     """The recursion gets the samples that the run has drawn, and checks their number."""

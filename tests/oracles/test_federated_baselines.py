@@ -92,6 +92,7 @@ def train(model, data, strategy, optimizer=MOMENTUM_SGD, **settings):
     return gs.train(model, gs.per_node(data), strategy=strategy, optimizer=optimizer, **settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "plain", "rows"),
     [

@@ -57,7 +57,7 @@ def train(folder, model, strategy, personal, steps, **options):
     return run
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["head", "norm"])
 def test_fedavg_equals_a_loop_over_state_dicts(tmp_path, module):
     """FedPer, and FedBN, whose statistics stay with their layer."""
@@ -115,6 +115,7 @@ class TwoGradients:
         nodes.apply(G)
 
 
+@pytest.mark.slow
 def test_personal_parameters_follow_the_first_gradient_of_a_step(tmp_path):
     """The second gradient is not applied, so each node takes the steps of plain SGD."""
     model = make_model()

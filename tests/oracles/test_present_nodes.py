@@ -115,6 +115,7 @@ def test_attackers_count_only_as_the_last_clients_of_a_server(train, strategy, a
     assert_model(run.model(), run.parameters()[reported].mean(0))
 
 
+@pytest.mark.slow
 def test_buffers_and_merge_leave_out_absent_nodes(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     torch.manual_seed(0)

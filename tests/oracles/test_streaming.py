@@ -125,6 +125,7 @@ def test_all_fragments_together_are_the_model() -> None:
     assert Fragments(4, 0, 0.0).of([torch.Size([5])]) == [range(1)]
 
 
+@pytest.mark.slow
 def test_traffic_is_that_of_the_fragments(tmp_path: Path) -> None:
     """Up and down; a fragment on its way when the run ends is not counted, and fewer bits are."""
     whole = play(tmp_path / "a", 4 * 4 + 3, local_steps=4, delay=1).history[-1]

@@ -128,6 +128,7 @@ def test_schedules_of_delays_and_joins_preserve_the_sum(first_seed: int) -> None
     assert spreads.min() < 1.0  # swaps have taken place; in some schedules, a rank hardly takes a step
 
 
+@pytest.mark.slow
 def test_a_node_waits_only_for_a_swap_of_max_age() -> None:
     def script(rank):
         model, optimizer, gossip = _wrap(0.1, max_age=5)

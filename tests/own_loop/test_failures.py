@@ -196,6 +196,7 @@ def test_tracking_reaches_the_optimum_of_the_survivors(job: Job) -> None:
     assert all("rank 2 is gone" in output["warnings"] and not output["stderr"] for output in outputs)
 
 
+@pytest.mark.slow
 def test_without_a_failure_the_bits_are_those_of_raise(job: Job) -> None:
     def script(rank):
         dist.init_process_group("gloo")

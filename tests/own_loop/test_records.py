@@ -160,6 +160,7 @@ def test_resuming_without_a_match_says_so(workflow: Path, capsys: pytest.Capture
     assert "resumes from step 2" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_killed_run_is_drawn_and_resumed(workflow: Path) -> None:
     store_run(workflow.with_name("imports"), {})
@@ -206,6 +207,7 @@ def test_commands_refuse_to_train(workflow: Path) -> None:
     assert hash_files(workflow) == before
 
 
+@pytest.mark.slow
 def test_result_commands_show_what_was_logged(workflow: Path) -> None:
     for strategy, top in (("DPSGD", 0.5), ("GradientTracking", 0.75)):
         records = open_records(workflow, strategy=strategy)

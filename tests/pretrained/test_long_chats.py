@@ -72,7 +72,7 @@ def list_warnings(turn: str, last_sample: dict[str, Any]) -> str:
     return " ".join(fit(build_gpt(vocab_size=len(tokenizer)), samples, tokenizer).assumptions)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "tools", "expected"),
     [

@@ -94,6 +94,7 @@ class Smoothed(nn.Module):
         return {"loss": loss, "logits": logits}
 
 
+@pytest.mark.slow
 def test_own_model_keeps_its_loss_and_gets_all_entries() -> None:
     model, batch = Smoothed(), {"input_ids": TOKENS, "labels": MASKED, "scale": torch.arange(10.0)}
     output = model(**batch)

@@ -130,6 +130,7 @@ def test_frozen_bfloat16_weights_keep_their_type() -> None:
     assert run.history[-1]["train_loss"] < run.history[0]["train_loss"]
 
 
+@pytest.mark.slow
 def test_merge_keeps_frozen_statistics_and_only_the_mean_is_stored() -> None:
     def build() -> nn.Module:
         return nn.Sequential(nn.BatchNorm1d(3).eval(), nn.BatchNorm1d(3), nn.Linear(3, 2))
@@ -176,6 +177,7 @@ def test_run_with_an_adapter_on_its_tied_layer_still_opens() -> None:
     assert torch.cat(trained).equal(torch.from_numpy(run.parameters()[0]))
 
 
+@pytest.mark.slow
 def test_unchanged_instance_gets_its_head_from_the_task() -> None:
     run = train(Pretrained("bert", freeze_base=True), draw_labeled_texts(), tokenizer="bert", nodes=1, steps=1)
     assert run.model()(TOKENS).logits.shape == (8, 3)

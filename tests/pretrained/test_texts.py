@@ -62,6 +62,7 @@ def write_csv(path: str, samples: list[dict[str, Any]]) -> None:
         writer.writerows(samples)
 
 
+@pytest.mark.slow
 def test_configuration_classifies_texts_of_a_csv_file() -> None:
     samples, model = draw_labeled_texts(), build_bert()
     write_csv("texts.csv", samples)

@@ -7,6 +7,7 @@ import gossipsim as gs
 SHORT = {"trainer.params.steps": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
 def test_run_shows_progress_and_an_equal_warning_once(tmp_path, capsys):
     strategies = [{"class": "gossipsim.strategies.LocalAndGossip", "name": name} for name in "ab"]

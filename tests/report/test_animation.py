@@ -36,6 +36,7 @@ def call(*arguments: object) -> tuple[int, str, str]:
     return result.exit_code, result.stdout, result.stderr
 
 
+@pytest.mark.slow
 def test_animation_frames_change_at_nodes_and_points(results: Results, tmp_path: Path) -> None:
     path = animate(results, results.runs[0], tmp_path / "out.gif", AnimationOptions(most=4, fps=10))
     assert path.stat().st_size < 200_000

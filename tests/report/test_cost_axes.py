@@ -60,6 +60,7 @@ def test_bits_and_seconds_are_derived_from_the_files(results):
     assert "bits_sent" not in run.last
 
 
+@pytest.mark.slow
 def test_method_without_the_counter_is_named(results):
     with pytest.warns(UserWarning, match=r"DSGD \(no LMO calls\)"):
         axes = plot(results, "lmo_calls")

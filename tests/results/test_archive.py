@@ -43,6 +43,7 @@ def study(tmp_path_factory):
     return gs.run(document, workflow=tmp_path_factory.mktemp("private"))
 
 
+@pytest.mark.slow
 def test_archive_has_the_numbers_of_its_folder(study):
     invoke("export", study.directory, "-o", "study.zip")
     loaded = gs.load("study.zip")
@@ -66,6 +67,7 @@ def test_archive_has_code_but_no_private_path(study, tmp_path):
     assert [name for name, text in texts.items() if str(tmp_path.parent) in text] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("digest", "cells"), [("same", 1), ("other", 2)])
 def test_join_compares_inputs_with_hidden_paths(digest, cells):
     parts = [gs.run(config(seeds=[seed])) for seed in (0, 1)]

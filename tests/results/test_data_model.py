@@ -64,6 +64,7 @@ def read_plot(metric, **options):
     return np.concatenate([np.asarray(line.get_ydata(), dtype=float) for line in axes.lines])
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("metric", FACTORS)
 def test_every_view_has_the_same_values(metric):
     factor = FACTORS[metric]
@@ -185,6 +186,7 @@ class OwnServer(gs.strategies.FedAvg):
     pass
 
 
+@pytest.mark.slow
 def test_strategy_of_the_user_records_its_network(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (run,) = gs.train("Vector", "QuadraticTask", strategy=OwnServer, nodes=2, steps=1, engine="loop").runs
@@ -223,6 +225,7 @@ def test_colors_follow_the_chosen_setting():
     assert lines[0].get_marker() != lines[2].get_marker()
 
 
+@pytest.mark.slow
 def test_gap_of_random_matchings_is_their_expected_contraction(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (run,) = gs.train("Vector", "QuadraticTask", topology="RandomMatching", nodes=4, steps=1, engine="loop").runs

@@ -55,6 +55,7 @@ def test_end_of_a_run_removes_a_report_made_meanwhile(tmp_path):
     assert not any(path.exists() for path in paths)
 
 
+@pytest.mark.slow
 def test_tuned_study_has_winners_without_a_report(tmp_path):
     for _ in ("trained", "reused"):
         directory = gs.run(config(**TUNED), workflow=tmp_path).directory

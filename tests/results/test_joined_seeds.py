@@ -54,6 +54,7 @@ def list_seeds(results):
     return [[run.seed for run in cell.runs] for cell in results.cells]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, pytest.param({"shuffle": False}, marks=pytest.mark.slow)])
 def test_seeds_with_equal_samples_and_code_join(options):
     jobs = [train(seed, **options) for seed in (0, 1)]

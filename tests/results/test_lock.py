@@ -136,7 +136,7 @@ def test_shared_lock_has_several_holders(tmp_path: Path) -> None:
         pass
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("patience", [0, 5])
 def test_lock_waits_as_long_as_its_patience(patience: float, tmp_path: Path) -> None:
     with held(tmp_path, shared=True):

@@ -97,6 +97,7 @@ def test_worst_node_is_dropped_if_the_direction_changed(experiments: list[Path])
     assert "local_test_margin_mean" in load(path).metrics
 
 
+@pytest.mark.slow
 def test_compare_needs_a_direction_to_call_something_a_regression(experiments: list[Path]) -> None:
     command = ["compare", *map(str, experiments), "--metric", "test_margin"]
     assert CliRunner().invoke(app, command).exit_code == 0

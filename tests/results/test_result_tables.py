@@ -34,6 +34,7 @@ def raw_last(run_directory: Path, metric: str) -> float:
     return float(json.loads((run_directory / "history.jsonl").read_text().splitlines()[-1])[metric])
 
 
+@pytest.mark.slow
 def test_load_keeps_the_planned_order_and_every_state(directory: Path, results: Results) -> None:
     planned = json.loads((directory / "resolved.json").read_text())["runs"]
     assert [run.directory.relative_to(directory).as_posix() for run in results.runs] == [

@@ -88,6 +88,7 @@ def raw(run: Run) -> list[dict[str, Any]]:
     return [json.loads(line) for line in (run.directory / "history.jsonl").read_text().splitlines()]
 
 
+@pytest.mark.slow
 def test_target_columns_match_the_raw_files(directory: Path, results: Results) -> None:
     table = fake_experiment.rows(directory / "results.csv")
     for row, run in zip(table, results.runs, strict=True):

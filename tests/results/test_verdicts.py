@@ -244,5 +244,6 @@ def test_many_equal_cells_do_not_fail_the_gate():
     assert count_claims(28, 3, "counts", trials=100)["gate"] <= stats.binom.ppf(0.99, 100, 0.05)
 
 
+@pytest.mark.slow
 def test_every_view_finds_a_real_difference():
     assert min(count_claims(4, 10, "counts", trials=30, lead=0.08).values()) >= 27

@@ -203,6 +203,7 @@ def train(folder: Path, name: str, seeds: list[int], **changes: Any) -> Results:
     return gs.run(config, workflow=folder, processes=1)
 
 
+@pytest.mark.slow
 def test_load_joins_seeds_and_tells_settings_apart(tmp_path: Path) -> None:
     first = train(tmp_path / "a", "a", [0, 1])
     more = train(tmp_path / "b", "b", [1, 2])

@@ -78,6 +78,7 @@ WRONG: dict[str, tuple[str, Any]] = {
 }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("document", "value"), WRONG.values(), ids=WRONG)
 def test_schema_rejects_invalid_configs(document: str, value: Any) -> None:
     assert not validator(document).is_valid(value)

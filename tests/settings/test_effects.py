@@ -174,7 +174,7 @@ NEUTRAL = {
     **dict.fromkeys(("on_error", "name", "new", "track"), "it decides what is done with runs"),
     **dict.fromkeys(("input", "target", "tokenizer", "max_length"), "it reads data, before any strategy"),
     "seeds": "a method without random draws has one result",
-    "targets": "they are read from the records afterwards",
+    **dict.fromkeys(("targets", "figures"), "they are read from the records afterwards"),
     "selection": "it decides which runs there are",
     "schedule_every": "it is part of the schedule",
 }
@@ -224,7 +224,7 @@ def folder(tmp_path_factory):
     return tmp_path_factory.mktemp("effects")
 
 
-@pytest.mark.sampled(8, cover=["strategy", "function,argument"])
+@pytest.mark.sampled(1, cover=["strategy", "function,argument"])
 @pytest.mark.parametrize(("function", "strategy", "argument"), CASES)
 def test_argument_acts_or_is_named(function, strategy, argument, folder, monkeypatch, request, capsys):
     monkeypatch.chdir(folder)

@@ -51,7 +51,7 @@ class CentralFrankWolfe(Strategy):
     ],
 )
 @pytest.mark.parametrize("strategy", [CentralFrankWolfe(), "DstoFW"], ids=["own", "DstoFW"])
-@pytest.mark.sampled(3)
+@pytest.mark.slow
 def test_step_size_reaches_strategies_with_an_oracle(strategy, settings, rule):
     topology = {"topology": "complete"} if strategy == "DstoFW" else {}
     outcome = minimize(strategy=strategy, constraint=BALL, **topology, **settings)
@@ -63,6 +63,7 @@ def test_step_size_reaches_strategies_with_an_oracle(strategy, settings, rule):
     assert "no effect" not in outcome.messages
 
 
+@pytest.mark.slow
 def test_given_step_size_replaces_the_rule_of_the_paper_even_if_it_is_the_default():
     def solve(strategy, **settings):
         return minimize(strategy=strategy, constraint=BALL, **settings)
@@ -74,6 +75,7 @@ def test_given_step_size_replaces_the_rule_of_the_paper_even_if_it_is_the_defaul
     assert "step_size of the optimizer has no effect" in of_strategy.messages
 
 
+@pytest.mark.slow
 def test_reset_does_not_restart_the_step_size():
     reset, plain = (
         minimize(strategy=gs.strategies.FedAvg(2, reset_optimizer=reset), constraint=BALL).run
@@ -82,6 +84,7 @@ def test_reset_does_not_restart_the_step_size():
     assert np.array_equal(reset.parameters(), plain.parameters())
 
 
+@pytest.mark.slow
 def test_line_search_on_one_node_finds_the_projection():
     center = torch.tensor([3.0, 0.0, 4.0], dtype=torch.float64)
     step_size = gs.optim.step_sizes.LineSearch()
@@ -127,6 +130,7 @@ def run_federated_loop(mu=0.0, forge=lambda model, x: model):
     return x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", [None, gs.compression.TopK(1.0)], ids=["exact", "lossless"])
 @pytest.mark.parametrize(
     ("on", "forge"), [("model", lambda model, x: -model), ("update", lambda model, x: 2 * x - model)]
@@ -138,6 +142,7 @@ def test_attack_forges_the_same_quantity_with_any_compressor(on, forge, compress
     assert "look like a defense" not in outcome.messages
 
 
+@pytest.mark.slow
 def test_attack_on_the_update_of_a_neighbor():
     byzantine = {"nodes": [1], "attack": "sign_flip", "on": "update"}
     run = train_on_centers(topology="complete", byzantine=byzantine).run
@@ -148,6 +153,7 @@ def test_attack_on_the_update_of_a_neighbor():
     np.testing.assert_allclose(run.parameters(), X, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_attack_that_depends_on_the_compressor_gets_a_warning():
     byzantine = {"nodes": [1], "attack": "sign_flip"}
     outcome = train_on_centers(strategy="FedAvg", byzantine=byzantine, compression=gs.compression.TopK(1.0))
@@ -155,11 +161,13 @@ def test_attack_that_depends_on_the_compressor_gets_a_warning():
     assert "on" not in outcome.run.spec["network"]["byzantine"]
 
 
+@pytest.mark.slow
 def test_fedprox_equals_a_plain_loop():
     run = train_on_centers(strategy=gs.strategies.FedProx(3, mu=0.7)).run
     np.testing.assert_allclose(run.parameters()[0], run_federated_loop(mu=0.7), atol=1e-12)
 
 
+@pytest.mark.slow
 def test_allreduce_from_different_starts_says_that_it_is_not_centralized():
     outcome = minimize(strategy="AllReduce", x0=gs.per_node(list(CENTERS)), lr=0.1)
     assert "not the centralized baseline" in outcome.messages
@@ -174,6 +182,7 @@ class Averaging(Strategy):
         nodes.X[:] = mix.through_server(nodes.X, mix.present)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("personal", [None, ["head.*"]])
 def test_through_server_treats_buffers_as_fedavg_does(personal):
     settings = {"model": partial(Net, batchnorm=True), "train": TRAINING, "test": HELD_OUT, "partition": SHARDS}
@@ -190,6 +199,7 @@ class CompressesAnswer(Strategy):
         nodes.X -= nodes.learning_rates() * mix.from_server(answer, mix.present)
 
 
+@pytest.mark.slow
 def test_server_sends_a_compressed_answer():
     run = minimize(strategy=CompressesAnswer(), lr=0.5).run
     x = X0.numpy().copy()
@@ -231,7 +241,7 @@ def interrupt_and_resume(monkeypatch, keeps_rows, processes):
     return whole, minimize(strategy=Fading(keeps_rows), processes=processes[1], **settings)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("keeps_rows", "processes"), [(True, (1, 1)), (False, (2, 1)), (False, (1, 2))])
 def test_attributes_and_used_operations_survive_a_resume(keeps_rows, processes, monkeypatch):
     whole, resumed = interrupt_and_resume(monkeypatch, keeps_rows, processes)
@@ -258,6 +268,7 @@ class CoordinateSearch(Strategy):
 BLACK_BOXES = [lambda x, c=c: math.dist(x.tolist(), c) ** 2 / 2 for c in CENTERS.tolist()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("grad", [None, torch.zeros_like], ids=["none", "zeros"])
 def test_black_box_is_minimized_and_not_judged_by_a_gradient(grad):
     run = minimize(BLACK_BOXES, grad=grad, strategy=CoordinateSearch(), lr=0.1, engine="auto").run
@@ -278,6 +289,7 @@ class PureGossip(Strategy):
         nodes.end_step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"lr": 0.1, "tol": 1e-6}], ids=["no lr", "tol"])
 def test_consensus_without_a_gradient_converges(settings):
     starts = gs.per_node(list(CENTERS))
@@ -291,6 +303,7 @@ class DescentAscent(Strategy):
         nodes.apply(nodes.grad() * torch.tensor([1.0, -1.0]))
 
 
+@pytest.mark.slow
 def test_saddle_point_has_converged():
     run = minimize(
         lambda z: z[0] ** 2 / 2 + z[0] * z[1] + 2 * z[1] - z[1] ** 2 / 2,

@@ -181,6 +181,7 @@ print(format_command(sys.argv), read_running_script(pathlib.Path(__file__)))
     assert run_python("-m", "anchor.study") == f"python -m anchor.study {text.encode() if first_line else None}\n"
 
 
+@pytest.mark.slow
 def test_co_author_gets_a_line_that_loads_the_model(method):
     results = train(method.net)
     expected = results.model().weight
@@ -193,6 +194,7 @@ def test_co_author_gets_a_line_that_loads_the_model(method):
     assert torch.equal(gs.load(results.directory).model().weight, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("argv", [["/lib/ipykernel_launcher.py", "-f", "kernel.json"], ["-c"], [""]])
 def test_interactive_call_has_no_command(monkeypatch, argv):
     monkeypatch.setattr(sys, "argv", argv)
@@ -202,12 +204,14 @@ def test_interactive_call_has_no_command(monkeypatch, argv):
     assert merged == {"command": "python a.py", "interactive": True}
 
 
+@pytest.mark.slow
 def test_part_from_outside_the_working_directory_is_stored(method, monkeypatch):
     Path("notebooks").mkdir()
     monkeypatch.chdir("notebooks")
     assert read_code(train(strategy=method.Damped()).directory) == FILES
 
 
+@pytest.mark.slow
 def test_model_that_was_an_object_gets_no_import_path(monkeypatch):
     directory = train().directory
     monkeypatch.setattr("gossipsim.given._paths", {})

@@ -80,6 +80,7 @@ def train_after_upgrade(model: nn.Module, data: Any, **options: Any) -> gs.Resul
     return gs.train(model, data, **options)
 
 
+@pytest.mark.slow
 def test_affected_run_opens_but_is_not_reused() -> None:
     old = store_uncorrected(make_config())
     assert Experiment.find_finished(plan(make_config())) is None
@@ -259,6 +260,7 @@ def fail_in_last_round(self: DeFW, nodes: Any, mix: Any) -> None:
     GradientTracking.round(self, nodes, mix)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [4, 6], ids=["resumed", "continued"])
 def test_affected_checkpoint_is_not_used(steps: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
@@ -272,6 +274,7 @@ def test_affected_checkpoint_is_not_used(steps: int) -> None:
     assert np.array_equal(again.parameters(), fresh.parameters())
 
 
+@pytest.mark.slow
 def test_new_seeds_are_a_separate_cell() -> None:
     store_uncorrected(make_config())
     with pytest.warns(UserWarning, match="not averaged with the new runs"):
@@ -282,6 +285,7 @@ def test_new_seeds_are_a_separate_cell() -> None:
     assert cells[0] != cells[1] == cells[2]
 
 
+@pytest.mark.slow
 def test_changed_roles_are_a_correction_and_shown_in_the_plan() -> None:
     task = spec("gossipsim.tasks.DigitsSupervisedTask", train_size=16, val_size=0, test_size=8)
     tasks = [{"task": task, "models": [f"{__name__}.HeadFirst"], "optimizers": ["gossipsim.optim.Muon"]}]

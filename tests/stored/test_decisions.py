@@ -64,6 +64,7 @@ def test_warning_has_the_reason_of_the_decision(stored):
         gs.run(build_config())
 
 
+@pytest.mark.slow
 def test_dry_run_knows_what_is_copied_from_an_unfinished_experiment_with_other_code(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     source = "import torch\ndef build(params):\n    return torch.optim.SGD(params, lr={})\n"

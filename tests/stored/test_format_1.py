@@ -77,6 +77,7 @@ def test_load_reads_complete_and_interrupted_runs(experiment: Path) -> None:
     assert [record["step"] for record in interrupted.history] == [0, 50, 100]
 
 
+@pytest.mark.slow
 def test_run_skips_the_complete_run_and_leaves_its_files_unchanged(experiment: Path) -> None:
     folder = gossipsim.load(experiment).runs[0].directory
     stored_files = read_files(folder)
@@ -85,6 +86,7 @@ def test_run_skips_the_complete_run_and_leaves_its_files_unchanged(experiment: P
     assert read_files(folder) == stored_files
 
 
+@pytest.mark.slow
 def test_run_resumes_the_interrupted_run_from_its_checkpoint(experiment: Path) -> None:
     timing = gossipsim.load(experiment).runs[1].directory / "timing.jsonl"
     stored_timing = timing.read_text()

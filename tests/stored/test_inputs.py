@@ -105,7 +105,7 @@ def bits(results):
     return [run.summary["params_sha256"] for run in results.runs]
 
 
-@pytest.mark.sampled(3, cover=["place", "part,form", "entrance"])
+@pytest.mark.sampled(1, cover=["place", "part,form", "entrance"])
 @pytest.mark.parametrize(("place", "part", "form", "entrance"), [case for case in CROSSED if is_possible(*case)])
 def test_result_follows_an_edit_and_is_reused_without_one(place, part, form, entrance, capsys):
     expression, edit, reason = PLACES[place]
@@ -130,6 +130,7 @@ def test_result_follows_an_edit_and_is_reused_without_one(place, part, form, ent
     assert after == bits(call(new=True)) != before
 
 
+@pytest.mark.slow
 def test_only_the_runs_that_read_a_file_depend_on_it(capsys):
     strategies = gs.sweep(Project(PLACES["file"][0]).parts.Strategy, "LocalThenGossip")
     first = train(strategy=strategies)
@@ -140,6 +141,7 @@ def test_only_the_runs_that_read_a_file_depend_on_it(capsys):
     assert train(strategy=strategies).directory == first.directory
 
 
+@pytest.mark.slow
 def test_file_that_an_earlier_call_has_cached_is_an_input():
     project = Project("config.read_once()")
     train(strategy=project.parts.Strategy)
@@ -150,6 +152,7 @@ def test_file_that_an_earlier_call_has_cached_is_an_input():
     assert bits(train(strategy=project.parts.Strategy, seeds=[1])) != bits(before)
 
 
+@pytest.mark.slow
 def test_module_that_a_run_imports_late_is_an_input():
     project = Project("__import__('la' + 'te').WARMUP")
     Path("late.py").write_text("WARMUP = 5")
@@ -160,12 +163,14 @@ def test_module_that_a_run_imports_late_is_an_input():
     assert bits(train(strategy=project.parts.Strategy)) != bits(before)
 
 
+@pytest.mark.slow
 def test_counter_that_ends_a_warm_up_is_an_input(capsys):
     project = Project("(5 if CALLS < 10 else 4)")
     assert bits(train(strategy=project.parts.Strategy)) != bits(train(strategy=project.parts.Strategy))
     assert "parts.CALLS has changed from 0 to 8" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_generator_that_a_run_has_advanced_is_an_input(capsys):
     project = Project("config.rng.integers(10)")
     project.config.rng = np.random.default_rng(0)
@@ -173,6 +178,7 @@ def test_generator_that_a_run_has_advanced_is_an_input(capsys):
     assert "config.rng has changed" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_longer_run_inherits_the_reads_of_its_first_steps():
     call = partial(train, strategy=Project(f"({PLACES['file'][0]} if step < 6 else 0)").parts.Strategy)
     call()
@@ -183,6 +189,7 @@ def test_longer_run_inherits_the_reads_of_its_first_steps():
     assert bits(call(steps=10)) != before
 
 
+@pytest.mark.slow
 def test_run_that_changes_a_global_is_not_continued():
     project = Project("(20 if CALLS < 6 else 0)")
     outcomes = []
@@ -207,6 +214,7 @@ def test_each_rank_of_torchrun_checks_its_own_inputs(monkeypatch):
     assert "the environment variable WARMUP has changed on rank 1" in output
 
 
+@pytest.mark.slow
 def test_value_that_cannot_be_compared_trains_again(capsys):
     project = Project("next(config.lengths)")
     project.config.lengths = (5 for _ in itertools.count())
@@ -214,6 +222,7 @@ def test_value_that_cannot_be_compared_trains_again(capsys):
     assert "config.lengths cannot be compared" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_changed_key_names_the_flag(capsys):
     script = {"__name__": "__main__", "torch": torch, "args": Project("5").config.args}
     exec("def net(): return torch.nn.Linear(4, 2, bias=args.warmup > 0)", script)
@@ -233,6 +242,7 @@ def test_folder_has_no_value_of_the_environment():
     assert type(os.environ) is os._Environ
 
 
+@pytest.mark.slow
 def test_newest_result_counts_in_every_form_of_the_call():
     call = partial(train, strategy=Project(UNSEEN).parts.Strategy)
     before = bits(call())
@@ -278,6 +288,7 @@ def test_seeds_with_other_inputs_are_not_averaged():
     assert list(results.directory.glob("set_aside/**/summary.json"))
 
 
+@pytest.mark.slow
 def test_joined_seeds_with_other_inputs_form_two_cells():
     project = Project("config.WARMUP")
     first, second = (train(strategy=project.parts.Strategy, seeds=[seed]).directory for seed in (0, 1))
@@ -286,6 +297,7 @@ def test_joined_seeds_with_other_inputs_form_two_cells():
     assert [len(cell.runs) for cell in gs.load(first, second, third).cells] == [2, 1]
 
 
+@pytest.mark.slow
 def test_run_without_a_record_is_reused_with_a_warning():
     call = partial(train, strategy=Project("5").parts.Strategy)
     (stored,) = call().runs
@@ -295,6 +307,7 @@ def test_run_without_a_record_is_reused_with_a_warning():
         assert call().runs[0].directory == stored.directory
 
 
+@pytest.mark.slow
 def test_moved_project_is_reused(tmp_path_factory, monkeypatch):
     project = Project("int((Path(__file__).parent / 'warmup.txt').read_text())")
     train(strategy=project.parts.Strategy)

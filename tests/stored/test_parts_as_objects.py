@@ -191,6 +191,7 @@ def choose_ball(name, shape):
     return L2(9.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("launch", [train, pytest.param(train_by_digest, marks=pytest.mark.slow)])
 def test_run_is_found_under_the_digest_of_an_optimizer_without_its_rules(launch):
     model = net()

@@ -47,6 +47,7 @@ def edit_record(results, **fields):
         write_json(run.directory / "run.json", read_json(run.directory / "run.json") | fields)
 
 
+@pytest.mark.slow
 def test_unseen_change_trains_all_seeds_again(capsys):
     before = train(seeds=[0, 1])
     Path("much").touch()
@@ -90,7 +91,7 @@ def test_command_sets_refuted_seeds_aside():
     assert len(list(results.directory.glob("set_aside/**/summary.json"))) == 2
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "platform", "is_reused"), [("little", "other", True), ("much", "other", False), ("little", None, False)]
 )
@@ -102,7 +103,7 @@ def test_only_another_platform_has_a_tolerance(change, platform, is_reused):
     assert (train().directory == first.directory) == is_reused
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["no state", "expensive"])
 def test_other_checks_decide_without_a_replay(obstacle, monkeypatch):
     first = train()
@@ -119,7 +120,7 @@ class Shrinking:
         run.nodes.X.mul_(0.9)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("forks", "trainings"), [(True, 1), (False, 2)])
 def test_state_that_cannot_be_replayed_is_not_kept(forks, trainings, monkeypatch, capsys):
     monkeypatch.setattr("gossipsim.world.isolation.can_fork", lambda: forks)
@@ -130,7 +131,7 @@ def test_state_that_cannot_be_replayed_is_not_kept(forks, trainings, monkeypatch
     assert longer.runs[0].last["step"] == 6
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", ["initial weights", "strategy"])
 def test_start_of_a_built_in_run_is_repeated_after_an_edit(edit, monkeypatch, capsys):
     document = config(trainer=FULL_BATCHES | {"engine": "loop", "keep_nodes": False}, strategy="LocalThenGossip")
@@ -158,6 +159,7 @@ def test_run_that_cannot_be_checked_after_an_edit_gets_a_warning(monkeypatch):
         gs.run(config())
 
 
+@pytest.mark.slow
 def test_checkpoints_of_another_configuration_are_named(capsys):
     trainer = FULL_BATCHES | {"checkpoint_every": 2}
     gs.run(config(trainer=trainer, faults=[{"fault": "raise", "node": 0, "step": 3}]))
@@ -165,6 +167,7 @@ def test_checkpoints_of_another_configuration_are_named(capsys):
     assert "instead of using wf/exp_0001: it resumes only if" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_built_in_run_is_replayed_after_an_edit_of_the_package(monkeypatch):
     document = config(trainer=FULL_BATCHES | {"engine": "loop", "steps": 4}, strategy="LocalThenGossip")
     first = gs.run(document)
@@ -182,7 +185,9 @@ class Harmonic(Damped):
         nodes.X[:] = mix(nodes.X - next(self.rates) * nodes.grad())
 
 
-def test_state_that_cannot_be_saved_is_named():
+@pytest.mark.slow
+def test_state_that_cannot_be_saved_is_named(capsys):
     train(strategy=Harmonic)
-    with pytest.warns(gs.ExperimentWarning, match="starts again from step 0: its checkpoint omits Harmonic.rates"):
-        train(strategy=Harmonic, steps=6)
+    longer = train(strategy=Harmonic, steps=6)
+    assert "instead of continuing a shorter run: its checkpoint omits Harmonic.rates" in capsys.readouterr().out
+    assert bits(longer) == bits(train(strategy=Harmonic, steps=6, new=True))

@@ -114,6 +114,7 @@ def test_current_runs_are_not_searched_for_corrections(monkeypatch: pytest.Monke
     assert list_seeds_by_cell(run(make_config(seeds=(1,)), exp_id=1)) == [[0, 1]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "listed"), [("GradientTracking", []), ("DeFW", ["first_gradient"])])
 def test_correct_run_of_the_oldest_revision_is_reused_and_shares_its_cell(strategy: str, listed: list[str]) -> None:
     run(make_config(strategy))
@@ -127,6 +128,7 @@ def test_correct_run_of_the_oldest_revision_is_reused_and_shares_its_cell(strate
     assert sorted(stored.revision for stored in results.runs) == [0, revisions.REVISION, revisions.REVISION]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("links", "is_affected"), [({"churn": {"leave": 0.1, "back": 0.5}}, False), ({"absences": [{"nodes": [0]}]}, True)]
 )
@@ -140,6 +142,7 @@ def test_run_of_revision_2_is_reused_and_joined_unless_affected(links: dict[str,
     assert list_seeds_by_cell(joined) == ([[0], [1]] if is_affected else [[0, 1]])
 
 
+@pytest.mark.slow
 def test_cells_stay_apart_if_another_configuration_is_added() -> None:
     run(make_config())
     remove_revisions(FIRST)
@@ -147,6 +150,7 @@ def test_cells_stay_apart_if_another_configuration_is_added() -> None:
     assert list_seeds_by_cell(run(make_config("GradientTracking"), exp_id=1)) == [[0], [0], [1]]
 
 
+@pytest.mark.slow
 def test_load_reports_a_cell_that_is_only_partly_trained_again(monkeypatch: pytest.MonkeyPatch) -> None:
     config = make_config(seeds=(0, 1))
     run(config)
@@ -161,6 +165,7 @@ def test_load_reports_a_cell_that_is_only_partly_trained_again(monkeypatch: pyte
         assert list_seeds_by_cell(gs.load(FIRST)) == [[0, 1]]
 
 
+@pytest.mark.slow
 def test_jobs_and_ranks_get_the_corrections_without_a_trial(monkeypatch: pytest.MonkeyPatch) -> None:
     run(make_config(seeds=(0, 1)))
     remove_revisions(FIRST)
@@ -172,6 +177,7 @@ def test_jobs_and_ranks_get_the_corrections_without_a_trial(monkeypatch: pytest.
     assert entry.list_differences() == ["it was stored before a correction (DeFW and DeMuon mix the first gradient)"]
 
 
+@pytest.mark.slow
 def test_failing_detector_refuses_the_stored_run_but_not_the_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
     config = make_config("GradientTracking")
     run(config)
@@ -183,6 +189,7 @@ def test_failing_detector_refuses_the_stored_run_but_not_the_new_one(monkeypatch
     assert run(config).directory == Experiment.find_finished(plan(config)) != FIRST
 
 
+@pytest.mark.slow
 def test_next_revision_refuses_only_the_runs_of_its_condition(monkeypatch: pytest.MonkeyPatch) -> None:
     for nodes in (2, 3):
         run(make_config(nodes=nodes))

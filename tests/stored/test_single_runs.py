@@ -45,6 +45,7 @@ def command(document, **options):
     return launch(Options(document, 1, report=False, **options), make_console())
 
 
+@pytest.mark.slow
 def test_runs_come_from_any_experiment_and_equal_new_ones(capsys):
     first, second = gs.run(study([0], [0.1, 0.2])), gs.run(study([1], [0.2]))
     joined = gs.run(study([1, 0], [0.2, 0.1]))
@@ -150,6 +151,7 @@ def test_run_that_lacks_a_correction_is_trained_again(strategy, reused, capsys):
     assert (REASON in capsys.readouterr().out) == (not reused)
 
 
+@pytest.mark.slow
 def test_command_trains_all_and_names_the_experiment_with_most_results(capsys):
     first = command(study([0, 1]))
     command(study([2]))
@@ -158,6 +160,7 @@ def test_command_trains_all_and_names_the_experiment_with_most_results(capsys):
     assert "wf/exp_0001 already has results of 2 of these runs; to use them, add --exp-id 1" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_name_loads_what_the_last_call_has_returned():
     for rate, number in [(0.1, 1), (0.2, 2), (0.1, 1), (0.3, 3), (0.2, 2)]:
         assert gs.run(study(rates=[rate])).directory == gs.load("wf").directory == Path(f"wf/exp_000{number}")
@@ -173,6 +176,7 @@ def list_metric_warnings(seeds, **metrics):
     return [str(warning.message) for warning in caught if str(warning.message).startswith("metrics: ")]
 
 
+@pytest.mark.slow
 def test_metric_that_stored_runs_lack_gets_a_warning():
     assert list_metric_warnings([0], train_loss="min") == []
     expected = "metrics: 'nonzeros' is missing in 1 of 2 runs, which were stored earlier; new=True trains them again"

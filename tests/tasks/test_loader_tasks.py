@@ -49,6 +49,7 @@ def train(data, **options):
     return gs.train(model, data, lr=0.1, nodes=2, epochs=1, engine="loop", on_error="raise", **options).runs[0]
 
 
+@pytest.mark.slow
 def test_task_with_loaders_equals_its_loaders():
     task = Points()
     run = train(Points)
@@ -56,11 +57,13 @@ def test_task_with_loaders_equals_its_loaders():
     np.testing.assert_array_equal(run.parameters(), train(task.train_loader, loss=task.loss_fn).parameters())
 
 
+@pytest.mark.slow
 def test_metrics_fn_gets_the_whole_set():
     run = train(MeasuredPoints)
     assert run.last["test_peak"] == pytest.approx(run.model()(X[32:]).max().item())
 
 
+@pytest.mark.slow
 def test_optional_members_keep_their_effect():
     assert np.linalg.norm(train(PenalizedPoints).parameters()) < 0.6 * np.linalg.norm(train(Points).parameters())
 

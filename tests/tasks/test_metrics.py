@@ -94,7 +94,7 @@ def by_hand(name: str, kind: str, output: Tensor, target: Tensor) -> Any:
     return getattr(classification, name)(num_classes=by_class.shape[1])(by_class, target)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.* will save all targets")  # torchmetrics, about the memory of large sets
 @pytest.mark.parametrize("kind", ["one output", "two outputs", "three", "sequence", "numbers"])
 def test_every_metric_equals_its_value_on_the_whole_set_or_is_refused(kind: str) -> None:

@@ -113,14 +113,14 @@ def test_exception_on_a_blown_up_model_is_divergence(part, value, processes):
         assert run.history[-1]["val_loss"] is None
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.slow
 @pytest.mark.parametrize("part", PARTS)
 def test_exception_on_a_sound_model_is_a_failure(part):
     with pytest.raises(Exception, match="refused"):
         train("200", on_error="raise", **PARTS[part])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", ["gloo"], indirect=True)
 @pytest.mark.parametrize("monitor", ["full", "light"])
 def test_local_steps_do_not_delay_the_end(monitor, processes):
@@ -133,7 +133,7 @@ def strict_square(x):
     return -torch.distributions.Normal(x, 1.0).log_prob(torch.zeros(2)).sum()
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 def test_sweep_continues_after_a_function_refuses_nan(processes):
     rates = gs.sweep(1e9, 0.5)
     results = gs.minimize(

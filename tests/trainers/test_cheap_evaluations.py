@@ -93,6 +93,7 @@ class Watched(nn.Linear):
         return super().forward(x)
 
 
+@pytest.mark.slow
 def test_equal_models_are_measured_once():
     data, passes = {"train": (INPUTS[:400], CLASSES[:400]), "test": (INPUTS[-11:], CLASSES[-11:])}, {}
     for init in ("independent", "same"):
@@ -103,7 +104,7 @@ def test_equal_models_are_measured_once():
     assert run.history[0]["local_test_loss_worst"] == run.history[0]["test_loss"]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("dropout", [0.0, 0.5])
 def test_gap_has_the_gradient_of_autograd(dropout):
     """Without dropout, compiled code computes it."""
@@ -129,6 +130,7 @@ class Wide(nn.Module):
         return self.last(self.first(x).sin())
 
 
+@pytest.mark.slow
 def test_large_activations_get_small_batches():
     BATCH_SIZES.clear()
     data = {"train": (INPUTS[:70], CLASSES[:70]), "test": (INPUTS[-130:], CLASSES[-130:])}

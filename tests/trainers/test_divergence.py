@@ -79,6 +79,7 @@ def test_divergence_names_the_first_non_finite_node(tmp_path: Path, processes: i
     assert run.steps[-1]["batch_loss"] is None
 
 
+@pytest.mark.slow
 def test_step_record_ends_a_diverged_run_between_evaluations(tmp_path: Path) -> None:
     run = run_of(tmp_path, eval_every=None)
     assert run.status == "diverged"

@@ -40,6 +40,7 @@ def measure_own(run, nodes):
     return np.array(values).T
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("processes", "engine"),
     [(1, "loop"), *(pytest.param(*case, marks=pytest.mark.slow) for case in [(3, "loop"), (1, "fast"), (2, "fast")])],

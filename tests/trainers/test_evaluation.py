@@ -178,11 +178,13 @@ class TestBuffers:
         expected = [_test_metrics(parts, node.model.eval())[0] for node in nodes]
         assert own == pytest.approx(expected, rel=1e-6)
 
+    @pytest.mark.slow
     def test_only_parameters_are_sent(self, tmp_path: Path) -> None:
         (run,) = gossipsim.run(self.config, workflow=tmp_path, new=True).runs
         d = 64 + 64 + 64 * 10 + 10
         assert run.summary["parameters"] == d
         assert run.history[-1]["bytes_sent"] == 6 * 2 * NODES * d * 4
 
+    @pytest.mark.slow
     def test_models_with_buffers_obey_the_layout_law(self) -> None:
         testing.layout(self.config, processes=(1, 2))

@@ -120,6 +120,7 @@ def test_borrowed_generators_have_the_numbers_of_new_ones(seed):
     assert (np.random.rand(), random.random()) == (np.random.RandomState(1).rand(), random.Random(1).random())
 
 
+@pytest.mark.slow
 def test_late_draws_of_a_model_follow_the_seed():
     seed_script(1)
     first = train(Forward, engine="loop")

@@ -84,6 +84,7 @@ def test_sparsity_must_be_a_fraction() -> None:
         SupervisedTrainer(log={"test_accuracy_pruned_90": 1})
 
 
+@pytest.mark.slow
 def test_minimize_takes_metrics_by_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     target = torch.arange(12.0).view(3, 4).cos()

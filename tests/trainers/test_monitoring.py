@@ -75,6 +75,7 @@ def test_run_without_records_has_snapshots_only_at_its_ends(
     assert _list_steps(_train(_config(**{"eval_every": None} | settings), tmp_path).frames()) == expected
 
 
+@pytest.mark.slow
 def test_timing_has_the_bytes_between_processes_by_account(tmp_path: Path) -> None:
     config = _config(dim=DIM, log={"drift": 3}, merge=True)
     config["strategy"] = helpers.spec("gossipsim.strategies.LocalThenGossip", local_steps=3)

@@ -39,7 +39,7 @@ def train_in_pytorch(steps, shares_body):
         yield [copy.deepcopy(model).eval() for model in models]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "processes"), [(PERSONAL, 1), (ALONE, 1), pytest.param(PERSONAL, 2, marks=pytest.mark.slow)]
 )
@@ -75,6 +75,7 @@ def test_storing_only_the_mean_says_what_is_lost(options, cause):
         results.export("mean")
 
 
+@pytest.mark.slow
 def test_a_deciding_metric_of_the_mean_model_gets_a_warning():
     options = {"eval_every": 1, "val": VAL, "keep_best": True, "watch": "val_loss", "until": {"test_accuracy": 2.0}}
     options["overrides"] = {"targets": {"val_accuracy": [0.9]}}
@@ -85,6 +86,7 @@ def test_a_deciding_metric_of_the_mean_model_gets_a_warning():
     assert "no node has" not in train(3, **options)[1]
 
 
+@pytest.mark.slow
 def test_the_best_run_is_chosen_by_the_nodes_own_models():
     results, _ = train(3, **ALONE, lr=gs.sweep(0.1, 1.0))
     for run, (of_mean, of_nodes) in zip(results.runs, [(0.9, 0.2), (0.1, 0.8)], strict=True):

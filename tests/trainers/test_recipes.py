@@ -69,6 +69,7 @@ def test_the_gradient_is_that_of_soft_targets(augment):
     torch.testing.assert_close(G[0], torch.cat([g.flatten() for g in expected]))
 
 
+@pytest.mark.slow
 def test_subsets_and_averages_leave_training_and_the_last_evaluation_unchanged():
     whole, part = (gossipsim.run(small(**params)).runs[0].history for params in ({}, {"eval_samples": 7, "ema": 0.0}))
     assert whole[-1].items() <= part[-1].items()

@@ -159,6 +159,7 @@ def test_steps_override_epochs_and_are_the_unit_of_eval_every(tmp_path: Path) ->
     assert _column(run.steps, "step") == [0, 4, 7]
 
 
+@pytest.mark.slow
 def test_the_first_and_the_last_state_are_always_evaluated(tmp_path: Path) -> None:
     run = _only(_logistic(100, 3, epochs=5, batch_size=8, eval_every=2, log_every=1000), tmp_path / "2")
     assert _column(run.history, "epoch") == [0, 2, 4, 5]
@@ -275,6 +276,7 @@ class TestDivergence:
         assert "1/1" not in capsys.readouterr().out  # a diverged run is not run again
 
 
+@pytest.mark.slow
 def test_init_gives_equal_or_independent_weights(tmp_path: Path) -> None:
     """`same`: one seeded draw for all nodes; `independent`: one for each, of which node 0's is the same draw."""
 

@@ -18,6 +18,7 @@ def run(place: Path, processes: int = 1, **trainer: Any) -> Any:
     return only
 
 
+@pytest.mark.slow
 def test_a_run_ends_with_the_evaluation_that_reaches_its_target(tmp_path: Path) -> None:
     whole = run(tmp_path / "whole")
     target = whole.history[4]["distance"] / whole.history[0]["distance"]
@@ -29,6 +30,7 @@ def test_a_run_ends_with_the_evaluation_that_reaches_its_target(tmp_path: Path) 
         assert ended.frames()[-1]["step"] == 20
 
 
+@pytest.mark.slow
 def test_run_stops_only_when_all_targets_are_reached(tmp_path: Path) -> None:
     assert run(tmp_path, until={"train_loss": 1e9, "distance": 0.0}).last["step"] == 60
     assert run(tmp_path, until={"train_loss": 1e9}).last["step"] == 0

@@ -142,6 +142,7 @@ def test_whole_set_metrics_obey_the_layout_law(kept: int | None, monkeypatch: py
     testing.layout(config("Own" if kept is None else "Rare"), processes=(1, 2))
 
 
+@pytest.mark.slow
 def test_metric_modes_are_stored_with_the_results(tmp_path: Path) -> None:
     (run,) = gossipsim.run(config("Own"), workflow=tmp_path).runs
     assert run.summary["metric_modes"] == {"median_margin": "max", "macro_f1": "max"}

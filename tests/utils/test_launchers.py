@@ -71,6 +71,7 @@ def test_own_loop_warns_unless_it_has_a_process_group(monkeypatch: pytest.Monkey
         dist.destroy_process_group()
 
 
+@pytest.mark.slow
 def test_train_warns_and_trains_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     set_variables("RANK=1 WORLD_SIZE=2", monkeypatch)
     monkeypatch.chdir(tmp_path)

@@ -53,6 +53,7 @@ def compare_means(transport):
     return results
 
 
+@pytest.mark.slow
 def test_all_reduce_over_gloo_is_exact_and_sends_the_minimum(monkeypatch):
     monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
     by_rank = on_ranks(RANKS, compare_means)

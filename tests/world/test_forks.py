@@ -64,6 +64,7 @@ def test_search_for_gpus_is_harmless_if_there_are_none(monkeypatch: pytest.Monke
     assert can_fork()
 
 
+@pytest.mark.slow
 def test_one_failed_trial_ends_the_forks_of_a_call(forks: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpus, "_try_backward", lambda has_gpus: len(forks) > 1)
     assert train(processes="auto", jobs="auto", seeds=[0, 1]).runs[1].status == "complete"

@@ -56,6 +56,7 @@ def train(processes, trainer=(), overrides=None, model="LogisticRegression", **s
     return run
 
 
+@pytest.mark.slow
 def test_training_waits_for_its_exchanges_only(monkeypatch):
     counts = Counter()
 
@@ -153,7 +154,7 @@ def test_records_equal_those_of_one_process(name, processes):
         assert (spread.directory / file).read_text() == (alone.directory / file).read_text()
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [400, 24])
 def test_late_divergence_reports_the_same_step(steps):
     fault = {"fault": "nan", "node": 1, "step": 13}

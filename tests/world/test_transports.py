@@ -47,7 +47,7 @@ def _everyone_to_everyone(transport: Transport) -> bool:
     return right
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.usefixtures("way")
 def test_all_types_and_sizes_arrive() -> None:
     assert on_ranks(3, _everyone_to_everyone) == [True] * 3
