@@ -74,7 +74,7 @@ def test_suite_returns_positive_figures(name: str) -> None:
 @pytest.mark.parametrize(
     ("suite", "count"),
     [
-        (lambda: optimizers.measure_optimizer_rounds(1, nodes=4, rounds=1, inputs=6), 5),
+        (lambda: optimizers.measure_optimizer_rounds(1, nodes=4, rounds=1, inputs=6), 6),
         (lambda: federated.measure_local_epochs(1, clients=4, rounds=2), 1),
     ],
     ids=["optimizer_rounds", "local_epochs"],

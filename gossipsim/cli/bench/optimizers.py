@@ -25,9 +25,10 @@ STEPS = 50
 
 POLAR_SHAPES = ((512, 512), (3072, 768))
 
-ROUND_GOALS = {"L2": 0.9, "L1": 0.9, "KSparsePolytope": 0.9, "NuclearBall": 0.35, "Muon": 1.0}
+ROUND_GOALS = {"L2": 0.9, "Linf": 0.9, "L1": 0.9, "KSparsePolytope": 0.9, "NuclearBall": 0.35, "Muon": 1.0}
 SETS: dict[str, dict[str, Any]] = {
     "L2": {"radius": 30.0},
+    "Linf": {"radius": 1.0},
     "L1": {"radius": 3000.0},
     "KSparsePolytope": {"radius": 30.0, "k": 100},
     "NuclearBall": {"radius": 100.0},
@@ -36,9 +37,11 @@ FRANK_WOLFE_STEP = 1e-3
 
 
 def measure_optimizer_rounds(repeats: int, nodes: int = 16, rounds: int = 10, inputs: int = 784) -> Figures:
-    """A round of 16 MLPs on a ring with Frank-Wolfe or Muon, compared with a batched loop: CPU time."""
+    """A round of 16 MLPs on a ring with Frank-Wolfe or Muon, compared with a batched loop and with SGD: CPU time."""
     figures: Figures = {}
     task = jobs.make_images_spec(32 * nodes, shape=[inputs])  # one batch per node, so both see the same samples
+    momentum = {"class": "torch.optim.SGD", "params": {"lr": 0.01, "momentum": 0.9}}
+    sgd = jobs.time_cpu(jobs.build_parts(task, jobs.MLP, 2 * rounds, nodes, optimizer=momentum, log_every=rounds))
     for name, goal in ROUND_GOALS.items():
         optimizer: dict[str, Any] = {"class": "gossipsim.optim.Muon"}
         if name in SETS:
@@ -51,7 +54,9 @@ def measure_optimizer_rounds(repeats: int, nodes: int = 16, rounds: int = 10, in
         time_calls(loop.run_round, 3)
         expected.append(loop.copy_rows().numpy())
         actions: dict[str, Action] = {"ours": jobs.time_cpu(parts), "loop": partial(time_calls, loop.run_round, rounds)}
-        figures[f"{name}: over the loop"] = Figure(Interleaved(actions, repeats).ratio("ours", "loop"), "x", goal)
+        timings = Interleaved(actions | {"sgd": sgd}, repeats)
+        figures[f"{name}: over the loop"] = Figure(timings.ratio("ours", "loop"), "x", goal)
+        figures[f"{name}: over SGD"] = Figure(timings.ratio("ours", "sgd"), "x")
         figures[f"{name}: difference of parameters"] = compare_rows(trajectory(parts, 3), expected)
     return figures
 
@@ -95,6 +100,8 @@ class _BatchedLoop:
         rows = G.flatten(1)
         if self._name == "L2":
             vertices = rows * (-radius / rows.norm(dim=1, keepdim=True))
+        elif self._name == "Linf":
+            vertices = -radius * rows.sign()
         elif self._name == "NuclearBall":
             U, _, Vh = torch.linalg.svd(G.reshape(*G.shape[:2], -1), full_matrices=False)
             vertices = -radius * U[:, :, :1] * Vh[:, :1]
