@@ -20,6 +20,7 @@ from gossipsim.config.names import format_spec, format_swept_value, shorten_path
 from gossipsim.config.sweep import is_spec_path
 from gossipsim.results import Cell, Results, Run
 from gossipsim.results.cells import build_grid
+from gossipsim.results.columns import format_budget
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Coordinates, Grid, is_name
 from gossipsim.results.labels import Label
 from gossipsim.results.recorded_run import has_one_node
@@ -416,4 +417,6 @@ def _get_family(spec: Any) -> str:
 
 
 def _format_value(path: str, value: object) -> str:
-    return str(value) if isinstance(value, Label) else format_swept_value(value, is_spec_path(path))
+    if isinstance(value, Label):
+        return str(value)
+    return format_budget(path, value) or format_swept_value(value, is_spec_path(path))
