@@ -436,6 +436,16 @@ CORRECTIONS = (
         detector="lists_receivers_first",
     ),
     Correction(
+        "short_batches",
+        revision=7,
+        text="with a built-in augmentation, the last batch of a local epoch counts only its own samples",
+        condition=lambda run: (
+            run.trainer_params.get("augment") and (run.strategy is None or run.strategy_params.get("local_epochs"))
+        ),
+        detector="takes_epochs",
+        changes_training=False,
+    ),
+    Correction(
         "weight_shares",
         revision=7,
         faulty_since=6,

@@ -302,7 +302,9 @@ class EngineContext:
 
     def count_samples(self, k: int, inputs: torch.Tensor | None) -> int:
         """The samples of a batch of the k-th node. An augmentation may change their number, which does not count."""
-        if inputs is None or self.recipe.augment is not None:
+        is_in_epoch = self.batches.min_last_batch is not None  # whose last batch is short
+        is_counted = self.recipe.augment is None or (is_in_epoch and not self.augment.custom)
+        if inputs is None or not is_counted:
             return int(self.batches.sizes[k])
         return len(inputs)
 

@@ -18,7 +18,7 @@ def train(**options):
 def test_gossip_on_the_complete_graph_equals_fedavg():
     methods = gs.sweep(FedAvg(local_epochs=2), LocalThenGossip(local_epochs=2))
     options = {"topology": "complete", "partition": gs.data.Dirichlet(0.3), "batch_size": 200}
-    server, gossip = train(strategy=methods, steps=2, **options).runs
+    server, gossip = train(strategy=methods, steps=2, augment=gs.data.RandomShift(1), **options).runs
     assert abs(server.parameters() - gossip.parameters()).max() < 1e-6
     assert gossip.last["sample_gradients"] == 2 * 2 * len(gs.tasks.DigitsSupervisedTask().train)
 
