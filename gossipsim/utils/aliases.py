@@ -20,7 +20,7 @@ T = TypeVar("T")
 _PREFIX = "gossipsim."
 
 _MERGED = {
-    "algorithm.attacks": "algorithm.checks",
+    "algorithm.attacks": "algorithm.attack_checks",
     "algorithm.constraints": "algorithm.checks",
     "builder.exporting": "builder.trained",
     "builder.figure_checks": "builder.preflight",
