@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import inspect
 import math
 import os
 from collections.abc import Iterator, Mapping, Sequence, Sized
@@ -41,7 +40,6 @@ from gossipsim.config.models import (
     Experiment,
     find_shape_errors,
     list_swept_values,
-    suggest_full_path,
 )
 from gossipsim.config.names import (
     canonicalize_spec,
@@ -65,6 +63,7 @@ from gossipsim.config.origins import (
 )
 from gossipsim.config.runs import Plan, RunSpec, Stage, Study, finalize_sections, hash_input_files, to_canonical_json
 from gossipsim.config.scope import Keys, Scope
+from gossipsim.config.spec_checks import find_spec_problems, is_checkable
 from gossipsim.config.sweep import (
     ATTACKS,
     NETWORK_SPECS,
@@ -81,30 +80,10 @@ from gossipsim.config.sweep import (
 )
 from gossipsim.files.paths import resolve_spelling
 from gossipsim.introspection.own_code import OwnCode, iter_class_paths, list_own_folders
-from gossipsim.spec import (
-    Path,
-    allow_only,
-    did_you_mean,
-    expand_class_paths,
-    find_signature_problems,
-    format_dotted_path,
-    is_spec,
-    make_printable,
-    use_import_path,
-)
-from gossipsim.spec.build import BuildError, Spec, forwards_arguments
-from gossipsim.spec.formulas import (
-    broadcast_formulas,
-    eval_cell_formulas,
-    find_seed_formulas,
-    stub_formulas,
-    stub_seed,
-    substitute_seed,
-)
-from gossipsim.spec.kinds import KINDS, Kind
-from gossipsim.spec.locate import locate_or_none
-from gossipsim.spec.short_names import describe_unknown_name, expand_short_name
-from gossipsim.spec.topologies import suggest_sized_topology
+from gossipsim.spec import Path, allow_only, did_you_mean, format_dotted_path, is_spec, make_printable, use_import_path
+from gossipsim.spec.build import BuildError, Spec
+from gossipsim.spec.formulas import broadcast_formulas, eval_cell_formulas, stub_formulas, stub_seed
+from gossipsim.spec.short_names import expand_short_name
 
 MAX_RUNS = 100_000
 _OTHER_KEYS = tuple(
@@ -701,55 +680,3 @@ def _label_cells(all_cells: list[_Cell], combinations: list[list[Combination]], 
         if len(set(run_labels)) == len(run_labels):
             return labels
     return number_duplicates(labels)
-
-
-# Checks a spec against the kind of part that it stands for, before anything is built.
-
-
-def _describe_plain_return(target: object, kind: Kind) -> str | None:
-    """Error message for a function whose return annotation is a plain value, not a part."""
-    if kind.called_with or not inspect.isfunction(target):
-        return None
-    returned = inspect.get_annotations(target).get("return", "")
-    name = returned if isinstance(returned, str) else getattr(returned, "__name__", str(returned))
-    return f"returns {name}" if name in ("None", "bool", "bytes", "complex", "float", "int", "str") else None
-
-
-def is_checkable(spec: object) -> bool:
-    """Whether a spec has a class path, and an object as params. Other checks report its other mistakes."""
-    if not isinstance(spec, Mapping):
-        return isinstance(spec, str)
-    return isinstance(spec.get("class"), str) and isinstance(spec.get("params", {}), Mapping)
-
-
-def find_spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
-    """Everything wrong with a spec that shows without building it; nothing if its shape is wrong already."""
-    kind = KINDS[kind_name]
-    if isinstance(spec, str):
-        spec = {"class": spec}
-    if not is_checkable(spec):
-        return []
-    if spec["class"] and "." not in spec["class"]:  # built-in names have been expanded
-        return [(("class",), describe_unknown_name(kind_name, spec["class"]))]
-    spec = expand_class_paths(spec)
-    for place, formula in list(find_seed_formulas(spec)):
-        try:
-            set_at_path(spec, place, substitute_seed(formula, 0))
-        except ValueError as error:
-            return [(place, str(error))]
-    target = locate_or_none(spec["class"])
-    problem = kind.problem(target) if inspect.isclass(target) else _describe_plain_return(target, kind)
-    if problem:
-        return [(("class",), f"'{spec['class']}' cannot be {kind.noun}: it {problem}")]
-    leading = kind.count_leading_args(target)
-    inside = kind.offered if forwards_arguments(target) else kind.inside
-    elsewhere = partial(suggest_full_path, besides=kind_name)
-    problems = find_signature_problems(
-        spec, offered=kind.offered, leading=leading, inside=inside, suggest_elsewhere=elsewhere
-    )
-    if kind_name == "topology" and (hint := suggest_sized_topology(spec["class"])):
-        problems = [(path, message + hint) for path, message in problems]
-    if spec.get("schedule") is not None:
-        inner = find_spec_problems("schedule", spec["schedule"])
-        problems += [(("schedule", *path), message) for path, message in inner]
-    return problems

@@ -17,7 +17,7 @@ from typing import Any
 from gossipsim.builder.preflight import preflight
 from gossipsim.config import ConfigError, Issue, Plan, RunSpec
 from gossipsim.config.names import format_candidate_name
-from gossipsim.config.plan import find_spec_problems
+from gossipsim.config.spec_checks import find_spec_problems
 from gossipsim.config.sweep import get_tuned_path, set_at_path
 from gossipsim.results import Results, Selection
 from gossipsim.results.selection import AUTO_RADIUS

@@ -1,0 +1,67 @@
+"""Checks a spec against the kind of part that it stands for, before anything is built."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from gossipsim.config.models import suggest_full_path
+from gossipsim.config.sweep import set_at_path
+from gossipsim.spec import Path, expand_class_paths, find_signature_problems
+from gossipsim.spec.build import forwards_arguments
+from gossipsim.spec.formulas import find_seed_formulas, substitute_seed
+from gossipsim.spec.kinds import KINDS, Kind
+from gossipsim.spec.locate import locate_or_none
+from gossipsim.spec.short_names import describe_unknown_name
+from gossipsim.spec.topologies import suggest_sized_topology
+
+
+def _describe_plain_return(target: object, kind: Kind) -> str | None:
+    """Error message for a function whose return annotation is a plain value, not a part."""
+    if kind.called_with or not inspect.isfunction(target):
+        return None
+    returned = inspect.get_annotations(target).get("return", "")
+    name = returned if isinstance(returned, str) else getattr(returned, "__name__", str(returned))
+    return f"returns {name}" if name in ("None", "bool", "bytes", "complex", "float", "int", "str") else None
+
+
+def is_checkable(spec: object) -> bool:
+    """Whether a spec has a class path, and an object as params. Other checks report its other mistakes."""
+    if not isinstance(spec, Mapping):
+        return isinstance(spec, str)
+    return isinstance(spec.get("class"), str) and isinstance(spec.get("params", {}), Mapping)
+
+
+def find_spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
+    """Everything wrong with a spec that shows without building it; nothing if its shape is wrong already."""
+    kind = KINDS[kind_name]
+    if isinstance(spec, str):
+        spec = {"class": spec}
+    if not is_checkable(spec):
+        return []
+    if spec["class"] and "." not in spec["class"]:  # built-in names have been expanded
+        return [(("class",), describe_unknown_name(kind_name, spec["class"]))]
+    spec = expand_class_paths(spec)
+    for place, formula in list(find_seed_formulas(spec)):
+        try:
+            set_at_path(spec, place, substitute_seed(formula, 0))
+        except ValueError as error:
+            return [(place, str(error))]
+    target = locate_or_none(spec["class"])
+    problem = kind.problem(target) if inspect.isclass(target) else _describe_plain_return(target, kind)
+    if problem:
+        return [(("class",), f"'{spec['class']}' cannot be {kind.noun}: it {problem}")]
+    leading = kind.count_leading_args(target)
+    inside = kind.offered if forwards_arguments(target) else kind.inside
+    elsewhere = partial(suggest_full_path, besides=kind_name)
+    problems = find_signature_problems(
+        spec, offered=kind.offered, leading=leading, inside=inside, suggest_elsewhere=elsewhere
+    )
+    if kind_name == "topology" and (hint := suggest_sized_topology(spec["class"])):
+        problems = [(path, message + hint) for path, message in problems]
+    if spec.get("schedule") is not None:
+        inner = find_spec_problems("schedule", spec["schedule"])
+        problems += [(("schedule", *path), message) for path, message in inner]
+    return problems
