@@ -38,8 +38,9 @@ from gossipsim.builder.run_objects import RunObjects
 from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.data.columns import OnDemand, Values, list_parts
 from gossipsim.data.forms import PerNode
-from gossipsim.data.in_memory import READ_BATCH_SIZE, Held
+from gossipsim.data.in_memory import Held
 from gossipsim.data.problem import ROLES, Problem
+from gossipsim.data.samples import READ_BATCH_SIZE
 from gossipsim.data.sources import Source
 from gossipsim.data.sparse import SparseRows
 from gossipsim.engines.node import read_attributes, restore_attributes

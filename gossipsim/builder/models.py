@@ -15,8 +15,8 @@ from torch.nn.parameter import is_lazy
 
 from gossipsim.config.build_errors import abbreviate_names
 from gossipsim.data.columns import Column, Entries, OnDemand, Values, list_parts
-from gossipsim.data.in_memory import READ_BATCH_SIZE
 from gossipsim.data.problem import Problem
+from gossipsim.data.samples import READ_BATCH_SIZE
 from gossipsim.data.splits import Batch
 from gossipsim.engines.reading import cast_tensor
 from gossipsim.files.paths import require_file

@@ -23,8 +23,9 @@ from gossipsim.config.build_errors import BuildErrors, config_error, config_erro
 from gossipsim.data.augment import Augmentation
 from gossipsim.data.batches import Batches
 from gossipsim.data.columns import Pair, is_read_on_demand
-from gossipsim.data.in_memory import READ_BATCH_SIZE, Held
+from gossipsim.data.in_memory import Held
 from gossipsim.data.problem import Problem
+from gossipsim.data.samples import READ_BATCH_SIZE
 from gossipsim.data.splits import Split
 from gossipsim.engines.base import compute_loss
 from gossipsim.engines.node import MORE_SAMPLES_HINT, needs_more_samples

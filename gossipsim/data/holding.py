@@ -8,8 +8,9 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import Subset, TensorDataset
 
-from gossipsim.data.in_memory import READ_BATCH_SIZE, fetch_samples, fits_into_memory
+from gossipsim.data.in_memory import fits_into_memory
 from gossipsim.data.progress import iter_with_progress
+from gossipsim.data.samples import READ_BATCH_SIZE, fetch_samples
 from gossipsim.utils.streams import has_drawn, seeded
 from gossipsim.utils.torch_private import pytree
 

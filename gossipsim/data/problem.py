@@ -14,7 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.data.columns import Pair
-from gossipsim.data.in_memory import Held, Randomness
+from gossipsim.data.in_memory import Held
+from gossipsim.data.samples import Randomness
 from gossipsim.data.splits import IndexedSplit, RandomSplit, Split
 from gossipsim.spec.kinds import TASK_ATTRIBUTES, is_loader_task
 

@@ -31,7 +31,7 @@ from torch.utils.data import (
 
 from gossipsim.data.batches import Batches
 from gossipsim.data.holding import is_in_memory, read_fixed_samples
-from gossipsim.data.in_memory import Randomness, fetch_samples, find_randomness, use_torch_format
+from gossipsim.data.samples import Randomness, fetch_samples, find_randomness, use_torch_format
 from gossipsim.data.untouched import reading
 from gossipsim.utils.streams import generator, global_stream, seeded
 

@@ -18,8 +18,9 @@ from torch import Tensor
 from torch.nn import functional
 
 from gossipsim.data.columns import Column, Entries, OnDemand, Values
-from gossipsim.data.in_memory import Held, fetch_samples
+from gossipsim.data.in_memory import Held
 from gossipsim.data.partition import flatten_targets
+from gossipsim.data.samples import fetch_samples
 from gossipsim.data.sparse import SparseRows, build_dataset
 from gossipsim.world.hosting import Hosting
 

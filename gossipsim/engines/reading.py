@@ -12,7 +12,8 @@ from torch import Tensor
 
 from gossipsim.data.batches import Batches
 from gossipsim.data.columns import Entries, OnDemand, Values
-from gossipsim.data.in_memory import Samples, move_to_device
+from gossipsim.data.in_memory import move_to_device
+from gossipsim.data.samples import Samples
 from gossipsim.data.sources import LoaderBatches
 from gossipsim.data.splits import Batch, IndexedSplit, RandomSplit, Split, draw_seeds
 from gossipsim.engines.node import Streams

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 
 from gossipsim.data.columns import copy_batch_to
-from gossipsim.data.in_memory import INPUT_NAMES, READ_BATCH_SIZE, TARGET_NAMES
 from gossipsim.data.progress import iter_with_progress
+from gossipsim.data.samples import INPUT_NAMES, READ_BATCH_SIZE, TARGET_NAMES
 from gossipsim.data.sources import Source
 from gossipsim.tasks.model_loss import LABELS
 from gossipsim.tasks.signatures import list_forward_parameters, read_forward_signature, takes_any_keyword

@@ -22,8 +22,9 @@ from torch.nn import functional
 from torch.utils.data import Dataset
 
 from gossipsim.data.columns import Entries
-from gossipsim.data.in_memory import Held, Randomness, Samples
+from gossipsim.data.in_memory import Held
 from gossipsim.data.problem import ROLES, Problem
+from gossipsim.data.samples import Randomness, Samples
 from gossipsim.data.sources import Collate, Source, Sources
 from gossipsim.data.untouched import release_datasets
 from gossipsim.files.labels import MAX_SURE_CLASSES

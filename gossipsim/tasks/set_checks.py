@@ -8,7 +8,7 @@ from typing import Any
 
 from torch.utils.data import ConcatDataset, Subset
 
-from gossipsim.data.in_memory import fetch_samples
+from gossipsim.data.samples import fetch_samples
 from gossipsim.data.sources import Source
 from gossipsim.utils.streams import seeded
 from gossipsim.world.hosting import Hosting

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.nn.utils.rnn import pad_sequence
 
-from gossipsim.data.in_memory import READ_BATCH_SIZE, convert_value
 from gossipsim.data.progress import iter_with_progress
+from gossipsim.data.samples import READ_BATCH_SIZE, convert_value
 from gossipsim.data.sources import Collate, Source
 from gossipsim.tasks.batches import Unpacking, convert_batch
 from gossipsim.tasks.chats import TEMPLATE_ENTRIES, encode_chat, find_turn_end, is_chat, warn_about_chats

@@ -18,7 +18,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from gossipsim.data.in_memory import TARGET_NAMES
+from gossipsim.data.samples import TARGET_NAMES
 from gossipsim.files.cells import parse_number
 from gossipsim.spec import did_you_mean
 

@@ -17,8 +17,8 @@ import torch
 from torch.utils.data import Subset
 
 from gossipsim.data.forms import is_frame
-from gossipsim.data.in_memory import READ_BATCH_SIZE, fetch_samples
 from gossipsim.data.progress import iter_with_progress
+from gossipsim.data.samples import READ_BATCH_SIZE, fetch_samples
 from gossipsim.data.sources import Source
 from gossipsim.files.records import Cell, Record, check_nesting, read_records
 from gossipsim.tasks.text_entries import (

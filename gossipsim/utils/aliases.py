@@ -53,11 +53,15 @@ _MERGED = {
 """Modules and names that are now a part of another one, which keeps its own path in the keys of stored runs."""
 
 _SPLIT = {
+    "data.samples": "data.in_memory",
     "strategies.round_lengths": "strategies.strategy",
     "strategies.stability": "strategies.strategy",
     "world.forks": "world.processes",
 }
-"""Modules with exported names that were a part of another one, whose path they keep in the keys of stored runs."""
+"""Modules that were a part of another one, whose path they keep in the keys of stored runs.
+
+They define exported names, or classes that a user's object can contain.
+"""
 
 ALIASES = {
     **_MERGED,

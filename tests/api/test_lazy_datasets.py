@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader, default_collate
 
 import gossipsim as gs
 from gossipsim.data import in_memory, untouched
+from gossipsim.data.samples import fetch_samples
 from gossipsim.engines.read_ahead import ReadAhead
 from gossipsim.world import isolation
 from tests.api import lazy_datasets as lazy
@@ -107,7 +108,7 @@ def test_global_handles_are_used_by_one_process(kind, cause, layout, port, monke
 def test_only_data_sets_that_have_opened_something_are_kept_alive():
     plain, opened = lazy.Plain(), lazy.ThreadPool()
     for data in (plain, opened):
-        in_memory.fetch_samples(data, [0])
+        fetch_samples(data, [0])
     reference = weakref.ref(plain)
     del plain
     untouched.forget_unopened_datasets()
