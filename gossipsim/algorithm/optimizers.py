@@ -11,7 +11,8 @@ import torch
 from torch import nn
 
 from gossipsim.algorithm.feasibility import has_wrong_oracle
-from gossipsim.engines.node import BUILT_IN_PACKAGES, needs_closure
+from gossipsim.engines.node import needs_closure
+from gossipsim.engines.optimizer_state import BUILT_IN_PACKAGES
 from gossipsim.nodes import list_trainable_parameters
 from gossipsim.nodes.buffers import list_running_statistics
 from gossipsim.nodes.oracles import Oracles

@@ -12,7 +12,7 @@ import torch
 from torch.optim import Optimizer
 from torch.overrides import TorchFunctionMode
 
-from gossipsim.engines.node import BUILT_IN_PACKAGES
+from gossipsim.engines.optimizer_state import BUILT_IN_PACKAGES
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.utils.torch_private import has_native_bf16, has_onednn_kernels, run_uncompiled
 from gossipsim.world import can_fork

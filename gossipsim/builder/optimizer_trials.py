@@ -16,7 +16,8 @@ from gossipsim.algorithm.optimizers import describe_communicating_optimizer
 from gossipsim.config import ConfigError
 from gossipsim.config.build_errors import config_error
 from gossipsim.engines.layout import have_same_values
-from gossipsim.engines.node import BUILT_IN_PACKAGES, needs_closure
+from gossipsim.engines.node import needs_closure
+from gossipsim.engines.optimizer_state import BUILT_IN_PACKAGES
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.utils.streams import has_drawn, seeded
 from gossipsim.world.communication_trial import Communicates, intercept_communication, shows_communication

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from torch.optim import Optimizer
 
-from gossipsim.engines.node import restore_scheduler, scheduler_to_tree
+from gossipsim.engines.optimizer_state import restore_scheduler, scheduler_to_tree
 from gossipsim.spec import format_error_line
 from gossipsim.spec.build import Spec
 from gossipsim.trainers.early_stopping import MetricScheduler

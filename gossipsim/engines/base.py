@@ -9,18 +9,15 @@ format. So the loop can take over in the middle of a run; see :mod:`~gossipsim.e
 
 from __future__ import annotations
 
-import math
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import nn
 
 from gossipsim.data.augment import Augmentation
@@ -29,6 +26,7 @@ from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
 from gossipsim.engines.accumulation import is_mean_over_samples
 from gossipsim.engines.blow_up import BlowUpGuard
+from gossipsim.engines.finiteness import Finiteness
 from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import LATE_DRAWS, Node, NodeConfig, Streams
 from gossipsim.engines.queries import Query
@@ -354,55 +352,3 @@ def fill_learning_rates(
     rates = {id(p): float(group.get("lr", 0)) for group in optimizer.param_groups for p in group["params"]}
     for p, view in zip(parameters, views, strict=True):
         view.fill_(rates.get(id(p), 0))
-
-
-# Divergence. Engines note it, and the trainer reads it with the losses.
-
-
-class Finiteness:
-    """The first step at which each hosted node's loss or gradient was not finite.
-
-    Attributes:
-        step: The number of the current step.
-        since: The first non-finite step of each node, (n,); 0 if there was none.
-    """
-
-    def __init__(self, count: int) -> None:
-        self.step = 1
-        self.since: NDArray[np.int64] = np.zeros(count, dtype=np.int64)
-
-    def mark_non_finite(self, rows: Iterable[int]) -> None:
-        """Marks these nodes as non-finite since the current step, unless they already were."""
-        for k in rows:
-            if self.since[k] == 0:
-                self.since[k] = self.step
-
-
-def needs_finite_gradients(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether its step may raise for non-finite gradients: oracles and projections factorize matrices."""
-    return hasattr(optimizer, "lmo_based")
-
-
-def is_finite(values: Iterable[torch.Tensor]) -> bool:
-    """Whether all entries are finite. A finite sum proves it at half the cost; a non-finite one may be an overflow."""
-    return all(math.isfinite(tensor.sum().item()) or bool(tensor.isfinite().all()) for tensor in values)
-
-
-def find_non_finite(values: Sequence[torch.Tensor]) -> torch.Tensor:
-    """The mask (n,) of the nodes with a non-finite entry in any of the values (n, ...)."""
-    is_finite_by_tensor = [tensor.isfinite().reshape(len(tensor), -1).all(1) for tensor in values]
-    return ~torch.stack(is_finite_by_tensor).all(0)
-
-
-@contextmanager
-def mask_non_finite(gradients: Sequence[torch.Tensor], X: torch.Tensor) -> Iterator[None]:
-    """A context for a step, in which non-finite gradients (n, ...) are zero. Their rows of X (n, d) then become NaN.
-
-    Unlike a branch on :func:`is_finite`, it does not wait for a GPU.
-    """
-    is_non_finite = find_non_finite(gradients)
-    for gradient in gradients:
-        shape = [-1] + [1] * (gradient.dim() - 1)  # broadcasts over each node's entries
-        gradient.masked_fill_(is_non_finite.view(shape), 0)
-    yield
-    X.masked_fill_(is_non_finite.unsqueeze(1), math.nan)

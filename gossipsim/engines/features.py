@@ -11,7 +11,8 @@ from torch import nn
 from gossipsim.data.augment import Augmentation
 from gossipsim.data.problem import Problem
 from gossipsim.engines.layout import RowLayout, list_trainable_parameters
-from gossipsim.engines.node import NodeConfig, has_train_eval_modes
+from gossipsim.engines.node import NodeConfig
+from gossipsim.engines.optimizer_state import has_train_eval_modes
 from gossipsim.engines.refusals import GLOBAL_HOOKS_REASON, Refusal
 from gossipsim.engines.support import STACKED, STACKED_ON_GPU, Feature, Support
 from gossipsim.introspection.python_code import CodeReport, is_built_in, read_code
@@ -25,12 +26,7 @@ from gossipsim.introspection.structure import (
 from gossipsim.optim.stacking import find_stacking_obstacle, is_elementwise
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, global_stream
-from gossipsim.utils.torch_private import (
-    get_buffer_slots,
-    get_parameter_slots,
-    get_step_hooks,
-    may_have_global_hooks,
-)
+from gossipsim.utils.torch_private import get_buffer_slots, get_parameter_slots, get_step_hooks, may_have_global_hooks
 
 Result = TypeVar("Result")
 

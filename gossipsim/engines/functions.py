@@ -19,9 +19,10 @@ import torch
 from torch import Tensor
 
 from gossipsim.engines import support
-from gossipsim.engines.base import EngineContext, is_finite
+from gossipsim.engines.base import EngineContext
 from gossipsim.engines.closed.engine import get_plain_sgd_rate
 from gossipsim.engines.features import RunProfile
+from gossipsim.engines.finiteness import is_finite
 from gossipsim.engines.layout import ALIGNMENT, aligned, allocate_padded
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.queries import Query

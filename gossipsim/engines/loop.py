@@ -27,26 +27,11 @@ from torch import Tensor, nn
 
 from gossipsim.data.problem import Problem
 from gossipsim.engines.accumulation import LossTerm, accumulate_micro_batches, join_outputs
-from gossipsim.engines.base import (
-    Engine,
-    EngineContext,
-    PassState,
-    compute_loss,
-    fill_learning_rates,
-    is_finite,
-    mask_non_finite,
-    needs_finite_gradients,
-)
+from gossipsim.engines.base import Engine, EngineContext, PassState, compute_loss, fill_learning_rates
+from gossipsim.engines.finiteness import is_finite, mask_non_finite, needs_finite_gradients
 from gossipsim.engines.layout import aligned, allocate_zero_rows, find_unequal, restore_buffers
-from gossipsim.engines.node import (
-    LATE_DRAWS,
-    AttachNodeId,
-    Node,
-    has_train_eval_modes,
-    needs_closure,
-    read_attributes,
-    restore_attributes,
-)
+from gossipsim.engines.node import LATE_DRAWS, AttachNodeId, Node, needs_closure, read_attributes, restore_attributes
+from gossipsim.engines.optimizer_state import has_train_eval_modes
 from gossipsim.engines.queries import Query, copy_buffers, differentiate_losses, use_evaluation_mode
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.utils.progress import note_progress

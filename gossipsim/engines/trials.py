@@ -15,7 +15,8 @@ from gossipsim.data.augment import Augmentation
 from gossipsim.data.batches import Batches
 from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
-from gossipsim.engines.base import Engine, EngineContext, Finiteness
+from gossipsim.engines.base import Engine, EngineContext
+from gossipsim.engines.finiteness import Finiteness
 from gossipsim.engines.layout import RowLayout, allocate_zero_rows, list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig, Streams

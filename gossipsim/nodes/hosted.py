@@ -12,12 +12,11 @@ import torch
 
 from gossipsim.data.columns import Pair
 from gossipsim.data.problem import Problem
-from gossipsim.engines.base import Engine, EngineContext, Finiteness
+from gossipsim.engines.base import Engine, EngineContext
+from gossipsim.engines.finiteness import Finiteness
 from gossipsim.engines.layout import RowLayout, allocate_zero_rows, list_trainable_parameters
-from gossipsim.engines.node import (
-    Node,
-    NodeConfig,
-    Streams,
+from gossipsim.engines.node import Node, NodeConfig, Streams
+from gossipsim.engines.optimizer_state import (
     clear_optimizer,
     has_train_eval_modes,
     renew_optimizer,

@@ -32,8 +32,9 @@ from numpy.typing import NDArray
 from gossipsim.compression import Compressor, Shapes
 from gossipsim.data.batches import Batches
 from gossipsim.data.columns import Pair
-from gossipsim.engines.base import Engine, EngineContext, Finiteness
+from gossipsim.engines.base import Engine, EngineContext
 from gossipsim.engines.blow_up import BlowUpGuard
+from gossipsim.engines.finiteness import Finiteness
 from gossipsim.engines.node import COMMON, MakeOptimizer, Node, NodeConfig, RowOptimizer, Streams
 from gossipsim.engines.queries import Data
 from gossipsim.engines.reading import BatchReader

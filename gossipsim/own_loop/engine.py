@@ -13,7 +13,8 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor, nn
 
-from gossipsim.engines.base import EngineContext, fill_learning_rates, is_finite
+from gossipsim.engines.base import EngineContext, fill_learning_rates
+from gossipsim.engines.finiteness import is_finite
 from gossipsim.engines.layout import aligned
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import Node

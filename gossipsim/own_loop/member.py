@@ -17,7 +17,7 @@ from gossipsim.algorithm.server_model import insert_server_model
 from gossipsim.caller import warn_caller
 from gossipsim.config import ConfigError
 from gossipsim.engines.layout import restore_buffers
-from gossipsim.engines.node import optimizer_to_tree
+from gossipsim.engines.optimizer_state import optimizer_to_tree
 from gossipsim.mixing import Traffic
 from gossipsim.mixing.swaps import Swaps
 from gossipsim.network.survivors import SurvivingNetwork

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from gossipsim.engines.node import optimizer_to_tree, restore_optimizer
+from gossipsim.engines.optimizer_state import optimizer_to_tree, restore_optimizer
 from gossipsim.given import is_instance
 from gossipsim.utils.torch_private import get_step_hooks
 from gossipsim.utils.trees import Tree

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 from gossipsim.caller import warn_caller
 from gossipsim.engines.layout import restore_buffers
-from gossipsim.engines.node import optimizer_to_tree, restore_optimizer
+from gossipsim.engines.optimizer_state import optimizer_to_tree, restore_optimizer
 from gossipsim.nodes.buffers import read_persistent_buffers
 from gossipsim.own_loop.optimizers import list_members
 from gossipsim.own_loop.parameters import UserParameters, get_local

@@ -19,11 +19,10 @@ from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Batch
 from gossipsim.engines.accumulation import is_mean_over_samples
 from gossipsim.engines.base import compute_loss
-from gossipsim.engines.node import (
+from gossipsim.engines.node import read_attributes, restore_attributes
+from gossipsim.engines.optimizer_state import (
     clear_optimizer,
     has_train_eval_modes,
-    read_attributes,
-    restore_attributes,
     restore_scheduler,
     scheduler_to_tree,
 )

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from gossipsim.engines.node import restore_scheduler, scheduler_to_tree
+from gossipsim.engines.optimizer_state import restore_scheduler, scheduler_to_tree
 from gossipsim.results import Modes, mode_of
 from gossipsim.results.convergence import get_measure, is_within_tolerance
 from gossipsim.results.metrics import RELATIVE, WITHIN_ROUND, format_unknown_mode

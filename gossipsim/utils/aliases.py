@@ -28,7 +28,7 @@ _MERGED = {
     "builder.model_arguments": "builder.model_factory",
     "builder.placement": "builder.task_loading",
     "compression.wire": "compression.compressor",
-    "engines.candidates": "engines.selection",
+    "engines.candidates": "engines.plans",
     "engines.fast.arithmetic": "engines.fast.layers",
     "engines.sample_losses": "engines.private_loop",
     "execution.agreement": "execution.torchrun",

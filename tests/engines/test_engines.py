@@ -14,7 +14,7 @@ import gossipsim
 from gossipsim import testing
 from gossipsim.builder import Parts
 from gossipsim.config import plan
-from gossipsim.engines.selection import CANDIDATES
+from gossipsim.engines.plans import CANDIDATES
 from gossipsim.nodes import Nodes
 from gossipsim.world import World
 from tests import helpers

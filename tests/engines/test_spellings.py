@@ -168,7 +168,7 @@ def test_binary_cross_entropy_of_a_saturated_sigmoid_has_the_gradient_of_pytorch
 def test_a_basic_network_keeps_its_loss_in_autograd_unless_it_is_too_small_for_that(monkeypatch):
     build = partial(build_nodes, model=LOG_SOFTMAX, loss=functional.nll_loss)
     assert build("fast").compiled.form is None
-    monkeypatch.setattr("gossipsim.engines.selection.MIN_BATCH_PRODUCTS", 0)
+    monkeypatch.setattr("gossipsim.engines.plans.MIN_BATCH_PRODUCTS", 0)
     assert build("auto").compiled.form is None
     assert build("auto", model=lambda: LOG_SOFTMAX().insert(1, nn.ELU())).compiled.form is not None
 

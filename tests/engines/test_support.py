@@ -306,7 +306,7 @@ def test_losses_with_state_run_in_the_loop_without_a_trial(loss):
 
 
 def test_a_loss_that_changes_temporary_tensors_is_compiled(monkeypatch):
-    monkeypatch.setattr("gossipsim.engines.selection.MIN_BATCH_PRODUCTS", 0)
+    monkeypatch.setattr("gossipsim.engines.plans.MIN_BATCH_PRODUCTS", 0)
     weights = torch.arange(3)
 
     def loss(output, target):
@@ -453,7 +453,7 @@ class RareDrop:
 
 @pytest.mark.parametrize(("model", "engine"), [(mlp, "fast"), (stackable, "stacked")])
 def test_an_augmentation_can_drop_samples(model, engine, monkeypatch):
-    monkeypatch.setattr("gossipsim.engines.selection.MIN_BATCH_PRODUCTS", 0)
+    monkeypatch.setattr("gossipsim.engines.plans.MIN_BATCH_PRODUCTS", 0)
     first, last = compare_with_loop(model=model, augment=RareDrop(), loss=nn.MSELoss, seed=1)
     assert first.startswith(engine)
     assert last.startswith("loop: the augmentation")

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import gossipsim as gs
-from gossipsim.engines.selection import STACKED_GPU_COPIES
+from gossipsim.engines.plans import STACKED_GPU_COPIES
 from tests.gpu import pretended
 from tests.helpers import spec
 

@@ -118,7 +118,7 @@ def train_and_list_meetings(monkeypatch, *args, **sections):
 @pytest.mark.slow
 @pytest.mark.parametrize(("probability", "engines"), [(0, ["fast"]), (0.02, ["fast", "loop"])])
 def test_ranks_agree_on_augmented_batches_ahead(probability, engines, monkeypatch):
-    monkeypatch.setattr("gossipsim.engines.selection.MIN_BATCH_PRODUCTS", 0)
+    monkeypatch.setattr("gossipsim.engines.plans.MIN_BATCH_PRODUCTS", 0)
     augment = spec(f"{__name__}.RareDrop", probability=probability)
     trainer = {"engine": "auto", "augment": [augment], "monitor": "light"}
     run, meetings = train_and_list_meetings(monkeypatch, trainer, model="MLP")

@@ -15,11 +15,12 @@ import torch
 from torch import Tensor
 
 from gossipsim.engines.accumulation import LossTerm
-from gossipsim.engines.base import UNFIT_BATCH, EngineContext, is_finite
+from gossipsim.engines.base import UNFIT_BATCH, EngineContext
 from gossipsim.engines.fast.frank_wolfe import CompiledFrankWolfe, has_frank_wolfe_kernels
 from gossipsim.engines.fast.network import MAX_COMPILED_BATCH, CompiledModel, make_rows_contiguous
 from gossipsim.engines.fast.steps import HAS_FUSED_ROUNDING, KERNEL_OPTIONS, CompiledStep
 from gossipsim.engines.fast.tape import Call
+from gossipsim.engines.finiteness import is_finite
 from gossipsim.engines.layout import aligned, allocate_padded, list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import AttachNodeId, Node

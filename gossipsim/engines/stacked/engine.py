@@ -25,19 +25,12 @@ from numpy.typing import NDArray
 from torch import nn
 
 from gossipsim.data.sources import LoaderBatches
-from gossipsim.engines.base import (
-    Engine,
-    EngineContext,
-    PassState,
-    fill_learning_rates,
-    find_non_finite,
-    is_finite,
-    mask_non_finite,
-    needs_finite_gradients,
-)
+from gossipsim.engines.base import Engine, EngineContext, PassState, fill_learning_rates
+from gossipsim.engines.finiteness import find_non_finite, is_finite, mask_non_finite, needs_finite_gradients
 from gossipsim.engines.layout import ALIGNMENT, aligned, allocate_padded, list_trainable_parameters, restore_buffers
 from gossipsim.engines.loop import LoopEngine
-from gossipsim.engines.node import Node, optimizer_to_tree, restore_optimizer, restore_scheduler, scheduler_to_tree
+from gossipsim.engines.node import Node
+from gossipsim.engines.optimizer_state import optimizer_to_tree, restore_optimizer, restore_scheduler, scheduler_to_tree
 from gossipsim.engines.queries import Query
 from gossipsim.engines.refusals import UNEQUAL_BATCHES, Unstackable
 from gossipsim.engines.stacked.tensor import NodeStreamContext, Stacked, stack_exactly, unwrap_stacked

@@ -1,0 +1,334 @@
+"""The candidates for the engine of a run. Each answers a request with a plan or a refusal."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from gossipsim.data.in_memory import Held
+from gossipsim.data.problem import Problem
+from gossipsim.data.splits import Split
+from gossipsim.engines import support
+from gossipsim.engines.base import Engine, EngineContext
+from gossipsim.engines.closed import ClosedFormEngine, LinearProblem, find_linear_kernel
+from gossipsim.engines.closed.engine import LINEAR_MODULES
+from gossipsim.engines.fast import (
+    MAX_COMPILED_BATCH,
+    CompiledEngine,
+    CompiledLoopEngine,
+    CompiledModel,
+    ConvolutionalEngine,
+    compile_model,
+    try_faster_kernels,
+)
+from gossipsim.engines.features import PRIVACY_REASON, RunProfile
+from gossipsim.engines.functions import FunctionEngine, find_function_refusal, has_own_samples
+from gossipsim.engines.loop import LoopEngine
+from gossipsim.engines.node import NodeConfig
+from gossipsim.engines.private_loop import PrivateLoopEngine
+from gossipsim.engines.refusals import NOT_APPLICABLE, Refusal, Relevance
+from gossipsim.engines.stacked.engine import StackedEngine, get_block_bytes, plan_blocks, predict_batch_sizes
+from gossipsim.engines.trials import try_stacking, try_steps
+from gossipsim.introspection.python_code import read_code
+from gossipsim.tasks.dataset import DatasetTask
+from gossipsim.tasks.functions import FunctionTask
+from gossipsim.tasks.task import Task
+from gossipsim.world.rank_devices import measure_gpu_share
+
+MIN_STACKED_NODES = 4
+"""With fewer nodes per process, stacking them gains nothing."""
+
+TOO_FEW_NODES = f"fewer than {MIN_STACKED_NODES} nodes in this process"
+
+MIN_BATCH_PRODUCTS = 1 << 17
+"""With fewer multiplications per batch, a loss that needs autograd for each node costs more than compilation saves."""
+
+MAX_BATCH_PRODUCTS = 1 << 28
+"""With more multiplications per batch, the layers leave the cache, and PyTorch can be faster."""
+
+STACKED_GPU_COPIES = 24
+"""Upper bound of the memory of stacked nodes on a GPU, in multiples of their rows.
+
+The strategy is unknown here. On the simulated GPU, the largest ones peak at 12 (BEER, MoTEF), and the state of an
+optimizer adds up to 3 (AMSGrad). Stacking adds two copies of the rows, and up to 7 during a step (Scion).
+"""
+
+MIN_IMAGE_SIZE = 28 * 28
+"""With fewer numbers per sample, faster kernels save less than it costs to select them."""
+
+
+@dataclass(frozen=True)
+class Request:
+    """A run that needs an engine.
+
+    Attributes:
+        has_one_node: Whether the whole run has a single node.
+        allows_layers: False excludes compiled layers from "fast".
+        context: The nodes of this process; None before they exist.
+        shards: Their samples.
+    """
+
+    recipe: NodeConfig
+    task: Task
+    train: Split
+    on_gpu: bool = False
+    has_one_node: bool = False
+    allows_layers: bool = True
+    context: EngineContext | None = None
+    shards: Sequence[torch.Tensor] = ()
+
+    @property
+    def engine(self) -> str:
+        """The engine that the recipe asks for on this device."""
+        return "auto" if self.recipe.engine == "fast" and self.on_gpu else self.recipe.engine
+
+    @cached_property
+    def profile(self) -> RunProfile:
+        """The features of the run. They cost a model and an optimizer, so candidates ask for them last."""
+        keys = (0, 1) if self.context is None else self.context.keys
+        return RunProfile(self.recipe, self.task, keys, on_gpu=self.on_gpu)
+
+
+class EmptyEngine(LoopEngine):
+    """The engine of a process without nodes, while the nodes of the others share their models and optimizers."""
+
+    shares_models = True
+
+
+class Plan(NamedTuple):
+    """The answer of a candidate that takes a run.
+
+    Attributes:
+        make: Builds the engine. Raises `Unstackable` if the models of the nodes turn out to differ.
+        name: The name of the engine.
+        detail: How or why it runs, for its description. For a compiled engine, the accuracy is appended.
+        network: The compiled network, which also serves evaluations.
+        empty_engine: Builds the engine of a process without nodes.
+    """
+
+    make: Callable[[EngineContext], Engine]
+    name: str
+    detail: str = ""
+    network: CompiledModel | None = None
+    empty_engine: Callable[[EngineContext], Engine] = LoopEngine
+
+
+class Candidate(NamedTuple):
+    """A way to compute gradients.
+
+    Attributes:
+        serves: The values of `trainer.params.engine` for which it is asked.
+        is_compiled: Whether it plans one of :data:`~gossipsim.engines.base.COMPILED_ENGINES`.
+        is_local: Whether each process decides by itself, which is harmless only if the bits are those of the loop.
+            The answers of other candidates depend only on the run. They are asked first.
+    """
+
+    plan: Callable[[Request], Plan | Refusal]
+    serves: tuple[str, ...]
+    is_compiled: bool = False
+    is_local: bool = False
+
+
+def _plan_private_loop(request: Request) -> Plan | Refusal:
+    if request.recipe.privacy is None:
+        return NOT_APPLICABLE
+    make = partial(PrivateLoopEngine, privacy=request.recipe.privacy)
+    return Plan(make, "loop", PRIVACY_REASON, empty_engine=make)
+
+
+def _plan_functions(request: Request) -> Plan | Refusal:
+    """The engine "functions", or the loop with the obstacle. Both have the same bits, so processes need not agree."""
+    task = request.task
+    if type(task) is not FunctionTask or request.on_gpu:
+        return NOT_APPLICABLE
+    if request.context is not None and not has_own_samples(request.context, task):
+        return NOT_APPLICABLE
+    code = read_code(objective.parts for objective in task.objectives)
+    if refusal := find_function_refusal(request.recipe, code):
+        return Plan(LoopEngine, "loop", refusal.reason)
+    make = partial(FunctionEngine, shares_backward=code.unknown is None and code.autograd_function is None)
+    return Plan(make, "functions", "bitwise identical to the loop")
+
+
+def _plan_plain_loop(request: Request) -> Plan | Refusal:
+    """The loop, for runs that must have the bits of plain PyTorch."""
+    if request.engine == "loop":
+        return Plan(LoopEngine, "loop", "requested")
+    reason = request.recipe.get_loop_reason(on_gpu=request.on_gpu)
+    if reason is not None or request.has_one_node:
+        return Plan(LoopEngine, "loop", reason or TOO_FEW_NODES)
+    return NOT_APPLICABLE
+
+
+def _plan_closed_form(request: Request) -> Plan | Refusal:
+    if request.engine != "closed" and not request.profile.module_types <= LINEAR_MODULES:
+        return NOT_APPLICABLE
+    problem = find_linear_problem(request)
+    if isinstance(problem, LinearProblem):
+        return Plan(partial(ClosedFormEngine, problem=problem), "closed", empty_engine=EmptyEngine)
+    # Whoever asks for "fast" wants to know the obstacle to that engine.
+    return replace(problem, relevance=Relevance.HIGH if request.engine in ("auto", "closed") else Relevance.NONE)
+
+
+def find_linear_problem(request: Request) -> LinearProblem | Refusal:
+    """The problem that the engine "closed" solves."""
+    recipe = request.recipe
+    task = request.task
+    if refusal := request.profile.find_refusal(support.CLOSED):
+        return refusal
+    if recipe.engine == "auto" and isinstance(task, DatasetTask) and isinstance(task.train, Held):
+        return Refusal("the last bits would depend on whether the data set fits into memory")
+    tensors = request.train.as_tensors()
+    if tensors is None:
+        return Refusal("the samples are not in memory")
+    kernel = request.profile.compute_once("closed", lambda: find_linear_kernel(recipe, task, tensors))
+    if isinstance(kernel, Refusal):
+        return kernel
+    problem = LinearProblem(kernel, tensors)
+    return _try_shared_steps(request, partial(ClosedFormEngine, problem=problem)) or problem
+
+
+def _plan_compiled_layers(request: Request) -> Plan | Refusal:
+    network = find_network(request)
+    if isinstance(network, Refusal):
+        return network
+    detail = "compiled layers in float32 instead of bf16, " if request.recipe.bf16 else "compiled layers, "
+    make_shared = partial(CompiledEngine, network=network)
+    refusal = request.profile.find_refusal(support.COMPILED) or _try_shared_steps(request, make_shared)
+    if refusal is None:
+        return Plan(make_shared, "fast", detail, network, EmptyEngine)
+    make = partial(CompiledLoopEngine, network=network)
+    reason = request.profile.find_separation_reason()
+    if reason is None and (refusal := _try_shared_steps(request, make)):
+        reason = refusal.reason
+    return Plan(partial(make, separation_reason=reason), "fast", detail, network)
+
+
+def find_network(request: Request) -> CompiledModel | Refusal:
+    """The compiled network of a run."""
+    if not request.allows_layers:
+        return Refusal("the run began with autograd")
+    if refusal := request.profile.find_refusal(support.COMPILED_LOOP):
+        return refusal
+    if request.train.device.type != "cpu":
+        return Refusal("it runs only on CPUs")
+    if request.recipe.engine != "auto":
+        return _compile_once(request, 0)
+    batch_size = request.recipe.max_batch_size or math.inf
+    if batch_size > MAX_COMPILED_BATCH:
+        return Refusal(f"batch_size is not at most {MAX_COMPILED_BATCH}")
+    network = _compile_once(request, MIN_BATCH_PRODUCTS / batch_size)
+    return network if isinstance(network, Refusal) else _check_size(network, batch_size)
+
+
+def _compile_once(request: Request, min_products: float) -> CompiledModel | Refusal:
+    compile_now = partial(
+        compile_model, request.recipe, request.profile.code, request.task, request.train, min_products
+    )
+    return request.profile.compute_once(("fast", min_products), compile_now)
+
+
+def _check_size(network: CompiledModel, batch_size: float) -> CompiledModel | Refusal:
+    """The network, if it gains from compilation."""
+    if network.products * batch_size > MAX_BATCH_PRODUCTS:
+        return Refusal("its batches are too large to gain from compilation")
+    if network.depth <= 1:
+        return Refusal("it is too small to gain from compilation")
+    if network.form is None and network.products * batch_size < MIN_BATCH_PRODUCTS:
+        return Refusal("its loss has no closed form, and it is too small to gain from compilation without one")
+    return network
+
+
+def _try_shared_steps(request: Request, make: partial[Any]) -> Refusal | None:
+    """Refuses a compiled engine whose steps differ from PyTorch's.
+
+    Only elementwise optimizers have kernels or rely on a user's declaration. Others run their own step row by row.
+    """
+    profile = request.profile
+    if not profile.elementwise:
+        return None
+    try_now = partial(try_steps, make, request.recipe, request.task, request.train, profile.layout)
+    return profile.compute_once(("steps", make.func), try_now)
+
+
+def _plan_faster_kernels(request: Request) -> Plan | Refusal:
+    profile = request.profile
+    if request.train.device.type != "cpu" or not any(issubclass(cls, nn.Conv2d) for cls in profile.module_types):
+        return NOT_APPLICABLE
+    if request.engine == "auto" and math.prod(Problem(request.task).input_shape or ()) < MIN_IMAGE_SIZE:
+        return NOT_APPLICABLE
+    try_now = partial(try_faster_kernels, request.recipe, request.task, request.train)
+    if refusal := profile.find_refusal(support.CONVOLUTIONAL) or profile.compute_once("convolutional", try_now):
+        return refusal
+    network = find_network(request)
+    obstacle = f" ({network.reason})" if isinstance(network, Refusal) else ""
+    return Plan(ConvolutionalEngine, "fast", f"autograd with faster kernels{obstacle}, ")
+
+
+def _plan_stacked(request: Request) -> Plan | Refusal:
+    """The engine "stacked" on request: whenever it works."""
+    plan = Plan(partial(StackedEngine, bitwise=False), "stacked", "requested", empty_engine=EmptyEngine)
+    return request.profile.find_stacking_refusal(requested=True) or plan
+
+
+def _plan_stacked_after_trial(request: Request) -> Plan | Refusal:
+    """The engine "stacked" for "auto": if a trial has the results of the loop, and is faster."""
+    context = request.context
+    if context is None or len(context.ids) < MIN_STACKED_NODES:
+        return Refusal(TOO_FEW_NODES)
+    if 2 * context.X[:1].nbytes > get_block_bytes(context.X.device):
+        return Refusal("stacking does not speed up models of this size")  # a trial would double the memory
+    if refusal := request.profile.find_stacking_refusal(requested=False) or _check_gpu_memory(context):
+        return refusal
+    subject = "stacked", len(context.ids), context.X.device.type
+    trial = request.profile.compute_once(subject, lambda: try_stacking(context, request.shards))
+    if isinstance(trial, Refusal):
+        return trial
+    make = partial(StackedEngine, bitwise=not request.on_gpu, exact_losses=trial.exact_losses)
+    if request.on_gpu:
+        return _check_blocks(context) or Plan(make, "stacked", "equal up to rounding")
+    return Plan(make, "stacked", f"{trial.speedup:.1f} times as fast as the loop, bitwise identical")
+
+
+def _check_gpu_memory(context: EngineContext) -> Refusal | None:
+    """Refuses runs whose copies may not fit. Activations need no count: if they do not fit, the loop takes over."""
+    if not context.X.is_cuda:
+        return None
+    model = context.recipe.initial_model(0, context.X.device)
+    tensors = [*context.layout.buffers_of(model).values(), *(context.train.as_tensors() or ())]
+    shared_bytes = sum(tensor.nbytes for tensor in tensors if tensor.layout == torch.strided)
+    if STACKED_GPU_COPIES * context.X.nbytes + shared_bytes > measure_gpu_share(context.X.device):
+        return Refusal("the copies of stacked nodes may not fit into the GPU's memory")
+    return None
+
+
+def _check_blocks(context: EngineContext) -> Refusal | None:
+    """Refuses runs on a GPU that may launch more operations in blocks than in the loop."""
+    # A step with unequal batches costs one of the loop, and copies of all buffers.
+    sizes = predict_batch_sizes(context)
+    if context.recipe.has_loaders and (sizes != sizes[0]).any(0).mean() > 0.5:
+        return Refusal("the nodes' batches differ in size in most steps")
+    # A block launches as many operations as up to four nodes of the loop.
+    blocks = list(plan_blocks(context, context.recipe.initial_model(0, context.X.device).eval()))
+    if len(blocks) * MIN_STACKED_NODES > len(context.ids):
+        return Refusal(f"blocks would have fewer than {MIN_STACKED_NODES} nodes")
+    return None
+
+
+CANDIDATES = (
+    Candidate(_plan_private_loop, ("auto", "loop", "closed", "fast", "stacked")),
+    Candidate(_plan_functions, ("auto",)),
+    Candidate(_plan_plain_loop, ("auto", "loop")),
+    Candidate(_plan_closed_form, ("auto", "closed", "fast"), is_compiled=True),
+    Candidate(_plan_compiled_layers, ("auto", "fast"), is_compiled=True),
+    Candidate(_plan_faster_kernels, ("auto", "fast"), is_compiled=True),
+    Candidate(_plan_stacked, ("stacked",), is_local=True),
+    Candidate(_plan_stacked_after_trial, ("auto",), is_local=True),
+)
+"""The first one with a plan takes the run. If all refuse, "auto" uses the loop."""
