@@ -32,7 +32,7 @@ _MERGED = {
     "engines.fast.arithmetic": "engines.fast.layers",
     "engines.sample_losses": "engines.private_loop",
     "execution.agreement": "execution.torchrun",
-    "execution.remote_errors": "execution.local",
+    "execution.remote_errors": "execution.rank_errors",
     "execution.result_copies": "execution.torchrun",
     "models.adapters": "models.lora",
     "models.hub": "models.pretrained",

@@ -7,7 +7,7 @@ import pytest
 import gossipsim as gs
 from gossipsim.builder import Parts
 from gossipsim.config import plan
-from gossipsim.execution.preview import measure_run
+from gossipsim.execution.estimates import measure_run
 from tests import helpers
 from tests.api import small
 

@@ -16,7 +16,7 @@ from gossipsim.builder import Parts
 from gossipsim.builder.forecast import forecast_run
 from gossipsim.builder.probe import probe
 from gossipsim.config import plan
-from gossipsim.execution.preview import Estimator
+from gossipsim.execution.estimates import Estimator
 from tests import helpers
 
 NODES, DIM = 6, 3

@@ -11,8 +11,8 @@ from torch import nn
 
 import gossipsim
 from gossipsim.builder import Parts
-from gossipsim.execution import preview
-from gossipsim.execution.preview import compute_cost_key
+from gossipsim.execution import estimates
+from gossipsim.execution.estimates import compute_cost_key
 from tests.cli.conftest import Workplace
 from tests.helpers import DIGITS, FULL_BATCHES, SGD, config, spec
 
@@ -57,7 +57,7 @@ def test_plan_extrapolates_memory_from_fewer_nodes(place: Workplace, monkeypatch
     )
     loop = ("--set", "trainer.params.engine=loop")
     (whole,) = _plan(place, content, "--no-time", *loop)["cells"]
-    monkeypatch.setattr("gossipsim.execution.preview.MAX_ROW_BYTES", 3 * 650 * 8)
+    monkeypatch.setattr("gossipsim.execution.estimates.MAX_ROW_BYTES", 3 * 650 * 8)
     (few,) = _plan(place, content, "--no-time", *loop)["cells"]
     assert few["cost"] == whole["cost"]
 
@@ -169,8 +169,8 @@ def test_candidates_share_the_analysis_of_their_graph(place: Workplace, monkeypa
 
 def test_estimated_time_counts_the_subsets_of_evaluations(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.process_time", lambda: 0.0)
-    monkeypatch.setattr(preview, "MAX_ROUNDS", 1)
-    monkeypatch.setattr(preview, "_measure_seconds", lambda observe, clock: float(observe.__name__ == "evaluate"))
+    monkeypatch.setattr(estimates, "MAX_ROUNDS", 1)
+    monkeypatch.setattr(estimates, "_measure_seconds", lambda observe, clock: float(observe.__name__ == "evaluate"))
     task = spec("gossipsim.tasks.DigitsSupervisedTask", train_size=200, val_size=20, test_size=180)
     trainer = {"steps": 4, "eval_every": 1, "engine": "loop", "local_eval": False}
     grid = {"trainer.params.eval_samples": [None, 40]}

@@ -16,7 +16,7 @@ from gossipsim import testing
 from gossipsim.builder.preflight import preflight
 from gossipsim.builder.probe import probe
 from gossipsim.config import ConfigError, plan
-from gossipsim.execution.preview import Estimator
+from gossipsim.execution.estimates import Estimator
 from gossipsim.network import Schedule
 from gossipsim.testing.laws import parts_of
 from gossipsim.testing.rounds import states
