@@ -28,10 +28,11 @@ from gossipsim.data.groups import Groups
 from gossipsim.data.sparse import SparseRows
 from gossipsim.data.stand_ins import join_node_datasets, number_shards
 from gossipsim.files.cells import parse_number
+from gossipsim.files.column_roles import Categories, Missing, Table
 from gossipsim.files.columns import build_text_column, encode_labels, infer_column_type, to_column
 from gossipsim.files.labels import MAX_SURE_CLASSES, decide_label_kind
 from gossipsim.files.paths import FileError
-from gossipsim.files.tables import Categories, Missing, Table, read_tables
+from gossipsim.files.tables import read_tables
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.built import notes_state
 from gossipsim.spec.ranges import NonNegative, Positive
