@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 import gossipsim.report
 from gossipsim.config import plan
-from gossipsim.legacy_runner import (
+from gossipsim.execution.legacy_flags import (
     CONSTRAINTS,
     Flags,
     Heterogeneity,
@@ -23,8 +23,8 @@ from gossipsim.legacy_runner import (
     build_check_configs,
     build_matrix_configs,
     build_single_config,
-    legacy_command,
 )
+from gossipsim.legacy_runner import legacy_command
 from gossipsim.network import NAMES
 from gossipsim.results import load
 
