@@ -16,7 +16,7 @@ from gossipsim.data.problem import Problem
 from gossipsim.given import find_object_paths
 from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.introspection.references import find_reachable
-from gossipsim.models.pretrained import LabelsPer
+from gossipsim.models.transformers_models import LabelsPer
 from gossipsim.objects.groups import Group, link_objects
 from gossipsim.tasks.batches import parse_step_results
 from gossipsim.tasks.dataset import DatasetTask

@@ -35,7 +35,8 @@ from gossipsim.engines.node import FrozenBase, restore_attributes
 from gossipsim.given import find_object_paths, is_instance
 from gossipsim.models import LoRA
 from gossipsim.models.lora import ADAPTS_TIED_LAYERS, skips_tied_layers
-from gossipsim.models.pretrained import import_optional, silence_transformers
+from gossipsim.models.pretrained_files import import_optional
+from gossipsim.models.transformers_models import silence_transformers
 from gossipsim.nodes import NodeConfig, RowLayout
 from gossipsim.objects.replicas import forget_original
 from gossipsim.results import Run, read_json, run_to_experiment, write_json

@@ -6,32 +6,37 @@ import copy
 import dataclasses
 import inspect
 import json
-import os
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import cache, lru_cache, partial
-from importlib import import_module
-from pathlib import Path
+from collections.abc import Mapping, Sequence
+from functools import lru_cache, partial
 from typing import Any, Literal, NamedTuple
 from weakref import WeakKeyDictionary
 
 from torch import nn
 
-from gossipsim.files.paths import resolve_input_path, resolve_spelling, suggest_path
 from gossipsim.models.lora import freeze_random_factors
-from gossipsim.spec import checked, did_you_mean, format_error_line
+from gossipsim.models.pretrained_files import (
+    MAX_LOADED_MODELS,
+    Source,
+    explain_load_errors,
+    find_source,
+    import_optional,
+)
+from gossipsim.models.transformers_models import (
+    LabelsPer,
+    ModelRequest,
+    build_transformers_model,
+    choose_head,
+    list_adaptable_layers,
+)
+from gossipsim.spec import checked, did_you_mean
 from gossipsim.spec.trust import get_allowed_prefixes
-from gossipsim.utils.installing import format_install_hint
 from gossipsim.utils.sharing import copy_sharing
 from gossipsim.utils.spelling import spell_entry, spell_option
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.torch_private import get_forward_hooks, get_storage_address, get_version, is_batch_norm
 
 HeadName = Literal["classification", "token_classification", "causal_lm", "masked_lm", "seq2seq_lm", "none"]
-LabelsPer = Literal["sample", "position", "nothing"]
-
-CLASSIFIERS = ("classification", "token_classification")
 
 _ORIGIN_ATTRIBUTE = "_pretrained_origin"
 
@@ -100,11 +105,11 @@ class Pretrained(nn.Module):
         source = find_source(str(name), revision)
         if _is_timm_model(source):
             model, head, trained = _build_timm_model(source, head, num_classes, config, input_shape)
-            defaults: dict[str, Any] = {"target_modules": _list_adaptable_layers(model, trained)}
+            defaults: dict[str, Any] = {"target_modules": list_adaptable_layers(model, trained)}
         else:
-            request = _Request(source, json.dumps(config or {}, sort_keys=True), trust_remote_code)
-            head = head or _choose_head(request, num_classes, labels_per)
-            model, trained, task_type = _build_transformers_model(request, head, num_classes)
+            request = ModelRequest(source, json.dumps(config or {}, sort_keys=True), trust_remote_code)
+            head = head or choose_head(request, num_classes, labels_per)
+            model, trained, task_type = build_transformers_model(request, head, num_classes)
             defaults = {"task_type": task_type}
         vars(model)[_ORIGIN_ATTRIBUTE] = Origin(source.name, source.revision, head)
         if lora is not None:
@@ -171,104 +176,6 @@ def _add_adapters(model: nn.Module, options: Mapping[str, Any], trained: Sequenc
         return peft.get_peft_model(model, config, revision=revision)
 
 
-# The files of a model, in a folder or on the Hugging Face Hub
-
-CONFIG_FILE = "config.json"
-
-MAX_LOADED_MODELS = 2
-"""Loaded models that a process keeps. The models that are built from them share their memory."""
-
-
-class Source(NamedTuple):
-    """The files of a pretrained model.
-
-    Attributes:
-        name: Its name on the Hub, or the absolute path of its folder.
-        revision: Its commit on the Hub; None for a folder.
-        config_file: The local path of its config.json.
-        stamps: Name, size and time of the files of a folder, so that it is read again after a change.
-    """
-
-    name: str
-    revision: str | None
-    config_file: Path
-    stamps: tuple[tuple[str, int, int], ...] = ()
-
-
-def import_optional(package: str) -> Any:
-    """Imports a package of the extra `finetune`.
-
-    Raises:
-        ValueError: It is not installed.
-    """
-    try:
-        return import_module(package)
-    except ImportError as error:
-        raise ValueError(
-            f"this needs the package {package}, which cannot be imported ({format_error_line(error)}); "
-            f"install it with: {format_install_hint(package.partition('.')[0])}"
-        ) from error
-
-
-def find_source(name: str, revision: str | None) -> Source:
-    """The folder with this path, or else the model of the Hub with this name.
-
-    Raises:
-        ValueError: There is neither, or the Hub cannot be reached and the model is not in its cache.
-    """
-    config_file = Path(resolve_input_path(os.path.join(name, CONFIG_FILE))).absolute()
-    if config_file.is_file():
-        if revision is not None:
-            raise ValueError(f"revision has no effect on the folder {name!r}; remove it")
-        files = ((file.name, file.stat()) for file in sorted(config_file.parent.iterdir()) if file.is_file())
-        stamps = tuple((file, status.st_size, status.st_mtime_ns) for file, status in files)
-        return Source(str(config_file.parent), None, config_file, stamps)
-    path = resolve_spelling(name)
-    if os.path.exists(path):
-        raise ValueError(f"name {name!r} has no {CONFIG_FILE}; give a folder that save_pretrained has written")
-    if name.startswith((".", "/", "~")) or name.count("/") > 1:
-        raise ValueError(f"name {name!r}: there is no folder {os.path.abspath(path)!r}{suggest_path(path)}")
-    return _find_on_hub(name, revision)
-
-
-@cache  # all models of a process have the same commit, even if the branch moves
-def _find_on_hub(name: str, revision: str | None) -> Source:
-    hub = import_optional("huggingface_hub")
-    try:
-        config_file = Path(hub.hf_hub_download(name, CONFIG_FILE, revision=revision))
-    except Exception as error:  # the clients raise many kinds
-        subject = f"name {name!r}" + ("" if revision is None else f" with the revision {revision!r}")
-        raise ValueError(
-            f"{subject} is not a folder, and cannot be downloaded from the Hugging Face Hub "
-            f"({_explain_failure(error)}); "
-            'check the connection and the name, which has the form "distilbert/distilgpt2" or "timm/resnet18.a1_in1k"'
-        ) from error
-    return Source(name, config_file.parent.name, config_file)
-
-
-def _explain_failure(error: BaseException) -> str:
-    """The status of the Hub's answer, or the first line of the original error."""
-    while (status := getattr(getattr(error, "response", None), "status_code", None)) is None and error.__cause__:
-        error = error.__cause__
-    if status in (401, 403, 404):
-        return f"HTTP {status}: it does not exist, or needs `hf auth login`"
-    return f"{type(error).__name__}: {format_error_line(error)}"
-
-
-@contextmanager
-def _load_errors(source: Source) -> Iterator[None]:
-    try:
-        yield
-    except MemoryError:
-        raise
-    except Exception as error:  # downloads, damaged files and unknown architectures raise many kinds
-        if "trust_remote_code" in str(error):
-            reason = f"it runs code of its authors; read that code, then add {spell_entry('trust_remote_code', True)}"
-        else:
-            reason = _explain_failure(error)
-        raise ValueError(f"name {source.name!r} cannot be loaded: {reason}") from error
-
-
 # timm
 
 
@@ -286,7 +193,7 @@ def _load_timm_model(source: Source, channels: int | None) -> Any:
     path = f"local-dir:{source.name}" if source.revision is None else f"hf-hub:{source.name}@{source.revision}"
     with seeded(0, None, "pretrained"):
         timm = import_optional("timm")
-        with _load_errors(source):
+        with explain_load_errors(source):
             return timm.create_model(path, pretrained=True, **({} if channels is None else {"in_chans": channels}))
 
 
@@ -307,182 +214,3 @@ def _build_timm_model(
         model.reset_classifier(classes)
     layers = model.pretrained_cfg["classifier"]
     return model, "classification", [layers] if isinstance(layers, str) else list(layers)
-
-
-# transformers
-
-
-def _list_adaptable_layers(model: nn.Module, head_modules: Sequence[str]) -> list[str]:
-    """The linear layers and ungrouped convolutions outside of the head. peft has no default for models of timm."""
-    paths = []
-    for path, module in model.named_modules():
-        is_adaptable = isinstance(module, nn.Linear | nn.Conv2d) and getattr(module, "groups", 1) == 1
-        if is_adaptable and path not in head_modules:
-            paths.append(path)
-    return paths
-
-
-class Head(NamedTuple):
-    """A kind of output layer: the end of the name of its `AutoModelFor...` in transformers, and its task in peft."""
-
-    auto_class: str
-    mapping: str
-    peft_task: str | None
-
-
-HEADS = {
-    "classification": (
-        Head("SequenceClassification", "SEQUENCE_CLASSIFICATION", "SEQ_CLS"),
-        Head("ImageClassification", "IMAGE_CLASSIFICATION", None),
-        Head("AudioClassification", "AUDIO_CLASSIFICATION", None),
-    ),
-    "token_classification": (Head("TokenClassification", "TOKEN_CLASSIFICATION", "TOKEN_CLS"),),
-    "seq2seq_lm": (Head("Seq2SeqLM", "SEQ_TO_SEQ_CAUSAL_LM", "SEQ_2_SEQ_LM"),),
-    "masked_lm": (Head("MaskedLM", "MASKED_LM", None),),
-    "causal_lm": (Head("CausalLM", "CAUSAL_LM", "CAUSAL_LM"),),
-}
-"""The values of `head`. The first entry that transformers has for an architecture is used."""
-
-
-class Loaded(NamedTuple):
-    """A model as the library has loaded it.
-
-    Attributes:
-        new_modules: The modules for which the files have no weights, innermost first.
-        peft_task: The `task_type` of peft for its head.
-    """
-
-    model: nn.Module
-    new_modules: tuple[str, ...]
-    peft_task: str | None
-
-
-class _Request(NamedTuple):
-    """What decides the loaded weights, besides the head. `changes` of the configuration are JSON."""
-
-    source: Source
-    changes: str
-    trust_remote_code: bool
-
-    def read_config(self) -> Any:
-        """The configuration of the model, with the changes."""
-        source = self.source
-        transformers = import_optional("transformers")
-        with _load_errors(source):
-            config = transformers.AutoConfig.from_pretrained(
-                source.name, revision=source.revision, trust_remote_code=self.trust_remote_code
-            )
-        for key, value in json.loads(self.changes).items():
-            if key.startswith("_") or not hasattr(config, key):
-                raise ValueError(f"config of {source.name} has no entry {key!r}{did_you_mean(key, config.to_dict())}")
-            setattr(config, key, value)
-        return config
-
-
-@lru_cache(64)
-def _choose_head(request: _Request, classes: int | None, labels_per: LabelsPer) -> Any:
-    """The head for a task; None: the class that the model was saved with, which has no known head."""
-    if classes is not None and labels_per == "sample":
-        return "classification"
-    config = request.read_config()
-    saved = {name.replace("WithLMHeadModel", "ForConditionalGeneration") for name in config.architectures or ()}
-    published = next((head for head in HEADS if _find_head(head, config)[1] in saved), None)
-    if classes is not None and classes > 1 and labels_per == "position" and published in (None, "classification"):
-        return "token_classification"
-    return published
-
-
-def _find_head(head: str, config: Any) -> tuple[Head | None, str | None]:
-    """The entry of :data:`HEADS` for an architecture, and the name of its class."""
-    transformers = import_optional("transformers")
-    for entry in HEADS[head]:
-        if remote_class := getattr(config, "auto_map", {}).get(f"AutoModelFor{entry.auto_class}"):
-            return entry, remote_class.rpartition(".")[2]
-        if type(config) in (classes := getattr(transformers, f"MODEL_FOR_{entry.mapping}_MAPPING")):
-            return entry, getattr(classes[type(config)], "__name__", None)
-    return None, None
-
-
-def _find_loader(source: Source, config: Any, head: str | None) -> tuple[Any, str | None]:
-    """The class that loads a head, and its task in peft. `head` is a key of :data:`HEADS`, "none" or None: as saved."""
-    transformers = import_optional("transformers")
-    if head not in HEADS:
-        saved = getattr(transformers, (config.architectures or [""])[0], None) if head is None else None
-        is_model = isinstance(saved, type) and issubclass(saved, transformers.PreTrainedModel)
-        return saved if is_model else transformers.AutoModel, None
-    if (entry := _find_head(head, config)[0]) is None:
-        available = [name for name in HEADS if _find_head(name, config)[0]]
-        raise ValueError(f"head {head!r} does not exist for {source.name}; it has {', '.join([*available, 'none'])}")
-    return getattr(transformers, f"AutoModelFor{entry.auto_class}"), entry.peft_task
-
-
-@lru_cache(MAX_LOADED_MODELS)
-def _load_transformers_model(request: _Request, head: str | None, classes: int | None) -> Loaded:
-    """A model in its published dtype."""
-    source = request.source
-    config = request.read_config()
-    if classes is not None:
-        config.num_labels = classes
-    if head in CLASSIFIERS and getattr(config, "pad_token_id", 0) is None:  # GPT-2 finds the last token by it
-        end = config.eos_token_id
-        config.pad_token_id = end[0] if isinstance(end, list) else end
-    with seeded(0, None, "pretrained"):
-        loader, peft_task = _find_loader(source, config, head)
-        with _load_errors(source), silence_transformers():
-            model, report = loader.from_pretrained(
-                source.name,
-                revision=source.revision,
-                config=config,
-                dtype="auto",
-                trust_remote_code=request.trust_remote_code,
-                ignore_mismatched_sizes=True,
-                output_loading_info=True,
-            )
-    missing = {*report["missing_keys"], *(name for name, *_ in report["mismatched_keys"])}
-    _warn_missing_base(source, model, missing)
-    return Loaded(model, _list_new_modules(model, missing), peft_task)
-
-
-def _warn_missing_base(source: Source, model: Any, missing: set[str]) -> None:
-    """Replaces the report of transformers, which also lists every new head."""
-    prefix = "" if model.base_model is model else f"{model.base_model_prefix}."
-    if names := sorted(name for name in missing if name.startswith(prefix) and "pooler." not in name):
-        text = f"{source.name} has no fitting weights for {len(names)} tensors of its base, such as {names[0]}"
-        warnings.warn(f"{text}; they start from random values", stacklevel=2)
-
-
-def _list_new_modules(model: nn.Module, missing: set[str]) -> tuple[str, ...]:
-    contents = {
-        path: {name for name, _ in module.named_parameters(path)} for path, module in model.named_modules() if path
-    }
-    return tuple(path for path, names in reversed(contents.items()) if names and names <= missing)
-
-
-def _build_transformers_model(
-    request: _Request, head: str | None, classes: int | None
-) -> tuple[nn.Module, list[str], str | None]:
-    """The model, the modules that are trained even on a frozen base, and its task in peft."""
-    loaded = _load_transformers_model(request, head, classes if head in CLASSIFIERS else None)
-    model: Any = copy_sharing(loaded.model, loaded.model.parameters())
-    for path in loaded.new_modules:  # every seed draws its own head
-        model._init_weights(model.get_submodule(path))
-    trained = [path for path in loaded.new_modules if path.rpartition(".")[0] not in loaded.new_modules]
-    if head in CLASSIFIERS:
-        heads = (path for path, child in model.named_children() if child is not model.base_model)
-        trained += [path for path in heads if list(model.get_submodule(path).parameters())]
-    return model, list(dict.fromkeys(trained)), loaded.peft_task
-
-
-@contextmanager
-def silence_transformers() -> Iterator[None]:
-    """A context without the reports and progress bars of transformers."""
-    logging = import_optional("transformers").utils.logging
-    verbosity, has_bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
-    logging.set_verbosity_error()
-    logging.disable_progress_bar()
-    try:
-        yield
-    finally:
-        logging.set_verbosity(verbosity)
-        if has_bars:
-            logging.enable_progress_bar()

@@ -35,7 +35,7 @@ _MERGED = {
     "execution.remote_errors": "execution.rank_errors",
     "execution.result_copies": "execution.torchrun",
     "models.adapters": "models.lora",
-    "models.hub": "models.pretrained",
+    "models.hub": "models.pretrained_files",
     "own_loop.loads": "own_loop.member",
     "own_loop.tape": "own_loop.engine",
     "parts": "builder",
