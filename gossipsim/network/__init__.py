@@ -36,20 +36,12 @@ from gossipsim.network.fastest import FDLA, FMMC
 from gossipsim.network.forms import Periodic, adjacency
 from gossipsim.network.links import Delivery, Links, among
 from gossipsim.network.matcha import Matcha
+from gossipsim.network.mixing_speed import effective_neighbours, exact_after, mixing_time
 from gossipsim.network.network import Network, messages
 from gossipsim.network.pairwise import PairwiseGossip, RandomMatching
 from gossipsim.network.periodic import BaseGraph, HyperHypercube, SimpleBaseGraph
 from gossipsim.network.schedule import Schedule
-from gossipsim.network.spectrum import (
-    Matrix,
-    Spectrum,
-    as_matrix,
-    contraction,
-    effective_neighbours,
-    exact_after,
-    mixing_time,
-    spectrum,
-)
+from gossipsim.network.spectrum import Matrix, Spectrum, as_matrix, contraction, spectrum
 from gossipsim.network.topologies import (
     OnePeerExponential,
     complete,

@@ -34,6 +34,7 @@ from scipy.linalg import eigh
 from scipy.sparse.csgraph import connected_components
 
 from gossipsim.network.generators import Draw
+from gossipsim.network.mixing_speed import exact_after
 from gossipsim.network.spectrum import (
     DENSE_LIMIT,
     TOLERANCE,
@@ -43,7 +44,6 @@ from gossipsim.network.spectrum import (
     as_matrix,
     compute_properties,
     contraction,
-    exact_after,
     restore_float32_sums,
     spectrum,
 )

@@ -54,6 +54,7 @@ _MERGED = {
 
 _SPLIT = {
     "data.samples": "data.in_memory",
+    "network.mixing_speed": "network.spectrum",
     "strategies.round_lengths": "strategies.strategy",
     "strategies.stability": "strategies.strategy",
     "world.forks": "world.processes",
@@ -117,6 +118,9 @@ ALIASES = {
     "gates:plain": "verification:verdicts_to_json",
     "gates:shipped": "verification:list_builtin_strategies",
     "gates:table": "verification:verdicts_to_table",
+    "network.spectrum:effective_neighbours": "network.mixing_speed:effective_neighbours",
+    "network.spectrum:exact_after": "network.mixing_speed:exact_after",
+    "network.spectrum:mixing_time": "network.mixing_speed:mixing_time",
     "nodes:Recipe": "nodes:NodeConfig",
     "nodes:closed_problem": "engines.selection:find_closed_problem",
     "nodes:compiled_engine": "engines.selection:plan_compiled_engine",
