@@ -13,7 +13,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from gossipsim.report.style import ONE_NODE, Composition, Styles
+from gossipsim.report.composition import ONE_NODE, Composition
+from gossipsim.report.style import Styles
 from gossipsim.results import Cell
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.rivals import METHODS, list_conditions

@@ -15,9 +15,10 @@ from dataclasses import dataclass
 from typing import Literal
 
 from gossipsim.config import Figure
+from gossipsim.report.composition import ONE_NODE
 from gossipsim.report.facets import MAX_UNSPLIT_CURVES
 from gossipsim.report.metrics import list_step_metrics
-from gossipsim.report.style import ONE_NODE, Styles
+from gossipsim.report.style import Styles
 from gossipsim.results import Cell, is_number
 from gossipsim.results.cells import build_grid, get_metric
 from gossipsim.results.coordinates import TOPOLOGY, Grid

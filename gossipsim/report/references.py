@@ -3,8 +3,9 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from gossipsim.report.composition import ONE_NODE, Composition
 from gossipsim.report.facets import Setting, list_settings, locate_cell, select_varying
-from gossipsim.report.style import ONE_NODE, Composition, Styles
+from gossipsim.report.style import Styles
 from gossipsim.results import COUNTERS, Cell
 from gossipsim.results.cells import build_grid
 from gossipsim.results.coordinates import TOPOLOGY

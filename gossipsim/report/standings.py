@@ -5,13 +5,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 
+from gossipsim.report.composition import ONE_NODE, Composition
 from gossipsim.report.effects import measure_gap
 from gossipsim.report.facets import Setting, group_with_baselines, list_settings, locate_cell
 from gossipsim.report.labels import join_words
 from gossipsim.report.metrics import format_cost, format_mean, format_price, is_share
 from gossipsim.report.opening import Opening
 from gossipsim.report.references import ReferenceCell, match_references, name_owner
-from gossipsim.report.style import ONE_NODE, Composition, Styles
+from gossipsim.report.style import Styles
 from gossipsim.results import COUNTERS, Cell, Run
 from gossipsim.results.budgets import read_budget
 from gossipsim.results.cells import label_metric

@@ -20,9 +20,10 @@ from functools import partial
 from pathlib import Path
 from typing import Literal
 
+from gossipsim.report.composition import Composition
 from gossipsim.report.costs import build_cost_table
 from gossipsim.report.facets import list_settings
-from gossipsim.report.style import Composition, Styles
+from gossipsim.report.style import Styles
 from gossipsim.report.tables import (
     Entry,
     Table,

@@ -149,7 +149,7 @@ def _read_seed(spec: Mapping[str, Any]) -> int | None:
 
 def write_figures(paper: str, results: Results, figures: Sequence[Figure], folder: Path) -> list[str]:
     """Writes each figure that has data as an SVG file; returns the names of the files."""
-    from gossipsim.report.figures.compose import write_svg
+    from gossipsim.report.figures.custom import write_svg
 
     names = [f"{paper}{f'_{index}' if index > 1 else ''}.svg" for index in range(1, len(figures) + 1)]
     return [name for name, figure in zip(names, figures, strict=True) if write_svg(results, figure, folder / name)]

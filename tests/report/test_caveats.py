@@ -8,9 +8,9 @@ from rich.console import Console
 
 import gossipsim as gs
 from gossipsim.execution.summary import print_summary
+from gossipsim.report.composition import Composition
 from gossipsim.report.page.render import _build_sections
 from gossipsim.report.requested import format_table
-from gossipsim.report.style import Composition
 from tests.helpers import spec
 from tests.results.in_memory import make_results, make_run
 

@@ -19,9 +19,10 @@ from gossipsim.config import Figure
 from gossipsim.config.models import Axis
 from gossipsim.execution.launch import make_plan
 from gossipsim.execution.options import Options
+from gossipsim.report.composition import Composition
 from gossipsim.report.figures.axes import apply_axis_config
-from gossipsim.report.figures.compose import build_custom_figure
-from gossipsim.report.style import Composition, Styles
+from gossipsim.report.figures.custom import build_custom_figure
+from gossipsim.report.style import Styles
 from gossipsim.results import load
 from tests.helpers import config
 from tests.results import fake_experiment

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from matplotlib.figure import Figure
 
+from gossipsim.report.composition import Composition
 from gossipsim.report.curves import Curve, build_curve, list_extra_axes
 from gossipsim.report.facets import Facets, choose_facets
 from gossipsim.report.figures.axes import scale_vertically
@@ -17,7 +18,7 @@ from gossipsim.report.figures.frame import build_legend_handles
 from gossipsim.report.figures.lines import group_lines, position_cells
 from gossipsim.report.figures.theory import build_guides
 from gossipsim.report.figures.topology import choose_node_colors, group_networks
-from gossipsim.report.style import Composition, Styles
+from gossipsim.report.style import Styles
 from gossipsim.results import Results, load
 from tests.results import fake_experiment
 

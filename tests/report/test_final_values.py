@@ -13,10 +13,11 @@ from matplotlib.figure import Figure
 from scipy import stats
 
 from gossipsim import config
+from gossipsim.report.composition import Composition
 from gossipsim.report.facets import Facets
-from gossipsim.report.figures.compose import build_custom_figure
+from gossipsim.report.figures.custom import build_custom_figure
 from gossipsim.report.figures.dots import build_strips, merge_sparse_panels
-from gossipsim.report.style import Composition, Styles
+from gossipsim.report.style import Styles
 from gossipsim.results import Results, Run
 
 VALUES = {

@@ -8,12 +8,13 @@ from rich.console import Console
 import gossipsim as gs
 from gossipsim.execution.progress import format_main_metric
 from gossipsim.execution.summary import print_summary
+from gossipsim.report.composition import Composition
 from gossipsim.report.curves import build_curve
 from gossipsim.report.facets import list_settings
 from gossipsim.report.figures.frontier import draw_trade_off
 from gossipsim.report.opening import choose_opening
 from gossipsim.report.page.headline import build_headline
-from gossipsim.report.style import Composition, Styles
+from gossipsim.report.style import Styles
 from gossipsim.results.lead import Lead, choose_lead
 from tests.helpers import spec
 from tests.results import fake_experiment

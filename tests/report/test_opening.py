@@ -7,13 +7,14 @@ import pytest
 from matplotlib.figure import Figure as Canvas
 
 from gossipsim.config import Figure
+from gossipsim.report.composition import Composition
 from gossipsim.report.facets import list_settings
-from gossipsim.report.figures.compose import build_custom_figure
+from gossipsim.report.figures.custom import build_custom_figure
 from gossipsim.report.figures.final_values import draw_finals
 from gossipsim.report.figures.opening import draw_opening
 from gossipsim.report.opening import choose_opening
 from gossipsim.report.page.headline import build_headline
-from gossipsim.report.style import Composition, Styles
+from gossipsim.report.style import Styles
 from gossipsim.results.lead import choose_lead
 from tests.results.in_memory import make_results, make_run
 

@@ -13,6 +13,7 @@ from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
 from gossipsim import report
+from gossipsim.report.composition import Composition
 from gossipsim.report.curves import Curve
 from gossipsim.report.facets import choose_facets
 from gossipsim.report.figures import draw, final_values
@@ -22,7 +23,7 @@ from gossipsim.report.figures.frame import build_legend_handles
 from gossipsim.report.figures.lines import Line
 from gossipsim.report.figures.names import MAX_NAME_LENGTH, shorten_names
 from gossipsim.report.figures.settings import configure_matplotlib
-from gossipsim.report.style import Composition, Style, Styles
+from gossipsim.report.style import Style, Styles
 from gossipsim.results import load
 from tests.results import fake_experiment
 

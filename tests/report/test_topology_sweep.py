@@ -10,11 +10,12 @@ import pytest
 from matplotlib.figure import Figure
 
 from gossipsim import report
+from gossipsim.report.composition import Composition
 from gossipsim.report.facets import choose_facets, list_settings
 from gossipsim.report.opening import choose_opening
 from gossipsim.report.page.headline import build_headline
 from gossipsim.report.page.sections import shares_random_graph
-from gossipsim.report.style import Composition, Styles
+from gossipsim.report.style import Styles
 from gossipsim.results import load
 from gossipsim.results.lead import choose_lead
 from tests.results import fake_experiment

@@ -19,6 +19,7 @@ from matplotlib.lines import Line2D
 from matplotlib.markers import CARETDOWN, CARETUP
 
 from gossipsim.config import Figure
+from gossipsim.report.composition import Composition
 from gossipsim.report.curves import Curve
 from gossipsim.report.facets import Facets, count_values, list_settings
 from gossipsim.report.figures.axes import LABEL_GAP, apply_axis_config, compute_bars, measure_width, scale_vertically
@@ -29,7 +30,7 @@ from gossipsim.report.figures.settings import FONT_SIZE
 from gossipsim.report.labels import format_range
 from gossipsim.report.metrics import clamp_rounding_error
 from gossipsim.report.provenance import format_count
-from gossipsim.report.style import MARKERS, Composition, Style, make_distinct
+from gossipsim.report.style import MARKERS, Style, make_distinct
 from gossipsim.results import Cell, Run, is_number
 from gossipsim.results.cells import format_tuned_values
 from gossipsim.results.coordinates import Grid

@@ -18,9 +18,11 @@ from gossipsim.config import Figure
 from gossipsim.config.models import Axis
 from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
+from gossipsim.report.composition import Composition
 from gossipsim.report.curves import Curve, build_curve, choose_x_axis, list_extra_axes
 from gossipsim.report.facets import choose_facets
-from gossipsim.report.figures.compose import collect_texts, compose_figure, draw_custom_figures, draw_panels
+from gossipsim.report.figures.compose import compose_figure, draw_panels
+from gossipsim.report.figures.custom import collect_texts, draw_custom_figures
 from gossipsim.report.figures.final_values import draw_finals
 from gossipsim.report.figures.frame import GUIDE_DASH, MUTED, Frame, build_frame
 from gossipsim.report.figures.frontier import draw_trade_off
@@ -49,7 +51,7 @@ from gossipsim.report.labels import format_range
 from gossipsim.report.opening import choose_opening
 from gossipsim.report.provenance import Provenance, format_count
 from gossipsim.report.references import split_references
-from gossipsim.report.style import Composition, Styles
+from gossipsim.report.style import Styles
 from gossipsim.report.tables import group_by_folder
 from gossipsim.report.tuning import sweep_candidates
 from gossipsim.results import COUNTERS, Cell, Results, safe_name

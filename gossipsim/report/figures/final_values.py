@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from gossipsim.config import Figure
 from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
+from gossipsim.report.composition import Composition
 from gossipsim.report.curves import Curve
 from gossipsim.report.facets import MAX_LINES, Facets, choose_facets
 from gossipsim.report.figures.axes import (
@@ -42,18 +43,12 @@ from gossipsim.report.figures.dots import (
 )
 from gossipsim.report.figures.frame import build_frame
 from gossipsim.report.figures.levels import Level, build_level_handles, build_levels, describe_levels, draw_levels
-from gossipsim.report.figures.lines import (
-    LineGroup,
-    format_missing_note,
-    group_lines,
-    limit_lines,
-    position_cells,
-)
+from gossipsim.report.figures.lines import LineGroup, format_missing_note, group_lines, limit_lines, position_cells
 from gossipsim.report.figures.settings import Plot, save_plot
 from gossipsim.report.labels import format_range
 from gossipsim.report.provenance import Provenance, format_count
 from gossipsim.report.references import split_references
-from gossipsim.report.style import Composition, Style, Styles
+from gossipsim.report.style import Style, Styles
 from gossipsim.results import Cell, Run, safe_name
 from gossipsim.results.cells import count_seeds, label_metric
 from gossipsim.results.metrics import is_cost

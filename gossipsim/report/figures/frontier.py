@@ -15,22 +15,16 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 
 from gossipsim.config.names import format_spec, shorten_paths
+from gossipsim.report.composition import Composition
 from gossipsim.report.curves import Curve
-from gossipsim.report.facets import (
-    MAX_LINES,
-    MAX_PANELS,
-    Facets,
-    add_dependent,
-    count_values,
-    list_settings,
-)
+from gossipsim.report.facets import MAX_LINES, MAX_PANELS, Facets, add_dependent, count_values, list_settings
 from gossipsim.report.figures.axes import compute_bars, get_zero_level, scale_horizontally, scale_vertically
 from gossipsim.report.figures.frame import build_frame
 from gossipsim.report.figures.names import fit_names
 from gossipsim.report.figures.settings import Plot, save_plot
 from gossipsim.report.provenance import Provenance
 from gossipsim.report.scales import add_margin
-from gossipsim.report.style import MARKERS, PALETTE, Composition, Styles
+from gossipsim.report.style import MARKERS, PALETTE, Styles
 from gossipsim.results import Cell
 from gossipsim.results.cells import label_metric
 from gossipsim.results.coordinates import TOPOLOGY

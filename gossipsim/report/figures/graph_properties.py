@@ -14,6 +14,7 @@ from matplotlib.lines import Line2D
 from numpy.typing import NDArray
 
 from gossipsim.report import metrics as report_metrics
+from gossipsim.report.composition import Composition
 from gossipsim.report.curves import Curve
 from gossipsim.report.facets import Facets, choose_facets
 from gossipsim.report.figures.axes import compute_bars, scale_vertically, set_log_ticks, thin_ticks
@@ -23,7 +24,7 @@ from gossipsim.report.figures.names import fit_names
 from gossipsim.report.figures.settings import Plot, save_plot
 from gossipsim.report.provenance import Provenance
 from gossipsim.report.scales import add_margin
-from gossipsim.report.style import DASHES, Composition, Styles
+from gossipsim.report.style import DASHES, Styles
 from gossipsim.results import LABELS, Cell, safe_name
 from gossipsim.results.cells import label_metric
 from gossipsim.results.coordinates import TOPOLOGY

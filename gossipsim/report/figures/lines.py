@@ -16,11 +16,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossipsim.config import Figure
+from gossipsim.report.composition import Composition
 from gossipsim.report.curves import Curve, build_curve, explain_missing_axis
 from gossipsim.report.facets import MAX_LINES, Facets
 from gossipsim.report.figures.names import shorten_compound_names, shorten_name
 from gossipsim.report.provenance import format_count
-from gossipsim.report.style import PALETTE, Composition, Style
+from gossipsim.report.style import PALETTE, Style
 from gossipsim.results import Cell, Run, get_metric_value, is_number, summarize
 from gossipsim.results.cell_names import name_lines
 from gossipsim.results.coordinates import TOPOLOGY

@@ -5,6 +5,7 @@ from functools import partial
 from pathlib import Path
 
 from gossipsim.config import Figure
+from gossipsim.report.composition import Composition
 from gossipsim.report.facets import MAX_PANELS, Facets, count_values, list_settings, select_conditions
 from gossipsim.report.figures.compose import compose_figure
 from gossipsim.report.figures.dots import build_strips, compose_strips, describe_strips
@@ -21,7 +22,7 @@ from gossipsim.report.figures.settings import Plot, save_plot
 from gossipsim.report.opening import Opening
 from gossipsim.report.provenance import Provenance
 from gossipsim.report.references import SweptCells, split_references
-from gossipsim.report.style import Composition, Styles
+from gossipsim.report.style import Styles
 from gossipsim.results import COUNTERS, Run
 from gossipsim.results.cells import label_metric
 

@@ -16,11 +16,10 @@ from gossipsim.caller import ExperimentWarning
 from gossipsim.config import Figure as FigureConfig
 from gossipsim.config.models import AXIS_ALIASES
 from gossipsim.config.names import shorten_paths
+from gossipsim.report.composition import Composition
 from gossipsim.report.curves import build_curve, choose_x_axis, explain_missing_axis
 from gossipsim.report.facets import Facets, add_dependent, choose_facets, list_settings
-from gossipsim.report.figures.axes import (
-    label_best_so_far,
-)
+from gossipsim.report.figures.axes import label_best_so_far
 from gossipsim.report.figures.compose import draw_panels
 from gossipsim.report.figures.dots import (
     build_handles,
@@ -36,7 +35,7 @@ from gossipsim.report.figures.lines import Line
 from gossipsim.report.figures.names import fit_names
 from gossipsim.report.provenance import format_count
 from gossipsim.report.references import split_references
-from gossipsim.report.style import DASHES, MARKERS, PALETTE, Composition, Style, Styles, make_distinct
+from gossipsim.report.style import DASHES, MARKERS, PALETTE, Style, Styles, make_distinct
 from gossipsim.results import COUNTERS, Cell, Results, Run
 from gossipsim.results.cell_names import name_lines
 from gossipsim.results.cells import build_grid

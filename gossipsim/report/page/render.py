@@ -16,6 +16,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined, Template
 from markupsafe import Markup
 
 from gossipsim.report import metrics as report_metrics
+from gossipsim.report.composition import Composition
 from gossipsim.report.costs import build_cost_table, build_traffic_table, has_network_traffic
 from gossipsim.report.facets import choose_facets, list_settings
 from gossipsim.report.figures.partition import Placement, collect_placements
@@ -27,7 +28,7 @@ from gossipsim.report.page.explorer import MAX_NUMBERS, Explorer, build_explorer
 from gossipsim.report.page.headline import Headline, build_headline
 from gossipsim.report.page.player import build_player
 from gossipsim.report.provenance import Provenance, count_states, format_count
-from gossipsim.report.style import Composition, Styles
+from gossipsim.report.style import Styles
 from gossipsim.report.tables import (
     TRAIN_SECONDS,
     Entry,

@@ -1,0 +1,166 @@
+"""The figures defined in the configuration of an experiment: ``plots/<name>``."""
+
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+import matplotlib as mpl
+import matplotlib.figure
+
+from gossipsim.config import Figure
+from gossipsim.report.composition import Composition
+from gossipsim.report.facets import Facets, choose_facets, read_setting
+from gossipsim.report.figures.compose import compose_figure
+from gossipsim.report.figures.dots import build_strips, compose_strips, describe_strips, merge_sparse_panels
+from gossipsim.report.figures.levels import build_levels, describe_levels
+from gossipsim.report.figures.lines import (
+    AxisPositions,
+    LineGroup,
+    build_curve_lines,
+    build_measure,
+    build_sweep_lines,
+    format_axis_notes,
+    format_notes,
+    group_custom_lines,
+    group_lines,
+    measure_seeds,
+    position_cells,
+)
+from gossipsim.report.figures.settings import Plot, configure_matplotlib, save_plot
+from gossipsim.report.provenance import Provenance
+from gossipsim.report.references import SweptCells, split_references
+from gossipsim.report.style import Styles
+from gossipsim.results import COUNTERS, Cell, Results, Run, is_number, unique_names
+from gossipsim.results.matching import select_figure_cells
+from gossipsim.results.within_round import advise_on_axis
+
+
+class NothingToDraw(UserWarning):
+    """No run has the data for a figure, or a figure has no line for a cell that it selects."""
+
+
+CUSTOM_SECTION = "asked"
+"""The section of these plots in the report."""
+
+
+def draw_custom_figures(results: Results, styles: Styles, parts: Composition, provenance: Provenance) -> Iterator[Plot]:
+    """Draws each of them that has data."""
+    files = unique_names([figure.name for figure in results.figures])
+    for figure, file in zip(results.figures, files, strict=True):
+        composed = _compose_with_notes(results, figure, styles, parts)
+        if composed is None:
+            text = f"figure {figure.name!r} is not drawn: no complete run has {figure.metric} over {figure.over}"
+            text += ", or its direction for best_so_far is unknown" * figure.best_so_far
+            advice = advise_on_axis(select_figure_cells(figure, results.selected_cells), figure.over)
+            warnings.warn(NothingToDraw("; ".join([text, *advice])), stacklevel=2)
+        else:
+            image, notes = composed
+            png = results.directory / "plots" / f"{file}.png"
+            plot = Plot("", "", CUSTOM_SECTION, figure.name, figure.over, png, " ".join(notes))
+            save_plot(image, plot, provenance)
+            yield plot
+
+
+def collect_texts(results: Results) -> list[str]:
+    """All text that may appear in figures, to choose fonts."""
+    figure_configs = [figure.model_dump_json() for figure in results.figures]
+    return [*(text for run in results.runs for text in run.labels.values()), *figure_configs]
+
+
+def build_custom_figure(
+    results: Results, figure: Figure, styles: Styles, parts: Composition, *, captioned: bool = False
+) -> matplotlib.figure.Figure | None:
+    """One figure; None if no run has its data. If `captioned`, its name and its caption are part of the image."""
+    composed = _compose_with_notes(results, figure, styles, parts, captioned=captioned)
+    return composed and composed[0]
+
+
+def _compose_with_notes(
+    results: Results, figure: Figure, styles: Styles, parts: Composition, *, captioned: bool = False
+) -> tuple[matplotlib.figure.Figure, list[str]] | None:
+    """The figure, and the sentences of its caption."""
+    counted = figure.over in COUNTERS
+    measure = build_measure(figure, results.targets)
+    axis = split_references(select_figure_cells(figure, results.selected_cells), figure.over, styles, parts)
+    is_numeric = all(is_number(cell.swept.get(figure.over)) for cell in axis.cells)
+    if not (counted or is_numeric or figure.list_line_options()):
+        return _compose_side_by_side(axis, figure, measure, captioned=captioned)
+    cells = [cell for cell in axis.cells if cell.complete]
+    with_values = cells if counted else [cell for cell in cells if measure_seeds(cell, measure)]
+    if not with_values:
+        return None
+    positions = AxisPositions.for_curves(with_values) if counted else position_cells(with_values, figure.over, parts)
+    layout = _choose_facets(with_values, figure, axis.styles, axis.parts).share_baselines(with_values)
+    groups = (
+        list(group_custom_lines(with_values, positions, layout, figure))
+        if figure.lines
+        else group_lines(with_values, positions, layout)
+    )
+    lines = build_curve_lines(groups, figure) if counted else build_sweep_lines(groups, measure)
+    if not lines:
+        return None
+    notes = format_notes(figure, lines, with_values, len(cells) - len(with_values))
+    notes += format_axis_notes(cells, figure.over) if counted else []
+    notes += _warn_of_namesakes(figure, with_values, groups)
+    notes += describe_levels(axis.references, measure)
+    levels = build_levels(axis.references, layout, measure, figure)
+    texts = (figure.name, " ".join(notes)) if captioned else ()
+    return compose_figure(figure, lines, with_values, layout, *texts, levels=levels), notes
+
+
+def _compose_side_by_side(
+    axis: SweptCells, figure: Figure, measure: Callable[[Run], float | None], *, captioned: bool
+) -> tuple[matplotlib.figure.Figure, list[str]] | None:
+    """The figure over a setting that is not a number, and its caption."""
+    layout = _choose_facets(axis.cells, figure, axis.styles, axis.parts).share_baselines(axis.cells)
+    strips = build_strips(axis.cells, figure.over, layout, axis.parts, measure)
+    if not any(strip.values for strip in strips):
+        return None
+    if figure.panels is None:
+        strips, layout = merge_sparse_panels(strips, layout)
+    note = " ".join([describe_strips(strips), *describe_levels(axis.references, measure)])
+    if captioned:
+        figure = figure.model_copy(update={"title": figure.title or figure.name, "note": figure.note or note})
+    return compose_strips(figure, strips, layout, build_levels(axis.references, layout, measure)), [note]
+
+
+def _warn_of_namesakes(figure: Figure, cells: Sequence[Cell], groups: Sequence[LineGroup]) -> list[str]:
+    """A warning and a note about cells that are not drawn, since their line has a cell of the same name there."""
+    drawn = {id(cell) for group in groups for _, cell in group.members}
+    names = [f"{cell.labels['optimizer']} ({cell.labels['cell']})" for cell in cells if id(cell) not in drawn]
+    if not names:
+        return []
+    text = f"figure {figure.name!r} leaves out {'; '.join(names)}: names are equal; add a line for the numbered name"
+    warnings.warn(NothingToDraw(text), stacklevel=2)
+    return [f"Not shown: {'; '.join(names)}."]
+
+
+def _choose_facets(cells: list[Cell], figure: Figure, styles: Styles, parts: Composition) -> Facets:
+    """The panels given in the configuration, else as many as the lines need."""
+    without = [] if figure.over in COUNTERS else [figure.over, *parts.find_dependent_paths(figure.over)]
+    optimizers = {styles.group(cell.labels["optimizer"]) for cell in cells}
+    if len(optimizers) == 1 and len(styles.names("optimizer")) > 1 and not figure.lines:
+        without.append("optimizer")  # or all lines would have its color
+    if figure.panels is not None:
+        titled = {figure.panels: partial(read_setting, figure.panels, styles, parts)}
+        return Facets.split(styles, parts, titled, without)
+    if figure.lines:
+        return Facets.split(styles, parts, {}, without)
+    # Panels shorten the names of lines, to which published points and references may refer.
+    return choose_facets(
+        cells, styles, parts, without=without, only_if_crowded=bool(figure.published or figure.references)
+    )
+
+
+def write_svg(results: Results, figure: Figure, path: Path) -> bool:
+    """Writes one figure with its caption as SVG, reproducibly, and returns whether there was data."""
+    with mpl.rc_context():
+        configure_matplotlib([*collect_texts(results), figure.model_dump_json()])
+        mpl.rcParams["svg.hashsalt"] = "gossipsim"
+        styles, parts = Styles.from_results(results), Composition.from_results(results)
+        image = build_custom_figure(results, figure, styles, parts, captioned=True)
+        if image is not None:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            image.savefig(path, metadata={"Date": None})
+    return image is not None
