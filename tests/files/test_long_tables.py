@@ -3,7 +3,7 @@
 import numpy as np
 
 from gossipsim.files.tables import read_tables
-from gossipsim.tasks.text import hash_texts
+from gossipsim.tasks.corpora import hash_texts
 
 
 def test_features_stay_with_their_rows(tmp_path):
