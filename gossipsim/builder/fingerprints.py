@@ -58,7 +58,8 @@ from gossipsim.tasks.outputs import get_logits
 from gossipsim.trainers.components import Samples
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.evaluation_plan import EvaluationPlan
-from gossipsim.trainers.metrics import MetricValues, list_tensors
+from gossipsim.trainers.metrics import MetricValues
+from gossipsim.trainers.outputs import list_tensors
 from gossipsim.trainers.supervised import SupervisedTrainer
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.streams import seeded

@@ -31,9 +31,9 @@ from gossipsim.trainers.metrics import (
     all_gather_json,
     average_parts,
     flatten_metrics,
-    list_tensors,
     make_diverged_part,
 )
+from gossipsim.trainers.outputs import list_tensors
 from gossipsim.utils.streams import save_generators
 
 

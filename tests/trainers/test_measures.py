@@ -17,6 +17,7 @@ from gossipsim.trainers.callbacks import EMA_ROWS
 from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.merging import list_batch_norms
+from gossipsim.trainers.outputs import join_outputs
 from gossipsim.world import World
 from tests.helpers import DIGITS
 from tests.trainers.runs import build_run
@@ -164,7 +165,7 @@ def test_batch_norms_without_momentum_or_in_evaluation_mode_are_frozen():
 
 def test_outputs_are_joined_along_their_samples_and_other_numbers_are_averaged():
     parts = [(torch.ones(2, n), torch.tensor(float(n)), torch.tensor(n), "text") for n in (3, 1)]
-    by_sample, *others = metrics.join_outputs(parts, [3, 1])
+    by_sample, *others = join_outputs(parts, [3, 1])
     assert by_sample.shape == (2, 4)
     assert others == [2.5, 3, "text"]
 

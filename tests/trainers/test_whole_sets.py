@@ -18,7 +18,7 @@ from gossipsim.nodes import Nodes
 from gossipsim.trainers import metrics
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.evaluation_plan import EvaluationPlan
-from gossipsim.trainers.metrics import join_outputs
+from gossipsim.trainers.outputs import join_outputs
 from gossipsim.world import World
 from tests import helpers
 
