@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 import os
-from collections.abc import Iterator, Mapping, Sequence, Sized
+from collections.abc import Container, Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from pathlib import Path as FilePath
@@ -193,6 +193,30 @@ class _Cell:
         swept = {path: value for path, value in self.swept.items() if path not in skipped}
         labels = {path: label for path, label in self.labels.items() if path not in skipped}
         return replace(self, swept=swept, labels=labels)
+
+
+@dataclass(frozen=True)
+class _Axis:
+    """A swept setting. Its path is valid, and it has at least one value."""
+
+    path: str
+    values: list[Any]
+
+    def disambiguate(self) -> list[Any]:
+        """The values, with distinct names for parts that would share one."""
+        if is_spec_path(self.path):
+            return disambiguate_specs(self.values)
+        return self.values
+
+
+def _expand_swept_value(path: str, value: Any) -> Any:
+    """Replaces a file, a matrix or a short name such as "ring" by the spec that it stands for."""
+    part = path.rpartition(".")[2]
+    if path in ("network.topology", "network.weights"):
+        value = _convert_written(value, part)
+    if is_spec_path(path):
+        value = expand_short_name(part, value)
+    return value
 
 
 def _convert_written(value: Any, part: str) -> Any:
@@ -461,36 +485,47 @@ class _Planner(_SectionPlanner):
 
     def read_sweeps(self) -> tuple[dict[str, list[Any]], dict[str, list[Any]]]:
         """The grid and the zip, without invalid keys."""
-        value, origins = self.document.value, self.document.origins
-        sweeps: dict[str, dict[str, list[Any]]] = {"grid": {}, "zip": {}}
-        for kind, valid_sweep in sweeps.items():
-            lists = value.get(kind)
-            for path, written in lists.items() if isinstance(lists, dict) else ():
-                values = list_swept_values(written)
-                anchor = origins.anchor((kind, path))
-                error = find_path_problem(path)
-                if not error and path in sweeps["grid"] and kind == "zip":
-                    error = "is swept by 'grid' already"
-                if error:
-                    self.errors.add(anchor, error)
-                elif isinstance(values, list) and values:
-                    if path in ("network.topology", "network.weights"):
-                        values = [_convert_written(value, path.rpartition(".")[2]) for value in values]
-                    if is_spec_path(path):
-                        values = [expand_short_name(path.rpartition(".")[2], value) for value in values]
-                    if isinstance(written, dict):
-                        values = [
-                            self.label_value((kind, path, i), label, values[i]) for i, label in enumerate(written)
-                        ]
-                    # The settings that are paired with an optimizer tell it from its namesakes.
-                    is_paired = kind == "zip" and path == "optimizer" and all(map(_has_given_name, values))
-                    valid_sweep[path] = disambiguate_specs(values) if is_spec_path(path) and not is_paired else values
-                    if kind == "grid":
-                        self.check_grid_values(path, values)
-        paired = broadcast_formulas(sweeps["zip"])
-        if len({len(values) for values in paired.values()}) > 1:
-            paired = {}  # reported with the shape
-        return sweeps["grid"], paired
+        grid: dict[str, list[Any]] = {}
+        for axis in self.read_axes("grid", taken=()):
+            self.check_grid_values(axis.path, axis.values)
+            grid[axis.path] = axis.disambiguate()
+
+        paired: dict[str, list[Any]] = {}
+        for axis in self.read_axes("zip", taken=grid):
+            # The settings that are paired with an optimizer tell it from its namesakes.
+            if axis.path == "optimizer" and all(map(_has_given_name, axis.values)):
+                paired[axis.path] = axis.values
+            else:
+                paired[axis.path] = axis.disambiguate()
+        paired = broadcast_formulas(paired)
+
+        lengths = {len(values) for values in paired.values()}
+        if len(lengths) > 1:  # the check of the shape reports it
+            return grid, {}
+        return grid, paired
+
+    def read_axes(self, section: str, taken: Container[str]) -> Iterator[_Axis]:
+        """Yields the valid entries of "grid" or "zip". Reports bad paths; the check of the shape reports bad values."""
+        entries = self.document.value.get(section)
+        if not isinstance(entries, dict):
+            return
+        for path, written in entries.items():
+            anchor = self.document.origins.anchor((section, path))
+            values = list_swept_values(written)
+            if problem := find_path_problem(path):
+                self.errors.add(anchor, problem)
+            elif path in taken:
+                self.errors.add(anchor, "is swept by 'grid' already")
+            elif isinstance(values, list) and values:
+                yield self.build_axis(section, path, written)
+
+    def build_axis(self, section: str, path: str, written: list[Any] | dict[str, Any]) -> _Axis:
+        """The axis for a list of values, or for {label: value}."""
+        values = [_expand_swept_value(path, value) for value in list_swept_values(written)]
+        if isinstance(written, dict):
+            for index, label in enumerate(written):
+                values[index] = self.label_value((section, path, index), label, values[index])
+        return _Axis(path, values)
 
     def label_value(self, location: tuple[str, str, int], label: str, value: Any) -> Any:
         """Returns a swept value. A spec gets its label as its name; that of any other value is recorded."""
