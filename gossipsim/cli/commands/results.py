@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -16,6 +17,8 @@ from gossipsim.utils.containers import group_by
 from gossipsim.utils.text_table import Column
 
 if TYPE_CHECKING:
+    from rich.console import Console
+
     from gossipsim.results import Results, Run
     from gossipsim.results.comparison import CellPair, ExperimentComparison
 
@@ -284,40 +287,66 @@ def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
 def _print_comparison(compared: ExperimentComparison, title: str) -> None:
     from gossipsim.report.labels import join_labels, split_shared_labels
     from gossipsim.results.cells import explain_cut_rounds, explain_test_division
-    from gossipsim.results.run_metrics import resolve_metric
 
     console = make_console()
     shared, distinct = split_shared_labels([pair.cells[0].coordinates for pair in compared.pairs])
     names = [join_labels(labels.values()) for labels in distinct]
-    titles = ("cell", "A", "B", "B - A", "95% interval", "p", "p (Holm)", "identical", "")
-    texts = [names, *zip(*(_format_row(pair, compared.metric) for pair in compared.pairs), strict=True)]
-    caption = "mean ± standard deviation over complete seeds"
-    moment = "" if resolve_metric(compared.metric).is_summary else ", last value"
-    console.print(f"{title}{moment}: {caption}", markup=False, highlight=False)
-    print_table(console, [Column(head, column, head == "cell") for head, column in zip(titles, texts, strict=True)])
+    _print_pairs(console, compared, names, title)
     if shared:
         print_plain(console, f"all rows: {shared}")
-    paired = [cell for pair in compared.pairs for cell in pair.cells]
-    for note in filter(None, [explain_cut_rounds(paired), explain_test_division(paired, [compared.metric])]):
-        print_plain(console, note)
-    for text, members in group_by(zip(names, compared.pairs, strict=True), lambda row: row[1].differs).items():
-        if text:
-            cells = "all cells" if len(members) == len(names) else "; ".join(name for name, _ in members)
-            print_plain(console, f"B differs from A in {text} ({cells})")
-    for pair in compared.pairs:
+    cells = [cell for pair in compared.pairs for cell in pair.cells]
+    for note in (explain_cut_rounds(cells), explain_test_division(cells, [compared.metric])):
+        if note:
+            print_plain(console, note)
+    _print_cell_differences(console, compared.pairs, names)
+    _print_experiment_differences(console, compared)
+    _print_totals(console, compared.pairs)
+
+
+def _print_pairs(console: Console, compared: ExperimentComparison, names: list[str], title: str) -> None:
+    """Prints the table with a row for each cell that both experiments have."""
+    from gossipsim.results.run_metrics import resolve_metric
+
+    rows = [_format_row(pair, compared.metric) for pair in compared.pairs]
+    if not resolve_metric(compared.metric).is_summary:
+        title += ", last value"
+    console.print(f"{title}: mean ± standard deviation over complete seeds", markup=False, highlight=False)
+    heads = ("cell", "A", "B", "B - A", "95% interval", "p", "p (Holm)", "identical", "")
+    columns = [names, *zip(*rows, strict=True)]
+    print_table(console, [Column(head, texts, head == "cell") for head, texts in zip(heads, columns, strict=True)])
+
+
+def _print_cell_differences(console: Console, pairs: Sequence[CellPair], names: list[str]) -> None:
+    by_difference = group_by(zip(names, pairs, strict=True), lambda row: row[1].differs)
+    for difference, members in by_difference.items():
+        if not difference:
+            continue
+        cells = "all cells"
+        if len(members) < len(pairs):
+            cells = "; ".join(name for name, _ in members)
+        print_plain(console, f"B differs from A in {difference} ({cells})")
+    for pair in pairs:
         for part, (in_a, in_b) in pair.classes.items():
             print_plain(console, f"warning: {' · '.join(pair.labels)}: the {part} is {in_a} in A, but {in_b} in B")
-    for name, labels in (("A", compared.only_a), ("B", compared.only_b)):
-        for cell in labels:
-            print_plain(console, f"only in {name}: {' · '.join(cell)}")
+
+
+def _print_experiment_differences(console: Console, compared: ExperimentComparison) -> None:
+    for labels in compared.only_a:
+        print_plain(console, f"only in A: {' · '.join(labels)}")
+    for labels in compared.only_b:
+        print_plain(console, f"only in B: {' · '.join(labels)}")
     for section, differences in (("configuration", compared.configuration), ("environment", compared.environment)):
         for path, (in_a, in_b) in differences.items():
             print_plain(console, f"{section}: {path}: {json.dumps(in_a)} -> {json.dumps(in_b)}")
-    worse = sum(pair.worse for pair in compared.pairs)
-    same = sum(pair.same_bits == pair.shared > 0 for pair in compared.pairs)
-    if unchecked := sum(not (pair.checked or pair.worse) for pair in compared.pairs):
-        print_plain(console, f"{unchecked} of {len(compared.pairs)} cells cannot be tested")
-    print_plain(console, f"{len(compared.pairs)} cells in both: {same} bitwise identical, {worse} worse in B")
+
+
+def _print_totals(console: Console, pairs: Sequence[CellPair]) -> None:
+    worse = sum(pair.worse for pair in pairs)
+    identical = sum(pair.same_bits == pair.shared > 0 for pair in pairs)
+    unchecked = sum(not (pair.checked or pair.worse) for pair in pairs)
+    if unchecked:
+        print_plain(console, f"{unchecked} of {len(pairs)} cells cannot be tested")
+    print_plain(console, f"{len(pairs)} cells in both: {identical} bitwise identical, {worse} worse in B")
 
 
 def _format_row(pair: CellPair, metric: str) -> list[str]:
