@@ -47,42 +47,63 @@ def scale_vertically(
         The lowest meaningful value; lower ones are drawn at the edge of the axis.
     """
     means = np.concatenate([line.mean for line in curves])
-    spread = [line.mean + sign * line.std for line in curves if bands and line.std is not None for sign in (-1, 1)]
-    values = np.concatenate([means, *spread])
+    values = means
+    if bands:
+        values = np.concatenate([means, *_list_band_edges(curves)])
     axes.set_ylabel(label_metric(metric, cells))
     unit = EngFormatter(unit="B") if get_metric(cells, metric).unit == "bytes" else None
     if limits := compute_log_limits(means, values, metric, curves):
-        axes.set_yscale("log", nonpositive="clip")
-        low, high = lowest, _ = limits
-        has_noise = any((line.mean[find_start(line, low) :] < low).any() for line in curves)
-        if has_noise:
-            low *= (low / high) ** 0.18  # room for the edge, apart from the lowest value that means something
-        axes.set_ylim(low, high)
-        set_log_ticks(axes.yaxis, *limits, unit)
-        if has_noise:
-            _label_zero_edge(axes.yaxis, get_zero_level(axes))
+        lowest, highest = limits
+        _set_log_scale(axes, curves, lowest, highest, unit)
         return lowest
+
     axes.set_yscale("linear")
-    low, high = float(values.min()), float(values.max())
+    low = float(values.min())
+    high = float(values.max())
     hides_start = axes.get_xscale() == "log" and any(line.x[0] == 0 for line in curves)
     if hides_start or not start:
         low, high = trim_untrained_range(curves, low, high, bands=bands, hidden=hides_start)
     if low == high == 0 and report_metrics.is_never_negative(metric):
         high = 1.0
     axes.set_ylim(add_margin(low, high))
+    _set_linear_ticks(axes, means, low, high, unit)
+    return -math.inf
+
+
+def _list_band_edges(curves: Sequence[Curve]) -> list[NDArray[np.float64]]:
+    edges = []
+    for line in curves:
+        if line.std is not None:
+            edges += [line.mean - line.std, line.mean + line.std]
+    return edges
+
+
+def _set_log_scale(axes: Axes, curves: Sequence[Curve], low: float, high: float, unit: Formatter | None) -> None:
+    """Makes the vertical axis logarithmic. If a curve falls below `low`, the lower edge stands for zero."""
+    axes.set_yscale("log", nonpositive="clip")
+    has_noise = any((line.mean[find_start(line, low) :] < low).any() for line in curves)
+    edge = low
+    if has_noise:
+        edge *= (low / high) ** 0.18  # room for the edge, apart from the lowest value that means something
+    axes.set_ylim(edge, high)
+    set_log_ticks(axes.yaxis, low, high, unit)
+    if has_noise:
+        _label_zero_edge(axes.yaxis, get_zero_level(axes))
+
+
+def _set_linear_ticks(axes: Axes, means: NDArray[np.float64], low: float, high: float, unit: Formatter | None) -> None:
+    """Places and formats the ticks of a linear vertical axis."""
     is_integer = high - low >= _MIN_INTEGER_RANGE and bool((means == np.round(means)).all())
     axes.yaxis.set_major_locator(MaxNLocator(nbins=7, steps=[1, 2, 5, 10], integer=is_integer))
     largest = max(abs(low), abs(high))
     if unit:
         axes.yaxis.set_major_formatter(unit)
-        return -math.inf
-    if largest == 0 or 1e-3 < largest < 1e5:
+    elif largest == 0 or 1e-3 < largest < 1e5:  # short enough to write out
         axes.yaxis.set_major_formatter(ScalarFormatter(useOffset=False))
-        return -math.inf
-    power = math.floor(math.log10(largest))  # in the label: above the axis it would stand in the title
-    axes.set_ylabel(f"{axes.get_ylabel()} (1e{power})")
-    axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value / 10.0**power:.3g}"))
-    return -math.inf
+    else:
+        power = math.floor(math.log10(largest))  # in the label: above the axis it would stand in the title
+        axes.set_ylabel(f"{axes.get_ylabel()} (1e{power})")
+        axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value / 10.0**power:.3g}"))
 
 
 def compute_bars(axes: Axes, curve: Curve) -> NDArray[np.float64]:
