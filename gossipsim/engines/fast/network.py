@@ -329,9 +329,7 @@ def compile_model(
 def _compile_and_check(
     recipe: NodeConfig, code: CodeReport, task: Task, train: Split, min_autograd_products: float
 ) -> CompiledModel:
-    inputs, targets = train.as_tensors() or (None, None)
-    if type(inputs) is not Tensor or type(targets) is not Tensor or inputs.dtype != recipe.dtype:
-        raise Unsupported("the samples are not floating-point tensors in memory")
+    inputs, targets = _require_tensors(train, recipe.dtype)
     trial_inputs, trial_targets = build_trial_batch(recipe, task, train)
     batch_size = min(recipe.batch_size or len(inputs), MAX_COMPILED_BATCH)
     models = iter_trial_models(recipe)
@@ -340,21 +338,49 @@ def _compile_and_check(
     evaluation = trace_model(next(models).eval(), code, inputs[0], batch_size)
     if any(isinstance(layer, Dropout) for layer in evaluation.layers):
         raise Unsupported("it applies dropout in evaluations")
-    shape, loss_fn = tuple(model(trial_inputs.clone()).shape[1:]), recipe.loss or task.loss_fn
+    shape = tuple(model(trial_inputs.clone()).shape[1:])
+    loss_fn = recipe.loss or task.loss_fn
 
     def fits_targets(loss: ClosedForm | Criterion) -> bool:
         return all(accepts_targets(loss, labels, len(labels), shape) for labels in (targets, trial_targets))
 
-    form, criterion = (None, None) if recipe.loss else (get_closed_form(task, math.prod(shape)), get_criterion(task))
+    form = None
+    criterion = None
+    if not recipe.loss:
+        form = get_closed_form(task, math.prod(shape))
+        criterion = get_criterion(task)
     if form is not None and not fits_targets(form):
         form = None
     if form is None and Problem(task).regularizer is not None:
         raise Unsupported("the task has a regularizer")
+
     training = _mark_probabilities(training, form or criterion)
     network = CompiledModel(training, evaluation, RowLayout(model).d, recipe.dtype, form)
-    has_loss = form is not None or (network.is_basic and network.products >= min_autograd_products)
-    if not has_loss and criterion is not None and network.accepts_criterion(criterion) and fits_targets(criterion):
-        network.form = criterion
+    if form is None and criterion is not None:
+        leaves_loss_to_autograd = network.is_basic and network.products >= min_autograd_products
+        if not leaves_loss_to_autograd and network.accepts_criterion(criterion) and fits_targets(criterion):
+            network.form = criterion
+    _check_gradient(network, model, task, (trial_inputs, trial_targets), loss_fn)
+    return network
+
+
+def _require_tensors(train: Split, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
+    """Returns the inputs and targets of all samples. Raises `Unsupported` unless they are plain tensors."""
+    if tensors := train.as_tensors():
+        inputs, targets = tensors
+        if type(inputs) is Tensor and type(targets) is Tensor and inputs.dtype == dtype:
+            return inputs, targets
+    raise Unsupported("the samples are not floating-point tensors in memory")
+
+
+def _check_gradient(
+    network: CompiledModel,
+    model: torch.nn.Module,
+    task: Task,
+    batch: tuple[Tensor, Tensor],
+    loss_fn: Callable[..., Tensor],
+) -> None:
+    """Raises `Unsupported` unless the compiled gradient agrees with autograd, given the same dropout masks."""
     stream = generator(0, None, "dropout")
 
     def gradient(row: Tensor, x: Tensor, y: Tensor) -> Tensor:
@@ -366,6 +392,5 @@ def _compile_and_check(
         return tensors["gradient"]
 
     with global_stream(generator(0, None, "dropout")):
-        if not agrees_with_autograd(gradient, model, task, (trial_inputs, trial_targets), loss_fn):
+        if not agrees_with_autograd(gradient, model, task, batch, loss_fn):
             raise Unsupported("its compiled gradient differs from PyTorch's")
-    return network
