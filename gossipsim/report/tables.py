@@ -468,7 +468,7 @@ def _build_pivot_rows(
         block = tuple(label for axis, label in zip(axes, outer, strict=False) if axis in conditions)
         for labels in members:
             cells = map(lines[labels].get, titles)
-            numbers = [cell and build_entry(cell, contest.get_ranking(cell), count=True) for cell in cells]
+            numbers = [build_entry(cell, contest.get_ranking(cell), count=True) if cell else None for cell in cells]
             rows.append(Row(list(labels), numbers, block))
     return [row for block in group_by(rows, lambda row: row.block).values() for row in block]
 

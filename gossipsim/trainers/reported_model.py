@@ -112,7 +112,7 @@ class ReportedModel:
         hosted = self.nodes.engine.buffers() if len(self.nodes) else []
         digests = [_digest_buffers(buffers, names) for buffers in hosted]
         by_node = self.select_reported(self.gather_per_node(torch.tensor(digests, dtype=torch.float64)))
-        return "local" if len(by_node.unique()) > 1 else "equal"
+        return "local" if len(torch.unique(by_node)) > 1 else "equal"
 
     # The model
 
