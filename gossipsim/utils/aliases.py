@@ -44,7 +44,6 @@ _MERGED = {
     "testing.causes": "testing.operations",
     "verification.papers_page": "verification.findings",
     "world.failure_board": "world.failure",
-    "world.limits": "utils.limits",
     "world.turns": "world.in_memory",
     "own_loop:OwnData": "compat.placeholders:RecordedPart",
     "own_loop:OwnLoop": "compat.placeholders:RecordedPart",
@@ -107,6 +106,7 @@ ALIASES = {
     "tasks.problem": "data.problem",
     "terminal": "execution.terminal",
     "trackers": "execution.trackers",
+    "world.limits": "utils.limits",
     # names
     "execution:Executor": "execution.executor:Executor",
     "execution:Joined": "execution.torchrun:TorchrunExecutor",
