@@ -24,7 +24,7 @@ def plots(source: Path | str | Results) -> list[Path]:
     """Draws ``plots/`` of an experiment and returns the PNG files; each has a PDF of the same name."""
     from gossipsim.report.figures.draw import draw_plots
 
-    results = _hide_paths_in_labels(load_whole(source))
+    results = hide_paths_in_labels(load_whole(source))
     return [plot.png for plot in draw_plots(results, Provenance.of(results))]
 
 
@@ -53,7 +53,7 @@ def build(
     from gossipsim.report.page.render import render_page
     from gossipsim.report.typesetting import write_paper_tables
 
-    results = _hide_paths_in_labels(load_whole(source))
+    results = hide_paths_in_labels(load_whole(source))
     provenance = Provenance.of(results)
     if metric is not None:
         resolved = find_metric(metric, results.runs)
@@ -68,7 +68,7 @@ def build(
     return page
 
 
-def _hide_paths_in_labels(results: Results) -> Results:
+def hide_paths_in_labels(results: Results) -> Results:
     """People send reports to others, and the name of a task or a cell can have the absolute path of its file."""
     runs = [replace(run, labels=hide_paths(run.labels), swept=hide_paths(run.swept)) for run in results.runs]
     figures = []

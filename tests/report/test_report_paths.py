@@ -5,7 +5,7 @@ from matplotlib.figure import Figure
 
 import gossipsim as gs
 from gossipsim.config import Figure as FigureConfig
-from gossipsim.report import Provenance, _hide_paths_in_labels, build
+from gossipsim.report import Provenance, build, hide_paths_in_labels
 from gossipsim.report.figures.settings import Plot, save_plot
 from gossipsim.results import write_json
 from gossipsim.results.matching import select_figure_cells
@@ -40,5 +40,5 @@ def test_figure_still_selects_cells_by_an_absolute_path():
     settings = [{"task.params.path": f"/data/{name}.csv"} for name in "ab"]
     runs = [make_run({}, cell=str(k), swept=swept) for k, swept in enumerate(settings)]
     figure = FigureConfig(name="f", metric="loss", over="step", where=settings[1], lines=[{"where": settings[1]}])
-    results = _hide_paths_in_labels(make_results(*runs, figures=[figure]))
+    results = hide_paths_in_labels(make_results(*runs, figures=[figure]))
     assert select_figure_cells(results.figures[0], results.cells) == results.cells[1:]

@@ -2,20 +2,23 @@
 
 import os
 import shutil
+import sys
 import time
-from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from gossipsim.report import build
 from gossipsim.report.figures import workers
+from gossipsim.report.figures.settings import Plot
 from tests.results import fake_experiment
 
 
-def draw(index, parent, folder, mishap):
+def draw(index, place, folder, mishap):
     """The first drawing waits until a worker has begun another one."""
-    if os.getpid() != parent:
+    if place == "worker":
         (folder / str(os.getpid())).touch()
         if mishap == "crash":
             os._exit(1)
@@ -26,12 +29,15 @@ def draw(index, parent, folder, mishap):
         time.sleep(0.01)
     if mishap == "ctrl-c":
         raise KeyboardInterrupt
-    return [(index, os.getpid() == parent)]
+    return [Plot("", "", "", place, "", Path(str(index)), subject=("a", "b"))]
 
 
-@contextmanager
-def open_drawings(count, *arguments):
-    yield [partial(draw, index, *arguments) for index in range(count)]
+def draw_all(count, processes, folder=None, mishap=None, on_progress=None):
+    """Returns where each drawing was made."""
+    drawings = [partial(draw, index, "here", folder, mishap) for index in range(count)]
+    plots = workers.draw_all(drawings, ["tests.report.test_workers", str(folder), str(mishap)], processes, on_progress)
+    assert [(plot.png, plot.subject) for plot in plots] == [(Path(str(index)), ("a", "b")) for index in range(count)]
+    return [plot.title for plot in plots]
 
 
 def assert_workers_have_ended(folder):
@@ -50,10 +56,7 @@ def test_drawings_stay_here_without_a_worker(count, processes, attempts, monkeyp
 
     monkeypatch.setattr(workers, "_run_worker", refuse)
     progress = []
-    drawings = partial(open_drawings, count, os.getpid(), None, None)
-    assert workers.draw_all(drawings, processes, lambda done, _: progress.append(done)) == [
-        (k, 1) for k in range(count)
-    ]
+    assert draw_all(count, processes, on_progress=lambda done, _: progress.append(done)) == ["here"] * count
     assert (progress, len(started)) == (list(range(count)), attempts)
 
 
@@ -61,16 +64,14 @@ def test_drawings_stay_here_without_a_worker(count, processes, attempts, monkeyp
 @pytest.mark.parametrize("mishap", [None, "crash", "hang"])
 def test_drawings_of_a_failed_worker_are_repeated(mishap, tmp_path, monkeypatch):
     monkeypatch.setattr(workers, "MAX_WAIT_SECONDS", 0.1 if mishap else 60)
-    plots = workers.draw_all(partial(open_drawings, 8, os.getpid(), tmp_path, mishap), 2)
-    assert [index for index, _ in plots] == list(range(8))
-    assert plots[-1] == (7, mishap is not None)
+    assert draw_all(8, 2, tmp_path, mishap)[-1] == ("here" if mishap else "worker")
     assert_workers_have_ended(tmp_path)
 
 
 @pytest.mark.slow
 def test_ctrl_c_leaves_no_worker(tmp_path):
     with pytest.raises(KeyboardInterrupt):
-        workers.draw_all(partial(open_drawings, 8, os.getpid(), tmp_path, "ctrl-c"), 2)
+        draw_all(8, 2, tmp_path, "ctrl-c")
     assert_workers_have_ended(tmp_path)
 
 
@@ -78,9 +79,16 @@ def test_ctrl_c_leaves_no_worker(tmp_path):
 def test_files_do_not_depend_on_the_processes(tmp_path, monkeypatch):
     monkeypatch.setattr(workers, "MIN_DRAWINGS_PER_PROCESS", 1)
     folder = fake_experiment.experiment(tmp_path, models=("M",))
+    decode = Mock(wraps=workers._decode_plot)
+    monkeypatch.setattr(workers, "_decode_plot", decode)
     contents = []
     for processes in (2, 1):
         page = build(folder, processes=processes)
         contents.append({path: path.read_bytes() for path in (page, *folder.glob("plots/**/*.p[nd][gf]"))})
         shutil.rmtree(folder / "plots")
     assert contents[0] == contents[1]
+    assert decode.called
+
+
+if __name__ == "__main__":
+    workers.serve([partial(draw, index, "worker", Path(sys.argv[1]), sys.argv[2]) for index in range(8)])

@@ -5,6 +5,7 @@ networks under ``plots/``. Their captions are in the report. Drawing is most of 
 legend are made once for several metrics, and the curves in it replaced.
 """
 
+import hashlib
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -74,11 +75,20 @@ def draw_plots(
     on_progress: OnProgress | None = None,
 ) -> list[Plot]:
     """Draws all figures of an experiment, whatever the reader's own matplotlib settings are."""
-    return draw_all(partial(_open_drawings, results, provenance, metric), processes, on_progress)
+    worker = ["gossipsim.report.worker", str(results.directory), metric or "", digest_contents(results, provenance)]
+    with open_drawings(results, provenance, metric) as drawings:
+        return draw_all(drawings, worker, processes, on_progress)
+
+
+def digest_contents(results: Results, provenance: Provenance) -> str:
+    """Tells a worker whether it has read the same results. A running experiment may have written more by then."""
+    runs = [(run.key, run.status, dict(run.labels), len(run.history), len(run.steps)) for run in results.runs]
+    return hashlib.sha256(ascii([runs, results.figures, results.targets, provenance]).encode()).hexdigest()
 
 
 @contextmanager
-def _open_drawings(results: Results, provenance: Provenance, metric: str | None) -> Iterator[list[Drawing]]:
+def open_drawings(results: Results, provenance: Provenance, metric: str | None) -> Iterator[list[Drawing]]:
+    """A context with the settings of matplotlib, which has the same drawings in every process."""
     with mpl.rc_context(), warnings.catch_warnings():
         configure_matplotlib(collect_texts(results))
         warnings.filterwarnings("ignore", "Glyph .* missing")  # configure_matplotlib has warned
