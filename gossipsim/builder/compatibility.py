@@ -78,7 +78,7 @@ CONFLICTS = (
     Conflict(MERGE, PATIENCE, "merge needs a run of fixed length; remove patience"),
     Conflict(PERSONAL, MERGE, "the final merge would average the personal parameters; remove merge"),
     Conflict(PERSONAL, MIXED_STATE, 'their optimizer state would be sent; set optimizer_state to "local"'),
-    Conflict(PERSONAL, TOL, "tol tests the mean model, which no node approaches; remove tol, or use until"),
+    Conflict(PERSONAL, TOL, "tol tests the averaged model, which no node approaches; remove tol, or use until"),
     Conflict(EVAL_SAMPLES, PATIENCE, _INCOMPARABLE),
     Conflict(EVAL_SAMPLES, KEEP_BEST, _INCOMPARABLE),
     Conflict(

@@ -132,7 +132,7 @@ class Facts:
         epoch_length: Local steps per epoch; None if the trainer is not a `SupervisedTrainer`.
         schedule: Progress of the run in its lr_scheduler; None without one, or if the length of the run is unknown.
         watched: The metric for `patience`, `keep_best` and a scheduler that needs one; None without any of these.
-        has_personal_models: Whether no node approaches the mean model: with `personal`, or if nodes never communicate.
+        has_personal_models: Whether no node approaches the averaged model: with `personal`, or without any exchange.
         curvature: The largest curvature of the objectives, if it is known and decides whether SGD is stable.
         settings: The rows of the compatibility tables that apply.
     """

@@ -87,7 +87,7 @@ def load_trained_model(run: Run, node: int | None, best: bool = False) -> nn.Mod
     path = find_parameters(run)
     has_nodes = keeps_nodes(run.spec["trainer"])
     if node is not None and not has_nodes:
-        raise ValueError(f"node {node}: this run has stored only the mean model, because keep_nodes is false")
+        raise ValueError(f"node {node}: this run has stored only the averaged model, because keep_nodes is false")
     if node is not None and not 0 <= node < run.summary["nodes"]:
         raise ValueError(f"node {node}: the run has the nodes 0 to {run.summary['nodes'] - 1}")
     with np.load(path, allow_pickle=False) as stored:
@@ -108,14 +108,14 @@ def _choose_prefix(names: list[str], node: int | None, *, best: bool) -> str:
     prefix = BEST_PREFIX if node is None else BEST_NODES_PREFIX
     if f"{prefix}params" not in names:
         raise ValueError(
-            "best=True needs a run with keep_best or patience, and gives only the mean model, unless the run has "
+            "best=True needs a run with keep_best or patience, and gives only the averaged model, unless the run has "
             "stored its nodes for personal, a server_model, absences, or because they never communicate"
         )
     return prefix
 
 
 def _warn_about_mean(run: Run, *, has_nodes: bool) -> None:
-    """Warns if the mean model has personal parameters, whose average fits no node."""
+    """Warns if the averaged model has personal parameters, whose average fits no node."""
     if PERSONAL_SPREAD not in run.last or run.summary["nodes"] == 1:
         return
     cause = "personal parameters" if "personal" in run.summary else "nodes that never communicate"
@@ -212,7 +212,7 @@ def _build_with_tied_adapters(build: Callable[[], nn.Module]) -> nn.Module:
 
 
 def _restore_node_buffers(model: nn.Module, layout: RowLayout, node_buffers: list[dict[str, torch.Tensor]]) -> None:
-    """The buffers and frozen parameters of a node, or those of the mean model."""
+    """The buffers and frozen parameters of a node, or those of the averaged model."""
     model_buffers, names = layout.buffers_of(model), list(node_buffers[0])
     if missing := sorted(model_buffers.keys() - node_buffers[0].keys() - layout.frozen):
         text = f"the files of this run do not have {', '.join(missing)}, which earlier versions did not store"

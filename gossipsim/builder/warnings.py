@@ -132,7 +132,7 @@ def _warn_data(run: RunSpec, facts: Facts) -> Iterator[Issue]:
 
 
 def _warn_personal_models(run: RunSpec, facts: Facts) -> Iterator[Issue]:
-    """What is stored and watched if no node has the mean model."""
+    """What is stored and watched if no node has the averaged model."""
     if not facts.has_personal_models:
         return
     params = run.trainer["params"]
@@ -140,10 +140,11 @@ def _warn_personal_models(run: RunSpec, facts: Facts) -> Iterator[Issue]:
         cause = "with personal" if facts.optimizer.personal else "the nodes never communicate, so"
         yield Issue.at(
             "trainer.params.keep_nodes",
-            f"{cause} no node has the mean model, which is all that is stored; leave keep_nodes on to load their own",
+            f"{cause} no node has the averaged model, which is all that is stored; "
+            "leave keep_nodes on to load their own",
         )
     if facts.watched and get_node_prefix(facts.watched) and params.get("watch") is None:
-        yield Issue.at("trainer", f"{facts.watched} is watched, because no node has the mean model; or set watch")
+        yield Issue.at("trainer", f"{facts.watched} is watched, because no node has the averaged model; or set watch")
     yield from _warn_mean_metrics("trainer.params.watch", [facts.watched or ""], facts)
 
 
@@ -160,11 +161,13 @@ def warn_targets(path: str, targets: Mapping[str, list[float]], run: RunSpec, fa
 
 
 def _warn_mean_metrics(path: str, metrics: Iterable[str], facts: Facts) -> Iterator[Issue]:
-    """Metrics of the mean model that decide something, although no node has that model."""
+    """Metrics of the averaged model that decide something, although no node has that model."""
     for metric in metrics:
         if facts.has_personal_models and metric.startswith(("train_", "val_", "test_")):
             of_nodes = "local_val_loss_mean" if metric.startswith("train_") else f"local_{metric}_mean"
-            yield Issue.at(path, f"{metric} is that of the mean model, which no node has; their own have {of_nodes}")
+            yield Issue.at(
+                path, f"{metric} is that of the averaged model, which no node has; their own have {of_nodes}"
+            )
 
 
 def _warn_loaders(run: RunSpec, facts: Facts) -> Iterator[Issue]:

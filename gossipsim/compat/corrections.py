@@ -228,7 +228,7 @@ CORRECTIONS = (
     Correction(
         "personal_models",
         revision=2,
-        text="if no node has the mean model, the nodes' own models are shown, watched and stored",
+        text="if no node has the averaged model, the nodes' own models are shown, watched and stored",
         condition=lambda run: run.spec.network["nodes"] != 1,
         detector="relies_on_mean_model",
         changes_training=False,

@@ -252,7 +252,7 @@ def adds_categories(run: RunSpec) -> bool:
 
 
 def relies_on_mean_model(run: RunSpec) -> bool:
-    """Whether no node has the mean model, but it would lead the tables, be watched by default, or be the best model."""
+    """Whether no node has the averaged model, but it would lead the tables, be watched by default, or be the best."""
     objects, facts = probe(run)
     if not facts.has_personal_models:
         return False

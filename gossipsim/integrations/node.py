@@ -151,7 +151,7 @@ class FrameworkNode:
 
     @contextmanager
     def mean_model(self, call: str) -> Iterator[None]:
-        """A context with the mean model, which is collective during training. At other times it does nothing.
+        """A context with the averaged model, which is collective during training. At other times it does nothing.
 
         Args:
             call: The framework's method that needs it, for errors.

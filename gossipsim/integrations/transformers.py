@@ -59,7 +59,7 @@ class GossipTrainer(Trainer):
             setattr(self, name, self._wrap_in_mean(getattr(self, name)))
         self.callback_handler.on_save = self._wrap_in_mean(self.callback_handler.on_save)
         self._events = _Events(self, self._node)
-        self.callback_handler.callbacks.insert(0, self._events)  # first: others end with the mean model
+        self.callback_handler.callbacks.insert(0, self._events)  # first: others end with the averaged model
         self.callback_handler.on_train_begin = self._resume_after(self.callback_handler.on_train_begin)
 
     @property

@@ -282,7 +282,7 @@ class Member:
         self._trace.close()
 
     def join(self, call: Call) -> MeanModel | None:
-        """Waits for all members, and takes part in their rounds meanwhile. Returns the mean model if one asks for it.
+        """Waits for all members, and takes part in their rounds meanwhile. Returns their average if one asks for it.
 
         A closing rank stays until all are closing.
         """
@@ -559,7 +559,7 @@ class Member:
         """Connects the ranks that are alive, and starts the strategy again. Raises the error if that is not allowed.
 
         Returns:
-            The mean model, if this rank waits for a call that others have already completed.
+            The averaged model, if this rank waits for a call that others have already completed.
         """
         while isinstance(team := self.team, ElasticTeam) and not isinstance(error, StoreLost):
             team.regroup(error)

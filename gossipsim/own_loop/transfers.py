@@ -104,7 +104,7 @@ def load_optimizer(optimizer: Optimizer, tree: Tree) -> None:
 class UntrainedState:
     """A node's state beside its row: buffers, and weights that change without gradients, such as a moving average.
 
-    The strategy does not see this state. Each rank saves its own, and the mean model has its mean. Frozen weights
+    The strategy does not see this state. Each rank saves its own, and the averaged model has its mean. Frozen weights
     belong to it only once they have changed, since a backbone can be large.
     """
 
@@ -175,7 +175,7 @@ class UntrainedState:
         return self._held.read(addresses, with_numbers=with_numbers)
 
     def average(self, world: World, personal: Collection[str]) -> dict[str, Tensor]:
-        """The state of the mean model, without the personal part. Collective.
+        """The state of the averaged model, without the personal part. Collective.
 
         Raises:
             ValueError: The shape of a buffer differs between the ranks.

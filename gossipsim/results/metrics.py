@@ -153,11 +153,11 @@ MEAN_SQUARE_DISTANCE = "mean_square_distance"
 PERSONAL_SPREAD = "personal_spread"
 """Only runs with `personal` record it, and those whose nodes never communicate, so that all parameters are personal.
 
-No node has their mean model, so metrics of the nodes' own models lead.
+No node has their averaged model, so metrics of the nodes' own models lead.
 """
 
 WITHIN_ROUND = "within_round"
-"""Not a metric: true in an evaluation within a round, whose mean model is an average for which nothing was sent."""
+"""Not a metric: true in an evaluation within a round, whose averaged model is an average for which nothing was sent."""
 
 MAX_LOCAL_EVAL_NODES = 32
 """With more nodes than this, `local_eval: true` evaluates this many of them on the whole held-out sets."""
@@ -314,7 +314,7 @@ def format_unknown_mode(recorded: str, hint: str = "") -> str:
 
 
 def count_local_nodes(honest: int, local_eval: bool | int) -> int:
-    """The number of nodes that the `local_` metrics cover; 0 for a single node, whose model is the mean model."""
+    """The number of nodes that the `local_` metrics cover; 0 for a single node, whose model is the averaged model."""
     if local_eval is False or honest == 1:
         return 0
     return min(honest, MAX_LOCAL_EVAL_NODES if local_eval is True else int(local_eval))

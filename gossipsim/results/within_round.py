@@ -1,7 +1,7 @@
 """Evaluations within a round: where they are left out, what to do if too few remain, and how to find unmarked ones.
 
-Between two local steps of a round, the mean model is an average that no node or server has, and for which nothing was
-sent. On an axis that measures communication, it would favor methods with many local steps.
+Between two local steps of a round, no node or server has the averaged model, and nothing was sent
+for it. On an axis that measures communication, it would favor methods with many local steps.
 """
 
 import math

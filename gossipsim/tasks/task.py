@@ -11,7 +11,7 @@ of most tasks of this package. Optional attributes:
   Both are None if the problem has no set or no regularizer.
 - ``constraint``: the feasible set of each parameter, an object with `lmo(g)`. Default: that of the optimizer.
 - ``proximal``: a nonsmooth regularizer of each parameter, an object with `prox(x, step)` and `value(x)`.
-- ``parameter_metrics(model) -> dict``: further metrics of the mean model that need no data.
+- ``parameter_metrics(model) -> dict``: further metrics of the averaged model that need no data.
 - ``derive_metrics(loss) -> dict``: metrics that are a function of the loss of a whole set, such as the perplexity.
 - ``groups``: the group (number or string) of each training sample, for :class:`gossipsim.data.ByGroup`.
 - ``test_groups``: the group of each test sample.

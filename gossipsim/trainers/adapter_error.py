@@ -2,8 +2,8 @@
 
     lora_error = ||mean(B_i A_i) - mean(B_i) mean(A_i)|| / ||mean(B_i A_i)||
 
-The means are over the nodes, and the norm is the Frobenius norm over all adapted layers. The mean model has the product
-of the means. The error is 0 if the nodes agree on one of the factors, and undefined as long as all products are 0.
+The means are over the nodes, and the norm is the Frobenius norm over all adapted layers. The averaged model has the
+product of the means. The error is 0 if the nodes agree on one of the factors, and undefined while all products are 0.
 """
 
 from __future__ import annotations

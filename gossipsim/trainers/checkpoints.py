@@ -219,7 +219,7 @@ class CheckpointFolder:
 
 
 def keeps_nodes(trainer: Mapping[str, Any]) -> bool:
-    """Whether a finished run with this spec of its trainer stores more than the mean model."""
+    """Whether a finished run with this spec of its trainer stores more than the averaged model."""
     return trainer["params"].get("keep_nodes") is not False
 
 

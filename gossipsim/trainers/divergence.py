@@ -26,7 +26,7 @@ class DivergenceCheck:
         stops_run: Whether divergence ends the run.
         is_diverged: Whether the last evaluation showed divergence.
         origin: The "node" that diverged first (None if it was no single node) and the "step"; None while all is finite.
-        start_loss: Training loss of the initial mean model.
+        start_loss: Training loss of the initial averaged model.
     """
 
     def __init__(self, nodes: Nodes, emit: Emit, *, stops_run: bool) -> None:
@@ -85,8 +85,8 @@ def has_diverged(train_loss: float, state: ConsensusState, start_loss: float) ->
     as with exact methods on a graph that mixes too slowly.
 
     Args:
-        train_loss: Loss of the mean model.
-        start_loss: Loss of the initial mean model.
+        train_loss: Loss of the averaged model.
+        start_loss: Loss of the initial averaged model.
     """
     loss = max(train_loss, state.batch_loss[0])
     distance = math.sqrt(state.consensus)

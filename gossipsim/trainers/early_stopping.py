@@ -1,4 +1,4 @@
-"""Callbacks that follow metrics of the mean model: for `patience`, `keep_best`, ReduceLROnPlateau, `until`, `tol`."""
+"""Callbacks that follow the averaged model: for `patience`, `keep_best`, ReduceLROnPlateau, `until`, `tol`."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class MetricWatcher(Callback):
 
     Attributes:
         best: Its "step" and "value"; empty before the first one.
-        model: The arrays of its mean model, if they are kept.
+        model: The arrays of its averaged model, if they are kept.
         node_models: Those of each hosted node, if they are kept too: if that model does not stand for the nodes' own.
         stale: Evaluations since then.
     """

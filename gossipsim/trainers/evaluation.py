@@ -275,7 +275,7 @@ class Evaluator:
         if self.reported.has_personal_models and not (self.held_out.evaluated_ids and self.plan.held_out):
             cause = "personal" if self.plan.personal else "the nodes never communicate"
             warnings.append(
-                f"{cause}: all metrics are those of the mean model, which no node has; to evaluate the nodes' own "
+                f"{cause}: all metrics are those of the averaged model, which no node has; to evaluate the nodes' own "
                 "models, pass a validation or test set and leave local_eval on"
             )
         if self.nodes.guard.has_monitoring_failed:  # which explains missing metrics

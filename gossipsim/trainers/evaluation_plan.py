@@ -67,7 +67,7 @@ class EvaluationPlan:
 
 
 def select_evaluated_nodes(nodes: int, local_eval: bool | int) -> list[int]:
-    """IDs of the nodes that the `local_` metrics cover; none for a single node, whose model is the mean model.
+    """IDs of the nodes that the `local_` metrics cover; none for a single node, whose model is the averaged model.
 
     >>> select_evaluated_nodes(100, 4), select_evaluated_nodes(3, True), select_evaluated_nodes(3, False)
     ([0, 25, 50, 75], [0, 1, 2], [])

@@ -155,7 +155,7 @@ class HeldOutSets:
         if (stacked := self._measure_stacked(X if len(rows) == len(X) else aligned(X[rows]), "local_")) is not None:
             return [dict(zip(stacked, values, strict=True)) for values in zip(*stacked.values(), strict=True)]
         loaders: list[LoadModel] = [partial(load_model, k) for k in rows]
-        # The mean model sees the batches that are read for the nodes, unless several processes divide its work.
+        # The averaged model sees the batches that are read for the nodes, unless several processes divide its work.
         counts = map(self._metrics.count_models_per_pass, self.sets.values())
         mean = None
         if state is not None and self._world.size == 1 and any(count > 1 for count in counts):

@@ -1,4 +1,4 @@
-"""Metrics of the structure of a model, recorded on request. These describe the mean model:
+"""Metrics of the structure of a model, recorded on request. These describe the averaged model:
 
     nonzeros                   number of trainable parameters that are not exactly zero
     rank                       sum of the ranks of the weight matrices; a convolution has one row per output channel

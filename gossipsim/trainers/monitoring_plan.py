@@ -1,4 +1,4 @@
-"""Which settings make a run compute the mean model, and how to change them if that sends too much."""
+"""Which settings make a run compute the averaged model, and how to change them if that sends too much."""
 
 from __future__ import annotations
 

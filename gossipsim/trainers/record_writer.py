@@ -237,7 +237,7 @@ class RecordWriter:
         return False
 
     def _is_within_round(self) -> bool:
-        """Whether the mean model is an average for which nothing has been sent."""
+        """Whether the averaged model is an average for which nothing has been sent."""
         nodes = self.nodes
         return nodes.step_clock.is_within_round and nodes.world.nodes > 1 and not self.callbacks.merges_now()
 

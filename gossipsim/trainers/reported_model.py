@@ -33,7 +33,7 @@ class ReportedModel:
 
     Attributes:
         honest_ids: The nodes that are not attackers.
-        has_personal_models: Whether the nodes never approach their mean model.
+        has_personal_models: Whether the nodes never approach their averaged model.
         model: The module that evaluations run, at any row.
     """
 
@@ -49,7 +49,7 @@ class ReportedModel:
 
     @property
     def mask(self) -> Mask | None:
-        """Mask (N,) of the nodes that make the mean model and count in `consensus`. None: all."""
+        """Mask (N,) of the nodes that make the averaged model and count in `consensus`. None: all."""
         honest = self.plan.honest
         present = self._present_nodes
         if present is None:
@@ -149,7 +149,7 @@ class ReportedModel:
         return model | {name: values[self._first_present_node] for name, values in self.changed_attributes().items()}
 
     def mean_buffers(self) -> dict[str, torch.Tensor]:
-        """Copies of the mean model's buffers, and of those frozen parameters that training has changed."""
+        """Copies of the averaged model's buffers, and of those frozen parameters that training has changed."""
         self.model.load_mean_buffers(self.mask, self._first_present_node)
         layout = self.nodes.layout
         initial = layout.buffers_of(self.nodes.recipe.initial_model(0, self.world.device)) if layout.frozen else {}

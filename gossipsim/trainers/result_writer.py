@@ -104,7 +104,7 @@ class ResultWriter:
         return not is_feasible and nodes.holds_anywhere(has_infeasible_node(nodes))
 
     def _measure_end_norm(self) -> float | None:
-        """The norm of the mean model, if the run gets a verdict. Collective."""
+        """The norm of the averaged model, if the run gets a verdict. Collective."""
         reported = self._run.evaluator.reported
         if not reported.plan.measures_optimality:
             return None

@@ -1,6 +1,6 @@
 """Evaluations within a round.
 
-Between two exchanges, the mean model is an average for which nothing was sent, and the nodes' own models have drifted
+Between two exchanges, nothing was sent for the averaged model, and the nodes' own models have drifted
 for an arbitrary number of steps. So an epoch's evaluation is postponed to the end of its round.
 
 `steps` and `eval_every` place evaluations exactly. Those within a round get the mark `within_round`. Targets, early

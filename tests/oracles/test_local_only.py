@@ -22,7 +22,7 @@ def _work_in_temporary_folder(tmp_path, monkeypatch):
 def test_local_only_equals_gradient_descent_on_each_node(topology):
     random = np.random.default_rng(0)
     A, b = random.normal(size=(4, 6, 3)), random.normal(size=(4, 6))
-    with pytest.warns(gs.ExperimentWarning, match="never communicate: all metrics are those of the mean model"):
+    with pytest.warns(gs.ExperimentWarning, match="never communicate: all metrics are those of the averaged model"):
         (run,) = gs.minimize(
             lambda x, A, b: ((A @ x - b) ** 2).mean() / 2,
             np.ones(3),

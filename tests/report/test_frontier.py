@@ -49,7 +49,7 @@ def test_figure_joins_budgets_and_has_the_frontier_of_the_baselines():
     axes = enter(50).plot("test_accuracy", x="bytes_sent", final=True)
 
     labels = [text.get_text() for text in axes.figure.legends[0].get_texts()]
-    assert labels == ["gossip", "CHOCO", "local SGD", "wasteful", "mine", "best within budget"]
+    assert labels == ["gossip", "CHOCO", "local SGD", "wasteful", "mine", "best for its cost"]
     lines = [container.lines[0] for container in axes.containers]
     np.testing.assert_allclose(lines[1].get_xydata().astype(float), [(10, 0.6), (100, 0.8)])
     assert [line.get_marker() == "*" for line in lines] == [False] * 4 + [True]

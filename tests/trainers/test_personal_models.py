@@ -1,4 +1,4 @@
-"""What is watched and stored if no node has the mean model."""
+"""What is watched and stored if no node has the averaged model."""
 
 import copy
 
@@ -56,7 +56,7 @@ def test_the_best_models_are_those_that_the_nodes_had(options, processes):
         "step": best + 1,
         "value": pytest.approx(min(losses)),
     }
-    assert "local_val_loss_mean is watched, because no node has the mean model" in warned
+    assert "local_val_loss_mean is watched, because no node has the averaged model" in warned
     for node, model in enumerate(by_step[best]):
         torch.testing.assert_close(run.model(node, best=True).state_dict(), model.state_dict(), rtol=0, atol=1e-12)
     exported = load_file(run.export("best", 2, best=True) / "model.safetensors")
@@ -82,7 +82,9 @@ def test_a_deciding_metric_of_the_mean_model_gets_a_warning():
     results, warned = train(3, **ALONE, **options)
     assert results.runs[0].summary["watch"]["metric"] == "val_loss"
     for metric in ("val_loss", "test_accuracy", "val_accuracy"):
-        assert f"{metric} is that of the mean model, which no node has; their own have local_{metric}_mean" in warned
+        assert (
+            f"{metric} is that of the averaged model, which no node has; their own have local_{metric}_mean" in warned
+        )
     assert "no node has" not in train(3, **options)[1]
 
 

@@ -47,7 +47,7 @@ MODELS: dict[str, Callable[[], nn.Module]] = {
 
 
 def train_with_gossipsim(model: nn.Module, x: Tensor, y: Tensor, steps: int) -> None:
-    """With the default records and checkpoints, and an evaluation of the mean model at both ends."""
+    """With the default records and checkpoints, and an evaluation of the averaged model at both ends."""
     from gossipsim.api.training import train
 
     train(

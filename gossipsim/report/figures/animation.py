@@ -309,7 +309,7 @@ def _add_color_bar(figure: Figure, colors: _ColorScale) -> None:
 
 
 def _add_curve_panel(figure: Figure, film: Film) -> Panel:
-    """The metric of the mean model."""
+    """The metric of the averaged model."""
     x, y = film.curve
     axes = figure.add_axes(_UPPER_RECT)
     line = Curve("", "", x, y, None)

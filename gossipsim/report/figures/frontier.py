@@ -80,7 +80,7 @@ def build_cost_handles(
     looks = _choose_looks(_group_methods(cells, facets), facets.styles, first_experiment)
     labels = fit_names(looks)
     handles = [Line2D([], [], label=labels[name], **look) for name, look in looks.items()]
-    handles.append(Line2D([], [], label="best within budget", **_FRONTIER_LOOK))
+    handles.append(Line2D([], [], label="best for its cost", **_FRONTIER_LOOK))
     if any(cell.is_biased(metric) for cell in cells):
         handles.append(Line2D([], [], label="has lost seeds", **_LOST_LOOK))
     return handles
