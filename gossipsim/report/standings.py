@@ -73,6 +73,8 @@ class Standing:
         methods = [key for path, key in self.settings.items() if path in METHODS]
         of_other_lines = [cell for cell in others if self._name_line(cell) != self._name_line(best)]
         of_other_methods = [cell for cell in of_other_lines if locate_cell(cell, methods) != locate_cell(best, methods)]
+        if best.coordinates.graph_replacement:  # a baseline is there to be compared with the graphs
+            of_other_methods.sort(key=lambda cell: bool(cell.coordinates.graph_replacement))
         # Along a single line, the neighbor of the best cell would not show how much the setting matters.
         return next(iter(of_other_methods or of_other_lines), others[-1])
 
