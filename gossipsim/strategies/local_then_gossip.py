@@ -36,13 +36,13 @@ class LocalThenGossip:
     """
 
     local_epochs: int | None = None
-    _epochs: int | None = None  # a subclass may give the public name another meaning
+    __epochs: int | None = None  # a subclass may give any other name its own meaning
 
     def __init__(self, local_steps: Steps = 1, *, local_epochs: PositiveInt | None = None) -> None:
         self.local_steps = choose_local_steps(local_steps, 1, local_epochs)
         characteristic = None
         if local_epochs is not None:
-            self.local_epochs = self._epochs = local_epochs
+            self.local_epochs = self.__epochs = local_epochs
         elif isinstance(local_steps, int):
             characteristic = partial(_characteristic, local_steps=local_steps)
         self.claims = Claims(
@@ -60,7 +60,7 @@ class LocalThenGossip:
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         steps = steps_of(self.local_steps, mix.round)
-        train_locally(nodes, nodes.descend, steps, self._epochs, reset_optimizer=False)
+        train_locally(nodes, nodes.descend, steps, self.__epochs, reset_optimizer=False)
         mix.update(nodes.X)
 
 
