@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from gossipsim.engines.fast import frank_wolfe_kernels as kernels
 from gossipsim.engines.fast.steps import HAS_FUSED_ROUNDING, StateRows
 from gossipsim.engines.fast.tape import GRADIENT, ROW, Call, calls_to_program
-from gossipsim.engines.layout import RowLayout, allocate_padded
+from gossipsim.engines.layout import RowLayout, aligned, allocate_padded
 from gossipsim.native import Address, Program
 from gossipsim.optim.constrained import Member
 from gossipsim.optim.constraints import L1, L2, ConstraintSet, KSparsePolytope, Linf, Unconstrained
@@ -178,8 +178,9 @@ class CompiledFrankWolfe:
         if self._with_norms:
             self._rescale_by_norms(tensors["direction"], tensors["differences"])
             self._program_after_norms.run(len(self._X), tensors)
-        for row, k in zip(*np.isnan(self._arrays["vertices"]).nonzero(), strict=True):
-            self._approach_in_pytorch(row, k, tensors["direction"])
+        is_open = np.isnan(self._arrays["vertices"])
+        for k in is_open.any(0).nonzero()[0]:
+            self._approach_in_pytorch(torch.from_numpy(is_open[:, k].nonzero()[0]), k, tensors["direction"])
         non_finite: list[int] = self._arrays["non_finite"].nonzero()[0].tolist()
         if non_finite:
             self._X[non_finite] = torch.nan
@@ -199,15 +200,17 @@ class CompiledFrankWolfe:
             gammas = np.minimum(rates * measure_norms(directions) / distances, 1)
         self._arrays["gammas"][:, self._with_norms] = np.where(distances == 0, 0, gammas)
 
-    def _approach_in_pytorch(self, row: int, k: int, directions: Tensor) -> None:
-        """Moves a parameter of a node whose vertex the kernels have left open."""
+    def _approach_in_pytorch(self, rows: Tensor, k: int, directions: Tensor) -> None:
+        """Moves a parameter in the rows whose vertex the kernels have left open. With two classes, ties are common."""
         parameter = self._parameters[k]
-        member = Member(self._X[row, parameter.columns], directions[row, parameter.columns], parameter.feasible_set, {})
+        place = rows, parameter.columns
+        member = Member(self._X[place], aligned(directions[place]), parameter.feasible_set, {}, stacked=True)
         v = member.lmo()
         if parameter.needs_norms:
             member.approach(v, rescale_lr(self._optimizer.param_groups[parameter.group], member, v))
         else:
-            member.approach(v, float(self._arrays["gammas"][row, k]))
+            member.approach(v, float(self._arrays["gammas"][0, k]))
+        self._X[place] = member.x
 
 
 def _list_parameters(
