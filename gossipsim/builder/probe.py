@@ -328,7 +328,7 @@ def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
     }
     notes = [*problem.assumptions, *get_hosting(run).notes, problem.choices]
     if isinstance(problem.task, DatasetTask) and problem.randomness:
-        notes += warn_about_augmented_shares(problem.task.sources)
+        notes += warn_about_augmented_shares(problem.task.sources, problem.randomness)
     return TaskFacts(
         name=type(task).__name__,
         splits=frozenset(problem.datasets.keys() - {"train"}),

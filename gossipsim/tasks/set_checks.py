@@ -8,7 +8,7 @@ from typing import Any
 
 from torch.utils.data import ConcatDataset, Subset
 
-from gossipsim.data.samples import fetch_samples
+from gossipsim.data.samples import Randomness, fetch_samples, find_randomness
 from gossipsim.data.sources import Source
 from gossipsim.utils.streams import seeded
 from gossipsim.world.hosting import Hosting
@@ -28,7 +28,7 @@ def _list_bases(dataset: Any) -> list[Any]:
     return [dataset]
 
 
-def warn_about_augmented_shares(sources: Mapping[str, Sequence[Source]]) -> list[str]:
+def warn_about_augmented_shares(sources: Mapping[str, Sequence[Source]], cause: Randomness) -> list[str]:
     """For random training data: a warning if a held-out set takes its samples from the same data sets."""
     bases = {
         role: {id(base) for source in own if not source.is_remote for base in _list_bases(source.dataset)}
@@ -36,6 +36,8 @@ def warn_about_augmented_shares(sources: Mapping[str, Sequence[Source]]) -> list
     }
     train = bases.pop("train")
     roles = [role for role, own in bases.items() if train and train <= own]
+    if cause == "global":  # a data set may transform only its training samples; reading would advance its own generator
+        roles = [role for role in roles if any(find_randomness(own.samples, len(own)) for own in sources[role])]
     if not roles:
         return []
     return [
@@ -69,8 +71,9 @@ def warn_about_class_numbers(
     if len(conflicts) > _MAX_NAMED_CLASSES:
         conflicts[_MAX_NAMED_CLASSES:] = [f"{len(conflicts) - _MAX_NAMED_CLASSES} more"]
     return [
-        f"the data sets number their classes differently ({'; '.join(conflicts)}); give each ImageFolder a folder for "
-        "every class and allow_empty=True, or a target_transform that maps its labels to one list of classes"
+        f"the data sets number their classes differently ({'; '.join(conflicts)}); unless that is intended, give each "
+        "ImageFolder a folder for every class and allow_empty=True, or a target_transform that maps its labels to one "
+        "list of classes; after editing targets, also update class_to_idx"
     ]
 
 

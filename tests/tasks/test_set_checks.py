@@ -52,8 +52,9 @@ def test_returned_labels_are_compared_by_class(train, conflict):
 def test_only_a_share_of_the_training_set_has_its_transforms():
     train, val = random_split(Trees(KINDS), [4, 2])
     sources = {"train": [Source(train)], "val": [Source(val)], "test": [Source(Trees(KINDS))]}
-    (warning,) = warn_about_augmented_shares(sources)
+    (warning,) = warn_about_augmented_shares(sources, "own")
     assert "samples for val come" in warning
+    assert warn_about_augmented_shares(sources, "global") == []  # these samples draw nothing
 
 
 def make_folder(root, kinds, *, flips=False, allow_empty=False):
