@@ -48,6 +48,7 @@ def test_buffers_travel_as_in_the_built_in_fedavg(processes, tmp_path, monkeypat
     torch.testing.assert_close(own.model().state_dict(), built_in.model().state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_buffers_that_stay_behind_get_a_warning(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with pytest.warns(gs.ExperimentWarning, match="pass buffers=True"):

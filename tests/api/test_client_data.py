@@ -147,6 +147,7 @@ def test_common_test_set_is_divided_unless_the_inputs_differ(partition, is_known
     assert (UNKNOWN in told) != is_known
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["per_node", "indices"])
 def test_division_by_class_is_named_where_it_is_shown(form):
     classes = [(X[label::2], Y[label::2]) for label in range(2)]
@@ -184,6 +185,7 @@ def test_files_give_the_number_of_nodes(make):
     assert run.summary["shard_sizes"] == [4] * 9
 
 
+@pytest.mark.slow
 def test_unused_files_are_named():
     write_sites(3)
     write_table("site_7.csv")
@@ -204,6 +206,7 @@ def test_one_node_does_not_pool_loaders():
         train(gs.per_node(loaders), nodes=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "message"), [(None, "is called for 8 nodes"), (1, "only on the data of node 0")])
 def test_a_function_does_not_say_how_many_clients_it_has(nodes, message):
     assert message in train(gs.per_node(lambda node: (X, Y)), nodes=nodes)[1]

@@ -155,6 +155,7 @@ def test_each_seed_equals_the_plain_loop(script, processes):
         assert "a callback refers" not in warnings_of(run)
 
 
+@pytest.mark.slow
 def test_passed_objects_are_unchanged_and_logs_are_kept():
     loss, weights = Penalty(), []
     callbacks = [Raise(loss), lambda _: weights.append(loss.weight)]

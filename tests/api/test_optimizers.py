@@ -233,7 +233,7 @@ def build_scheduled(optimizer, scheduler, model, **changes):
     return build_node_optimizer(spec, model)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_built_in_optimizer_follows_every_scheduler(name):
     for scheduler_name in SCHEDULERS:

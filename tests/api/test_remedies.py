@@ -137,6 +137,7 @@ def test_site_files_count_from_zero():
         train("MLP", "site_{node}.csv")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_module", [True, False])
 def test_independent_start_of_a_finished_model_warns(is_module):
     with warnings.catch_warnings(record=True) as caught:

@@ -164,6 +164,7 @@ class TaskWithUnnamedMetric(gs.tasks.DigitsSupervisedTask):
         return 0.5
 
 
+@pytest.mark.slow
 def test_metrics_fn_that_returns_a_number_is_named():
     run, _ = train(gs.models.LogisticRegression, TaskWithUnnamedMetric)
     assert "metrics_fn must return a dict" in run.error["message"]

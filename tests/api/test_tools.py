@@ -219,6 +219,7 @@ def test_own_loop_takes_a_strategy_from_hydra():
     assert describe(cfg.strategy) == describe({"class": "LocalSGD", "params": {"local_steps": 3}})
 
 
+@pytest.mark.slow
 def test_experiment_can_be_a_dict_config():
     plain = config()
     cfg = OmegaConf.create(plain | {"seeds": ["${network.nodes}"]})

@@ -183,6 +183,7 @@ def test_modules_do_not_import_from_the_top_level_package() -> None:
     ] == []
 
 
+@pytest.mark.slow
 def test_imports_form_no_cycle() -> None:
     """Among all modules, including the imports within functions and those for type checkers."""
     graph: dict[str, set[str]] = {module: set() for module in MODULES}

@@ -161,7 +161,7 @@ def test_naive_loop_matches_the_simulator_step() -> None:
         assert torch.allclose(_bias(model), expected, atol=1e-6)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "engine"), [(LOGISTIC, "closed"), (MLP, "fast")])
 def test_auto_selects_the_expected_engine(model: dict[str, Any], engine: str) -> None:
     """What `many_nodes` measures is this engine, or its goals mean nothing."""

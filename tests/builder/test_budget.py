@@ -120,7 +120,7 @@ def normalized_network():
     return torch.nn.Sequential(torch.nn.Flatten(), torch.nn.BatchNorm1d(64), torch.nn.Linear(64, 10))
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", ["churn", "compression", "personal", "local epochs"])
 def test_rehearsal_has_the_settings_of_the_run(setting, detail):
     document = classify()

@@ -153,7 +153,7 @@ def test_finished_run_with_omitted_state_is_not_extended(name, capsys):
     assert_undisturbed(run, parts)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [10, 5, 7])
 @pytest.mark.parametrize("name", OCCASIONAL)
 def test_state_that_acts_now_and_then_gives_equal_numbers_or_a_stored_warning(name, step):
@@ -166,6 +166,7 @@ def test_state_that_acts_now_and_then_gives_equal_numbers_or_a_stored_warning(na
         assert warning in gs.load(run_to_experiment(run.directory)).runs[0].summary["warnings"]
 
 
+@pytest.mark.slow
 def test_first_checkpoint_names_the_attribute_once_and_stores_nothing():
     with warnings.catch_warnings(record=True, action="always") as caught:
         run = train(HARMLESS["path"])

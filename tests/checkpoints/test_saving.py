@@ -58,6 +58,7 @@ def test_a_large_last_state_is_saved_only_if_that_is_quick(monkeypatch, small, s
     assert (12 in saved) == is_saved
 
 
+@pytest.mark.slow
 def test_errors_matter_only_for_due_checkpoints():
     assert play("1h", KeyError()) == ({}, [])
     with pytest.raises(KeyError):

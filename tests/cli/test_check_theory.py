@@ -63,6 +63,7 @@ def test_builtin_strategies_pass(name: str) -> None:
     assert all(gates.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mu", "is_plain"), [(0.0, True), (0.5, False)])
 def test_one_node_is_compared_with_a_plain_loop_unless_a_proximal_term_pulls_it(mu: float, is_plain: bool) -> None:
     strategy = {"class": "gossipsim.strategies.FedProx", "params": {"mu": mu, "local_steps": 2}}

@@ -198,7 +198,7 @@ def test_removing_a_running_run_is_reported(processes: int, place: Workplace) ->
     assert statuses() == ["complete", "complete"]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_removing_a_running_experiment_is_reported(processes: int, place: Workplace) -> None:
     outcome = place.run(spoiling("remove the experiment", "no more"), processes=processes)

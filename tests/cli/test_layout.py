@@ -33,6 +33,7 @@ def choose(content: Any, processes: str | None = None, jobs: str | None = None) 
     return layout.choose_layout(plan(content).runs, Options(content, **parse_layout(processes, jobs)))
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("sections", "jobs", "text"),
     [
@@ -50,6 +51,7 @@ def test_layout_follows_the_runs(sections: Any, jobs: int, text: str, monkeypatc
     assert text in str(chosen.description)
 
 
+@pytest.mark.slow
 def test_single_run_and_flags_keep_their_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     use_machine(monkeypatch, cores=4)
     many = config(seeds=list(range(9)))

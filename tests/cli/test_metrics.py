@@ -65,6 +65,7 @@ def test_a_change_of_direction_runs_nothing_again(place: Workplace) -> None:
     assert ["lr=0.0001" in row for row in chosen] == [True]
 
 
+@pytest.mark.slow
 def test_invalid_metric_class_is_refused_before_the_run(place: Workplace) -> None:
     base = config(DIGITS, "gossipsim.models.LogisticRegression", SGD)
     metrics = {

@@ -130,6 +130,7 @@ def test_a_second_launcher_is_refused(place: Workplace) -> None:
     assert place.run(config(), "--exp-id", "1", "--no-skip-existing").code == 0
 
 
+@pytest.mark.slow
 def test_a_dry_run_writes_nothing(place: Workplace) -> None:
     place.write("c.json", config(seeds=[0, 1]))
     before = sorted(place.folder.rglob("*"))

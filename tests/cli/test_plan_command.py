@@ -27,6 +27,7 @@ def _plan(place: Workplace, content: Any, *arguments: Any) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.slow
 def test_plan_matches_known_memory_rounds_and_bytes(place: Workplace) -> None:
     """Adam on two processes of two nodes each: 4 rows, two moments and a step count per node; tracking keeps 2 rows."""
     tracking = {"class": "gossipsim.strategies.GradientTracking"}
@@ -151,6 +152,7 @@ def test_plan_lists_candidates(place: Workplace) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_candidates_share_the_analysis_of_their_graph(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     analyzed = []
 
@@ -167,6 +169,7 @@ def test_candidates_share_the_analysis_of_their_graph(place: Workplace, monkeypa
     assert analyzed == [3, 4]
 
 
+@pytest.mark.slow
 def test_estimated_time_counts_the_subsets_of_evaluations(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("time.process_time", lambda: 0.0)
     monkeypatch.setattr(estimates, "MAX_ROUNDS", 1)
@@ -179,6 +182,7 @@ def test_estimated_time_counts_the_subsets_of_evaluations(place: Workplace, monk
     assert (whole, part) == pytest.approx((5, 1 + 4 * (40 + 20 + 40) / 400))
 
 
+@pytest.mark.slow
 def test_selection_without_candidates_warns(place: Workplace) -> None:
     found = _plan(place, config(selection={"metric": "distance"}), "--no-time")
     (warning,) = found["warnings"]
@@ -264,6 +268,7 @@ class ForeignTrainer:
         raise AssertionError("a plan trains nothing")
 
 
+@pytest.mark.slow
 def test_strategy_sees_the_real_rates_with_their_schedule(place: Workplace) -> None:
     optimizer = SGD | {"schedule": spec("MultiStepLR", milestones=[8], gamma=0.5) | {"every": "step"}}
     trainer = FULL_BATCHES | {"steps": 20, "engine": "loop"}
@@ -281,6 +286,7 @@ def test_run_without_a_rehearsal_gets_marked_totals(place: Workplace, monkeypatc
     assert "~ extrapolated" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("steps", "total"), [(7, 7 * ROUND_BYTES // 2), (None, None)])
 def test_foreign_trainer_has_a_total_if_it_has_steps(place: Workplace, steps: int | None, total: int | None) -> None:
     content = config() | {"trainer": spec(f"{__name__}.ForeignTrainer", steps=steps)}

@@ -46,6 +46,7 @@ def slurm(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> Workplace:
     return place
 
 
+@pytest.mark.slow
 def test_job_arrays_respect_max_array_size(slurm: Workplace) -> None:
     slurm.write("c.json", config())
     command = ["slurm", "c.json", "--seeds", "0:5", "--runs-per-job", "1"]

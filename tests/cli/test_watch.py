@@ -52,6 +52,7 @@ def test_watch_reads_a_running_experiment(place: Workplace, under_way: Path) -> 
     assert found["eta_seconds"] >= run["eta_seconds"]
 
 
+@pytest.mark.slow
 def test_watch_once_prints_progress(place: Workplace, under_way: Path) -> None:
     text = place.call("watch", "wf", "--once").out
     assert "3/6" in text

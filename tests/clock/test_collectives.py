@@ -58,6 +58,7 @@ def test_collective_changes_the_cost_and_not_the_result(name, collective):
     assert predicted == pytest.approx(run.last["sim_time"] / rounds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "topology"),
     [(spec("LocalThenGossip", local_steps=3), "complete"), ("DSGD", "ring"), ("AllReduce", "ring"), ("FedAvg", "ring")],

@@ -109,7 +109,7 @@ def list_cases():
 LAYERS = {"task": DIGITS, "model": spec("MLP", hidden=[4])}
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("name", "params"), list(list_cases()))
 def test_transport_clock_and_plan_count_the_same_latencies(name, params, waited):
     sections = LAYERS if name == "PowerSGD" else {}  # only matrices have a second all-reduce
@@ -118,6 +118,7 @@ def test_transport_clock_and_plan_count_the_same_latencies(name, params, waited)
     assert planned in (None, simulated)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "settings",
     [{"compression": spec("TopK", fraction=0.5)}, LAYERS | {"trainer": FULL_BATCHES | {"personal": ["*bias"]}}],

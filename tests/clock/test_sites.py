@@ -284,6 +284,7 @@ RESPELLED = DISTANCES.rename(index={"Kiel": "KEL"}, columns={"Kiel": "KEL"})
 CLIQUE_FIRST = gs.network.Schedule([[0, nx.complete_graph(sorted(SITES))], [ROUNDS, LINE]])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("table", "options", "hops", "warning"),
     [
@@ -302,6 +303,7 @@ def test_doubtful_labels_get_one_warning(table, options, hops, warning):
     assert [warning in text for text in list_warnings(run)] == [True]
 
 
+@pytest.mark.slow
 def test_labels_of_traces_frames_and_gml_are_names():
     pd.DataFrame([[1, 2, 3, 4, 5]], columns=SITES[::-1]).to_csv("trace.csv", index=False)
     clock = run_rounds(plan_run(Links(compute=Trace("trace.csv")), "LocalOnly")).mix.clock
@@ -324,6 +326,7 @@ def test_array_with_an_empty_diagonal_trains():
     assert train(Links(latency=PerEdge(NEIGHBORS.to_numpy())), topology="path").last["sim_time"] == ROUNDS / 8
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("table", "options", "message"),
     [
@@ -375,6 +378,7 @@ class SlowSender(PerEdge):
         return super().of_edges(senders, receivers, exchange, rng) * np.array([3, 1, 1, 1, 1])[senders]
 
 
+@pytest.mark.slow
 def test_subclasses_keep_their_attributes_and_their_layout():
     assert measure(Machines()) == ROUNDS
     assert measure(Links(latency=Regions([[0, 0.5], [0.5, 0]]))) == ROUNDS / 2
@@ -439,6 +443,7 @@ def test_header_has_the_speeds_and_the_site_of_the_server():
     assert "at Rome, the most central site" in server
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("name", "options", "warns"),
     [

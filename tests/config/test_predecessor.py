@@ -28,6 +28,7 @@ def test_nested_path_gets_the_kind_of_its_parameter():
     assert run.optimizer["params"]["constraint"]["class"] == "gossipsim.optim.constraints.L1"
 
 
+@pytest.mark.slow
 def test_module_of_the_user_comes_first(tmp_path):
     (tmp_path / "optim").mkdir()
     (tmp_path / "optim" / "muon.py").write_text("import torch\nclass Muon(torch.optim.SGD): pass")

@@ -89,6 +89,7 @@ def test_radius_of_a_tuned_set_is_not_skipped():
     assert [run.optimizer["params"]["constraint"]["params"]["radius"] for run in runs] == [1, 2, 1, 2]
 
 
+@pytest.mark.slow
 def test_one_node_trains_alike_with_any_graph():
     train = partial(gs.train, "LogisticRegression", "DigitsSupervisedTask", steps=1, engine="loop")
     ring, torus = train(nodes=1, topology=gs.sweep("ring", "torus")).runs

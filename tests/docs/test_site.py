@@ -71,6 +71,7 @@ def test_site_builds_and_fetches_nothing(site: Path) -> None:
         )
 
 
+@pytest.mark.slow
 def test_generated_pages_are_up_to_date(generate: ModuleType) -> None:
     for name, text in generate.pages().items():
         assert (ROOT / "docs" / name).read_text() == text, f"docs/{name}: run `python docs/generate.py`"

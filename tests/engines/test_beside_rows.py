@@ -126,6 +126,7 @@ def test_stacked_buffers_equal_those_of_the_loop() -> None:
     assert torch.equal(engines["stacked"].X, engines["loop"].X)
 
 
+@pytest.mark.slow
 def test_nodes_with_different_buffers_are_not_stacked() -> None:
     assert _nodes(_config("Signed", engine="stacked")).engine.name == "stacked"
     with pytest.raises(ValueError, match=r"Signed has the buffer signs, which can differ between nodes"):

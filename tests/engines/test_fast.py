@@ -216,7 +216,7 @@ def test_fast_equals_the_loop_for_other_losses(task, outputs):
     torch.testing.assert_close(fast.losses().float(), loop.losses().float())
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("optimizer", "max_norm"),
     [

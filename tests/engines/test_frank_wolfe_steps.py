@@ -79,6 +79,7 @@ def draw_gradients(like):
     return [0 * like, noise[1].round(), few, noise[2], 1e-35 * noise[3], noise[4], 1e6 * noise[5], noise[6]]
 
 
+@pytest.mark.sampled(10)
 @each_set
 @each_option
 def test_given_gradients_move_a_row_like_an_optimizer_of_its_own(constraint, options):
@@ -97,6 +98,7 @@ def test_given_gradients_move_a_row_like_an_optimizer_of_its_own(constraint, opt
         assert_same_bits(nodes.X[2], nn.utils.parameters_to_vector(parameters).detach())
 
 
+@pytest.mark.sampled(2)
 @each_set
 @each_option
 @pytest.mark.parametrize("dtype", [torch.float32, pytest.param(torch.float64, marks=pytest.mark.slow)], ids=str)
@@ -113,6 +115,7 @@ def test_local_steps_leave_the_same_rows_and_states(constraint, options, dtype, 
     assert_same_bits(read_states(compiled), read_states(plain))
 
 
+@pytest.mark.sampled(3)
 @each_set
 @pytest.mark.parametrize("value", [torch.nan, torch.inf])
 def test_a_gradient_that_is_not_finite_spoils_only_its_row(constraint, value, monkeypatch):

@@ -122,7 +122,7 @@ def mlp(*end, outputs=3):
 LOG_SOFTMAX, SIGMOID, WEIGHTS = partial(mlp, nn.LogSoftmax(1)), partial(mlp, nn.Sigmoid()), torch.arange(3.0).double()
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Using a target size")
 @pytest.mark.parametrize(
     ("model", "loss", "targets", "is_compiled"),

@@ -459,6 +459,7 @@ def test_an_augmentation_can_drop_samples(model, engine, monkeypatch):
     assert last.startswith("loop: the augmentation")
 
 
+@pytest.mark.slow
 def test_a_requested_engine_fails_instead_of_switching():
     nodes = build_nodes("fast", pooled, shape=(1, 8, 8), augment=RareCrop())
     with pytest.raises(ValueError, match='"fast" does not support this run: the augmentation changes the shape'):

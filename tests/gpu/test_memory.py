@@ -47,6 +47,7 @@ def test_largest_methods_fit_as_soon_as_auto_stacks(strategy, optimizer):
     assert (run.status, run.timing[0]["engine"].partition(":")[0]) == ("complete", "stacked")
 
 
+@pytest.mark.slow
 def test_error_about_memory_names_the_loop():
     with pytest.raises(torch.OutOfMemoryError, match=r'out of memory.*; set engine="loop".*fewer nodes per GPU'):
         train(5.5, engine="stacked")

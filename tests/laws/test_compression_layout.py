@@ -135,6 +135,7 @@ def test_common_entries_are_averaged_and_the_others_stay() -> None:
     assert not torch.equal(first, second)
 
 
+@pytest.mark.slow
 def test_uncompressed_is_plain_mixing() -> None:
     """X + (W - I) X, to rounding."""
     found = [

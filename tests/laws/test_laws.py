@@ -238,7 +238,7 @@ def test_relabelling_nodes_permutes_the_result(learner: str, strategy: str) -> N
     testing.relabelling(experiment(learner, strategy, topology, nodes=6, init="independent", engine="loop"))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("topology", "strategy"), _in_turn("star", "one-peer exponential"))
 def test_traffic_matches_the_claims(topology: str, strategy: str) -> None:
     config = experiment(QUADRATIC, strategy, topology, nodes=4, steps=6, engine="loop")

@@ -121,7 +121,7 @@ def recursion(steps: int, ports: int, nodes: int = N) -> Any:
     return X
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "ports"), [(6, 2), (6, 1), (5, 2), (3, 2), (2, 1)])
 def test_ceca_strategy_matches_its_recursion(nodes: int, ports: int, tmp_path: Any) -> None:
     results = gossipsim.run(config(tmp_path, steps=110, nodes=nodes, ports=ports))

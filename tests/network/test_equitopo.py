@@ -64,7 +64,7 @@ def test_consensus_rate_of_static_graphs(n, make):
     assert np.mean(rates) > 0.1  # sampled hops, not all of them
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("n", SIZES)
 def test_a_round_of_od_equidyn_is_one_basis_matrix(n):
     eta = 0.3

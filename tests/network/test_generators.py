@@ -59,6 +59,7 @@ def test_formula_seeds_the_global_generators():
     assert len(set(map(str, list_edges(network.graph(0) for network in networks)))) == 3
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("topology", "is_random"),
     [

@@ -168,7 +168,7 @@ def test_bottleneck_edges_are_used_most(budget):
     assert matcha.probabilities[with_bridge] == matcha.probabilities.max()
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["even ring", "barbell", "torus"])
 def test_rounds_are_unions_of_sampled_matchings(name):
     graph, _ = GRAPHS[name]

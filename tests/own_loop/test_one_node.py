@@ -85,6 +85,7 @@ class Decaying:
         self.phase = (self.phase[0] + 1, max)
 
 
+@pytest.mark.slow
 def test_incomplete_state_of_a_strategy_is_loaded_with_a_warning() -> None:
     model, optimizer, gossip = _wrap(strategy=Decaying())
     take_steps(model, optimizer, batches(0))

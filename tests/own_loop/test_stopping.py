@@ -168,6 +168,7 @@ class Preempted(Exception):
     pass
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("signals", "seconds", "step"),
     [
@@ -201,6 +202,7 @@ def test_handler_waits_for_the_step_until_a_second_interrupt_or_the_time_to_stop
     warm.elsewhere(check)
 
 
+@pytest.mark.slow
 def test_rank_that_has_saved_a_round_earlier_gets_the_state_of_its_neighbor():
     def script(rank):
         model, optimizer, gossip = wrap()

@@ -264,6 +264,7 @@ def test_bad_texts_are_refused(content: str, params: dict[str, Any], message: st
         DatasetTask("texts.csv", **{"tokenizer": BERT} | params)
 
 
+@pytest.mark.slow
 def test_classifier_is_refused_for_texts_without_labels() -> None:
     with pytest.raises(ConfigError, match="BertForSequenceClassification is not a language model"):
         train(build_bert(), draw_texts(), BERT)

@@ -46,6 +46,7 @@ def test_header_says_how_the_rows_travel(ranks, transport, route, monkeypatch):
     assert route in describe_training(plan(config()), executor.count, executor.describe_route)
 
 
+@pytest.mark.slow
 def test_study_prints_its_header_once(tmp_path, capsys):
     optimizer = {"class": "SGD", "tune": {"lr": [0.01, 0.1]}}
     document = config(optimizer=optimizer, trainer={"steps": 1, "engine": "loop"}, selection={"seeds": [7]})

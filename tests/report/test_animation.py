@@ -56,6 +56,7 @@ def test_animation_frames_change_at_nodes_and_points(results: Results, tmp_path:
     assert (pictures[0][0] == 255).all()
 
 
+@pytest.mark.slow
 def test_film_data_matches_the_files(results: Results) -> None:
     run = results.runs[0]
     frames = run.frames()
@@ -89,6 +90,7 @@ def test_animate_selects_a_run_by_words(results: Results) -> None:
     assert "OnePeerExponential" in path.name
 
 
+@pytest.mark.slow
 def test_animate_accepts_a_run_directory(results: Results, tmp_path: Path) -> None:
     code, out, _ = call(results.runs[1].directory, "-o", tmp_path / "out.gif", "--frames", 2)
     assert code == 0

@@ -73,6 +73,7 @@ def test_method_without_the_counter_is_named(results):
         plot(results, "lmo_call")
 
 
+@pytest.mark.slow
 def test_run_stored_without_the_counter_is_named(results):
     stored = gossipsim.load(results.directory)
     for record in stored.runs[0].history:

@@ -212,6 +212,7 @@ def test_figure_plots_a_network_property_against_size(tmp_path: Path) -> None:
     assert list(line.get_ydata()) == pytest.approx(rings)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("blank_plots")
 def test_figure_of_an_unrecorded_metric_warns(tmp_path: Path) -> None:
     done = gossipsim.run(config(workflow=str(tmp_path), figures=[{"name": "a", "metric": "test_f1", "over": "step"}]))
@@ -219,6 +220,7 @@ def test_figure_of_an_unrecorded_metric_warns(tmp_path: Path) -> None:
         report.plots(done)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("figure", "message"),
     [

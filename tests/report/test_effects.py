@@ -36,6 +36,7 @@ def build_headline(folder: Path, accuracies: dict[tuple[str, str], tuple[float, 
     return " ".join(html.unescape(re.sub("<.*?>", "", article)).split())
 
 
+@pytest.mark.slow
 def test_report_states_the_largest_significant_difference_with_its_interval(tmp_path: Path) -> None:
     text = build_headline(tmp_path, ACCURACIES | {("star", "gossip"): (0.10, 0.89, 0.88)})
     low, high = stats.ttest_rel(ACCURACIES["ring", "tracking"], ACCURACIES["ring", "gossip"]).confidence_interval()
@@ -80,6 +81,7 @@ def test_analysis_of_variance_equals_the_textbook() -> None:
     assert compute_anova_p(samples) == pytest.approx(stats.f.sf(ratio, 3 * epsilon, 15 * epsilon))
 
 
+@pytest.mark.slow
 def test_equal_differences_of_all_seeds_are_not_taken_for_certainty(tmp_path: Path) -> None:
     accuracies = {("ring", "a"): (0.90, 0.92, 0.94), ("ring", "b"): (0.91, 0.93, 0.95)}
     _, high = stats.ttest_ind(*reversed(accuracies.values()), equal_var=False).confidence_interval()
@@ -88,6 +90,7 @@ def test_equal_differences_of_all_seeds_are_not_taken_for_certainty(tmp_path: Pa
     assert f"to {100 * high:.3g})" in text
 
 
+@pytest.mark.slow
 def test_one_seed_claims_no_significance(tmp_path: Path) -> None:
     text = build_headline(tmp_path, ACCURACIES, seeds=1)
     assert "may be chance" in text

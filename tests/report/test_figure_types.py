@@ -87,6 +87,7 @@ def test_legend_has_a_block_for_colors_dashes_and_markers(results: Results) -> N
     ]
 
 
+@pytest.mark.slow
 def test_the_guide_shrinks_by_slem_squared_per_round(results: Results) -> None:
     cell = next(cell for cell in results.cells if cell.labels["cell"].startswith("cycle"))
     for axis in ("epoch", "step"):

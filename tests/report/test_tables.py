@@ -190,6 +190,7 @@ def test_latex_table_names_the_engine_it_needs() -> None:
     assert "% Needs XeLaTeX" in format_latex(Table(["n"], ["a"], ["损失"], [], [], pivot_metric="损失"))
 
 
+@pytest.mark.slow
 def test_paper_tables_are_written_as_latex_and_markdown(results: Results) -> None:
     written = write_paper_tables(results)
     metrics = ("local_test_accuracy_mean", "test_accuracy", "bytes_sent", "train_loss", "consensus")
@@ -216,6 +217,7 @@ def compile_latex(engine: str, body: str, folder: Path) -> str:
     return output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ["pdflatex", pytest.param("lualatex", marks=pytest.mark.slow)])
 def test_latex_compiles(results: Results, tmp_path: Path, engine: str) -> None:
     """Both tables have a Chinese letter, so pdflatex gets them without it."""

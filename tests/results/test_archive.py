@@ -56,6 +56,7 @@ def test_archive_has_the_numbers_of_its_folder(study):
         loaded.model()
 
 
+@pytest.mark.slow
 def test_archive_has_code_but_no_private_path(study, tmp_path):
     copy = shutil.copytree(study.directory, tmp_path / "copy")
     (copy / "code").mkdir(exist_ok=True)

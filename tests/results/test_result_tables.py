@@ -57,6 +57,7 @@ def test_load_keeps_the_planned_order_and_every_state(directory: Path, results: 
         found[MISSING].parameters()
 
 
+@pytest.mark.slow
 def test_results_csv_has_the_agreed_columns(directory: Path, results: Results) -> None:
     table = fake_experiment.rows(directory / "results.csv")
     columns = list(table[0])

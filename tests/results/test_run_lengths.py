@@ -1,5 +1,7 @@
 """What comparisons say about budgets, simulated time and short last rounds."""
 
+import pytest
+
 import gossipsim as gs
 from gossipsim.results.differences import describe_differences
 from gossipsim.results.short_rounds import explain_short_rounds
@@ -20,6 +22,7 @@ def test_steps_that_follow_from_a_budget_are_no_difference_but_time_is(tmp_path)
     assert explain_short_rounds(cells) == ""
 
 
+@pytest.mark.slow
 def test_short_last_round_is_named_in_a_comparison(tmp_path):
     results = sweep_local_steps(tmp_path, epochs=7)
     note = "A short last round (1 of 3 steps) acts as an extra exchange in 1 of 2 cells; steps=6 or steps=9 avoids it."
@@ -28,5 +31,6 @@ def test_short_last_round_is_named_in_a_comparison(tmp_path):
     assert explain_short_rounds(results.cells[1:]) == ""
 
 
+@pytest.mark.slow
 def test_short_last_round_before_a_mean_of_all_nodes_is_not_named(tmp_path):
     assert explain_short_rounds(sweep_local_steps(tmp_path, "LocalSGD", epochs=7).cells) == ""

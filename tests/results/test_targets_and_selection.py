@@ -100,6 +100,7 @@ def test_target_columns_match_the_raw_files(directory: Path, results: Results) -
     assert {row["rounds_to_test_accuracy_0.69"] for row in table} > {""}
 
 
+@pytest.mark.slow
 def test_target_means_count_the_seeds_that_reached_it(directory: Path, results: Results) -> None:
     table = fake_experiment.rows(directory / "results_mean.csv")
     counts = set()

@@ -139,6 +139,7 @@ def test_all_views_agree_on_which_seeds_are_lost(ending, is_lost):
     assert compare_experiments(build_methods([[0.9, 0.91, 0.93, 0.9]]), results, METRIC).pairs[0].incomplete == [3]
 
 
+@pytest.mark.slow
 def test_command_prints_the_same_comparison(tmp_path):
     results = load(fake_experiment.experiment(tmp_path, models=("M",)))
     command = ["table", str(tmp_path), "--baseline", "nodes=4", "--metrics", METRIC, "--format"]

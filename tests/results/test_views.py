@@ -161,6 +161,7 @@ def test_percent_scales_scores_but_not_losses(tuned: Results) -> None:
     assert (refused.exit_code, "score from 0 to 1" in refused.output) == (2, True)
 
 
+@pytest.mark.slow
 def test_protocol_states_values_candidates_metric_seeds_and_winners(tuned: Results) -> None:
     page = report.build(tuned, figures=False).read_text()
     text = (tuned.directory / "tables" / "protocol.tex").read_text().strip()

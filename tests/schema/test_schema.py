@@ -78,12 +78,13 @@ WRONG: dict[str, tuple[str, Any]] = {
 }
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("document", "value"), WRONG.values(), ids=WRONG)
 def test_schema_rejects_invalid_configs(document: str, value: Any) -> None:
     assert not validator(document).is_valid(value)
 
 
+@pytest.mark.slow
 def test_user_and_third_party_classes_accept_any_params() -> None:
     own = {"class": "my_parts.MyStrategy", "params": {"anything": [1, {"class": "my_parts.Other"}]}}
     experiment = {"name": "x", "strategy": own, "network": {"topology": "my_parts.ring"}, "grid": {"my.own.path": [1]}}

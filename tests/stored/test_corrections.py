@@ -167,6 +167,7 @@ UNTIL = {"until": {"train_loss": 0.0}}
 TIMED = {"compute": 1.0}
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("strategy", "trainer", "links", "expected"),
     [

@@ -30,6 +30,7 @@ def stored(tmp_path, monkeypatch):
     return gs.run(build_config()).runs[0]
 
 
+@pytest.mark.slow
 def test_decisions_follow_from_what_is_stored_and_write_nothing(stored):
     before = {path: path.stat().st_mtime_ns for path in Path("wf").rglob("*")}
     new = ("train", "it has no result")
@@ -55,6 +56,7 @@ def test_interrupted_run_resumes(stored):
     assert [decision.action for decision in decide_in(1, build_config())] == ["resume"]
 
 
+@pytest.mark.slow
 def test_warning_has_the_reason_of_the_decision(stored):
     (stored.directory / "history.jsonl").unlink()
     (decision,) = decide_in(1, build_config())

@@ -63,6 +63,7 @@ def note_step(run):
         print(run.step, file=calls)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forks", [True, False])
 def test_replay_leaves_no_trace(forks, capsys, monkeypatch):
     monkeypatch.setattr("gossipsim.world.isolation.can_fork", lambda: forks)

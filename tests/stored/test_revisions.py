@@ -105,6 +105,7 @@ def test_detectors_are_imported_only_for_runs_of_an_earlier_revision() -> None:
     assert lines == [*["imported exp_0001 0"] * 2, "imported exp_0001 2"], output.stderr
 
 
+@pytest.mark.slow
 def test_current_runs_are_not_searched_for_corrections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "gossipsim.compat.corrections", None)  # importing it raises
     (stored,) = run(make_config()).runs

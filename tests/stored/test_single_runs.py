@@ -79,6 +79,7 @@ def test_folder_is_complete_by_itself(capsys):
     assert "resuming from step" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_links", [True, False])
 def test_reused_run_shares_its_finished_files(has_links, monkeypatch):
     def refuse(*_):

@@ -106,6 +106,7 @@ class TestMatrixCompletion:
         assert not task.homogeneous
         assert MatrixCompletionTask(by="entries").homogeneous
 
+    @pytest.mark.slow
     def test_optimum_over_the_nuclear_ball(self):
         task = MatrixCompletionTask(rows=12, columns=9, rank=2, nodes=3)
         ball = NuclearBall(12.0)

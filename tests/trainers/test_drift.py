@@ -42,6 +42,7 @@ def test_drift_of_orthogonal_updates(tmp_path: Path) -> None:
     assert all("drift_norm" in record for record in records[1:])
 
 
+@pytest.mark.slow
 def test_drift_is_one_for_equal_updates_and_ignores_idle_nodes(tmp_path: Path) -> None:
     agreeing = _steps(tmp_path / "a", [[1.0, 2.0]] * 3, "gossipsim.strategies.AllReduce", drift=2)
     assert [record["step"] for record in agreeing if "drift_norm" in record] == [2, 4, 6]

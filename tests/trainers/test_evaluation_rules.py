@@ -44,6 +44,7 @@ def test_log_spaced_steps_are_ten_per_decade() -> None:
     assert steps == pytest.approx([10 ** (k / 10) for k in range(10, 41)], rel=0.04)
 
 
+@pytest.mark.slow
 def test_log_spaced_evaluations_have_snapshots_and_do_not_change_training(tmp_path: Path) -> None:
     spaced, every = _run(tmp_path / "a", steps=22, eval_every="log", monitor="light"), _run(tmp_path / "b", steps=22)
     steps = [0, 1, 2, 3, 4, 5, 6, 8, 10, 13, 16, 20, 22]

@@ -18,6 +18,7 @@ from gossipsim.trainers import SupervisedTrainer
 from tests import helpers
 
 
+@pytest.mark.slow
 def test_metrics_of_a_network_match_numpy_and_torch_prune(tmp_path: Path) -> None:
     trainer = {"steps": 6, "eval_every": 3, "log": {"nonzeros": 2, "test_loss_pruned_0.8": 3}}
     metrics = {"rank": "min", "accuracy_pruned_0.8": "max"}
@@ -38,6 +39,7 @@ def test_metrics_of_a_network_match_numpy_and_torch_prune(tmp_path: Path) -> Non
     assert [record["step"] for record in run.steps if "nonzeros" in record] == [0, 2, 4, 6]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_metrics_of_the_nodes_match_numpy(processes: int, tmp_path: Path) -> None:
     optimizer = helpers.spec("FrankWolfe", constraint=helpers.spec("L1", radius=3.0))

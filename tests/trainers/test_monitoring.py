@@ -34,6 +34,7 @@ def _list_steps(records: list[dict[str, Any]], field: str = "step") -> list[int]
     return [record["step"] for record in records if field in record]
 
 
+@pytest.mark.slow
 def test_light_records_are_the_full_ones_without_the_mean_model_between_evaluations(tmp_path: Path) -> None:
     full, light = (_train(_config(monitor=monitor), tmp_path / monitor) for monitor in ("full", "light"))
     assert light.summary["params_sha256"] == full.summary["params_sha256"]

@@ -86,6 +86,7 @@ def test_schedules_span_the_run(name, factors):
         nodes.step_schedulers()
 
 
+@pytest.mark.slow
 def test_initial_file_determines_the_key_and_the_model():
     first = base()
     torch.save(first.state_dict(), "w.pt")

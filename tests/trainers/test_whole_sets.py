@@ -83,6 +83,7 @@ def evaluator(config: dict[str, Any]) -> tuple[Parts, Evaluator, nn.Module, torc
     return parts, Evaluator(nodes, EvaluationPlan(parts.shards, train, held_out, metrics=parts.run.metrics)), model, row
 
 
+@pytest.mark.slow
 @torch.no_grad()
 def test_metrics_are_those_of_the_whole_set(monkeypatch: pytest.MonkeyPatch) -> None:
     from torchmetrics.classification import MulticlassAUROC, MulticlassF1Score

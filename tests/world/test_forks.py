@@ -122,6 +122,7 @@ def test_only_one_module_forks() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_stalled_trial_is_announced_and_given_up(monkeypatch: pytest.MonkeyPatch, capsys) -> None:
     for name, seconds in {"CHECK_SECONDS": 0.02, "NOTICE_SECONDS": 0.1, "MAX_STALLED_SECONDS": 0.3}.items():
         monkeypatch.setattr(isolation, name, seconds)

@@ -238,6 +238,7 @@ def test_pieces_return_to_their_ranks(monkeypatch):
     assert on_gloo(4, collect_and_distribute) == [True] * 4
 
 
+@pytest.mark.slow
 def test_timeout_names_its_variable():
     with pytest.raises(PeerLost, match="GOSSIPSIM_TIMEOUT"):
         on_gloo(2, lambda transport: transport.rank or transport.gather(torch.zeros(1)), seconds=0.05)

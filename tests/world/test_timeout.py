@@ -123,6 +123,7 @@ def test_pieces_of_a_long_message_count_as_progress(monkeypatch):
         assert not thread.is_alive()
 
 
+@pytest.mark.slow
 def test_open_receives_leave_the_default_group_to_the_script(monkeypatch):
     monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
     monkeypatch.setenv("GOSSIPSIM_TIMEOUT", "10")

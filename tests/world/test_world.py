@@ -102,6 +102,7 @@ def test_collectives_move_records_rows_and_text(processes: int) -> None:
     assert on_ranks(processes, work) == [[_digest(values), _digest(X), said], *elsewhere]
 
 
+@pytest.mark.slow
 def test_scatter_and_gather_are_inverse() -> None:
     X = _rows()
 
