@@ -99,18 +99,18 @@ def _explain_statistics(cells: Sequence[Cell], shown: Collection[str]) -> str:
 
 def _explain_disparities(cells: Sequence[Cell], metrics: Collection[str]) -> str:
     """The extremes of all that differs between rivals, besides their labels and these metrics."""
-    shown = [*build_grid(cells).paths, *metrics]
+    visible = [*build_grid(cells).paths, *metrics]
     if counter := find_budget_counter(cells):  # whole rounds never fill it exactly, and a large rest has its own caveat
-        shown.append(counter)
+        visible.append(counter)
     widest: dict[str, tuple[_Value, _Value]] = {}
     for rivals in group_rivals(cells).values():
-        for name, (low, high) in _find_extremes(rivals, shown):
+        for name, (low, high) in _find_extremes(rivals, visible):
             if name not in widest or high.number * widest[name][0].number > widest[name][1].number * low.number:
                 widest[name] = low, high
     parts = [
         f"{name} from {low.text} ({low.cell}) to {high.text} ({high.cell})"
         for name, (low, high) in widest.items()
-        if name not in (*shown, "within_round", "last round")  # which have their own notes
+        if name not in (*visible, "within_round", "last round")  # which have their own notes
     ]
     return f"Compared entries also differ: {'; '.join(parts)}." if parts else ""
 
@@ -118,12 +118,20 @@ def _explain_disparities(cells: Sequence[Cell], metrics: Collection[str]) -> str
 def _find_extremes(cells: Sequence[Cell], besides: Collection[str]) -> Iterator[tuple[str, tuple[_Value, _Value]]]:
     """The lowest and the highest value of each count that differs; of other things, two values."""
     names = name_lines([cell.coordinates for cell in cells])
-    first = next((index for index, cell in enumerate(cells) if cell.complete), 0)
-    values: dict[str, list[_Value]] = {}
-    for cell, name in zip(cells, names, strict=True):
-        for each in list_disparities(cells[first], cell, besides) if cell is not cells[first] else ():
-            numbers = each.numbers or (0, 1)
-            values.setdefault(each.name, [_Value(numbers[0], each.first, names[first])])
-            values[each.name].append(_Value(numbers[1], each.second, name))
+    complete = [index for index, cell in enumerate(cells) if cell.complete] or [0]
+    # Small differences are not listed, so a cell in the middle could hide an extreme.
+    anchors = {complete[0]}
+    for counter in ("step", "sample_gradients", "bytes_sent", "sim_time"):
+        costs = {index: cells[index].statistics(counter)[0] or 0.0 for index in complete}
+        anchors.add(min(costs, key=costs.__getitem__))
+
+    values: dict[str, list[_Value]] = defaultdict(list)
+    for anchor, other in itertools.product(sorted(anchors), range(len(cells))):
+        if anchor == other:
+            continue
+        for disparity in list_disparities(cells[anchor], cells[other], besides):
+            first, second = disparity.numbers or (0, 1)
+            values[disparity.name].append(_Value(first, disparity.first, names[anchor]))
+            values[disparity.name].append(_Value(second, disparity.second, names[other]))
     for name, own in values.items():
         yield name, (min(own, key=lambda value: value.number), max(own, key=lambda value: value.number))

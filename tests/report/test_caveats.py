@@ -93,3 +93,9 @@ def test_one_node_has_an_accuracy_beside_personal_models():
     ]
     results = make_results(*runs)
     assert all("0.8765" in text for text in (results.to_markdown(), results.to_markdown(columns="nodes")))
+
+
+@pytest.mark.parametrize("order", [(100, 95, 130), (130, 100, 95), (95, 130, 100)])
+def test_range_of_a_caveat_does_not_depend_on_the_order(order):
+    results = make_results(*(make_method(spec(f"own.M{steps}"), {}, 0.8, 1e6, steps) for steps in order))
+    assert "steps from 95 (M95) to 130 (M130)" in repr(results)
