@@ -78,7 +78,7 @@ def warn_about_budget(objects: RunObjects) -> Iterator[Issue]:
 
 
 def _describe_idle_budget(objects: RunObjects) -> str | None:
-    """A baseline that sends nothing needs its steps, so this is no warning."""
+    """A baseline that sends nothing needs its steps, so this is not a warning."""
     budget = get_budget(objects.trainer)
     is_baseline = objects.algorithm.nodes == 1 or objects.algorithm.is_isolated
     if is_baseline and budget is not None and budget.rehearsed is not None and not budget.rehearsed.spends_budget:

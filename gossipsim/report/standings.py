@@ -62,6 +62,10 @@ class Standing:
     def metric(self) -> str:
         return self.ranking.metric
 
+    @property
+    def is_on_one_node(self) -> bool:
+        return has_one_node(self.ranking.best.runs[0])
+
     @cached_property
     def rival(self) -> Cell | None:
         """The cell beside which the best one is stated."""
@@ -85,7 +89,7 @@ class Standing:
         return next(iter([*filter(self._is_close, cheaper), *reversed(cheaper)]), None)
 
     def _is_close(self, cell: Cell) -> bool:
-        values = [get_ranking_mean(each, self.metric) or 0.0 for each in (cell, self.ranking.best)]
+        values = [get_ranking_mean(member, self.metric) or 0.0 for member in (cell, self.ranking.best)]
         if is_share(self.ranking.cells, self.metric):
             return math.isclose(*values, abs_tol=CLOSE_POINTS)
         if is_never_negative(self.metric):
@@ -154,7 +158,7 @@ class Standing:
             first, second = (cell.statistics("spectral_gap")[0] for cell in (best, self.rival))
             if first is not None and second is not None and first != second:
                 yield f"Their spectral gaps are {first:.2g} and {second:.2g}."
-        further = [(each.name, each.cell) for each in self.single_nodes if each.fits(best)][:_MAX_NAMED]
+        further = [(single.name, single.cell) for single in self.single_nodes if single.fits(best)][:_MAX_NAMED]
         further += [(self._name(cell), cell) for cell in ranking.ranked[1:] if cell is not self.rival][-1:]
         if further:
             cost = self._choose_cost([best, *(cell for _, cell in further)])
@@ -257,11 +261,9 @@ def list_standings(opening: Opening, contest: Contest) -> list[Standing]:
         references = [] if any(has_one_node(cell.runs[0]) for cell in whole.cells) else single_nodes
         if ranking.ranked:
             standings.append(Standing(opening, condition, ranking, names, axis, references, cut))
-    standings.sort(key=lambda each: (has_one_node(each.ranking.best.runs[0]), -each.spread, each.condition))
+    standings.sort(key=lambda standing: (standing.is_on_one_node, -standing.spread, standing.condition))
     # The copies of one node for each graph are equal, and need no sentence of their own.
-    return standings[:1] + [
-        each for each in standings[1:] if each.spread or not has_one_node(each.ranking.best.runs[0])
-    ]
+    return standings[:1] + [standing for standing in standings[1:] if standing.spread or not standing.is_on_one_node]
 
 
 def _list_rankings(opening: Opening, contest: Contest, settings: Mapping[str, Setting]) -> list[tuple[str, Ranking]]:
