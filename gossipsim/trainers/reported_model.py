@@ -171,4 +171,6 @@ class ReportedModel:
 
 
 def _digest_buffers(buffers: Mapping[str, torch.Tensor], names: Sequence[str]) -> int:
-    return zlib.crc32(b"".join(buffers[name].double().numpy(force=True).tobytes() for name in names if name in buffers))
+    return zlib.crc32(
+        b"".join(buffers[name].detach().cpu().double().numpy().tobytes() for name in names if name in buffers)
+    )
