@@ -216,4 +216,4 @@ def test_radius_that_crushes_a_network_suggests_automatic_ones(radius: float, wa
     optimizer = constrain({"class": "L2", "params": {"radius": radius}})
     (run,) = gs.train(model, (INPUTS, LABELS), optimizer=optimizer, nodes=1, steps=1).runs
     assert any("was projected" in text for text in run.summary["warnings"])
-    assert any('"auto*20"' in text for text in run.summary["warnings"]) == warns
+    assert any('the radius "auto*2" contains' in text for text in run.summary["warnings"]) == warns

@@ -113,8 +113,8 @@ def test_every_argument_takes_all_its_forms(arguments: str, form: int, forms) ->
     chosen = {name: forms[name][form] for name in arguments.split() if form < len(forms[name])}
     settings = fixed | {"steps": 6, "on_error": "raise"} | chosen
     weights = train(**settings).runs[0].parameters()
-    # The forms above that equal the default cannot change the weights.
-    like_default = {"topology": (0, 1), "mixing": (0, 2), "strategy": (0, 1), "partition": (2,)}
+    # The forms above that equal the default cannot change the weights, and DiLoCo has no graph.
+    like_default = {"train": (0, 1), "topology": (0, 1, 2), "mixing": (0, 2), "strategy": (0, 1), "partition": (2,)}
     for name in (name for name in chosen if form not in like_default.get(name, ())):
         without = train(**{key: value for key, value in settings.items() if key != name}).runs[0].parameters()
         assert not np.array_equal(weights, without), name
@@ -262,7 +262,7 @@ def test_results_convert_to_table_frame_and_figure() -> None:
             {"model": nn.Sequential(nn.Linear(4, 3), nn.Softmax(1)), "optimizer": torch.optim.SGD, "seeds": range(2)},
             [
                 "leave out the softmax",
-                "torch.optim.SGD has no lr and takes PyTorch's 0.001",
+                " SGD has no lr and takes PyTorch's 0.001",
                 "all seeds start from the weights of this model",
             ],
         ),

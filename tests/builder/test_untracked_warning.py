@@ -71,4 +71,4 @@ def test_plan_prints_the_tracking_warning_once(tmp_path: Path, monkeypatch: pyte
     arguments = ["plan", "configs/experiments/lasso_defw.json"]
     output = CliRunner().invoke(app, arguments).output
     assert output.count("converges to the wrong point") == 1
-    assert "use gossipsim.strategies.DeFW" in output
+    assert "use DeFW" in output

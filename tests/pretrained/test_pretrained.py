@@ -147,7 +147,7 @@ def test_merge_keeps_frozen_statistics_and_only_the_mean_is_stored() -> None:
     assert len(small.parameters()) == 1
     assert list(Path("workflow/whole").rglob("*.pt"))
     assert not list(Path("workflow/small").rglob("*.pt"))
-    with pytest.raises(ValueError, match="only the mean"):
+    with pytest.raises(ValueError, match="only the averaged model"):
         small.model(0)
 
 

@@ -202,7 +202,8 @@ def test_shared_labels_are_printed_once(
     labels = experiment.entries[0].run.labels
     _, _, heading, *lines = run_lines(experiment, terminal=terminal)
     assert heading == f"{label}: {labels['task']} / {labels['model']} / {labels['optimizer']}{shared}"
-    assert lines == [f"{k}/{len(titles)} complete {title} 0.0 s" for k, title in enumerate(titles, 1)]
+    width = max(map(len, titles))
+    assert lines == [f"{k}/{len(titles)} complete {title:{width}} 0.0 s" for k, title in enumerate(titles, 1)]
 
 
 def test_bars_omit_shared_labels() -> None:

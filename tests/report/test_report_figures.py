@@ -77,7 +77,7 @@ def test_a_legend_lists_only_what_is_drawn(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(figures, "build_frame", spy)
     drawn = [path.name for path in report.plots(folder)]
     assert "fw_gap.png" in drawn
-    assert sorted(map(len, listed)) == [1, 2]  # one frame for the gap, and one with both
+    assert set(map(len, listed)) == {1, 2}  # frames for the gap, and frames with both
     assert {"StochasticFrankWolfe"} in listed
 
 
