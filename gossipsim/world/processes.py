@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import NoReturn
 from unittest import mock
@@ -91,6 +92,9 @@ def die_with_parent(parent: int) -> None:
         os._exit(1)
 
 
+_is_supervised = ContextVar("is_supervised", default=False)
+
+
 @contextmanager
 def supervised_by_parent() -> Iterator[None]:
     """In this context, the process dies with its parent, and writes stack traces on a crash and on TRACE_SIGNAL."""
@@ -104,8 +108,10 @@ def supervised_by_parent() -> Iterator[None]:
         if not faulthandler.is_enabled():
             faulthandler.enable(stderr)
             restore.callback(faulthandler.disable)
-        faulthandler.register(TRACE_SIGNAL, stderr)
-        restore.callback(faulthandler.unregister, TRACE_SIGNAL)
+        if not _is_supervised.get():  # an inner context must not remove the handler of the outer one
+            restore.callback(_is_supervised.reset, _is_supervised.set(True))
+            faulthandler.register(TRACE_SIGNAL, stderr)
+            restore.callback(faulthandler.unregister, TRACE_SIGNAL)
         yield
 
 
