@@ -51,9 +51,9 @@ def test_sweep_of_the_readme_gives_its_table():
     assert len(rows) == len(results.cells)
     for optimizer, graph, of_nodes, pruned in rows:
         runs = results.where(optimizer=optimizer, topology=f"{graph}_graph").runs
-        # Processors round differently, which changes these runs about as much as another seed.
-        assert np.mean([run.last[ACCURACY] for run in runs]) == pytest.approx(float(of_nodes), abs=0.03)
-        assert np.mean([run.last[PRUNED] for run in runs]) == pytest.approx(float(pruned), abs=0.05)
+        # Processors round differently, and SGD's high rate amplifies that, most of all after pruning.
+        assert np.mean([run.last[ACCURACY] for run in runs]) == pytest.approx(float(of_nodes), abs=0.015)
+        assert np.mean([run.last[PRUNED] for run in runs]) == pytest.approx(float(pruned), abs=0.03)
 
 
 def test_tutorial_gives_the_same_bits_with_one_process_per_node():
