@@ -74,7 +74,7 @@ def _take_next(waiting: deque[int], deliveries: SimpleQueue[_Delivery]) -> _Deli
 
 @contextmanager
 def _run_worker(program: Sequence[str], waiting: deque[int], deliveries: SimpleQueue[_Delivery]) -> Iterator[None]:
-    """A worker is killed at the end of the context. If this process dies, it ends with its input."""
+    """A worker is terminated at the end of the context. If this process dies, it ends with its input."""
     command = [sys.executable, "-P", "-m", *program]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "OMP_NUM_THREADS": "1"}
     pipe = subprocess.PIPE
@@ -84,7 +84,7 @@ def _run_worker(program: Sequence[str], waiting: deque[int], deliveries: SimpleQ
         thread.start()
         yield
     finally:
-        worker.kill()
+        worker.terminate()
         worker.wait()
         thread.join()
 
