@@ -81,8 +81,10 @@ def test_reports_and_tables_know_the_direction_from_files(experiments: list[Path
     assert after.runs[0].best["test_margin"] == max(history)
     shown = tables.build_cell_table(after.cells)
     assert shown.metrics[0] == "test_margin"
-    first = [line.numbers[0].summary.mean for line in shown.rows if line.numbers[0]]
-    assert first == sorted(first, reverse=True)
+    for nodes in (4, 8):
+        means = [line.numbers[0].summary.mean for line in shown.rows if line.cell.swept["network.nodes"] == nodes]
+        assert len(means) > 1
+        assert means == sorted(means, reverse=True)
     assert "**" in (text := typesetting.format_markdown(shown))
     assert "test margin, averaged model ↑" in text
 
