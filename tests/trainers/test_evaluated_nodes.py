@@ -99,7 +99,7 @@ def test_commands_and_the_report_name_the_sample(capsys):
     overrides = sample_nodes(2) | {"targets": {LOCAL: [0.01]}}
     results, _ = train(5, personal=["2.*"], overrides=overrides)
     print_summary(Console(width=200), results)
-    assert "local test accuracy mean (2 of 5 nodes)" in capsys.readouterr().out
+    assert "test accuracy, nodes' models (2 of 5 nodes)" in capsys.readouterr().out
     folder = str(results.directory)
     compared = CliRunner().invoke(app, ["compare", folder, folder, "--metric", LOCAL])
     assert f"{LOCAL} (2 of 5 nodes), last value" in compared.output
