@@ -113,7 +113,7 @@ def _format_estimate(estimate: Estimate, digits: int) -> str:
     return value if estimate.high - estimate.low <= 2e-9 * abs(estimate.value) else f"{value} [{low}, {high}]"
 
 
-# The page of `gossipsim reproduce --output`: one table per category of claims, figures, sources and notes.
+# The page of `gossipsim reproduce --output`: one table per category of claims, then a section per experiment.
 #
 # The findings are stored in a folder with the page's name, along with the figures. A call replaces those that it has
 # measured and keeps the others, so long experiments need not run again.
@@ -149,6 +149,10 @@ class Entry:
 
     rows: list[Row]
     figures: list[str] = field(default_factory=list)
+
+    @property
+    def notes(self) -> list[str]:
+        return list(dict.fromkeys(row.claim.note for row in self.rows if row.claim.note))
 
 
 _STORE = TypeAdapter(dict[str, Entry])
@@ -194,34 +198,40 @@ class Page:
     def render(self) -> str:
         """The text between the markers."""
         rows = [row for entry in self.entries.values() for row in entry.rows]
-        by_category = {name: [row for row in rows if row.claim.category == key] for key, name in HEADINGS.items()}
-        by_category = {name: members for name, members in by_category.items() if members}
+        by_category = {key: [row for row in rows if row.claim.category == key] for key in HEADINGS}
+        by_category = {key: members for key, members in by_category.items() if members}
         lines = _format_header("claims", "measured", "sources", PASS, UNCERTAIN, INCONCLUSIVE, FAIL, NOT_RUN)
-        lines += [_format_counts(name, members) for name, members in by_category.items()]
-        for name, members in by_category.items():
-            lines += ["", f"## {name}", "", *_iter_table_lines(members)]
-        if images := list(self._iter_images()):
-            lines += ["", "## Figures", *images]
+        lines += [_format_counts(HEADINGS[key], members) for key, members in by_category.items()]
+        for key in by_category:
+            lines += ["", f"## {HEADINGS[key]}", "", *self._iter_table_lines(key)]
         machines = "; ".join(sorted({row.machine for row in rows} - {""}))
-        return "\n".join(
-            [*lines, "", "## Sources and notes", "", f"Measured on {machines}.", "", *self._iter_notes(), ""]
-        )
-
-    def _iter_images(self) -> Iterator[str]:
+        lines += ["", "## Sources and notes", "", f"Measured on {machines}.", ""]
         for name, entry in self.entries.items():
-            if entry.figures:
-                yield f"\n**{escape_markdown(format_paper(entry.rows[0].claim))}**"
-            yield from (f"\n![{name}: measured and published]({self.file.stem}/{file})" for file in entry.figures)
+            lines += [f"{paragraph}\n" for paragraph in self._iter_section(name, entry)]
+        return "\n".join(lines)
 
-    def _iter_notes(self) -> Iterator[str]:
+    def _iter_table_lines(self, category: str) -> Iterator[str]:
+        yield from _format_header("experiment", "claim", "published", "measured", "verdict")
         for name, entry in self.entries.items():
-            previous = None
-            for claim in (row.claim for row in entry.rows):
-                if claim.source is not None and claim.source != previous:
-                    yield f"- `{name}`, {escape_markdown(format_paper(claim))}: {claim.source.read_in}"
+            link = f"[`{name}`](#{name})"
+            for row in (row for row in entry.rows if row.claim.category == category):
+                claim = row.claim
+                statement = escape_markdown(claim.statement)
                 if claim.note:
-                    yield f"    - {escape_markdown(claim.statement)}: {claim.note}"
-                previous = claim.source
+                    statement += f"<sup>[{entry.notes.index(claim.note) + 1}](#{name})</sup>"
+                cells = map(escape_markdown, (format_published(claim), *_format_outcome(row.finding)))
+                yield f"| {link} | {statement} | {' | '.join(cells)} |"
+                link = ""
+
+    def _iter_section(self, name: str, entry: Entry) -> Iterator[str]:
+        """The paragraphs on one experiment: its sources, notes and figures."""
+        yield f"### `{name}`"
+        yield from dict.fromkeys(_describe_source(row.claim) for row in entry.rows)
+        if repetitions := sorted({len(row.verdicts) for row in entry.rows} - {0}):
+            yield f"Repetitions: {' or '.join(map(str, repetitions))}"
+        if entry.notes:
+            yield "\n".join(f"{number}. {note}" for number, note in enumerate(entry.notes, start=1))
+        yield from (f"![{name}: measured and published]({self.file.stem}/{file})" for file in entry.figures)
 
 
 def _find_row(claim: Claim, candidates: Sequence[Row]) -> Row:
@@ -245,18 +255,17 @@ def _format_counts(heading: str, rows: Sequence[Row]) -> str:
     return f"| [{heading}](#{heading.lower().replace(' ', '-')}) | {' | '.join(map(str, counts))} |"
 
 
-def _iter_table_lines(rows: Sequence[Row]) -> Iterator[str]:
-    yield from _format_header("paper", "claim", "published", "measured", "passes", "verdict")
-    previous = ""
-    for row in rows:
-        claim, finding, paper = row.claim, row.finding, _link_paper(row.claim)
-        outcome = (format_measured(finding), format_passes(finding), finding.verdict) if finding else ("", "", NOT_RUN)
-        cells = map(escape_markdown, (claim.statement, format_published(claim), *outcome))
-        yield f"| {'' if paper == previous else paper} | {' | '.join(cells)} |"
-        previous = paper
+def _format_outcome(finding: Finding | None) -> tuple[str, str]:
+    """The measured value and the verdict, with the passes if the repetitions disagree."""
+    if finding is None:
+        return "", NOT_RUN
+    passes = f" ({format_passes(finding)} pass)" if len(set(finding.verdicts)) > 1 else ""
+    return format_measured(finding), finding.verdict + passes
 
 
-def _link_paper(claim: Claim) -> str:
+def _describe_source(claim: Claim) -> str:
     assert claim.source is not None
     paper = escape_markdown(format_paper(claim))
-    return f"[{paper}](https://arxiv.org/abs/{claim.source.arxiv})" if claim.source.arxiv else paper
+    if claim.source.arxiv:
+        paper = f"[{paper}](https://arxiv.org/abs/{claim.source.arxiv})"
+    return f"{paper}: {claim.source.read_in}"

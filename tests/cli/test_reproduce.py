@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from collections import Counter
 from pathlib import Path
@@ -150,7 +151,8 @@ def test_page_keeps_earlier_findings_until_their_claim_changes(place: Workplace)
     def write_page(select: str, *claims: dict[str, Any]) -> list[str]:
         place.write("paper.json", sweep(*claims))
         assert place.call("reproduce", "paper.json", "--select", select, "-o", "page.md").code == 0
-        rows = [line.split(" | ") for line in (place.folder / "page.md").read_text().splitlines() if " steps |" in line]
+        lines = re.sub("<sup>.*</sup>", "", (place.folder / "page.md").read_text()).splitlines()
+        rows = [line.split(" | ") for line in lines if " steps |" in line]
         return [f"{row[1]}: {row[-1].removesuffix(' |')}" for row in rows]
 
     assert write_page("small", SMALL, LARGE) == ["large steps: not run", "small steps: PASS"]
