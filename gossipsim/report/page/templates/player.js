@@ -114,7 +114,7 @@ function player(element) {
       if (varies) circle.r.baseVal.value *= Math.sqrt(Math.max(0.2, film.sizes[node] / largest));
     });
     find(".means").textContent = [
-      colour.value === "" ? "Distance of each node to the mean model (log scale)." : "Metric of each node's own model.",
+      colour.value === "" ? "Distance of each node to the averaged model (log scale)." : "Metric of each node's own model.",
       varies ? "Area: number of samples." : "", path ? "" : "Too many edges to draw.",
     ].filter(Boolean).join(" ");
     slider.max = film.steps.length - 1;
