@@ -54,11 +54,20 @@ SHARED = {
 }
 """Params that mean the same in many parts, for those whose docstrings leave them out."""
 
-RELATIVES = {"plan": "run", "slurm": "run"}
-"""Commands whose table shows only how they differ from another one."""
+RELATIVES = {"plan": "run", "slurm": "run", "check": "run", "table": "report"}
+"""Commands whose options show only how they differ from another one."""
 
 FILLED_IN = re.compile(r"(Number of nodes|.*, (provided by|from) the task)\.")
 """Descriptions of params that add nothing to the introduction of the page of parts."""
+
+PLAIN_TYPE = re.compile(r"boolean|string|(integer|number)( [<>]=? \S+| in \S+ \S+)?")
+"""Types that a default already shows. An error message gives their range."""
+
+STATED_ONCE = re.compile(
+    r"^Random seed\.$|^Number of (training|validation|test) (images|samples)\.$"
+    r"| Default: the environment variable GOSSIPSIM_DATA, or a cache folder\."
+)
+"""Descriptions that many parts share. The introduction of their page replaces them."""
 
 SHORT_ENTRY = 60
 """An entry of up to this many characters is quicker to read again than to look up."""
@@ -212,22 +221,22 @@ def _promises(part: Any) -> tuple[str, str, str, str]:
 
 
 def _traffic(claims: Any) -> str:
-    """What a node sends in a round; an average if it is random."""
-    to = {"graph": "each neighbor", "complete": "every node", "server": "a server"}[claims.over]
+    """What a node sends in a round, by default to each neighbor. An average if it is random."""
+    to = {"graph": "", "complete": " to every node", "server": " to a server"}[claims.over]
     if claims.over == "complete" and claims.messages is not None:
         return "1 row to each active neighbor and to a successor"
     if claims.collective is not None and claims.compressor is not None:
         return "low-rank factors, in 2 all-reduces"
     if claims.fragments or claims.sends_atoms:
-        return f"{'part of a row' if claims.fragments else '1 atom'} to {to}"
+        return f"{'part of a row' if claims.fragments else '1 atom'}{to}"
     if claims.count_sends is not None:
-        return f"1 or more rows to {to}, depending on the graph"
+        return f"1 or more rows{to}, depending on the graph"
     if claims.over == "graph" and claims.messages is not None:
         nodes, edges = 10, 40
         if claims.messages(nodes, edges) == claims.messages(nodes, 2 * edges):
             return f"{claims.messages(nodes, edges) / nodes:g} rows in all"
-        return f"{claims.messages(nodes, edges) / edges:g} rows to {to} on average"
-    return f"{claims.sends} row{'s' * (claims.sends != 1)} to {to}"
+        return f"{claims.messages(nodes, edges) / edges:g} rows{to} on average"
+    return f"{claims.sends} row{'s' * (claims.sends != 1)}{to}"
 
 
 _WORDS = {True: "yes", False: "no", None: "not known"}
@@ -243,6 +252,9 @@ def _default_claims(part: Any, **params: Any) -> Any:
 
 # Algorithms
 
+USUAL_SINGLE_NODE = re.compile(r"\s+One\snode(:[^.]*plain\soptimizer|:\sthe\scited\smethods?|\sexchanges\snothing)\.")
+"""Sentences of docstrings that the introduction of the page replaces."""
+
 
 def algorithms() -> str:
     """The introduction, then a section per strategy."""
@@ -256,7 +268,7 @@ def algorithms() -> str:
         sections.append(f"## {title}")
         for heading, module in modules.items():
             sections.append(f"### {heading}\n\n{markdown(_module_text(module))}")
-    return "\n\n".join(sections) + "\n"
+    return USUAL_SINGLE_NODE.sub("", "\n\n".join(sections)) + "\n"
 
 
 _MORE = {
@@ -315,6 +327,9 @@ def parts() -> str:
         "A run fills in the number of nodes (`n` or `nodes`), and a model's `input_shape` and `num_classes`. These are",
         "listed only if they have a special meaning. [Algorithms](../algorithms.md) describes the strategies.",
         "",
+        "`seed` is a random seed. `train_size`, `val_size` and `test_size` are numbers of samples. The default `root`",
+        "of a data set is the environment variable `GOSSIPSIM_DATA`, or a cache folder.",
+        "",
     ]
     for kind, title in KINDS.items():
         lines += [f"## {title}", ""]
@@ -352,16 +367,16 @@ def _list_params(entries: dict[str, str], link: str, owners: dict[str, str]) -> 
     return [*lines, ""]
 
 
-def _omit_shared_rows(name: str, sections: dict[str, list[str]]) -> list[str]:
-    """The lines of a section. Rows that its relative has word for word are only named, below the table."""
+def _omit_shared_options(name: str, sections: dict[str, list[str]]) -> list[str]:
+    """The lines of a command's section. Options that its relative has word for word are only named."""
     lines = sections[name]
     if name not in RELATIVES:
         return lines
     relative = RELATIVES[name]
-    shared = [line for line in lines if line.startswith("| `") and line in sections[relative]]
-    names = ", ".join(line.split("|")[1].strip() for line in shared)
+    shared = [line for line in lines if line.startswith("- `") and line in sections[relative]]
+    names = ", ".join(line.removeprefix("- ").partition(":")[0] for line in shared)
     own = [line for line in lines if line not in shared]
-    return [*own, "", f"It also takes {names}, as [`{relative}`](#{relative.lower()}) does."]
+    return [*own, f"- {names}: see [`{relative}`](#{relative})."]
 
 
 def _params(part: Any) -> dict[str, str]:
@@ -373,26 +388,34 @@ def _params(part: Any) -> dict[str, str]:
     for name, field in schema.get("properties", {}).items():
         shared = RADIUS if (part.kind, name) == ("constraint", "radius") else SHARED.get(name, "")
         text = re.sub(r"^(a|[a-z]{3,})(?= )", lambda word: word[0].capitalize(), field.get("description", shared))
-        entry = f"- `{name}`"
-        notes = [_type(field)]
-        if name in schema.get("required", []):
-            notes.append("required")
-        elif "default" in field:
-            entry = f"- `{name}={json.dumps(field['default'])}`"
-        elif name in part.offered:
-            if FILLED_IN.fullmatch(text):
-                continue
-            notes.append("filled in")
-        else:
-            notes = [_cell_type(field), "optional"]
-        if any(notes):
-            entry += f" ({'; '.join(filter(None, notes))})"
-        entries[name] = f"{entry}: {escape(text)}" if text else entry
+        is_required = name in schema.get("required", [])
+        is_filled_in = name in part.offered and not is_required and "default" not in field
+        if not (is_filled_in and FILLED_IN.fullmatch(text)):
+            entries[name] = _format_field(name, field, STATED_ONCE.sub("", text), is_required=is_required)
     return entries
 
 
-def _cell(text: str) -> str:
-    return escape(text).replace("|", r"\|")
+def _format_field(name: str, field: Schema, text: str, *, is_required: bool) -> str:
+    """The entry of a param or a key. It has the type, unless the default or the text shows it."""
+    default = _default(field)
+    kind = _type(field) if default else re.sub(r"( or |^)null", "", _type(field))
+    names_all_choices = "enum" in field and all(json.dumps(choice) in text for choice in field["enum"])
+    notes = []
+    if kind and not names_all_choices and not (default and PLAIN_TYPE.fullmatch(kind)):
+        notes.append(kind)
+    if is_required:
+        notes.append("required")
+    entry = f"- `{name}={default}`" if default else f"- `{name}`"
+    if notes:
+        entry += f" ({'; '.join(notes)})"
+    return f"{entry}: {escape(text)}" if text else entry
+
+
+def _default(field: Schema) -> str:
+    value = field.get("default")
+    if value is None or value == []:
+        return ""
+    return value.get("class", "") if isinstance(value, dict) else json.dumps(value)
 
 
 def _type(schema: Schema) -> str:
@@ -530,25 +553,8 @@ def configuration() -> str:
 
 
 def _keys(schema: Schema) -> Iterator[str]:
-    yield "| key | type | default | |"
-    yield "|---|---|---|---|"
-    for key, each in schema.get("properties", {}).items():
-        required = key in schema.get("required", [])
-        default = "**required**" if required else _default(each)
-        yield f"| `{key}` | {_cell_type(each)} | {default} | {_cell(each.get('description', ''))} |"
-
-
-def _cell_type(schema: Schema) -> str:
-    return _type(schema).replace(" or null", "")
-
-
-def _default(schema: Schema) -> str:
-    value = schema.get("default")
-    if value is None or value in ([], {}):
-        return ""
-    if isinstance(value, dict):
-        return f"`{value['class']}`" if "class" in value else ""
-    return f"`{json.dumps(value)}`"
+    for key, field in schema.get("properties", {}).items():
+        yield _format_field(key, field, field.get("description", ""), is_required=key in schema.get("required", []))
 
 
 # Commands
@@ -564,7 +570,7 @@ def commands() -> str:
     lines = [
         "# Commands",
         "",
-        "`gossipsim COMMAND --help` prints the same text. `python -m gossipsim` is `gossipsim`, and",
+        "`gossipsim COMMAND --help` also explains its output. `python -m gossipsim` is `gossipsim`, and",
         "`python -m gossipsim.runner --config CONFIG` is `gossipsim run CONFIG`, under torchrun too.",
         "",
         "The exit code is 0 for success, 1 if a run or a gate failed, 2 for bad usage or a bad configuration, and",
@@ -573,12 +579,12 @@ def commands() -> str:
     ]
     sections = {name: list(_command(name, command)) for name, command in group.commands.items()}  # type: ignore[attr-defined]
     for name in sections:
-        lines += [f"## {name}", "", *_omit_shared_rows(name, sections), ""]
+        lines += [f"## {name}", "", *_omit_shared_options(name, sections), ""]
     return "\n".join(lines)
 
 
 def _command(name: str, command: Any) -> Iterator[str]:
-    first, _, rest = inspect.cleandoc(command.help or "").partition("\n")
+    first = inspect.cleandoc(command.help or "").partition("\n")[0]
     what, _, example = first.rpartition(": ")
     if not what:
         what, example = example, f"gossipsim {name}"
@@ -586,22 +592,14 @@ def _command(name: str, command: Any) -> Iterator[str]:
     yield ""
     yield f"```bash\n{example}\n```"
     yield ""
-    if rest.strip():
-        yield escape(rest.strip())
-        yield ""
-    params = [param for param in command.params if param.name != "help"]
-    if params:
-        yield "| option | | default |"
-        yield "|---|---|---|"
-    for param in params:
-        names = (
-            f"`{param.name.upper()}`"
-            if param.param_type_name == "argument"
-            else ", ".join(f"`{o}`" for o in param.opts)
-        )
-        default = param.default if not callable(param.default) else None
-        shown = f"`{default}`" if default not in (None, False, (), []) and str(default) != "." else ""
-        yield f"| {names} | {_cell(param.help or '')} | {shown} |"
+    for param in command.params:
+        if param.name == "help":
+            continue
+        names = [param.name.upper()] if param.param_type_name == "argument" else param.opts
+        entry = f"- {', '.join(f'`{name}`' for name in names)}: {escape(param.help or '')}"
+        if param.default and not callable(param.default) and str(param.default) != ".":
+            entry += f" Default: `{param.default}`."
+        yield entry
 
 
 if __name__ == "__main__":

@@ -7,14 +7,15 @@ Methods rely on two properties, for all x and in expectation over the random num
     contraction    E||Q(x) - x||^2 <= (1 - delta) ||x||^2, delta in (0, 1]
     unbiased       E Q(x) = x,  E||Q(x) - x||^2 <= omega ||x||^2
 
-An unbiased compressor with omega < 1 is a contraction with delta = 1 - omega. Divided by 1 + omega, any unbiased one is
-a contraction with delta = 1/(1 + omega), and no longer unbiased.
-
-All random numbers come from the stream passed to `encode`, equally many for every row. A row with a NaN is decoded to a
-row with a NaN, so divergence stays visible.
-
 Source: Stich, Cordonnier and Jaggi, "Sparsified SGD with Memory", NeurIPS 2018, definition 2.1; Koloskova, Stich and
 Jaggi, "Decentralized Stochastic Optimization and Gossip Algorithms with Compressed Communication", ICML 2019.
+
+Notes:
+    An unbiased compressor with omega < 1 is a contraction with delta = 1 - omega. Divided by 1 + omega, any unbiased
+    one is a contraction with delta = 1/(1 + omega), and no longer unbiased.
+
+    All random numbers come from the stream passed to `encode`, equally many for every row. A row with a NaN is decoded
+    to a row with a NaN, so divergence stays visible.
 """
 
 from __future__ import annotations

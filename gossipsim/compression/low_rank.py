@@ -8,11 +8,12 @@ singular values, they are any `rank` of min(n, m) directions, so that
 
     E||P P^T M - M||^2 <= (1 - delta) ||M||^2,      delta = rank/min(n, m)
 
-(P P^T captures the fraction p_i of the i-th singular direction. The p_i sum to `rank`, and by the symmetry of the
-Gaussian start they fall as the singular values do, so that sum_i p_i s_i^2 >= rank/min(n, m) sum_i s_i^2.)
-
 Source: Vogels, Karimireddy and Jaggi, "PowerSGD: Practical Low-Rank Gradient Compression for Distributed
 Optimization", NeurIPS 2019, algorithm 1; here every start is fresh.
+
+Notes:
+    P P^T captures the fraction p_i of the i-th singular direction. The p_i sum to `rank`, and by the symmetry of the
+    Gaussian start they fall as the singular values do, so that sum_i p_i s_i^2 >= rank/min(n, m) sum_i s_i^2.
 """
 
 from __future__ import annotations

@@ -5,13 +5,16 @@ After a round every node has information from the m nodes before it; after the l
 node sends to one node and receives from another. With one port, for even n, it exchanges with one node: j odd with
 j + 2m + 1 (mod n).
 
-For odd n no product of ceil(log2 n) such mixing matrices is J: a product of circulant matrices 1 - a + a P^u has the
-eigenvalues prod (1 - a + a w^u), and w^u = -1 for no n-th root of unity w. CECA therefore keeps two averages per node,
-with and without its own value; :class:`gossipsim.strategies.CECA` does so on these graphs. With other strategies they
-behave like the one-peer exponential graph, to which they are equal if n is a power of two.
+Without the strategy of the same name, these graphs behave like the one-peer exponential graph. They equal it if n is a
+power of two.
 
 Source: Ding, Jin, Ying, Yuan & Yin, "DSGD-CECA: Decentralized SGD with Communication-Optimal Exact Consensus
 Algorithm", ICML 2023. One node exchanges nothing.
+
+Notes:
+    For odd n no product of ceil(log2 n) such mixing matrices is J: a product of circulant matrices 1 - a + a P^u has
+    the eigenvalues prod (1 - a + a w^u), and w^u = -1 for no n-th root of unity w. CECA therefore keeps two averages
+    per node, with and without its own value; :class:`gossipsim.strategies.CECA` does so on these graphs.
 """
 
 from __future__ import annotations

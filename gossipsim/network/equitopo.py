@@ -9,14 +9,15 @@ before it. The mean over all n - 1 hops is J = 11^T/n, and the mean over a few r
     OU-EquiDyn      per round one of the M hops, along which nodes are paired greedily from a random one on:
                     (1 - eta) I + eta (I/n + (n - 1)/n P), P the exchange of pairs; one peer, undirected
 
-||W - J|| <= rho with probability 1 - p if M >= 8 ln(2n/p) / (3 rho^2). With such hops (rho = 0 for all n - 1 of them)
-and eta = 1/2, a round multiplies the expected squared error by at most (1 + rho)/2 for OD-EquiDyn, and by at most
-(2 + rho)/3 for OU-EquiDyn.
-
 These topologies define their own W. One node exchanges nothing.
 
 Source: Song, Li, Jin, Shi, Yan, Yin & Yuan, "Communication-Efficient Topologies for Decentralized Learning
 with O(1) Consensus Rate", NeurIPS 2022. Unlike there, hops are redrawn if the graph is disconnected.
+
+Notes:
+    ||W - J|| <= rho with probability 1 - p if M >= 8 ln(2n/p) / (3 rho^2). With such hops (rho = 0 for all n - 1 of
+    them) and eta = 1/2, a round multiplies the expected squared error by at most (1 + rho)/2 for OD-EquiDyn, and by at
+    most (2 + rho)/3 for OU-EquiDyn.
 """
 
 from __future__ import annotations

@@ -4,20 +4,23 @@
     p   maximizes lambda_2(sum_j p_j L_j) subject to sum_j p_j <= budget * (number of matchings), 0 <= p_j <= 1
     W_t = I - alpha L_t                   alpha minimizes ||E[W^T W] - J||, J = 11^T/n
 
-Edges that are important for connectivity are used more often. With Lbar = E[L_t] and Ltilde = sum_j p_j (1 - p_j) L_j,
-E[W^T W] = I - 2 alpha Lbar + alpha^2 (Lbar^2 + 2 Ltilde). A budget of 1 uses all edges in every round, with the best
-constant weight.
+Edges that are important for connectivity are used more often. A budget of 1 uses all edges in every round, with the
+best constant weight.
 
-Matchings come from an edge coloring by the algorithm of Misra and Gries, which needs at most one color more than the
-largest degree. lambda_2 is smoothed for its maximization, which makes the solution unique. For large graphs both
-optimizations use subspaces: the lowest eigenvalue on a subspace is an upper bound, and exact if the subspace contains
-its eigenvector, so a few small problems suffice. The graph of a round depends only on the seed and the round.
-
-W is symmetric, and has a negative diagonal if alpha is large.
+The graph of a round depends only on the seed and the round. W is symmetric, and has a negative diagonal if alpha is
+large.
 
 Sources: Wang, Sahu, Yang, Joshi & Kar, "MATCHA: Speeding Up Decentralized SGD via Matching Decomposition
 Sampling", 2019; Misra & Gries, "A constructive proof of Vizing's theorem", 1992; Kangal, Meerbergen, Mengi & Michiels,
 "A Subspace Method for Large-Scale Eigenvalue Optimization", arXiv:1508.04214. One node exchanges nothing.
+
+Notes:
+    With Lbar = E[L_t] and Ltilde = sum_j p_j (1 - p_j) L_j, E[W^T W] = I - 2 alpha Lbar + alpha^2 (Lbar^2 + 2 Ltilde).
+
+    Matchings come from an edge coloring by the algorithm of Misra and Gries, which needs at most one color more than
+    the largest degree. lambda_2 is smoothed for its maximization, which makes the solution unique. For large graphs
+    both optimizations use subspaces: the lowest eigenvalue on a subspace is an upper bound, and exact if the subspace
+    contains its eigenvector, so a few small problems suffice.
 """
 
 from __future__ import annotations

@@ -3,14 +3,17 @@
     RandomMatching    all nodes in random pairs (one is left out if n is odd)
     PairwiseGossip    one random edge of a graph, or a random maximal matching
 
-W is a projection in every round, so E[W^T W] = E[W], and a round multiplies the expected squared error by at most
-lambda_2(E[W]). For RandomMatching this is (n - 2) / (2 (n - 1)), and 1/2 for odd n. For one edge of a graph with m
-edges and Laplacian L, E[W] = I - L / (2 m). The weights are 1/2 and 1/2, as by Metropolis-Hastings.
+The weights are 1/2 and 1/2, as by Metropolis-Hastings.
 
 The graph of a round depends only on the seed and the round. One node exchanges nothing.
 
 Source: Boyd, Ghosh, Prabhakar & Shah, "Randomized Gossip Algorithms", IEEE Transactions on Information
 Theory, 2006.
+
+Notes:
+    W is a projection in every round, so E[W^T W] = E[W], and a round multiplies the expected squared error by at most
+    lambda_2(E[W]). For RandomMatching this is (n - 2) / (2 (n - 1)), and 1/2 for odd n. For one edge of a graph with m
+    edges and Laplacian L, E[W] = I - L / (2 m).
 """
 
 from __future__ import annotations

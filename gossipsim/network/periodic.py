@@ -4,18 +4,23 @@
 labels differ only in digit l form cliques of n_l nodes and average, W = 1 / n_l. Exact after L rounds. k = 1 is the
 hypercube with one dimension per round.
 
-**Base-(k+1) graph.** Exact for every n after at most 2 log_{k+1}(n) + 2 rounds. With n = sum_l a_l (k+1)^(p_l),
-p_1 > p_2 > ..., each part V_l first computes its own mean by a hyper-hypercube. Then the parts lend in turn, largest
-first: every node of a later part exchanges with one node of each of the a_l blocks of V_l, with weight
-|V_l| / (|V_l| + |V_l+1| + ...) / a_l. This gives every block of V_l, and the rest as a whole, the same mean. Each block
-then averages by its own hyper-hypercube. This is the simple Base-(k+1) graph. The Base-(k+1) graph first splits off the
-prime factors of n up to k + 1, and averages over them by a hyper-hypercube at the end, if that takes no more rounds.
+**Base-(k+1) graph.** Exact for every n after at most 2 log_{k+1}(n) + 2 rounds.
 
 The weights differ between edges, so the Base-(k+1) topologies define their own W.
 
 Source: Takezawa, Sato, Bao, Niwa & Yamada, "Beyond Exponential Graph: Communication-Efficient Topologies
 for Decentralized Learning via Finite-time Convergence", NeurIPS 2023 (arXiv 2305.11420), algorithms 1-3.
 One node exchanges nothing: one empty round.
+
+Notes:
+    The construction of the Base-(k+1) graph:
+
+    With n = sum_l a_l (k+1)^(p_l), p_1 > p_2 > ..., each part V_l first computes its own mean by a hyper-hypercube.
+    Then the parts lend in turn, largest first: every node of a later part exchanges with one node of each of the a_l
+    blocks of V_l, with weight |V_l| / (|V_l| + |V_l+1| + ...) / a_l. This gives every block of V_l, and the rest as a
+    whole, the same mean. Each block then averages by its own hyper-hypercube. This is the simple Base-(k+1) graph. The
+    Base-(k+1) graph first splits off the prime factors of n up to k + 1, and averages over them by a hyper-hypercube at
+    the end, if that takes no more rounds.
 """
 
 from __future__ import annotations

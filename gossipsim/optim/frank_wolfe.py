@@ -9,15 +9,16 @@ On polytopes this is slow if the optimum lies in a face: f - f* ~ 1/t. The varia
 vertices (the active set) and also remove weight from bad ones. With a closed-loop step size they
 converge linearly for strongly convex f.
 
-In a network, averages of feasible parameters are feasible. Local steps followed by gossip converge to the wrong point
-if the nodes' data differ, even on a complete graph, because the oracle sees only local gradients. Combined with
-gradient tracking they converge to the right one (DeFW: Wai et al., IEEE Transactions on Automatic Control 62, 2017,
-arXiv 1612.01216).
-
 Source: Frank and Wolfe, Naval Research Logistics Quarterly 3, 1956; Jaggi, Revisiting Frank-Wolfe, ICML 2013. Away and
 pairwise steps: Guelat and Marcotte, Mathematical Programming 35, 1986; Lacoste-Julien and Jaggi, NeurIPS 2015, arXiv
 1511.05932. Blended pairwise steps: Tsuji, Tanaka, Pokutta, ICML 2022, arXiv 2110.12650. Lazy oracles: Braun, Pokutta,
 Zink, ICML 2017, arXiv 1610.05120.
+
+Notes:
+    In a network, averages of feasible parameters are feasible. Local steps followed by gossip converge to the wrong
+    point if the nodes' data differ, even on a complete graph, because the oracle sees only local gradients. Combined
+    with gradient tracking they converge to the right one (DeFW: Wai et al., IEEE Transactions on Automatic Control 62,
+    2017, arXiv 1612.01216).
 """
 
 # Where to read. The base classes in constrained.py have what all Frank-Wolfe methods share.

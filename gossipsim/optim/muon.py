@@ -11,14 +11,15 @@ Steps on first convolutions are therefore longer than in github.com/KellerJordan
 32 x 1 x 3 x 3, and 1.54 times for 64 x 3 x 3 x 3. In a stack (experts, out, in), each matrix takes its own step; see
 :mod:`gossipsim.optim.constraints.stacks`.
 
-In a network, orthogonalization ignores the length of local gradients. Local steps followed by gossip converge to the
-wrong point if the nodes' data differ, even on a complete graph: for the losses (x - 0)^2, (x - 0)^2 and (x - 3)^2 to
-the median 0 instead of the mean 1. Combined with gradient tracking they converge to the right one (DeMuon).
-
 Source: Jordan et al., Muon: An optimizer for hidden layers in neural networks, 2024,
 https://kellerjordan.github.io/posts/muon; Liu et al., Muon is Scalable for LLM Training, 2025, arXiv 2502.16982
 (match_rms_adamw, weight decay); DeMuon: He et al., 2025, arXiv 2510.01377. With ns_dtype="bfloat16", steps of matrices
 are bitwise identical to torch.optim.Muon.
+
+Notes:
+    In a network, orthogonalization ignores the length of local gradients. Local steps followed by gossip converge to
+    the wrong point if the nodes' data differ, even on a complete graph: for the losses (x - 0)^2, (x - 0)^2 and (x -
+    3)^2 to the median 0 instead of the mean 1. Combined with gradient tracking they converge to the right one (DeMuon).
 """
 
 from __future__ import annotations

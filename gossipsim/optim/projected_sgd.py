@@ -2,11 +2,14 @@
 
     x <- project(SGD step from x)                 project(x) = argmin_{v in C} ||v - x||_2
 
-With Unconstrained sets it is bitwise identical to torch.optim.SGD. One node: projected gradient descent. In a network,
-averages of feasible parameters are feasible, and gradient tracking reaches the constrained optimum. EXTRA and its
-relatives do not, because they correct the step after its projection; their proximal forms are PGEXTRA and NIDS.
+With Unconstrained sets it is bitwise identical to torch.optim.SGD. One node: projected gradient descent.
 
 Source: Levitin and Polyak, USSR Computational Mathematics and Mathematical Physics 6, 1966.
+
+Notes:
+    In a network, averages of feasible parameters are feasible, and gradient tracking reaches the constrained optimum.
+    EXTRA and its relatives do not, because they correct the step after its projection; their proximal forms are PGEXTRA
+    and NIDS.
 """
 
 from __future__ import annotations

@@ -9,19 +9,24 @@ When node i has computed its gradient, with a random neighbor j:
     X_i <- X_i - eta G_i,      R_i <- X_i
 
 Other nodes may average with i while it computes. A round has one event per online node and counts as one step; a slow
-node has fewer events than others. Independent events are computed together, with bitwise identical results.
+node has fewer events than others.
 
 With simulated time, the clock of the links decides which node finishes next, and a straggler delays no other node. Each
-node averages with one neighbor at a time, and keeps computing when a neighbor requests its parameters. Without it,
-computing times are independent and exponential with the same mean, so each event belongs to any node with equal
-probability: the one with the smallest of N uniform numbers, which averages with its neighbor with the smallest number.
+node averages with one neighbor at a time, and keeps computing when a neighbor requests its parameters.
 
 Averaging preserves the mean of the nodes. Biased: if the nodes' data differ, the nodes keep moving around a point that
-depends on the step size, and nodes with unequal speeds p_i minimize sum_i p_i f_i. The state consists of the clock and
-the rows "read". One node: the plain optimizer.
+depends on the step size, and nodes with unequal speeds p_i minimize sum_i p_i f_i. One node: the plain optimizer.
 
 Source: Lian, Zhang, Zhang and Liu, "Asynchronous Decentralized Parallel Stochastic Gradient Descent", ICML 2018,
 algorithm 1; the clocks: Boyd, Ghosh, Prabhakar and Shah, "Randomized Gossip Algorithms", IEEE TIT 2006.
+
+Notes:
+    Without simulated time, computing times are independent and exponential with the same mean. So each event belongs to
+    any node with equal probability: the one with the smallest of N uniform numbers, which averages with its neighbor
+    with the smallest number.
+
+    Independent events are computed together, with bitwise identical results. The state consists of the clock and the
+    rows "read".
 """
 
 from collections.abc import Iterator

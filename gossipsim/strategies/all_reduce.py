@@ -6,11 +6,13 @@ Nodes that start from the same point stay equal. The run is then one-node traini
 have equal sizes. For whole shards with unequal numbers n_j of samples, that needs `client_weights="samples"`, which is
 also the baseline for federated methods with such weights. One node: the plain optimizer.
 
-`collective` is the algorithm of the all-reduce. It affects traffic and simulated time, not the result. By default each
-node sends its row to all others, N (N - 1) messages per step; papers compare with a ring, a tree or a parameter server.
-
 With `network.compression` the nodes average Q(G_j), as in QSGD, or with error feedback as in EF-SGD. Compressed
 gradients cannot be added on their way, so each goes to all other nodes, or to the server, which answers uncompressed.
+
+Notes:
+    `collective` is the algorithm of the all-reduce. It affects traffic and simulated time, not the result. By default
+    each node sends its row to all others, N (N - 1) messages per step; papers compare with a ring, a tree or a
+    parameter server.
 """
 
 from dataclasses import replace

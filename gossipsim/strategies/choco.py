@@ -18,14 +18,19 @@ The consensus step gamma. If it is too large for Q, the estimates fall behind an
     proved     rho^2 delta/(16 rho + rho^2 + 4 beta^2 + 2 rho beta^2 - 8 rho delta), rho = 1 - slem, beta = ||I - W||_2
     default    delta/(2 - delta)
 
-The default solves E(1 - gamma beta T)^2 = 1 for beta = 2, the largest possible, and T rounds between two messages about
-an entry, geometric with mean 1/delta as RandK's are: 1 for Q = I, half of delta if that is small. In pure
-gossip (d = 400, eight graphs with beta from 1 to 1.9) RandK diverged from 1.25 to 2 delta on, scaled QSGD(1) from 2 to
-4 delta, TopK and LowRank, whose delta is a bound on the worst row, from 3 to 20 delta; the proved one was 1/15 to
-1/3000 of delta. The delta of Sign, 1/d, is too small to be useful: set gamma to 0.1 to 0.5.
+The delta of Sign, 1/d, is too small to be useful: set gamma to 0.1 to 0.5.
 
 Source: Koloskova, Stich and Jaggi, "Decentralized Stochastic Optimization and Gossip Algorithms with Compressed
 Communication", ICML 2019, algorithm 2, theorem 2 for gamma, and the appendix for the memory-efficient form.
+
+Notes:
+    The default gamma solves E(1 - gamma beta T)^2 = 1 for beta = 2, the largest possible. T is the number of rounds
+    between two messages about an entry, geometric with mean 1/delta as RandK's are. That gives 1 for Q = I, and half of
+    delta if that is small.
+
+    In pure gossip (d = 400, eight graphs with beta from 1 to 1.9), RandK diverged from 1.25 to 2 delta on, and scaled
+    QSGD(1) from 2 to 4 delta. TopK and LowRank, whose delta is a bound on the worst row, did so from 3 to 20 delta. The
+    proved gamma was 1/15 to 1/3000 of delta.
 """
 
 from gossipsim.compression import Compressor

@@ -7,19 +7,17 @@
 
 The server keeps x and m, and exchanges one row up and one row down with each node per round. (In the paper every node
 keeps a copy of them, at the same traffic.) With outer_lr = 1 and no outer momentum this is :class:`FedAvg`, whose fixed
-point it always has. Stable for equal curvature h,
-s = 1 - (1 - eta h)^local_steps, iff outer_lr s < 2 (1 + outer_momentum)/(1 + 2 outer_momentum) with Nesterov, and
-iff outer_lr s < 2 (1 + outer_momentum) without. The mean is over the online nodes, and may weight them by their samples
-as in FedAvg. With `network.compression` each node sends Q(x_i - x), and the server answers uncompressed.
+point it always has. The mean is over the online nodes, and may weight them by their samples as in FedAvg. With
+`network.compression` each node sends Q(x_i - x), and the server answers uncompressed.
 
 With `over="graph"` there is no server. Each node keeps its own x_i and m_i, and averages with its neighbors:
 
     D_i <- x_i - (W Y)_i,    Y = the rows after the local steps
 
 Each edge carries one row per round. On the complete graph both forms agree. On others the nodes do not reach consensus,
-as in D-SGD, even with one local step. For an eigenvalue w of W, s is 1 - w (1 - eta h)^local_steps. Without Nesterov
-and with random pairs (:class:`gossipsim.network.RandomMatching`) this is NoLoCo, whose outer step also moves each node
-towards the mean of its pair.
+as in D-SGD, even with one local step. Without Nesterov and with random pairs
+(:class:`gossipsim.network.RandomMatching`) this is NoLoCo, whose outer step also moves each node towards the mean of
+its pair.
 
 `outer_optimizer` replaces momentum SGD by any other optimizer of torch with gradient D. The server, or each node, keeps
 its state. With Muon as the optimizer of the nodes, DiLoCo is MuLoCo. With Adam outside and SGD inside it is FedAdam
@@ -35,6 +33,14 @@ algorithm 1, where local_steps = 500, AdamW inside, outer_lr = 0.7 and outer_mom
 Muon is a practical inner optimizer for DiLoCo", arXiv 2505.23725. Kolehmainen et al.,
 "NoLoCo: No-all-reduce Low Communication Training Method for Large Models", arXiv 2506.10911, with the outer step of
 their code, github.com/gensyn-ai/noloco.
+
+Notes:
+    For equal curvature h and s = 1 - (1 - eta h)^local_steps, it is stable iff
+
+        outer_lr s < 2 (1 + outer_momentum)/(1 + 2 outer_momentum)      with Nesterov
+        outer_lr s < 2 (1 + outer_momentum)                             without
+
+    On a graph, s is 1 - w (1 - eta h)^local_steps for each eigenvalue w of W.
 """
 
 from collections.abc import Callable, Sequence

@@ -3,15 +3,18 @@
     X_1     = W X_0 - eta G_0
     X_{k+2} = (I + W) X_{k+1} - (I + W)/2 X_k - eta (G_{k+1} - G_k)
 
-In terms of the half step psi = X - eta G, which any optimizer can make:
-
-    X_{k+1} = psi_k + (W X_k - psi_{k-1}) + (X_{k-1} - W X_{k-1})/2
-
 Exact under heterogeneity for optimizers that are linear in the gradient; optimizers that normalize the direction stay
-biased. For symmetric W. One node: both brackets are zero, and this is the plain optimizer.
+biased. For symmetric W.
 
 Source: Shi, Ling, Wu and Yin, "EXTRA: An Exact First-Order Algorithm for Decentralized Consensus Optimization", SIAM J.
 Optim. 2015, equations (2.13) with W~ = (I + W)/2.
+
+Notes:
+    In terms of the half step psi = X - eta G, which any optimizer can make:
+
+        X_{k+1} = psi_k + (W X_k - psi_{k-1}) + (X_{k-1} - W X_{k-1})/2
+
+    One node: both brackets are zero, and this is the plain optimizer.
 """
 
 from gossipsim.mixing import Mix

@@ -9,13 +9,6 @@ one row and sends one row per round. Nodes outside S skip the local steps and dr
 counted for all N nodes. S is drawn from the nodes that are online. The first x is the mean of the initial models.
 Buffers that training changes, such as the statistics of BatchNorm, travel with the model and are averaged over S.
 
-The paper weights clients by their n_i samples, so x approaches the optimum over all samples. By default all nodes have
-equal weight, as in the reported objective f, the mean over the nodes.
-
-Most papers run local epochs with a new optimizer in every round. That is
-`FedAvg(local_epochs=E, reset_optimizer=True, client_weights="samples")`. By default all nodes take the same number of
-steps, and keep the state of their optimizers.
-
 With `network.compression` each node sends Q(x_i - x), as in FedPAQ, and the server answers uncompressed.
 
 Byzantine nodes forge their model x_i or their update x_i - x, as `byzantine.on` says. With `rule` or `nnm`, the server
@@ -26,6 +19,14 @@ With partial participation x keeps moving, since the mean depends on S. One node
 
 Source: McMahan, Moore, Ramage, Hampson and Aguera y Arcas, "Communication-Efficient Learning of Deep Networks from
 Decentralized Data", AISTATS 2017, algorithm 1.
+
+Notes:
+    The paper weights clients by their n_i samples, so x approaches the optimum over all samples. By default all nodes
+    have equal weight, as in the reported objective f, the mean over the nodes.
+
+    Most papers run local epochs with a new optimizer in every round. That is `FedAvg(local_epochs=E,
+    reset_optimizer=True, client_weights="samples")`. By default all nodes take the same number of steps, and keep the
+    state of their optimizers.
 """
 
 from collections.abc import Callable

@@ -9,13 +9,14 @@ c starts at zero and always sums to zero, so z tends to the mean gradient: exact
 optimizers that normalize the direction. Two rows per edge and round. This is :class:`SCAFFOLD` over a graph instead of
 a server. One node: z = W z, and this is the plain optimizer (followed by an outer step if outer_lr is not 1).
 
-For equal curvature h, a symmetric W, q = (1 - eta h)^local_steps and s = (1 - q)/(local_steps eta h), the error in the
-space of W's eigenvalue w is multiplied per round by the roots of
-
-    z^2 - (w (1 - outer_lr (1 - q)) + 1 - (1 - w) s) z + w (1 - outer_lr (1 - q) - (1 - w) s)
-
 Source: Liu, Lin, Koloskova and Stich, "Decentralized gradient tracking with local steps", arXiv 2301.01313, algorithm
 1, as implemented in github.com/team-decent/decent-bench, with eta_c = eta and eta_s = outer_lr.
+
+Notes:
+    For equal curvature h, a symmetric W, q = (1 - eta h)^local_steps and s = (1 - q)/(local_steps eta h), the error in
+    the space of W's eigenvalue w is multiplied per round by the roots of
+
+        z^2 - (w (1 - outer_lr (1 - q)) + 1 - (1 - w) s) z + w (1 - outer_lr (1 - q) - (1 - w) s)
 """
 
 import torch

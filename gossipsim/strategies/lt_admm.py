@@ -4,22 +4,26 @@
     r  = x - W x
     p <- r + v;  v <- v + r/2
 
-In ADMM the nodes i and j of an edge keep z_ij and z_ji, and send z_ij - 2 rho_ij x_i to each other:
+p and v start at zero and always sum to zero. Exact under heterogeneity for optimizers that are linear in the gradient;
+for others it is not known. eta is each optimizer's learning rate when the round begins. For symmetric W.
+One node: r = 0, and this is the plain optimizer.
 
-    x_i  <- x_i - eta g_i(x_i) - beta (sum_j rho_ij x_i' - sum_j z_ij)             x_i': what the round began with
-    z_ij <- (z_ij - z_ji)/2 + rho_ij x_j
-
-With rho_ij = w_ij the sums over j are functions of r alone, and these are the formulas above with beta = penalty /
-local_steps: no variables per edge, and one row for all neighbors. p and v start at zero and always sum to zero. Exact
-under heterogeneity for optimizers that are linear in the gradient; for others it is not known. eta is each optimizer's
-learning rate when the round begins. For symmetric W. One node: r = 0, and this is the plain optimizer.
-
-For equal curvature h, q = (1 - eta h)^local_steps and s = penalty (1 - w) (1 - q)/(local_steps eta h), the error in
-the space of W's eigenvalue w is multiplied per round by the roots of z^2 - (1 + q - s) z + q - s/2. With a penalty
-below 4/3 small steps are stable for every W.
+With a penalty below 4/3 small steps are stable for every W.
 
 Source: Ren, Bastianello, Johansson and Parisini, "Communication-Efficient Stochastic Distributed Learning", arXiv
 2501.13516, algorithm 1 without variance reduction, as implemented in github.com/team-decent/decent-bench.
+
+Notes:
+    In ADMM the nodes i and j of an edge keep z_ij and z_ji, and send z_ij - 2 rho_ij x_i to each other:
+
+        x_i  <- x_i - eta g_i(x_i) - beta (sum_j rho_ij x_i' - sum_j z_ij)             x_i': what the round began with
+        z_ij <- (z_ij - z_ji)/2 + rho_ij x_j
+
+    With rho_ij = w_ij the sums over j are functions of r alone, and these are the formulas above with beta = penalty /
+    local_steps: no variables per edge, and one row for all neighbors.
+
+    For equal curvature h, q = (1 - eta h)^local_steps and s = penalty (1 - w) (1 - q)/(local_steps eta h), the error in
+    the space of W's eigenvalue w is multiplied per round by the roots of z^2 - (1 + q - s) z + q - s/2.
 """
 
 from gossipsim.mixing import Mix

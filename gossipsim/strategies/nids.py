@@ -4,10 +4,6 @@
     Z_{k+1} = Z_k - X_k + (I + W)/2 (2 X_k - X_{k-1} - eta (G_k - G_{k-1}))
     X_{k+1} = prox_{eta r}(Z_{k+1})
 
-It is computed in the summed form, with U = 0 at first and psi = X - eta G:
-
-    B <- psi + X - psi_old;   U <- U + (B - W B)/2;   X <- prox_{eta r}(psi - U)
-
 For a set, the proximal step is the projection. eta is the optimizer's learning rate; the optimizer itself never steps.
 All nodes have the same eta, and c = 1/(2 eta), the authors' choice that needs no eigenvalue of W. Exact under
 heterogeneity, for symmetric W. Stable (equal curvature h) iff eta h < 2. Without a regularizer or a set it has the
@@ -16,6 +12,11 @@ recursion of :class:`ExactDiffusion` with SGD. One node: the proximal gradient m
 Source: Li, Shi and Yan, "A Decentralized Proximal-Gradient Method with Network Independent Step-Sizes and Separated
 Convergence Rates", IEEE TSP 2019. Follows the authors' code, github.com/mingyan08/NIDS (fcns/NIDS.m), which may differ
 from the paper.
+
+Notes:
+    It is computed in the summed form, with U = 0 at first and psi = X - eta G:
+
+        B <- psi + X - psi_old;   U <- U + (B - W B)/2;   X <- prox_{eta r}(psi - U)
 """
 
 from gossipsim.mixing import Mix

@@ -4,16 +4,17 @@
     Z_{k+1} = Z_k + W X_k - (I + W)/2 X_{k-1} - eta (G_k - G_{k-1})
     X_{k+1} = prox_{eta r}(Z_{k+1})
 
-It is computed in the summed form, with U = 0 at first:
-
-    X <- prox_{eta r}(W X - eta G - U);   U <- U + (X - W X)/2        both with the old X
-
 For a set, the proximal step is the projection. eta is the optimizer's learning rate; the optimizer itself never steps.
 Exact under heterogeneity, for symmetric W. Stable (equal curvature h) iff eta h < (5 + 3 lambda_min)/4. Without a
 regularizer or a set it is :class:`EXTRA` with SGD. One node: the proximal gradient method.
 
 Source: Shi, Ling, Wu and Yin, "A Proximal Gradient Algorithm for Decentralized Composite Optimization", IEEE TSP 2015.
 Follows the code of Li, Shi and Yan, github.com/mingyan08/NIDS (fcns/NIDS.m), which may differ from the paper.
+
+Notes:
+    It is computed in the summed form, with U = 0 at first:
+
+        X <- prox_{eta r}(W X - eta G - U);   U <- U + (X - W X)/2        both with the old X
 """
 
 from gossipsim.mixing import Mix

@@ -13,14 +13,15 @@ heterogeneity for optimizers that are linear in the gradient, at any step at whi
 curvature h: eta h < 2), since a mean of earlier values is at most the largest of them. Optimizers that
 normalize the direction stay biased. Only the edges of W are used. One node: the plain optimizer.
 
-All messages of a tree fit into two rows per node, the last message to its parent and the last one from it: a parent
-sends psi + (everything received) to every child, which subtracts its own message. The alternative without a row per
-edge, sums over all neighbors by R(t) = A S(t) - D S(t-1) + R(t-2), has eigenvalues +1 and -1 that accumulate rounding
-errors: in 10,000 rounds in float32 (16 nodes, step 0.002) it is off by 2 on a star and by 0.008 on a path, messages
-edge by edge by 4e-5 and 6e-7, this form by 9e-5 and 2e-6.
-
 Source: Vogels, He, Koloskova, Karimireddy, Lin, Stich and Jaggi, "RelaySum for Decentralized Deep Learning on
 Heterogeneous Data", NeurIPS 2021, algorithm 1; the start and the division by N: their code, github.com/epfml/relaysgd.
+
+Notes:
+    All messages of a tree fit into two rows per node, the last message to its parent and the last one from it: a parent
+    sends psi + (everything received) to every child, which subtracts its own message. The alternative without a row per
+    edge, sums over all neighbors by R(t) = A S(t) - D S(t-1) + R(t-2), has eigenvalues +1 and -1 that accumulate
+    rounding errors: in 10,000 rounds in float32 (16 nodes, step 0.002) it is off by 2 on a star and by 0.008 on a path,
+    messages edge by edge by 4e-5 and 6e-7, this form by 9e-5 and 2e-6.
 """
 
 from typing import Literal

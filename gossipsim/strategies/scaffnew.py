@@ -8,16 +8,19 @@ triggers an exchange, 1/p steps on average, and sends one row per edge, or one u
 always sums to zero. eta is each optimizer's learning rate at the exchange.
 
 Exact under heterogeneity for optimizers that are linear in the gradient; for those that normalize the direction it is
-unknown. With B = (I - W)/2, or I - J over a server, eta <= 2/(L + mu), and b the smallest eigenvalue of B above zero,
-
-    E[ |X - X*|^2 + (eta/p)^2 |h - h*|^2_{B^+} ]   shrinks per step by   1 - min(1 - (1 - eta mu)^2, p^2 b)
-
-which requires 0 <= B <= I: the paper mixes with (1 - eta tau/p) I + (eta tau/p) W; eta tau/p = 1/2 is right for every
-symmetric doubly stochastic W (W itself only for lambda_min >= 0). So p can be as small as p^2 ~ eta mu/b without
-slowing convergence. p = 1 on a graph is :class:`ExactDiffusion`. One node: h stays 0, and this is the plain optimizer.
+unknown. p = 1 on a graph is :class:`ExactDiffusion`. One node: h stays 0, and this is the plain optimizer.
 
 Source: Mishchenko, Malinovsky, Stich and Richtarik, "ProxSkip: Yes! Local Gradient Steps Provably Lead to Communication
 Acceleration! Finally!", ICML 2022: Scaffnew, and its decentralized form.
+
+Notes:
+    With B = (I - W)/2, or I - J over a server, eta <= 2/(L + mu), and b the smallest eigenvalue of B above zero,
+
+        E[ |X - X*|^2 + (eta/p)^2 |h - h*|^2_{B^+} ]   shrinks per step by   1 - min(1 - (1 - eta mu)^2, p^2 b)
+
+    which requires 0 <= B <= I: the paper mixes with (1 - eta tau/p) I + (eta tau/p) W; eta tau/p = 1/2 is right for
+    every symmetric doubly stochastic W (W itself only for lambda_min >= 0). So p can be as small as p^2 ~ eta mu/b
+    without slowing convergence.
 """
 
 from typing import Literal

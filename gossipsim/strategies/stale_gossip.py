@@ -8,14 +8,7 @@ a_i, b_j of the two nodes, so it does not depend on the numbering of the nodes. 
 :class:`LocalThenGossip`.
 
 The fixed point is that of D-SGD, biased under heterogeneous data. With non-negative W it is reached for every D if the
-local steps contract. Delays do change the mean: with d rounds of delay everywhere and no gradients
-
-    mean(X(t)) + 1/N sum_j (1 - w_jj) (X_j(t-1) + ... + X_j(t-d))
-
-is conserved, so the nodes reach consensus on a weighted average of their initial rows, with weights 1 + d (1 - w_jj):
-the mean if all w_jj are equal. Random delays scatter it; on average over the draws the weights are these, with d = D/2.
-From independent standard normal rows, 16 nodes with D = 4 end at a root mean square distance of 0.05 (ring) and 0.08
-(star) from their mean.
+local steps contract. Delays do change the mean.
 
 The delays are a simulation: a round takes as long as one of D-SGD, in simulated time and on real processes. For ranks
 that do not wait, use `Decentralized(max_age=...)`. Delays only count rounds in which the sender was online. One node:
@@ -24,6 +17,16 @@ the plain optimizer.
 Source: Nedic and Ozdaglar, "Convergence Rate for Consensus with Delays", Journal of Global Optimization 2010; with
 gradients: Tsitsiklis, Bertsekas and Athans, "Distributed Asynchronous Deterministic and Stochastic Gradient
 Optimization Algorithms", IEEE TAC 1986.
+
+Notes:
+    With d rounds of delay everywhere and no gradients
+
+        mean(X(t)) + 1/N sum_j (1 - w_jj) (X_j(t-1) + ... + X_j(t-d))
+
+    is conserved. So the nodes reach consensus on a weighted average of their initial rows, with the weights
+    1 + d (1 - w_jj): the mean if all w_jj are equal. Random delays scatter it; on average over the draws the weights
+    are these, with d = D/2. From independent standard normal rows, 16 nodes with D = 4 end at a root mean square
+    distance of 0.05 (ring) and 0.08 (star) from their mean.
 """
 
 from functools import reduce

@@ -166,7 +166,7 @@ def test_metrics_reference_lists_every_field_of_snapshots(tmp_path: Path) -> Non
 def test_configuration_reference_lists_every_key(generate: ModuleType) -> None:
     text = generate.configuration()
     for key in experiment_schema()["properties"]:
-        assert f"| `{key}` |" in text
+        assert f"- `{key}`" in text or f"- `{key}=" in text
 
 
 def test_commands_reference_lists_every_option(generate: ModuleType) -> None:
@@ -182,12 +182,23 @@ def test_commands_reference_lists_every_option(generate: ModuleType) -> None:
             assert param.name == "help" or f"`{param.opts[-1]}`" in section or f"`{param.name.upper()}`" in section
 
 
-def test_table_names_only_the_rows_that_equal_those_of_its_relative(generate: ModuleType) -> None:
-    head = ["| option | default |", "|---|---|"]
-    sections = {"run": [*head, "| `a` | 1 |", "| `b` | 2 |"], "plan": [*head, "| `a` | 1 |", "| `b` | 3 |"]}
-    link = "It also takes `a`, as [`run`](#run) does."
-    assert generate._omit_shared_rows("plan", sections) == [*head, "| `b` | 3 |", "", link]
-    assert generate._omit_shared_rows("run", sections) == sections["run"]
+def test_command_only_names_the_options_that_equal_those_of_its_relative(generate: ModuleType) -> None:
+    sections = {"run": ["- `a`: One.", "- `b`: Two."], "plan": ["- `a`: One.", "- `b`: Three."]}
+    assert generate._omit_shared_options("plan", sections) == ["- `b`: Three.", "- `a`: see [`run`](#run)."]
+    assert generate._omit_shared_options("run", sections) == sections["run"]
+
+
+@pytest.mark.parametrize(
+    ("field", "head"),
+    [
+        ({"type": "integer", "minimum": 1, "default": 2}, "`k=2`"),
+        ({"type": "integer", "minimum": 1}, "`k` (integer >= 1)"),
+        ({"enum": ["a", "b"], "default": "a"}, '`k="a"`'),
+        ({"enum": ["a", "c"], "default": "a"}, '`k="a"` (`"a"`, `"c"`)'),
+    ],
+)
+def test_entry_has_the_type_unless_default_or_text_show_it(generate: ModuleType, field, head) -> None:
+    assert generate._format_field("k", field, '"a" or "b".', is_required=False) == f'- {head}: "a" or "b".'
 
 
 def test_part_links_to_the_first_one_with_the_same_long_entry(generate: ModuleType) -> None:
