@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 import pandas as pd
@@ -13,7 +13,6 @@ import gossipsim as gs
 from gossipsim.results import Cell, Results
 from gossipsim.results.cells import format_tuned_values
 from gossipsim.results.frontier import list_frontier
-from gossipsim.results.selection import read_tuned_number
 
 PAGE = Path(__file__).with_name("optimizers.md")
 BENCHMARK_PAGE = PAGE.with_name("strategies.md")
@@ -64,12 +63,6 @@ def split_columns(study: Results) -> dict[str, list[Cell]]:
     return columns
 
 
-def format_winner(cell: Cell) -> str:
-    """Its tuned numbers, and V for a radius "auto*V"."""
-    numbers = map(read_tuned_number, cell.runs[0].tuned_values.values())
-    return ", ".join(f"{number:.3g}" for number in numbers if number is not None)
-
-
 def tabulate_optimizers(study: Results) -> dict[str, str]:
     columns = split_columns(study)
 
@@ -77,17 +70,11 @@ def tabulate_optimizers(study: Results) -> dict[str, str]:
         names = pd.Series(map(name_column, frame["strategy"], frame["partition"]))
         return {name: format_differences(rows) for name, rows in frame.groupby(names, sort=False)}
 
-    def describe_cells(describe: Callable[[Cell], str]) -> dict[str, dict[str, str]]:
-        return {
-            name: {cell.runs[0].method_labels["optimizer"]: describe(cell) for cell in cells}
-            for name, cells in columns.items()
-        }
-
-    tables = {
-        "accuracy": describe_cells(format_mean),
-        "winners": describe_cells(format_winner),
-        "to_sgd": split(study.compare(METRIC, {"optimizer": "SGD"})),
+    accuracies = {
+        name: {cell.runs[0].method_labels["optimizer"]: format_mean(cell) for cell in cells}
+        for name, cells in columns.items()
     }
+    tables = {"accuracy": accuracies, "to_sgd": split(study.compare(METRIC, {"optimizer": "SGD"}))}
     return {name: format_columns(table) for name, table in tables.items()}
 
 
@@ -101,9 +88,9 @@ def tabulate_networks(study: Results) -> dict[str, str]:
         network = (str(labels["network.nodes"]), graph, labels["strategy"])
         networks.setdefault(network, []).append(cell)
 
-    def describe_cells(describe: Callable[[Cell], str]) -> str:
+    def tabulate_means() -> str:
         optimizers = [selection.optimizer for selection in study.selections]
-        rows = [[*network, *map(describe, cells)] for network, cells in networks.items()]
+        rows = [[*network, *map(format_mean, cells)] for network, cells in networks.items()]
         return format_rows([*heads, *dict.fromkeys(optimizers)], rows, len(heads))
 
     def compare(baseline: Mapping[str, str]) -> str:
@@ -113,8 +100,7 @@ def tabulate_networks(study: Results) -> dict[str, str]:
         return format_rows([*heads, *frame["optimizer"].unique()], rows, len(heads))
 
     return {
-        "networks": describe_cells(format_mean),
-        "networks_winners": describe_cells(format_winner),
+        "networks": tabulate_means(),
         "networks_to_sgd": compare({"optimizer": "SGD"}),
     }
 

@@ -1,6 +1,12 @@
-"""Times the stored study of docs/which_graph.md on your links. It trains nothing.
+"""Times the stored study `which_graph` on your links. It trains nothing.
 
 It compares equal steps, so a faster method gets no further training. For equal time, pass `budget=` to `gs.train`.
+
+`gossipsim report builtin:which_graph` shows the study, with 8, 32 and 128 nodes. It gives every method 324 steps of 512
+images in all. Only the learning rates are tuned. `gossipsim run which_graph_controls` trains six cells for other
+lengths. This command names the fastest run within `--tolerance` of the best validation accuracy:
+
+    python examples/which_graph.py --latency 0.02 --bandwidth 12.5e6
 """
 
 import argparse

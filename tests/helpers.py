@@ -1,4 +1,15 @@
-"""A small experiment that many tests vary."""
+"""A small experiment that many tests vary.
+
+A test can avoid these costs:
+
+    selecting and compiling an engine              engine="loop", unless engines are the subject
+    importing torch again                          tests.warm.run, tests.warm.Popen
+    a whole run, for one operation of the nodes    tests.nodes.small
+    a whole run, for a few rounds of a strategy    tests.strategies.rounds
+    reports, plots                                 the fixtures `place` and `blank_plots`
+    new ranks per run                              tests.laws.grids.check_layout, tests.mixing.threads
+    hooks that outlast a test                      tests.warm.elsewhere
+"""
 
 from __future__ import annotations
 

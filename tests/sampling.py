@@ -1,8 +1,13 @@
 """The marks `sampled`, which divides the cases of a test between the fast and the slow suite, and `takes_turns`.
 
-The fast cases are always the same. The slow suite runs one part of the others, which the commit chooses, so all cases
-get their turn over time. With `cover`, it runs a fixed subset instead. A long test that cannot be divided runs for one
-commit in five. `--all-cases` runs everything, and `--part` divides that among machines.
+With `sampled(3)`, the same three cases are always fast. The slow suite runs:
+
+    sampled(3)                      all other cases
+    sampled(3, cover=["a", "b,c"])  a fixed subset with every value of `a`, and every pair of `b` and `c`
+    sampled(3, slow=10)             ten other cases, which the commit chooses, so all get their turn over time
+    takes_turns                     the test for one commit in five; for tests of half a minute
+
+`--all-cases` runs everything, and `--part` divides that among machines.
 
 Cases that depend on the commit get the mark `rotating`. On a slow machine, `--seconds` makes their share smaller.
 """

@@ -47,6 +47,15 @@ def tune(*values: Any) -> Tune[Any]:
     It can be `lr` or `step_size`, a keyword of a partial, or one of the params of a spec, at any depth. The option
     `selection` of :func:`train` and :func:`minimize` says how the best value is chosen.
 
+    The rules of `selection={"widen": k}`:
+
+    - It adds at most k values per tuned parameter and method, while its smallest or largest value wins. The values must
+      all be numbers, or all be `"auto*V"`.
+    - The next value continues the ratio of the two outermost values. If one of them is 0, or their signs differ, it
+      continues their difference. A smallest value of 0 is not widened.
+    - One parameter is widened at a time. Its new value is tried with all values of the other parameters.
+    - An invalid value ends the series, such as a `momentum` of 1.
+
     Args:
         values: The values to try. A method with several tuned parameters tries all combinations.
 

@@ -1,6 +1,18 @@
 """Aligns the labeled inputs of a run to one list of node names: the data, the graph, and the tables of the links.
 
 The first of these that has names gives the order of the nodes. Links without names are in the order of the graph.
+
+- A table that lacks a name is an error, unless it is complete, has one entry per node, and its matching labels are at
+  their nodes' positions. It is then matched by position. That gives a warning, unless the labels are generic, such as
+  V1, V2, ...
+- In a list of pairs, headings such as `sender` and `receiver`, or `source` and `destination`, give the direction.
+  Otherwise the sender comes first, as in `frame.stack()`.
+- A run with one node ignores absent and slow nodes that are given by name.
+- To decide whether the order matters, a user's model of times is compared at 16 steps.
+- A strategy that uses no graph counts in the clients' order, unless the links have a `PerEdge`, a labeled table or a
+  `server`.
+- The graphs of a `Schedule` are paired by position. If the links have names, a graph in another order is an error, or a
+  warning if the order does not change it, as for a complete graph.
 """
 
 from __future__ import annotations

@@ -4,7 +4,13 @@ A stored run has the corrections up to its revision, and those that its fingerpr
 it, it still opens, but it is not reused, resumed or continued, and it is a cell of its own in tables.
 
 To add a correction, add a row to :data:`CORRECTIONS`. All corrections of a release have one revision, which is
-:data:`gossipsim.compat.revisions.REVISION`. `gs.load` reads this module, so it must not import torch.
+:data:`gossipsim.compat.revisions.REVISION`. The first one raises it.
+
+A condition reads the run's settings, and may be coarse. If the settings do not tell, name a `detector` of
+:mod:`gossipsim.compat.detectors` that observes the run. The corrected code keeps no record of what it would have done.
+Conditions and detectors run only if a stored run of an earlier revision is met.
+
+`gs.load` reads this module, so it must not import torch.
 """
 
 from __future__ import annotations

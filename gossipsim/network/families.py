@@ -185,6 +185,15 @@ def edge_list(
     Nodes are numbered in the order of their names if all are integers, else in order of appearance. A weight of 0
     means no edge.
 
+    Text tables are read by these rules:
+
+    - Two columns of integers are always edges. With more columns, add a header such as `source,target,weight`.
+    - An edge list can begin with its number of nodes, or with its numbers of nodes and edges. Any other line with one
+      name is a node.
+    - If the nodes are numbers, a first line of two words is a header. If they are names, use a common header such as
+      `source,target`, or begin it with `#`.
+    - A first line `0,1` is read as an edge, so give pandas column names before `to_csv(index=False)`.
+
     Args:
         path: The file, of at most 128 MB. Relative paths start in the working directory.
         directed_edges: Whether a line ``u v`` means that only u sends to v.

@@ -214,6 +214,19 @@ class Decentralized:
         Call it on every rank, after every step. From the first call on, these signals only set a flag. It then returns
         True on all ranks after the same step. Until a signal arrives, it waits for no other rank.
 
+        - Make it the last call of each step. Only the first call after a step can return True, so no accumulated
+          gradient is lost.
+        - A handler that you have installed before the first call still runs, at the end of the step, so it may raise an
+          exception. It runs earlier after a second Ctrl-C, or once the time that torchrun allows is over. Only the main
+          thread installs handlers.
+        - With `group`, the first call waits for all ranks of the job. If nodes miss steps, make it before the loop.
+        - While a rank with a shorter loader waits in :meth:`join` or :meth:`mean_model`, the others train on. They stop
+          in the next epoch.
+        - With `max_age`, each rank stops at its own step, and waits for the others as in :meth:`join`.
+        - Loader workers that start after this object was created ignore SIGTERM, SIGUSR1, SIGUSR2 and SIGHUP, and end
+          with their rank. A fork server that a DataLoader starts blocks these signals too, and so do its later
+          children. End those with `kill()`.
+
         Raises:
             RuntimeError: `on_failure` is "continue", so a rank that gets a signal just leaves the job.
         """
@@ -227,6 +240,8 @@ class Decentralized:
         """Adds weights outside of the model, such as its moving average, to this node's state. Call it on every rank.
 
         :meth:`mean_model` then averages them, and they are saved by :meth:`state_dict`.
+
+        Pass an object rather than its tensors if loading replaces them.
 
         Args:
             modules: Modules, tensors, lists or dicts of tensors, or objects whose `state_dict()` has tensors, such as
@@ -287,6 +302,9 @@ class Decentralized:
         Save it with `torch.save` or `torch.distributed.checkpoint`. Its entry "step" is :attr:`step`.
 
         With `max_age`, call it on every rank. Outside of :meth:`mean_model`, it then waits as :meth:`join` does.
+
+        If a round cannot be resumed after an exception, saving warns. The strategy will then start again from the saved
+        weights.
         """
         self._driver.require_between_steps("state_dict()")
         if isinstance(self._member, AsynchronousMember) and not (self.is_closed or self._driver.holds_mean):
@@ -302,6 +320,9 @@ class Decentralized:
     @_leave_inference_mode()
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restores a state returned by :meth:`state_dict`. Call it on every rank, each with its own state.
+
+        States that were saved without :meth:`join` load if they are at most one round apart. The strategy then starts
+        again, and a rank that is behind gets a neighbor's weights and optimizer state. A warning names these ranks.
 
         Raises:
             ConfigError: The state is incomplete, or belongs to another rank or to other settings. Or the ranks have

@@ -1,4 +1,10 @@
-"""Runs all ranks of a script in one process, with the decisions of their traces, and compares every step."""
+"""Runs all ranks of a script in one process, with the decisions of their traces, and compares every step.
+
+- Of `torch.distributed`, the script can start and query the default group, and call `barrier`, `broadcast`,
+  `all_reduce`, `all_gather`, `all_gather_object` and `broadcast_object_list`.
+- Decisions of the script itself, such as a loop that ends by the clock, are not recorded.
+- Training must not take place while a module is being imported.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,15 @@ It is the first of these that the experiment has:
 4. the quality over a swept number;
 5. the trade between quality and cost, if costs differ widely;
 6. the final values.
+
+What the headline compares:
+
+- If the figure has several lines over a setting, the headline compares their best points.
+- A figure's `lines` are compared whatever they differ in, and each of its `panels` by itself.
+- Curves of different lengths are compared where the shortest ends, unless they have a budget.
+- The cost of a target is simulated time if the runs record it, otherwise bytes, or steps if nothing is sent.
+- If costs differ widely, the rival is the cheapest cell that is close to the best. *Close* means within one point of
+  accuracy, a factor of two in an error such as `suboptimality`, or 2% of another metric.
 """
 
 from collections.abc import Sequence

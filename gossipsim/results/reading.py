@@ -285,6 +285,15 @@ class Results:
         deviation. Seeds without a value, or far beyond the axis, are stated at their cell. Cells that do not have
         that setting are horizontal lines.
 
+        - A curve uses the evaluations that all seeds have. If their costs differ, or their rounds end at different
+          steps, each seed is interpolated linearly instead.
+        - On a logarithmic axis, values that are zero up to rounding are drawn at `≈ 0`. Bars and bands are drawn
+          equally long above and below the mean.
+        - If the nodes start apart, the consensus figure has a dotted line for mixing alone. It shrinks by SLEM² per
+          round.
+        - A hollow marker is the mean of a cell with lost seeds.
+        - With `final=True`, a line joins strategies whose names agree up to a comma or a parenthesis.
+
         Args:
             metric: any metric of a table, such as "test_accuracy". One with a single value per run, such as
                 "best_val_loss", implies `final`.
@@ -530,6 +539,19 @@ def load(directory: Path | str, *others: Path | str, assume_equal: bool = False)
 
     Files of a run that are damaged are left out. A :class:`ChangedResult` warning and :attr:`Run.doubts` list them,
     with all other files that have changed since they were written.
+
+    If several experiments are joined:
+
+    - A run that is in several experiments counts once.
+    - Seeds from another machine or job form one cell if their samples and code are equal. Their folders may differ, and
+      so may a variable named `seed`.
+    - If anything else differs in your objects, the later cell is marked `#2`, with a warning. `assume_equal=True` or
+      `--assume-equal` declares objects, code and files with equal names to be equal.
+    - Even then, two cells stay separate if the same seed has different final parameters in them, or if one may lack a
+      correction.
+    - Candidates of one method are pooled, and the winner is selected again. This needs the same `selection`. If
+      different methods were tuned with different `selection`s, each keeps its winner, with a warning. `where` never
+      changes a winner.
 
     Args:
         directory: An experiment such as "workflow/quickstart/exp_0001", its workflow "workflow/quickstart", an

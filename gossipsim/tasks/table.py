@@ -65,6 +65,17 @@ class TableTask(InMemory):
     :class:`gossipsim.models.LogisticRegression` (a linear layer with intercepts); :meth:`find_optimum` is known for
     both.
 
+    How files are read:
+
+    - In SVMlight, the target is the first number of each line. In `.npz` and `.npy`, it is an array `y` or a column,
+      and a matrix `X` becomes the columns `X0`, `X1`, ... Parquet needs pyarrow.
+    - In text, the delimiter, decimal commas, the header and titles are detected. A guessed header is printed.
+    - An index is a first column of distinct values, without a name or with one like `index`, `id` or `customer_id`. At
+      any other position, and in a DataFrame, it stays a feature, with a warning.
+    - Empty cells, `?`, `NA`, `n/a`, `NaN`, `null` and spreadsheet errors count as missing.
+    - Classes and groups are compared as they are written: `1.10` is not `1.1`, and long IDs stay distinct.
+    - Lines that begin with `#` or `%` are comments if they precede the table or have a different number of cells.
+
     Args:
         path: Training set. A relative path starts in the working directory. With `{node}` in it, each node has its own
             file, which only its rank opens; the optimum is then unknown.

@@ -1,4 +1,8 @@
-"""Decides whether a run has diverged, and finds the node and the step at which that began."""
+"""Decides whether a run has diverged, and finds the node and the step at which that began.
+
+An exception of the user's code counts as divergence if the model has blown up. That is the case if it meets one of the
+other conditions, or if a weight exceeds the largest initial one (at least 1) by a factor of 8e6, or 5e15 in float64.
+"""
 
 from __future__ import annotations
 

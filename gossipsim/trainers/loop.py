@@ -9,6 +9,14 @@ runs the same loop on its own nodes. One node on one process is ordinary supervi
 
 The loop reads no option of the trainer. An option that acts after a step or an evaluation is a callback
 (run_callbacks.py). One that changes when records are written belongs to the schedule (record_schedule.py).
+
+Between machines, all ranks wait for each other at evaluations and checkpoints, and for these:
+
+- fields of `steps.jsonl` that run the model, such as `suboptimality`, and `consensus` and snapshots on GPUs;
+- a callback with `on_step`, since rank 0 decides after each step whether it has stopped the run;
+- each round of `local_epochs`, if a sampler can draw other samples in each pass;
+- a user's `augment`, about every 32 to 256 steps, if `auto` has selected the engine `fast`. The ranks compare the
+  shapes of the coming batches. If a callback changes these shapes, the last bits can depend on the number of processes.
 """
 
 from __future__ import annotations

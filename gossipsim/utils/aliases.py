@@ -1,4 +1,9 @@
-"""Deprecated import paths and names, which forward to the current ones with a DeprecationWarning."""
+"""Deprecated import paths and names, which forward to the current ones with a DeprecationWarning.
+
+A module or name that joins an existing one goes into `_MERGED`. So does the later of two old paths that lead to the
+same place. A module that takes exported names out of another one goes into `_SPLIT`. `tests/utils/stored_paths.txt`
+pins the paths of all other modules in keys. Add new modules before a release, and remove deleted ones.
+"""
 
 from __future__ import annotations
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import gossipsim
 from gossipsim.compat.corrections import CORRECTIONS
 from gossipsim.config import experiment_schema, plan
 
@@ -74,14 +75,10 @@ def test_citation_has_the_version_of_the_project() -> None:
     assert f"version: {PYPROJECT['project']['version']}" in (ROOT / "CITATION.cff").read_text().splitlines()
 
 
-def test_development_page_lists_the_enforced_layers() -> None:
-    documented = set()
-    for number, paths in re.findall(r"^\| (\d+) \| (.*?) \|", (ROOT / "docs/development.md").read_text(), re.MULTILINE):
-        documented |= {(package, int(number)) for package in re.findall(r"`(\w+)", paths)}
-    enforced = set()
-    for number, layer in enumerate(reversed(PYPROJECT["tool"]["importlinter"]["contracts"][0]["layers"]), start=1):
-        enforced |= {(package, number) for package in layer.split(" | ")}
-    assert documented == enforced
+def test_package_docstring_describes_every_enforced_layer() -> None:
+    documented = set(re.findall(r"(\w+)(?:/|\.py)", gossipsim.__doc__))
+    layers = PYPROJECT["tool"]["importlinter"]["contracts"][0]["layers"]
+    assert {package for layer in layers for package in layer.split(" | ")} - documented == set()
 
 
 def test_development_page_opens_with_the_fenced_files() -> None:

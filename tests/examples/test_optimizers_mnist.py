@@ -52,7 +52,7 @@ def test_archive_is_the_whole_experiment_of_its_file(name, stored):
 def test_page_has_the_tables_of_the_archives(stored):
     text = page.PAGE.read_text()
     assert page.fill_page(*stored.values()) == text
-    assert len(page.TABLE.findall(text)) == 6
+    assert len(page.TABLE.findall(text)) == 4
 
 
 @pytest.mark.slow

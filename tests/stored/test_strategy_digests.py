@@ -1,6 +1,13 @@
 """A built-in strategy inside a user's object keeps its digest, which the keys of stored runs contain.
 
-The expected values are computed by commit b6c5a41. docs/development.md says what to do if one changes.
+The expected values are computed by commit b6c5a41.
+
+A built-in part enters keys by its class and arguments. As the base of a user's class, or inside a user's object, it
+enters by its attributes, and its functions by their names. So keep named functions or partials in attributes: a lambda
+would count by its bytecode.
+
+For a new or renamed attribute, give the class a `__key_state__` that returns the stored ones. For a renamed function,
+update its name in `compat/claims.py`, or add it to `ALIASES`.
 """
 
 import sys
