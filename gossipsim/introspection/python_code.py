@@ -157,7 +157,9 @@ class _CodeReader:
         self._report = CodeReport()
         self._buffers = set(buffers)
         self._names = set(IMPLICIT_METHODS)
-        self._owners: list[tuple[object, set[str]]] = []  # each with the names that have been looked up on it
+        self._owners: list[object] = []
+        self._read_owners = 0  # on this many owners, the `_read_names` have been looked up
+        self._read_names: set[str] = set()
         self._mutations: list[_Mutation] = []
         self._function_count = 0
 
@@ -201,7 +203,7 @@ class _CodeReader:
             if package not in PURE_PACKAGES and not (package == "builtins" and value.__name__ in PURE_BUILTINS):
                 self._record_unknown(f"calls {value.__name__}")
         elif not isinstance(value, type | ModuleType):
-            self._owners.append((value, set()))
+            self._owners.append(value)
             yield type(value)
             if isinstance(value, nn.Module):
                 yield from value.children()
@@ -209,20 +211,23 @@ class _CodeReader:
             if package == "torch":  # its code is not read, so no name leads to these
                 yield from _list_callbacks(value)
         elif package not in PURE_PACKAGES and package != "builtins":
-            self._owners.append((value, set()))
+            self._owners.append(value)
             yield from value.__bases__ if isinstance(value, type) else ()
 
     def _read_attributes(self) -> Iterator[object]:
-        """The attributes of all objects so far that any code so far names."""
-        for owner, visited in self._owners:
+        """The attributes of all objects so far that any code so far names, except those that were already read."""
+        new_names = self._names - self._read_names
+        for index, owner in enumerate(self._owners):
+            names = new_names if index < self._read_owners else self._names
             attributes = getattr(owner, "__dict__", None)
             if not isinstance(attributes, Mapping):  # a proxy can answer any name
                 continue
-            for name in sorted((attributes.keys() & self._names) - visited):
-                visited.add(name)
+            for name in sorted(attributes.keys() & names):
                 if isinstance(owner, type | ModuleType):
                     self._watch_variable(name, partial(attributes.get, name))
                 yield attributes[name]
+        self._read_names |= new_names
+        self._read_owners = len(self._owners)
 
     def _visit_function(self, function: FunctionType) -> Iterator[object]:
         package = get_package(function)
