@@ -66,7 +66,14 @@ if "TMPDIR" not in os.environ and MEMORY.is_dir() and shutil.disk_usage(MEMORY).
     os.environ["TMPDIR"] = tempfile.tempdir = str(folder)
 
 
-pytest_plugins = ["tests.sampling", "tests.skips", "tests.offline", "tests.gpu.card", "tests.huge_pages"]
+pytest_plugins = [
+    "tests.collection",
+    "tests.sampling",
+    "tests.skips",
+    "tests.offline",
+    "tests.gpu.card",
+    "tests.huge_pages",
+]
 
 # The search for doctests would import the frameworks, which take seconds and make every fork larger.
 collect_ignore_glob = ["integrations/*_checks.py", "integrations/*_job.py"]
