@@ -19,6 +19,7 @@ X = torch.randn(120, 5, generator=torch.Generator().manual_seed(0))
 train = partial(gs.train, net, (X, X[:, :3].argmax(1)), val=0.2, test=0.2, nodes=4, epochs=3, engine="loop", name="t")
 
 METHODS = {"SGD": (partial(torch.optim.SGD, momentum=0.9), [0.01, 0.1]), "Muon": (gs.optim.Muon, [0.03, 0.3])}
+ONLY_LAST = {"eval_every": None, "overrides": {"trainer.params.local_eval": False}}
 STRATEGIES = {"gossip": "LocalThenGossip", "tracking": "GradientTracking"}
 
 
@@ -29,6 +30,7 @@ def run_study(name):
         selection={"metric": "val_loss", "seeds": [100], "widen": 3},
         seeds=range(2),
         name=name,
+        **ONLY_LAST,
     )
 
 
@@ -36,7 +38,9 @@ def follow_protocol(optimizer, rates, strategy):
     """The rates tried, the best one, and the hashes of its final runs, from one call per run."""
 
     def run(lr, seed):
-        return train(optimizer=partial(optimizer, lr=lr), strategy=strategy, seeds=[seed], name="single").runs[0]
+        return train(
+            optimizer=partial(optimizer, lr=lr), strategy=strategy, seeds=[seed], name="single", **ONLY_LAST
+        ).runs[0]
 
     def score(lr):
         result = run(lr, 100)

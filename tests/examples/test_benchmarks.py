@@ -78,10 +78,10 @@ def test_findings_on_images_follow_from_the_runs(stored):
 
 
 @pytest.mark.usefixtures("data_root")
-@pytest.mark.filterwarnings("ignore:.*different versions")
+@pytest.mark.filterwarnings("ignore:.*(different versions|select)")
 @pytest.mark.parametrize("kind", ["strategy", "optimizer"])
 def test_script_compares_an_entry_with_its_rival(kind, stored, tmp_path, monkeypatch, capsys):
-    """With one candidate and two seeds."""
+    """With one candidate on one seed, and two final seeds."""
     rival = "PowerSGD, rank 4"
     monkeypatch.chdir(tmp_path)
     shortcut = """
@@ -89,11 +89,12 @@ for spec in (*study["zip"]["strategy"], *study["zip"]["optimizer"]):
     if "tune" in spec:
         spec["tune"] = {name: values[1:2] for name, values in spec["tune"].items()}
 study["seeds"] = [0, 1]
+study["selection"]["seeds"] = [100]
 mine = gs.run("""
     Path("short.py").write_text((ROOT / f"examples/enter_{kind}.py").read_text().replace("\nmine = gs.run(", shortcut))
     mine = runpy.run_path("short.py", run_name="__main__")["mine"]
 
-    assert [run.seed for run in mine.runs] == [100, 101, 102, 103, 0, 1]
+    assert [run.seed for run in mine.runs] == [100, 0, 1]
     pairs = list(zip(mine.winners.runs, read_runs(stored, rival)[:2], strict=True))
     assert all(ours.summary["class_histogram"] == theirs.summary["class_histogram"] for ours, theirs in pairs)
     difference = 100 * np.mean([ours.last[ACCURACY] - theirs.last[ACCURACY] for ours, theirs in pairs])

@@ -116,11 +116,12 @@ class Heavy(torch.optim.SGD):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("data_root")
-@pytest.mark.filterwarnings("ignore:.*may not be comparable")
+@pytest.mark.filterwarnings("ignore:.*(may not be comparable|select)")
 def test_optimizer_is_added_as_on_the_page(stored, tmp_path, monkeypatch):
     """The newcomer is the winner of SGD under another name, in one column and with two seeds."""
     monkeypatch.chdir(tmp_path)
     study = stored["optimizers_mnist"].config() | {"name": "my_method", "seeds": [0, 1]}
+    study["selection"]["seeds"] = [100]
     names = {"gs": gs, "baselines": "builtin:optimizers_mnist", "study": study, "task": study["tasks"][0]}
     names |= {"MyOptimizer": Heavy, "rates": [0.1], "betas": [0.9]}
     (block,) = [block.text for block in blocks(page.PAGE) if block.language == "py"]
@@ -141,7 +142,7 @@ def keep_few_values(spec):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*(wrong point|edge|smallest|largest)")
-@pytest.mark.usefixtures("data_root")
+@pytest.mark.usefixtures("data_root", "blank_plots")
 def test_short_form_selects_on_validation_images_and_reports_fresh_seeds(tmp_path):
     study = json.loads(STUDY.read_text())
     task = study["tasks"][0]

@@ -208,6 +208,7 @@ def test_strategy_equals_its_recursion(method: Method, tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_strategies_give_the_same_bytes_on_one_two_and_all_processes(tmp_path: Path) -> None:
     experiment = build_config(METHODS[0].spec, noisy=True)
+    experiment["trainer"]["params"]["eval_every"] = None  # every step still has a record
     optimizers = [build_config(method.spec, noisy=True)["tasks"][0]["optimizers"][0] for method in METHODS]
     experiment["zip"] = {"strategy": [method.spec for method in METHODS], "optimizer": optimizers}
     alone, *others = (fingerprints(experiment, count, tmp_path / str(count)) for count in (1, 2, N))

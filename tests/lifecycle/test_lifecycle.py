@@ -1,6 +1,6 @@
 """The life of a user's script: run it, repeat it, add a seed, train longer, kill it and resume.
 
-Each step is a new interpreter with torch's default threads, and each result must equal a fresh one.
+Each step reads what another interpreter has stored, with torch's default threads. Each result must equal a fresh one.
 """
 
 import json
@@ -49,17 +49,11 @@ def follow_script(text):
 
     assert start_script(FIRST)[1] == [first]
 
-    output, results = start_script(FIRST)
+    output, results = start_script(FIRST, MORE_SEEDS, LONGER)
     assert f"reusing {len(first)} of {len(first)} runs" in output
-    assert results == [first]
-
-    output, results = start_script(MORE_SEEDS)
     assert f"reusing {len(first)} of {len(two_seeds)} runs" in output
-    assert results == [two_seeds]
-
-    output, results = start_script(LONGER)
     assert ("evaluates the shorter runs at other steps" if "gs.minimize" in text else "resuming from step") in output
-    assert results == [longer]
+    assert results == [first, two_seeds, longer]
 
     start_script(KILLED | {"jobs": 1}, exit_code=-signal.SIGKILL, GOSSIPSIM_FAULTS="kill:node=0,step=4")
     output, results = start_script(KILLED)

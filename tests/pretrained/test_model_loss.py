@@ -147,5 +147,5 @@ def test_reentrant_checkpoints_do_not_change_gradient_tracking(has_adapters: boo
             model.gradient_checkpointing_enable({"use_reentrant": True})
         if has_adapters:
             model = peft.get_peft_model(model, peft.LoraConfig(r=2, task_type="SEQ_CLS"))
-        rows.append(train(model, samples, nodes=2, steps=3, strategy=gs.strategies.GradientTracking()).parameters())
+        rows.append(train(model, samples, nodes=2, steps=3, strategy="GradientTracking", eval_every=None).parameters())
     torch.testing.assert_close(rows[1], rows[0])

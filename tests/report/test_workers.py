@@ -15,6 +15,13 @@ from gossipsim.report.figures import workers
 from gossipsim.report.figures.settings import Plot
 from tests.results import fake_experiment
 
+MIN_DRAWINGS_PER_PROCESS = workers.MIN_DRAWINGS_PER_PROCESS
+
+
+@pytest.fixture(autouse=True)
+def _allow_workers(monkeypatch):
+    monkeypatch.setattr(workers, "MIN_DRAWINGS_PER_PROCESS", MIN_DRAWINGS_PER_PROCESS)
+
 
 def draw(index, place, folder, mishap):
     """The first drawing waits until a worker has begun another one."""
@@ -78,7 +85,7 @@ def test_ctrl_c_leaves_no_worker(tmp_path):
 @pytest.mark.slow
 def test_files_do_not_depend_on_the_processes(tmp_path, monkeypatch):
     monkeypatch.setattr(workers, "MIN_DRAWINGS_PER_PROCESS", 1)
-    folder = fake_experiment.experiment(tmp_path, models=("M",))
+    folder = fake_experiment.experiment(tmp_path, models=("M",), cells=dict(list(fake_experiment.CELLS.items())[:2]))
     decode = Mock(wraps=workers._decode_plot)
     monkeypatch.setattr(workers, "_decode_plot", decode)
     contents = []

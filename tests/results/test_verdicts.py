@@ -205,10 +205,9 @@ def list_effects(results):
     return measure_effects(results.cells, {"strategy": lambda cell: cell.swept["strategy"]}, METRIC)
 
 
-def count_claims(methods, seeds, noise, trials, lead=0.0):
-    """The trials in which each view claims a difference. The first method has a `lead`, which experiment B lacks."""
+def draw_experiments(methods, seeds, noise, trials, lead=0.0):
+    """Two experiments per trial. The first method has a `lead`, which the second experiment lacks."""
     rng = np.random.default_rng([methods, seeds])
-    counts = Counter()
     for _ in range(trials):
         means = np.full((2, methods, seeds), 0.8) + rng.normal(0, 0.01, seeds)
         means[0, 0] += lead
@@ -216,7 +215,17 @@ def count_claims(methods, seeds, noise, trials, lead=0.0):
         if noise in ("diverged", "raised"):
             # The first method loses the seeds that are worst in both experiments, which flatters its mean.
             values[:, 0, values[:, 0].mean(axis=0) < 0.78] = math.nan
-        a, b = (build_methods(each, **RAISED if noise == "raised" else {}) for each in values.tolist())
+        yield [build_methods(each, **RAISED if noise == "raised" else {}) for each in values.tolist()]
+
+
+def fails_gate(a, b):
+    return any(pair.worse for pair in compare_experiments(a, b, METRIC).pairs)
+
+
+def count_claims(methods, seeds, noise, trials, lead=0.0):
+    """The trials in which each view claims a difference."""
+    counts = Counter()
+    for a, b in draw_experiments(methods, seeds, noise, trials, lead):
         pair = compare(*a.cells[:2], METRIC)
         differences = compare_with_baseline(a.cells, METRIC, {"strategy": "m0"})
         entries = [row.numbers[0] for row in build_cell_table(a.cells, [METRIC]).rows]
@@ -225,7 +234,7 @@ def count_claims(methods, seeds, noise, trials, lead=0.0):
             "baseline": any(each.p_holm is not None and each.p_holm < 0.05 for each in differences),
             "asterisk": any(entry and entry.significant for entry in entries),
             "headline": any(effect.significant for effect in list_effects(a)),
-            "gate": any(each.worse for each in compare_experiments(a, b, METRIC).pairs),
+            "gate": fails_gate(a, b),
         }
         assert claims["headline"] or not claims["asterisk"]
         counts.update({view: int(claim) for view, claim in claims.items()})
@@ -242,7 +251,8 @@ def test_equal_methods_get_at_most_five_percent_false_claims(methods, seeds, noi
 
 @pytest.mark.slow
 def test_many_equal_cells_do_not_fail_the_gate():
-    assert count_claims(28, 3, "counts", trials=100)["gate"] <= stats.binom.ppf(0.99, 100, 0.05)
+    failures = sum(fails_gate(a, b) for a, b in draw_experiments(28, 3, "counts", trials=100))
+    assert failures <= stats.binom.ppf(0.99, 100, 0.05)
 
 
 @pytest.mark.slow

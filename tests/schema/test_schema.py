@@ -31,9 +31,13 @@ TASK_FILES = sorted(ROOT.glob("configs/tasks/*/*.json"))
 
 @functools.cache
 def validator(document: str) -> Any:
-    schema = build_document_schema(document)
-    jsonschema.Draft202012Validator.check_schema(schema)
-    return jsonschema.Draft202012Validator(schema)
+    return jsonschema.Draft202012Validator(build_document_schema(document))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("document", DOCUMENTS)
+def test_schema_is_valid(document: str) -> None:
+    jsonschema.Draft202012Validator.check_schema(validator(document).schema)
 
 
 @pytest.mark.slow
