@@ -63,6 +63,7 @@ def test_sweep_gives_the_runs_of_single_calls_with_its_labels(swept, singles, la
     assert [run.labels["cell"].replace("default", run.labels["optimizer"]) for run in runs] == labels
 
 
+@pytest.mark.slow
 def test_label_is_stored_beside_its_value():
     results = train(compression=gs.sweep(dense=None))
     (run,) = gs.load(results.directory).runs

@@ -195,6 +195,7 @@ def test_imports_form_no_cycle() -> None:
         pytest.fail(f"import cycle: {' -> '.join(error.args[1])}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("library", OWNERS)
 def test_library_is_imported_only_by_its_owner(library: str) -> None:
     elsewhere = [
@@ -207,6 +208,7 @@ def test_library_is_imported_only_by_its_owner(library: str) -> None:
     assert elsewhere == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("library", ["torchvision", "pandas", "sklearn"])
 def test_data_library_is_imported_lazily(library: str) -> None:
     assert [

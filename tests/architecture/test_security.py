@@ -10,6 +10,8 @@ import pytest
 
 from tests.architecture.source import list_nodes
 
+pytestmark = pytest.mark.slow  # parsing the package takes seconds
+
 ROOT = Path(__file__).parents[2]
 FILES = sorted((ROOT / "gossipsim").rglob("*.py"))
 

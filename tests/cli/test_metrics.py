@@ -82,6 +82,7 @@ def test_invalid_metric_class_is_refused_before_the_run(place: Workplace) -> Non
     assert "mikro" in error
 
 
+@pytest.mark.slow
 def test_a_metric_that_does_not_fit_the_task_is_refused_before_the_run(place: Workplace) -> None:
     base = config(DIGITS, "gossipsim.models.LogisticRegression", SGD)
     metrics = {

@@ -277,6 +277,7 @@ def test_strategy_sees_the_real_rates_with_their_schedule(place: Workplace) -> N
     assert (cell["cost"]["rounds"], cell["extrapolated"]) == (8 // 2 + 12 // 4, [])
 
 
+@pytest.mark.slow
 def test_run_without_a_rehearsal_gets_marked_totals(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossipsim.builder.rehearsal.MAX_TRIAL_ENTRIES", 1)
     content = config(strategy=f"{__name__}.StepsFromRate", trainer=FULL_BATCHES | {"steps": 21, "engine": "loop"})

@@ -239,6 +239,7 @@ def test_positions_warn_only_if_the_order_changes_the_links(options, owners):
     assert all(owners in text and "names" in text for text in told)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("clients", "graph", "expected"),
     [

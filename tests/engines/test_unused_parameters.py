@@ -93,6 +93,7 @@ def test_nonzero_direction_updates_unused_parameters() -> None:
     assert (start != nodes.X).all()
 
 
+@pytest.mark.slow
 def test_models_that_draw_random_numbers_are_not_stacked() -> None:
     assert "draws random numbers" in _nodes(_config("Experts", MOMENTUM)).engine_choice
     nodes = _nodes(_config("Experts", MOMENTUM, engine="stacked"))

@@ -50,6 +50,7 @@ def parts(W: sp.csr_array, X: torch.Tensor, size: int) -> list[tuple[MixingPlan,
     return found
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None, derandomize=True)
 @given(
     seed=st.integers(0, 2**32 - 1),

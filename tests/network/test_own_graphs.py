@@ -32,6 +32,7 @@ def read_matrices(network, rounds):
     return np.array([network.matrix(t).toarray() for t in rounds])
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize(("A", "W"), [(STAR, STAR_W), (SHIFT, (np.eye(4) + SHIFT.T) / 2)])
 def test_matrix_defines_the_graph_and_the_nodes(form, A, W):

@@ -83,6 +83,7 @@ def test_run_stored_without_the_counter_is_named(results):
     assert "sample_gradients" not in list_extra_axes(stored.runs, "step")
 
 
+@pytest.mark.slow
 def test_best_so_far_is_the_running_minimum(results):
     gaps = [record["fw_gap"] for record in results.runs[0].history]
     best = list(np.minimum.accumulate(gaps))

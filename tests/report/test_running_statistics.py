@@ -42,7 +42,7 @@ class FrozenNorm(nn.BatchNorm1d):
         return super().train(False)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("norm", "expected"),
     [(nn.BatchNorm1d(4), ["equal", "local"]), (FrozenNorm(4).eval(), ["equal"] * 2), (nn.GroupNorm(2, 4), [None] * 2)],

@@ -53,6 +53,7 @@ def describe(results):
     return [f"{run.labels['optimizer']} {run.labels['cell']} {run.seed}" for run in results.runs]
 
 
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize(
     ("first", "second", "swept", "runs"),
     [

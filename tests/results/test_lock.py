@@ -73,6 +73,7 @@ def test_lock_error_names_the_holder_and_start_time(tmp_path: Path) -> None:
     assert read_lock_holders(tmp_path) == []
 
 
+@pytest.mark.slow
 def test_lock_is_released_when_its_holder_is_killed(tmp_path: Path) -> None:
     with held(tmp_path) as process:
         process.kill()

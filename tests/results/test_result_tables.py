@@ -81,6 +81,7 @@ def test_results_csv_has_the_agreed_columns(directory: Path, results: Results) -
             assert {row[name] for name in columns[9:]} == {""}
 
 
+@pytest.mark.slow
 def test_csv_line_endings_follow_rfc_4180(directory: Path) -> None:
     for name in ("results.csv", "results_mean.csv"):
         content = (directory / name).read_bytes()

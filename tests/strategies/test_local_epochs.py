@@ -15,6 +15,7 @@ def train(**options):
     return gs.train("LogisticRegression", "DigitsSupervisedTask", nodes=3, engine="loop", on_error="raise", **options)
 
 
+@pytest.mark.slow
 def test_gossip_on_the_complete_graph_equals_fedavg():
     methods = gs.sweep(FedAvg(local_epochs=2), LocalThenGossip(local_epochs=2))
     options = {"topology": "complete", "partition": gs.data.Dirichlet(0.3), "batch_size": 200}

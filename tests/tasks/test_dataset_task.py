@@ -262,6 +262,7 @@ def test_samples_that_cannot_be_used_are_refused(samples: list[Any], message: st
         DatasetTask(samples)
 
 
+@pytest.mark.slow
 def test_formats_of_hugging_face_are_kept() -> None:
     """The transform and the columns that are set; images are opened as pictures."""
     import datasets

@@ -80,7 +80,7 @@ def _test_metrics(parts: Parts, model: nn.Module) -> tuple[float, float]:
     return float(parts.task.loss_fn(output, targets)), float((output.argmax(1) == targets).double().mean())
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(("local_eval", "evaluated"), [(True, [0, 1, 2, 3, 4]), (2, [0, 2]), (99, [0, 1, 2, 3, 4])])
 def test_metrics_of_the_nodes_own_models(local_eval: bool | int, evaluated: list[int], tmp_path: Path) -> None:
     config = _digits("gossipsim.models.LogisticRegression", local_eval=local_eval)

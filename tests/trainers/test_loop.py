@@ -50,6 +50,7 @@ def list_steps(records):
     return " ".join(str(record["step"]) + "*" * ("within_round" in record) for record in records)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("options", "nodes", "expected"),
     [

@@ -184,6 +184,7 @@ def test_the_moving_average_follows_its_formula():
     assert run.history[-1]["ema_test_loss"] == pytest.approx(expected)
 
 
+@pytest.mark.slow
 def test_a_run_that_stops_early_ends_with_all_samples():
     whole, part = (gossipsim.run(small(until={"test_loss": 9.0}, eval_samples=count)).runs[0] for count in (None, 7))
     assert part.summary["steps"] < 4
