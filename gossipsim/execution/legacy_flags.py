@@ -155,7 +155,9 @@ class Flags:
         name = self.constraint or "l2"
         if name == "simplex":
             return {"class": "gossipsim.optim.constraints.ProbabilitySimplex"}
-        radius = self.radius if self.radius is not None else ("auto*10" if self.task == "mnist" else _RADIUS)
+        radius = self.radius
+        if radius is None:
+            radius = "auto*10" if self.task == "mnist" else _RADIUS
         sparsity = {"k": 0.1 if self.task == "mnist" else 2} if name == "ksparse" else {}
         return {"class": f"gossipsim.optim.constraints.{CONSTRAINTS[name]}", "params": {"radius": radius} | sparsity}
 

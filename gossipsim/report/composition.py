@@ -169,10 +169,11 @@ def _name_topology(grid: Grid, cell: Coordinates, without: Collection[str] = ())
 
 def get_topology_spec(run: Run) -> Any:
     """The swept spec, which has the name given by the user, else that of the run."""
+    if spec := run.swept.get(TOPOLOGY):
+        return spec
     network = run.swept.get("network")
-    for spec in (run.swept.get(TOPOLOGY), network.get("topology") if isinstance(network, Mapping) else None):
-        if spec:
-            return spec
+    if isinstance(network, Mapping) and network.get("topology"):
+        return network["topology"]
     return run.spec.get("network", {}).get("topology")
 
 

@@ -40,7 +40,9 @@ def _count_above(count: int, d: Floats, threshold: float) -> Any:
 def _lerp(start: float, end: float, weight: float) -> Any:
     """`torch.lerp`, which begins at the nearer end."""
     is_small = abs(weight) < 0.5
-    return multiply_add(weight if is_small else weight - np.float32(1), end - start, start if is_small else end)
+    origin = start if is_small else end
+    factor = weight if is_small else weight - np.float32(1)
+    return multiply_add(factor, end - start, origin)
 
 
 @native()
