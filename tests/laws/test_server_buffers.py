@@ -8,11 +8,18 @@ import pytest
 from torch import nn
 
 from gossipsim import testing
+from gossipsim.strategies import Scaffnew
+from gossipsim.testing.laws import parts_of
 from tests.subjects import experiment
 
 
 def build_model() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 4), nn.BatchNorm1d(4), nn.Linear(4, 10))
+
+
+class OnlyStarts(Scaffnew):
+    def round(self, nodes, mix):
+        nodes.descend()
 
 
 def _configure(name: str, **params: Any) -> dict[str, Any]:
@@ -42,3 +49,10 @@ def test_gossip_with_local_epochs_keeps_the_laws_on_unequal_shards() -> None:
 @pytest.mark.slow
 def test_own_loop_equals_the_run() -> None:
     testing.own_loop(_configure("FedAvg", local_steps=2, participation=0.5, reset_optimizer=True), steps=6)
+
+
+def test_server_has_a_place_for_the_buffers_before_it_has_heard_a_client() -> None:
+    config = _configure("Scaffnew", over="server")
+    config["trainer"]["params"]["engine"] = "loop"
+    nodes, _ = next(testing.states(parts_of(config), 1, strategy=OnlyStarts(over="server")))
+    assert nodes.state_dict()["server"]["buffers"].shape == (4 + 4 + 1,)  # means, variances and the count of batches

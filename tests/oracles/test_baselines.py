@@ -248,3 +248,14 @@ def test_atoms_survive_the_wire_in_the_counted_bytes(feasible_set, nbytes):
     for atom in (feasible_set.lmo(gradient), feasible_set.lmo(gradient.relu()), 0 * gradient):
         torch.testing.assert_close(send(atom), atom.reshape(-1), rtol=1e-14, atol=0)
     assert send(gradient * math.nan).isnan().any()
+
+
+def test_dstofw_on_batches_of_equal_samples_has_the_full_gradients():
+    """Each batch then has the gradient of its shard, so the recursive estimate is exact."""
+    lasso = Lasso()
+    lasso.A[:], lasso.b[:] = lasso.A[:, :1], lasso.b[:, :1]
+    batches, shards = (
+        lasso.minimize(DstoFW(period=2), 4, constraint=constraints.L2(RADIUS), batch_size=size) for size in (20, None)
+    )
+    assert batches.last["sample_gradients"] < shards.last["sample_gradients"]
+    np.testing.assert_allclose(batches.parameters(), shards.parameters(), atol=1e-12)

@@ -158,6 +158,7 @@ def test_one_node_follows_the_claimed_update(strategy):
         (partial(GTSARAH, 3), {"tolerates_delays": False, "sarah": 3}),
         (DeFW, {"tolerates_delays": False}),
         (DstoFW, {"sarah": 1}),
+        (partial(FedFW, collective="direct"), {"collective": "direct", "sends_atoms": False}),
         (partial(OPAPC, L=2.0, mu=2.0), {"exact": True}),
         (
             partial(MultiGossip, 3, chebyshev=True),

@@ -199,3 +199,34 @@ def test_projection_of_huge_points_keeps_the_radius():
     assert ProbabilitySimplex().project(x).tolist() == [1, 0, 0, 0]
     assert Permutahedron([3, 2, 1, 0]).project(x).tolist() == [3.0, 1.75, 1.25, 0.0]
     assert L1(1.0).project(torch.full((4,), 1e30)).tolist() == [0.25] * 4
+
+
+def test_box_can_fix_an_entry():
+    assert Box([0.0, 2.0], [1.0, 2.0]).project(torch.tensor([3.0, -1.0])).tolist() == [1.0, 2.0]
+
+
+def test_projection_from_just_outside_is_normal_to_the_lp_ball():
+    point = torch.tensor([0.5, 0.2, 0.01], dtype=torch.float64)
+    ball = Lp(radius=float(point.norm(1.5)), p=1.5)
+    torch.testing.assert_close(ball.project(point + 0.1 * point.sqrt()), point)
+
+
+def test_tiny_sparse_polytope_still_limits_the_sum():
+    projected = KSparsePolytope(1e-5, k=2).project(torch.full((4,), 1e-5))
+    assert projected.tolist() == pytest.approx([0.5e-5] * 4)
+
+
+def test_spectral_ball_keeps_a_large_matrix_within_its_rounding_error():
+    x = torch.eye(64) * (1 + 8 * torch.finfo().eps)
+    assert torch.equal(SpectralBall(1.0).project(x), x)
+
+
+def test_birkhoff_projection_finds_entries_close_to_zero():
+    """Constants per row and column, and negative numbers in place of zeros, do not change the nearest point."""
+    generator = torch.Generator().manual_seed(0)
+    identity = torch.eye(12, dtype=torch.float64)
+    weights = [0.6, 0.3999, 9e-5, 1e-5]
+    point = sum(weight * identity[torch.randperm(12, generator=generator)] for weight in weights)
+    noise = torch.rand(12, 12, generator=generator, dtype=torch.float64)
+    x = point - noise**4 * (point == 0) + noise[0] + noise[:, :1]
+    torch.testing.assert_close(Birkhoff().project(x), point, rtol=0, atol=1e-12)
