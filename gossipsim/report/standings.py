@@ -228,7 +228,7 @@ class Standing:
         names = list(dict.fromkeys(map(self._name, cells)))
         if len(names) > _MAX_NAMED:
             names[_MAX_NAMED - 1 :] = [f"{len(names) - _MAX_NAMED + 1} others"]
-        return join_words(names)
+        return "; ".join(names) if any("," in name for name in names) else join_words(names)
 
 
 def _name_choice(cell: Cell, settings: Mapping[str, Setting]) -> str:

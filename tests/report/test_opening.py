@@ -118,6 +118,13 @@ def test_cell_with_a_seed_that_misses_the_target_does_not_win():
     assert headline.details[-1] == "Not every seed reaches the target with ring."
 
 
+def test_semicolons_separate_names_that_have_commas():
+    accuracies = {"fast": 0.9, "gossip, 2 steps": 0.6, "gossip, 4 steps": 0.5}
+    runs = [run for name, value in accuracies.items() for run in make_seeds({}, [value], optimizer=name)]
+    headline = read_headline(make_results(*runs, targets={METRIC: [0.8]}))
+    assert headline.details[-1].endswith("with gossip, 2 steps; gossip, 4 steps.")
+
+
 def test_baseline_wins_if_only_it_reaches_the_target():
     results = replace(sweep_radius(), targets={METRIC: [0.93]})
     assert read_headline(results).finding == "SGD on star reaches the target after 1 s."
