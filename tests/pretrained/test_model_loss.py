@@ -147,5 +147,6 @@ def test_reentrant_checkpoints_do_not_change_gradient_tracking(has_adapters: boo
             model.gradient_checkpointing_enable({"use_reentrant": True})
         if has_adapters:
             model = peft.get_peft_model(model, peft.LoraConfig(r=2, task_type="SEQ_CLS"))
-        rows.append(train(model, samples, nodes=2, steps=3, strategy="GradientTracking", eval_every=None).parameters())
+        run = train(model, samples, nodes=2, steps=3, strategy="GradientTracking", engine="loop", eval_every=None)
+        rows.append(run.parameters())
     torch.testing.assert_close(rows[1], rows[0])
