@@ -2,7 +2,8 @@
 
     python benchmarks/dead_nodes.py --trials 20
 
-A trial passes if all ranks but the frozen one finish, with a mean model within one point of the undisturbed accuracy.
+A trial passes if all ranks but the frozen one finish, with an averaged model within one point of the undisturbed
+accuracy.
 The exit code is 1 if a trial fails. Ranks are forked, so a restart takes no time for imports.
 """
 

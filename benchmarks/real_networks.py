@@ -143,7 +143,7 @@ def measure_methods(bandwidth: float, pause: float, repeats: int, folder: Path) 
 
 
 def simulate_method(method: Method, bandwidth: float, compute: float, accuracy: float, folder: Path) -> dict[str, Any]:
-    """The last record of a run in this process, which ends when the mean model reaches the test accuracy."""
+    """The last record of a run in this process, which ends when the averaged model reaches the test accuracy."""
     every = LOCAL_STEPS if method.name == "DiLoCo" else 10
     until = {"test_accuracy": accuracy}
     content = make_config(method, PacedMLP, 20_000, 10_000, steps=MAX_STEPS, eval_every=every, until=until)

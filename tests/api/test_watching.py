@@ -1,4 +1,4 @@
-"""Early stopping, the best model and ReduceLROnPlateau follow a metric of the mean model."""
+"""Early stopping, the best model and ReduceLROnPlateau follow a metric of the averaged model."""
 
 from functools import partial
 

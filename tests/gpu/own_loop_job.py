@@ -37,7 +37,7 @@ class Outcome(NamedTuple):
     """The result of a loop.
 
     Attributes:
-        own, mean: The final parameters and buffers of this node and of the mean model, as vectors on the CPU.
+        own, mean: The final parameters and buffers of this node and of the averaged model, as vectors on the CPU.
         waits, nccl_calls: The waits for the GPU and the operations of NCCL in the last two steps.
         saved: The file of the state after SAVED_STEP steps.
     """

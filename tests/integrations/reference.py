@@ -101,7 +101,7 @@ def replay(
     clip: float | None = None,
     optimizers: Callable[[nn.Module], Sequence[Optimizer]] = lambda model: [make_optimizer(model)],
 ) -> list[Net]:
-    """Trains on the same batches with `GOSSIP`, which mixes after each step. Returns the mean model of each step."""
+    """Trains on the same batches with `GOSSIP`, which mixes after each step. Returns each step's averaged model."""
     first_batches = gather(trained.batches[0])
     assert len({batch.sum().item() for batch in first_batches}) == len(first_batches), "the ranks have the same data"
     model = Net(overflows=trained.overflows)

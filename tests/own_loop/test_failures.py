@@ -278,7 +278,7 @@ def test_strategy_survives_a_kill(job: Job, name: str) -> None:
     [(STOP, "step", 1), (KILL, "mean", 1), (STOP, "mean", 3), (KILL, "end", 3), (KILL, "close", 1), (STOP, "close", 2)],
 )
 def test_survivors_finish_after_a_failure_anywhere(job: Job, number: int, place: str, count: int) -> None:
-    """Rank 0 fails, so the store is separate. The survivors' mean models belong to the same steps."""
+    """Rank 0 fails, so the store is separate. The survivors' averaged models belong to the same steps."""
 
     def script(rank):
         node, steps = Node(rank, steps=200), []

@@ -45,7 +45,7 @@ def predict(model):
 
 
 def train_node(kind, mesh, strategy, data):
-    """The outputs of the mean model after step 3 and of the node's own ones. It resumes after step 3."""
+    """The outputs of the averaged model after step 3 and of the node's own ones. It resumes after step 3."""
     model = build(kind, mesh)
     optimizer, gossip = wrap(model, mesh, strategy)
     with gossip:

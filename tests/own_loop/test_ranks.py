@@ -121,7 +121,7 @@ def test_overflow_and_short_loader_only_miss_their_own_steps() -> None:
     ],
 )
 def test_evaluations_do_not_change_the_training(strategy) -> None:
-    """Also while messages are in flight. The mean model has the mean of the BatchNorm statistics."""
+    """Also while messages are in flight. The averaged model has the mean of the BatchNorm statistics."""
 
     def train(rank, evaluates):
         model, optimizer, gossip = _wrap(mlp(nn.BatchNorm1d(5)), strategy=strategy)

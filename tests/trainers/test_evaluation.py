@@ -1,4 +1,4 @@
-"""Evaluations recomputed by hand: the mean model, the nodes' own models, and models with buffers."""
+"""Evaluations recomputed by hand: the averaged model, the nodes' own models, and models with buffers."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def test_the_training_loss_weighs_nodes_equally(tmp_path: Path) -> None:
 
 
 class TestBuffers:
-    """They stay with their node and are not sent; the mean model is evaluated with their mean."""
+    """They stay with their node and are not sent; the averaged model is evaluated with their mean."""
 
     config = _digits(f"{__name__}.Normed")
 
@@ -169,7 +169,7 @@ class TestBuffers:
             assert all(torch.equal(b, before[name]) for name, b in node.model.named_buffers())
 
     def test_buffer_created_by_the_first_batch_belongs_to_the_nodes(self) -> None:
-        """The mean model is one that has seen no batch, whatever was evaluated before."""
+        """The averaged model is one that has seen no batch, whatever was evaluated before."""
         parts, nodes, evaluator = self._played(f"{__name__}.Lazy")
         mean = nodes.X.mean(0)
         first = evaluator.held_out.measure(mean)
