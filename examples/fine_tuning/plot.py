@@ -1,4 +1,4 @@
-"""Draws the test accuracy of the nodes' own models and of their mean, after experiment.json has run."""
+"""Draws the test accuracy of the nodes' own models and of the averaged model, after experiment.json has run."""
 
 import matplotlib.pyplot as plt
 
@@ -6,8 +6,8 @@ import gossipsim as gs
 
 MODELS = {
     "local_test_accuracy_worst": "worst own model",
-    "local_test_accuracy_mean": "own models, average",
-    "test_accuracy": "mean model",
+    "local_test_accuracy_mean": "own models, mean",
+    "test_accuracy": "averaged model",
 }
 
 if __name__ == "__main__":
