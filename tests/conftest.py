@@ -69,6 +69,7 @@ if "TMPDIR" not in os.environ and MEMORY.is_dir() and shutil.disk_usage(MEMORY).
 pytest_plugins = [
     "tests.collection",
     "tests.sampling",
+    "tests.reuse_checks",
     "tests.skips",
     "tests.offline",
     "tests.gpu.card",

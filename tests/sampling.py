@@ -32,6 +32,17 @@ ROTATION = "TEST_ROTATION"
 GOLDEN_RATIO = 0.618034
 """Its multiples spread evenly over [0, 1), whatever the sizes of the crossed parameters."""
 
+MAIN_JOB = (
+    "tests/architecture/test_released_names.py",
+    "tests/cli/test_torchrun.py",
+    "tests/docs/test_main_job.py",
+    "tests/laws/test_over_gloo.py",
+    "tests/stored/test_format_1.py",
+    "tests/stored/test_releases.py",
+    "tests/sweeps/test_digits_sweep.py",
+)
+"""Experiments under torchrun, the laws over gloo, a sweep with its resume and report, and the stored releases."""
+
 TURNS = 5
 
 Case = pytest.Function

@@ -36,7 +36,6 @@ def shorten_mnist(source, count, monkeypatch):
 
 @pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(("name", "split"), [("lstm", "val"), ("gcn", "test"), ("backbone", "test")])
-@pytest.mark.takes_turns
 def test_one_node_equals_the_loop_and_four_nodes_learn(name, split):
     script = load_script(name)
     (alone,), (together,) = (script["decentralized"](nodes).runs for nodes in (1, 4))
@@ -45,7 +44,6 @@ def test_one_node_equals_the_loop_and_four_nodes_learn(name, split):
     assert together.last[f"{split}_accuracy"] > 0.85
 
 
-@pytest.mark.takes_turns
 def test_vae_reaches_the_bound_of_its_loop():
     """The two draw other random numbers. Four nodes take a quarter of the steps, and beat independent pixels."""
     script = load_script("vae")

@@ -206,7 +206,6 @@ class Many(torch.utils.data.Dataset):
 
 
 @pytest.mark.slow
-@pytest.mark.takes_turns
 def test_thousand_nodes_with_workers_need_few_files():
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (256, limits[1]))

@@ -81,7 +81,6 @@ def execute(notebook: Any, directory: Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.takes_turns
 def test_the_notebook_runs_in_a_kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     nbformat = pytest.importorskip("nbformat")
     shown = execute(nbformat.read(ROOT / "examples" / "from_python.ipynb", 4), tmp_path, monkeypatch)

@@ -108,7 +108,6 @@ def test_ranks_divides_each_cost_by_that_of_the_same_turn(monkeypatch: pytest.Mo
 
 
 @pytest.mark.slow
-@pytest.mark.takes_turns
 @pytest.mark.parametrize("side", ["gossipsim", "ring", "DDP"])
 def test_each_side_of_ranks_runs_under_torchrun(side: str) -> None:
     cost = ranks._launch(2, side, "mlp", (2, 4))

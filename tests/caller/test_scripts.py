@@ -109,7 +109,6 @@ def test_first_call_on_a_terminal_leaves_no_trace_and_warns_once(tmp_path):
     assert run_script(tmp_path, ALONE, FORCE_COLOR="1", TERM="xterm").count("edges are ignored") == 1
 
 
-@pytest.mark.takes_turns
 def test_calls_do_not_import_the_compiler_and_leave_it_working(tmp_path):
     assert "after a compiled step: 0.75" in run_script(tmp_path, WITHOUT_COMPILER)
 

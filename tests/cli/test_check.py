@@ -139,7 +139,6 @@ MEDIAN_VERSUS_MEAN = Path(__file__).parents[2] / "configs" / "experiments" / "me
 
 
 @pytest.mark.slow
-@pytest.mark.takes_turns
 def test_median_versus_mean_passes_its_gates(place: Workplace) -> None:
     outcome = place.call("check", str(MEDIAN_VERSUS_MEAN), "--processes", "1")
     assert outcome.code == 0, outcome.out + outcome.err

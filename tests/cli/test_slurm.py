@@ -163,7 +163,6 @@ def test_time_limit_is_parsed_to_minutes() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.takes_turns
 def test_two_jobs_share_the_runs_of_an_experiment(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
     place.write("c.json", config(strategy={"class": "mine.Breaks"}, grid={"strategy.params.how": ["raise", "not"]}))

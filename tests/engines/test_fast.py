@@ -189,7 +189,6 @@ def test_compiled_layer_gradients_equal_autograd(name, dtype):
 
 
 @pytest.mark.slow
-@pytest.mark.takes_turns
 def test_compiled_gradients_hold_for_other_vector_widths():
     """With AVX-512 if this machine has none, and the other way around. numba must not have run in the process."""
     script = """

@@ -90,7 +90,6 @@ def test_run_survives_a_three_second_outage(hosts: Hosts, alone: Run, tmp_path: 
     same(result(tmp_path), alone)
 
 
-@pytest.mark.takes_turns
 def test_lost_packets_and_a_slow_line_only_take_longer(hosts: Hosts, tmp_path: Path) -> None:
     """A packet that is lost costs 0.2 s, after which TCP sends it again: not so many steps."""
     trainer = CONFIG["trainer"] | {"params": CONFIG["trainer"]["params"] | {"steps": 100, "log_every": 20}}

@@ -52,7 +52,6 @@ def same(results: Results, others: Results) -> None:
             assert (run.directory / name).read_bytes() == (other.directory / name).read_bytes(), name
 
 
-@pytest.mark.takes_turns
 def test_a_sweep_of_jobs_one_of_which_runs_out_of_time(
     cluster: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,7 +73,6 @@ def test_a_sweep_of_jobs_one_of_which_runs_out_of_time(
     same(results, gossipsim.run(CONFIG, workflow=tmp_path / "alone"))
 
 
-@pytest.mark.takes_turns
 def test_study_with_a_requeued_job_equals_the_local_one(
     cluster: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -101,7 +99,6 @@ def test_study_with_a_requeued_job_equals_the_local_one(
     same(results, gossipsim.run(study, workflow=tmp_path / "alone"))
 
 
-@pytest.mark.takes_turns
 def test_lightning_job_requeues_itself_and_equals_an_undisturbed_one(
     cluster: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -127,7 +124,6 @@ def test_lightning_job_requeues_itself_and_equals_an_undisturbed_one(
     assert torch.equal(torch.load(tmp_path / "result.pt"), expected)
 
 
-@pytest.mark.takes_turns
 def test_one_run_by_the_launcher_for_several_machines(
     cluster: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

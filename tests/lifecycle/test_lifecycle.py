@@ -74,7 +74,6 @@ def test_short_script(text):
 
 @pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", sorted(path.stem for path in SCRIPTS.glob("*.py")))
-@pytest.mark.takes_turns
 def test_example_script(name, request, monkeypatch):
     if name == "mnist":
         shorten_mnist(request.getfixturevalue("data_root"), 1024, monkeypatch)

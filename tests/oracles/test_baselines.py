@@ -190,7 +190,6 @@ def test_frank_wolfe_strategies_refuse_rules_that_need_the_objective():
 
 @pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.takes_turns
 def test_exact_methods_reach_the_optimum_of_cvxpy(seed):
     lasso = Lasso(seed)
     for strategy in (PGEXTRA, NIDS):

@@ -545,7 +545,6 @@ print(sys.argv[1], gossip.rank)
 
 
 @pytest.mark.slow
-@pytest.mark.takes_turns
 def test_launch_script_restarts_a_node(tmp_path: Path) -> None:
     """Two calls stand for two machines."""
     (tmp_path / "train.py").write_text(_SCRIPT)
@@ -568,7 +567,6 @@ def test_launch_script_restarts_a_node(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("data_root")
-@pytest.mark.takes_turns
 def test_one_trial_of_the_benchmark() -> None:
     command = [sys.executable, ROOT / "benchmarks/dead_nodes.py", "--trials", "1"]
     result = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False)

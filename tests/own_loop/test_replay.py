@@ -100,7 +100,6 @@ def test_changed_script_names_the_first_step_that_differs(traced: Path, change: 
     assert (replay.returncode, message in replay.stderr) == (1, True), replay.stderr
 
 
-@pytest.mark.takes_turns
 def test_breakpoint_stops_in_the_script(traced: Path) -> None:
     """A new interpreter, because pytest has replaced the debugger of this one."""
     command = [sys.executable, "-m", "gossipsim", "replay", "trace", "job.py", "--settings", '{"max_age": 4}']

@@ -11,7 +11,6 @@ EXPERIMENT = Path(__file__).parents[2] / "examples" / "fine_tuning" / "experimen
 
 
 @pytest.mark.slow
-@pytest.mark.takes_turns
 def test_example_sends_adapters_the_head_or_nothing(tmp_path, monkeypatch):
     download_or_skip(MINILM)
     categories = (5, 6, 8, 13, 15, 18, 20, 27)

@@ -65,7 +65,6 @@ def test_minilm_classifies_texts() -> None:
     compare_with_plain_loop(model, "bias", data, lambda m: m(**batch).loss, tokenizer=tokenizer)
 
 
-@pytest.mark.takes_turns
 def test_distilgpt2_learns_texts() -> None:
     import transformers
 
@@ -77,7 +76,6 @@ def test_distilgpt2_learns_texts() -> None:
     compare_with_plain_loop(model, "h.5.attn", TEXTS, lambda m: m(**batch, labels=labels).loss, tokenizer=name)
 
 
-@pytest.mark.takes_turns
 def test_t5_learns_completions() -> None:
     import transformers
 

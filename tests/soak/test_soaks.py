@@ -24,7 +24,6 @@ SOAKS = {
 @pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("promise", SOAKS)
-@pytest.mark.takes_turns
 def test_soak(promise: str) -> None:
     name, *arguments = SOAKS[promise]
     command = [sys.executable, "-m", f"tests.soak.{name}", *arguments]

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 from scipy import stats
 
-pytestmark = [pytest.mark.slow, pytest.mark.takes_turns]
+pytestmark = pytest.mark.slow
 
 CONFIG = Path(__file__).parents[2] / "configs" / "sweeps" / "digits.json"
 RUNS = 3 * 4 * 2 * 3
