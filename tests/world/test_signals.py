@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 from gossipsim.world import is_stop_requested, loader_workers, stop_on_interrupt
 from gossipsim.world.loader_workers import count_unprotected_workers, protect_loader_workers
 from gossipsim.world.processes import has_ended
-from gossipsim.world.stopping import STOP_SIGNALS, note_signals
+from gossipsim.world.stopping import STOP_SIGNALS, defer_handlers, note_signals
 from tests import warm
 
 
@@ -103,3 +103,29 @@ def test_repeated_signal_is_one_request_and_ends_the_program_afterwards(number: 
         assert signal.getsignal(number) == signal.SIG_DFL
 
     warm.elsewhere(check)
+
+
+def test_deferred_handler_runs_afterwards_and_is_never_formatted() -> None:
+    events = []
+
+    class Handler:
+        def __call__(self, signum: int, frame: object) -> None:
+            events.append("handled")
+
+        def __repr__(self) -> str:
+            events.append("formatted")
+            return "a handler that holds a model"
+
+    handler = Handler()
+    earlier = signal.signal(signal.SIGTERM, handler)
+    try:
+        with defer_handlers():
+            signal.raise_signal(signal.SIGTERM)
+            events.append("stepped")
+        assert events == ["stepped", "handled"]
+        assert signal.getsignal(signal.SIGTERM) is handler
+        with defer_handlers():
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        assert signal.getsignal(signal.SIGTERM) is signal.SIG_IGN
+    finally:
+        signal.signal(signal.SIGTERM, earlier)
