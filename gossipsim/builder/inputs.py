@@ -303,7 +303,7 @@ def explain_changed_key(run: RunSpec, directory: Path) -> str | None:
     records = read_records(directory)
     if snapshot is None or not records:
         return None
-    current = snapshot.actual.values
+    current = snapshot.values | snapshot.actual.values  # only the former has the version of Python
     stored = {name: value for name, value in records[0].values.items() if name in current}
     return explain_changed_values(stored, {name: current[name] for name in stored})
 

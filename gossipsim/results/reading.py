@@ -558,7 +558,7 @@ def load(directory: Path | str, *others: Path | str, assume_equal: bool = False)
             archive "study.zip" from `gossipsim export`, or results in the package, such as "builtin:optimizers_mnist".
         others: Further experiments, whose runs are joined with these. Seeds with equal settings form one cell, and a
             setting in which the experiments differ counts as swept. Tuned experiments get a warning if their versions
-            or their rules of selection differ.
+            of torch or numpy, or their rules of selection, differ.
         assume_equal: Declares that Python objects, code and files with equal names are equal, so that seeds join even
             if the records cannot show that.
 

@@ -1,4 +1,4 @@
-"""Warns if joined experiments were run with other versions."""
+"""Warns if joined experiments were run with other versions of torch or numpy."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -7,8 +7,10 @@ from pathlib import Path
 
 from gossipsim.results.files import read_json
 
-_PACKAGES = ("gossipsim", "torch", "numpy")
-"""Their versions decide the initial weights, the shards and the arithmetic."""
+_PACKAGES = ("torch", "numpy")
+"""Their versions decide the initial weights, the shards and the arithmetic.
+
+The version of gossipsim does not: a correction keeps the runs apart that it affects."""
 
 
 def describe_version_differences(experiments: Sequence[tuple[str, Path]]) -> Iterator[str]:

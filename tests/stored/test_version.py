@@ -1,6 +1,7 @@
 """The version is the same everywhere, and a new one trains nothing again."""
 
 import io
+import json
 import os
 import subprocess
 import sys
@@ -9,6 +10,10 @@ import zipfile
 from pathlib import Path
 
 import pytest
+import torch
+
+import gossipsim as gs
+from gossipsim.results.versions import describe_version_differences
 
 ROOT = Path(__file__).parents[2]
 LAST_OF_0_1_0 = "8085bab"
@@ -54,3 +59,33 @@ def test_script_with_its_own_model_reuses_the_run_of_0_1_0(tmp_path):
     message, reused = run_script()
     assert " 0.1.0 " in stored
     assert (message.partition(":")[0], reused) == ("reusing 1 of 1 runs", stored)
+
+
+@pytest.mark.parametrize(("package", "is_warned"), [("gossipsim", False), ("torch", True), ("numpy", True)])
+def test_only_versions_of_libraries_make_studies_incomparable(tmp_path, package, is_warned):
+    for name in "ab":
+        (tmp_path / name).mkdir()
+        packages = {"gossipsim": "1", "torch": "1", "numpy": "1", package: name}
+        (tmp_path / name / "env.json").write_text(json.dumps({"packages": packages}))
+    assert any(describe_version_differences([(name, tmp_path / name) for name in "ab"])) == is_warned
+
+
+def test_run_of_another_python_is_trained_again_for_that_reason(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+
+    def train(loss):
+        model = torch.nn.Linear(2, 1, bias=False)
+        torch.nn.init.ones_(model.weight)
+        data = torch.eye(2), torch.ones(2, 1)
+        return gs.train(model, data, loss=loss, nodes=1, steps=1, engine="loop", name="study")
+
+    # Another Python compiles the same source to other bytecode.
+    file = train(lambda output, target: (output - target).square().mean()).runs[0].directory / "inputs.json"
+    record = json.loads(file.read_text())
+    record["ranks"][0]["values"]["Python"] = ["3.10", "3.10"]
+    file.unlink()
+    file.write_text(json.dumps(record))
+    train(lambda output, target: (output - target).pow(2).mean())
+    assert f"Python has changed from 3.10 to 3.{sys.version_info.minor}" in " ".join(
+        "".join(capsys.readouterr()).split()
+    )
