@@ -14,6 +14,7 @@ from gossipsim.spec.builtin_parts import find_paths_by_name
 from gossipsim.spec.imports import get_import_path, get_locate_cache
 from gossipsim.spec.text import did_you_mean
 from gossipsim.spec.trust import find_object_refusal, find_path_refusal, get_allowed_prefixes
+from gossipsim.utils.installing import format_install_hint
 
 UNIX_MODULES = ("fcntl", "resource")
 """Modules of the standard library that gossipsim needs, and that Windows does not have."""
@@ -93,7 +94,9 @@ def _describe_missing_module(path: str) -> str:
     module, *_, name = path.split(".")
     if module in _USUAL_ALIASES:
         return f"no module '{module}'; write its full name: '{_USUAL_ALIASES[module]}{path.removeprefix(module)}'"
-    own = [found.name for found in pkgutil.iter_modules(get_import_path())]
+    if module in _USUAL_LIBRARIES:
+        return f"the package '{module}' is not installed: {format_install_hint(module)}"
+    own = [found.name for found in pkgutil.iter_modules(get_import_path()) if found.name != module]
     if hint := did_you_mean(module, [*own, *_USUAL_LIBRARIES], similarity=_MIN_SIMILARITY):
         return f"no module '{module}'{hint}"
     problem = f"no module '{module}' beside the experiment's file, in the working directory, or installed"
