@@ -57,6 +57,7 @@ from gossipsim.builder.schedules import ScheduleTrace, simulate_schedule, warn_r
 from gossipsim.builder.warnings import MAX_SPECTRUM_NODES
 from gossipsim.config import ConfigError, Issue, RunSpec
 from gossipsim.config.build_errors import BuildErrors, config_error, config_errors_at, locate_errors
+from gossipsim.config.spec_checks import find_spec_problems
 from gossipsim.data.columns import Pair
 from gossipsim.data.partition import targets_to_classes
 from gossipsim.data.problem import Problem
@@ -263,6 +264,8 @@ def depends_on_length(run: RunSpec, algorithm: Algorithm) -> bool:
 def _evaluate_formulas(run: RunSpec, steps: int | None, epoch_length: int | None, shortens: bool) -> RunSpec:
     length = {} if steps is None or epoch_length is None else {"steps": steps, "epochs": steps // epoch_length}
     optimizer, problems = eval_length_formulas(run.optimizer, run.cell, length)
+    if not problems and has_formulas(run.optimizer):
+        problems = find_spec_problems("optimizer", optimizer)
     if problems:
         raise ConfigError([Issue(("optimizer", *path), message) for path, message in problems])
     strategy, network = substitute_rounds(

@@ -63,7 +63,7 @@ from gossipsim.config.origins import (
 )
 from gossipsim.config.runs import Plan, RunSpec, Stage, Study, finalize_sections, hash_input_files, to_canonical_json
 from gossipsim.config.scope import Keys, Scope
-from gossipsim.config.spec_checks import find_spec_problems, is_checkable
+from gossipsim.config.spec_checks import find_problems_besides_formulas, find_spec_problems, is_checkable
 from gossipsim.config.sweep import (
     ATTACKS,
     NETWORK_SPECS,
@@ -82,7 +82,7 @@ from gossipsim.files.paths import resolve_spelling
 from gossipsim.introspection.own_code import OwnCode, iter_class_paths, list_own_folders
 from gossipsim.spec import Path, allow_only, did_you_mean, format_dotted_path, is_spec, make_printable, use_import_path
 from gossipsim.spec.build import BuildError, Spec
-from gossipsim.spec.formulas import broadcast_formulas, eval_cell_formulas, stub_formulas, stub_seed
+from gossipsim.spec.formulas import broadcast_formulas, eval_cell_formulas, stub_seed
 from gossipsim.spec.short_names import expand_short_name
 
 MAX_RUNS = 100_000
@@ -295,7 +295,11 @@ class _SectionPlanner:
     def check_spec(self, kind: str, spec: object, origins: Origins, path: Path) -> None:
         key = (kind, to_canonical_json(spec))
         if key not in self.problem_cache:
-            self.problem_cache[key] = add_grid_remedy(find_spec_problems(kind, spec))
+            if kind == "optimizer":  # its formulas may need the length of the run
+                problems = find_problems_besides_formulas(kind, spec)
+            else:
+                problems = find_spec_problems(kind, spec)
+            self.problem_cache[key] = add_grid_remedy(problems)
         self.errors.add_all(origins, path, self.problem_cache[key])
 
     def check_keys(self, kind: str, value: object, origins: Origins) -> bool:
@@ -461,8 +465,7 @@ class _Planner(_SectionPlanner):
             self.reject_duplicates([task for group in groups for task in group.tasks])
             for group in groups:
                 for part in group.parts:
-                    spec = stub_formulas(part.spec) if part.kind == "optimizer" else part.spec
-                    self.check_spec(part.kind, spec, part.origins, (part.kind,))
+                    self.check_spec(part.kind, part.spec, part.origins, (part.kind,))
                 self.reject_duplicates(group.models)
                 self.reject_duplicates(group.optimizers)
             self.group_cache[cache_key] = groups

@@ -11,10 +11,11 @@ from gossipsim.config.models import suggest_full_path
 from gossipsim.config.sweep import set_at_path
 from gossipsim.spec import Path, expand_class_paths, find_signature_problems
 from gossipsim.spec.build import forwards_arguments
-from gossipsim.spec.formulas import find_seed_formulas, substitute_seed
+from gossipsim.spec.formulas import find_seed_formulas, has_formulas, stub_formulas, substitute_seed
 from gossipsim.spec.kinds import KINDS, Kind
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import describe_unknown_name
+from gossipsim.spec.text import Mismatch
 from gossipsim.spec.topologies import suggest_sized_topology
 
 
@@ -65,3 +66,20 @@ def find_spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
         inner = find_spec_problems("schedule", spec["schedule"])
         problems += [(("schedule", *path), message) for path, message in inner]
     return problems
+
+
+def find_problems_besides_formulas(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
+    """:func:`find_spec_problems` without the values of formulas, which are checked once they are evaluated."""
+    problems = find_spec_problems(kind_name, stub_formulas(spec))
+    return [(path, text) for path, text in problems if not (isinstance(text, Mismatch) and _is_computed(spec, path))]
+
+
+def _is_computed(spec: Any, path: Path) -> bool:
+    """Whether a formula gives the value at a path, or a number in its list."""
+    value = spec
+    for key in path:
+        try:
+            value = value[key]
+        except (LookupError, TypeError):  # a part that is written as its name
+            return False
+    return not isinstance(value, Mapping) and has_formulas(value)

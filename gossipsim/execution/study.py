@@ -17,11 +17,10 @@ from typing import Any
 from gossipsim.builder.preflight import preflight
 from gossipsim.config import ConfigError, Issue, Plan, RunSpec
 from gossipsim.config.names import format_candidate_name
-from gossipsim.config.spec_checks import find_spec_problems
+from gossipsim.config.spec_checks import find_problems_besides_formulas
 from gossipsim.config.sweep import get_tuned_path, set_at_path
 from gossipsim.results import Results, Selection
 from gossipsim.results.selection import AUTO_RADIUS
-from gossipsim.spec.formulas import stub_formulas
 from gossipsim.utils.containers import group_by
 
 Method = tuple[str, str, str, str]
@@ -133,7 +132,7 @@ def _widen(
             value = f"{AUTO_RADIUS}{number:g}" if isinstance(best, str) else number
             added = [_set_value(run, name, value) for run in runs if _get_values(run)[name] == best]
             part = get_tuned_path(name)[0]
-            if find_spec_problems(part, stub_formulas(getattr(added[0], part))):
+            if find_problems_besides_formulas(part, getattr(added[0], part)):
                 continue
             try:
                 return added, *_check_runs(plan, added)
