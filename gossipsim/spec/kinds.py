@@ -63,6 +63,11 @@ def _check_task(target: type) -> str | None:
     return f"has no {', '.join(TASK_ATTRIBUTES[:-1])} and {TASK_ATTRIBUTES[-1]}"
 
 
+def _is_scheduler(target: type) -> bool:
+    """Optimizers have a method `step`, too."""
+    return not has_method(target, "zero_grad")
+
+
 def _check_topology(target: type) -> str | None:
     graph = getattr(sys.modules.get("networkx"), "Graph", None)
     if has_method(target, "graph") or (graph is not None and issubclass(target, graph)):
@@ -167,7 +172,11 @@ KINDS = {
         annotations=("StepSize",),
     ),
     "schedule": Kind(
-        "a learning-rate schedule", problem=_require_methods("step"), offered=("optimizer",), inside=("optimizer",)
+        "a learning-rate schedule",
+        problem=_require_methods("step"),
+        belongs=_is_scheduler,
+        offered=("optimizer",),
+        inside=("optimizer",),
     ),
     "metric": Kind(
         "a metric",

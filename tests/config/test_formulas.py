@@ -138,3 +138,26 @@ def test_formulas_follow_the_epochs_where_swept_steps_are_null() -> None:
 def test_unknown_name_in_a_schedule_is_reported_with_its_location() -> None:
     with pytest.raises(ConfigError, match=r"schedule\.params\.T_max: 'kappa' is not known here; .* steps, epochs"):
         runs_of(with_params(COSINE, T_max="=kappa"), {"steps": 40})
+
+
+@pytest.mark.parametrize(
+    "optimizer",
+    [
+        spec("Muon", momentum="=1-2/steps"),
+        spec("Scion", momentum="=1-2/steps"),
+        spec("StochasticFrankWolfe", momentum="=1-2/steps", constraint=spec("L2", radius=1)),
+    ],
+    ids=lambda optimizer: optimizer["class"],
+)
+def test_formula_is_checked_by_its_real_value(optimizer: dict[str, Any]) -> None:
+    assert plan(config(DIGITS, "MLP", optimizer)).runs[0].optimizer["params"]["momentum"] == "=1-2/steps"
+    with pytest.raises(ConfigError, match=r"momentum: expected a number in .*, got 1\.5"):
+        make_plan(Options(config(DIGITS, "MLP", with_params(optimizer, momentum="=steps/4")), 1, {}))
+    with pytest.raises(ConfigError, match="takes no 'momentun'"):
+        plan(config(DIGITS, "MLP", with_params(optimizer, momentun="=1-2/steps")))
+
+
+def test_unknown_schedule_lists_only_schedules() -> None:
+    with pytest.raises(ConfigError, match=r"built in: .*WarmupCosine") as caught:
+        plan(config(optimizer=SGD | {"schedule": {"class": "Zigzag"}}))
+    assert not {"Adam", "Muon", "Scion", "FrankWolfe"} & set(str(caught.value).replace(",", " ").split())
