@@ -323,6 +323,7 @@ def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
     targets = problem.train.labels
     has_indices = type(targets) is torch.Tensor and not targets.is_floating_point() and targets.dtype != torch.bool
     classes = task.num_classes or 0
+    has_classes = classes > 1 and targets_to_classes(targets, classes) is not None
     plain_loop_reasons = {
         "training_step is Python code": problem.training_step is not None,
         "the objectives are Python functions": isinstance(task, FunctionTask),
@@ -330,13 +331,14 @@ def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
         "the data set has random transforms with their own generator": problem.randomness == "own",
     }
     notes = [*problem.assumptions, *get_hosting(run).notes, problem.choices]
-    if isinstance(problem.task, DatasetTask) and problem.randomness:
+    # If the targets are not classes, the randomness may be the task itself, as in denoising.
+    if isinstance(problem.task, DatasetTask) and problem.randomness and has_classes:
         notes += warn_about_augmented_shares(problem.task.sources, problem.randomness)
     return TaskFacts(
         name=type(task).__name__,
         splits=frozenset(problem.datasets.keys() - {"train"}),
         num_classes=classes,
-        has_classes=classes > 1 and targets_to_classes(targets, classes) is not None,
+        has_classes=has_classes,
         lacks_class_indices=not problem.loads_batches and (not has_indices or classes < 2),
         is_text=isinstance(task, LanguageModeling),
         loads_batches=problem.loads_batches,

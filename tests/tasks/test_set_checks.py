@@ -87,3 +87,22 @@ def test_warning_about_sites_is_stored_and_its_remedy_works(follows_advice):
 def test_warning_about_a_share_needs_random_transforms(flips):
     (run,) = gs.train("LogisticRegression", make_folder("all", KINDS, flips=flips), val=0.4, nodes=2, steps=1).runs
     assert ("augment=" in str(run.summary.get("warnings"))) == flips
+
+
+class Noisy(Dataset):
+    def __init__(self, targets):
+        self.targets = targets
+
+    def __len__(self):
+        return len(self.targets)
+
+    def __getitem__(self, index):
+        return torch.randn(2), self.targets[index]
+
+
+@pytest.mark.parametrize("has_classes", [False, True])
+def test_random_inputs_are_called_augmented_only_with_classes(has_classes):
+    targets = torch.arange(20) % 2 if has_classes else torch.eye(2).repeat(10, 1) / 3
+    loss = None if has_classes else torch.nn.MSELoss()
+    (run,) = gs.train(torch.nn.Linear(2, 2), Noisy(targets), test=0.2, loss=loss, nodes=1, steps=1, engine="loop").runs
+    assert ("augment=" in str(run.summary["warnings"])) == has_classes
