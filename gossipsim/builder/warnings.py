@@ -23,15 +23,11 @@ from gossipsim.results.metrics import get_base_metric, get_node_prefix
 from gossipsim.strategies import AllReduce, Claims, PowerSGD, convergence_rate, stability_limit
 from gossipsim.tasks.signatures import warn_vocabularies
 from gossipsim.trainers.checkpoints import keeps_nodes
-from gossipsim.trainers.evaluation_plan import select_evaluated_nodes
+from gossipsim.trainers.record_schedule import advise_fewer_evaluations, evaluates_too_often
 from gossipsim.utils.spelling import spell_entry
 
 MAX_SPECTRUM_NODES = 500
 """Maximum number of nodes for computing all eigenvalues of W."""
-
-SLOW_EVALUATION_SAMPLES = 10_000_000
-"""Samples evaluated in a run, above which slow evaluations get a warning."""
-
 
 _eigenvalues: WeakKeyDictionary[Network, list[float]] = WeakKeyDictionary()
 
@@ -297,18 +293,11 @@ def find_stability_limit(algorithm: Algorithm, eigenvalues: list[float]) -> floa
 
 
 def warn_frequent_evaluations(trainer: Any, steps: int | None, samples: int, nodes: int) -> Iterator[str]:
-    """Evaluations that take much longer than the training, except in small runs and with "auto" or "log"."""
-    if getattr(trainer, "evaluation_rule", None):
-        return
-    if steps is None or trainer.steps is None or not (every := trainer.eval_every) or not (batch := trainer.batch_size):
-        return
-    samples = min(samples, getattr(trainer, "eval_samples", None) or samples)
-    evaluated_samples = steps // every * samples * (1 + len(select_evaluated_nodes(nodes, trainer.local_eval)))
-    training_cost = 3 * steps * nodes * batch  # a step costs three times an evaluation
-    if evaluated_samples > max(SLOW_EVALUATION_SAMPLES, 10 * training_cost):
+    """Evaluations that take much longer than the training."""
+    if steps is not None and evaluates_too_often(trainer, steps, samples, nodes):
         yield (
-            f"{steps // every} evaluations on {samples} samples take much longer than the {steps} steps: "
-            f"an eval_every of {max(1, steps // 20)} makes 20"
+            f"{steps // trainer.eval_every} evaluations take much longer than the {steps} steps; "
+            f"{advise_fewer_evaluations()}"
         )
 
 

@@ -30,7 +30,13 @@ from gossipsim.trainers.options import CheckedOptions
 from gossipsim.trainers.part_states import HELD_PARTS, load_parts, save_parts
 from gossipsim.trainers.presence import Presence
 from gossipsim.trainers.real_traffic import RealTraffic
-from gossipsim.trainers.record_schedule import EmptySchedule, EvaluationCost, RecordSchedule, Snapshots
+from gossipsim.trainers.record_schedule import (
+    EmptySchedule,
+    EvaluationCost,
+    RecordSchedule,
+    Snapshots,
+    evaluates_too_often,
+)
 from gossipsim.trainers.record_writer import RecordWriter
 from gossipsim.trainers.recorder import Recorder
 from gossipsim.trainers.round_ends import RoundEnds
@@ -100,7 +106,9 @@ class ActiveRun:
         self.divergence = DivergenceCheck(self.nodes, emit, stops_run=trainer.on_divergence == "stop")
         if min(world.size, world.nodes) > 1:
             traffic.plan = self._plan_monitoring()
-        self.timer = RunTimer(self.nodes, self.mix, traffic, EvaluationCost(trainer.evaluation_rule), emit)
+        is_warned = evaluates_too_often(trainer, self._count_steps(), sum(map(len, components.shards)), world.nodes)
+        evaluation_cost = EvaluationCost(trainer.evaluation_rule, is_warned=is_warned)
+        self.timer = RunTimer(self.nodes, self.mix, traffic, evaluation_cost, emit)
         self._writer = self._build_writer(emit)
 
     def _count_steps(self) -> int:

@@ -8,7 +8,9 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from gossipsim.config.trainer_options import TrainerOptions
+from gossipsim.trainers.evaluation_plan import select_evaluated_nodes
 from gossipsim.trainers.model_metrics import parse_pruned_metric
+from gossipsim.utils.spelling import spell_entry, spell_setting
 
 STEP_FIELDS = ("batch_loss", "consensus", "suboptimality", "distance")
 """Fields of steps.jsonl that are written every `log_every` steps."""
@@ -53,6 +55,9 @@ ONLY_AT_ENDS = 1 << 62
 
 AUTO_EVALUATIONS = 20
 """Number of evaluations that `eval_every: "auto"` aims at."""
+
+SLOW_EVALUATION_SAMPLES = 10_000_000
+"""Samples evaluated in a run, above which slow evaluations get a warning."""
 
 LOG_SPACED = -1
 """Stands in for a number of steps between evaluations if they are log-spaced."""
@@ -354,15 +359,34 @@ def make_snapshot(
     return record
 
 
+def evaluates_too_often(trainer: Any, steps: int, samples: int, nodes: int) -> bool:
+    """Whether evaluations will take much longer than the training, except in small runs and with "auto" or "log"."""
+    if getattr(trainer, "evaluation_rule", None):
+        return False
+    if trainer.steps is None or not trainer.eval_every or not trainer.batch_size:
+        return False
+    samples = min(samples, getattr(trainer, "eval_samples", None) or samples)
+    models = 1 + len(select_evaluated_nodes(nodes, trainer.local_eval))
+    evaluated_samples: int = steps // trainer.eval_every * samples * models
+    training_cost: int = 3 * steps * nodes * trainer.batch_size  # a step costs three times an evaluation
+    return evaluated_samples > max(SLOW_EVALUATION_SAMPLES, 10 * training_cost)
+
+
+def advise_fewer_evaluations() -> str:
+    return f"set {spell_entry('trainer.params.eval_every', 'auto')} for about {AUTO_EVALUATIONS} of them"
+
+
 class EvaluationCost:
     """Gives a note early in a long run whose evaluations take more time than its training, from timing.jsonl.
 
     Args:
         rule: "auto" or "log" if `eval_every` is one of these. Log-spaced evaluations become rare by themselves.
+        is_warned: Whether the user has had a warning about the evaluations before training.
     """
 
-    def __init__(self, rule: str | None) -> None:
-        self._advises, self._count = rule != "log", 0
+    def __init__(self, rule: str | None, *, is_warned: bool = False) -> None:
+        self._advises = rule != "log" and not is_warned
+        self._count = 0
         self._first: Mapping[str, Any] = {}  # it includes costs that occur once
 
     def advise(self, timing: Mapping[str, Any], total: int) -> str | None:
@@ -379,9 +403,8 @@ class EvaluationCost:
             return None
         self._advises = False
         evaluations = (self._count - 1) * total / steps
-        remedy = (
-            f'set eval_every to "auto" for about {AUTO_EVALUATIONS} of them instead of {evaluations:,.0f}'
-            if evaluations > 2 * AUTO_EVALUATIONS
-            else "raise eval_every, or reduce local_eval or eval_samples"
-        )
-        return f"evaluations take {evaluating / (training + evaluating):.0%} of the time; {remedy} (in trainer.params)"
+        if evaluations > 2 * AUTO_EVALUATIONS:
+            remedy = f"{advise_fewer_evaluations()} instead of {evaluations:,.0f}"
+        else:
+            remedy = f"raise {spell_setting('trainer.params.eval_every')}, or reduce local_eval or eval_samples"
+        return f"evaluations take {evaluating / (training + evaluating):.0%} of the time; {remedy}"

@@ -101,9 +101,9 @@ def test_snapshots_are_a_subset_if_their_periods_are_multiples():
 @pytest.mark.parametrize(
     ("rule", "training", "evaluating", "total", "note"),
     [
-        (None, 1, 3, 1000, '75% of the time; set eval_every to "auto" for about 20 of them instead of 100 '),
-        (None, 1, 3, 400, "raise eval_every"),
-        (None, 0.5, 1.5, 115, "raise eval_every"),
+        (None, 1, 3, 1000, '75% of the time; set "eval_every": "auto" for about 20 of them instead of 100'),
+        (None, 1, 3, 400, "raise trainer.params.eval_every"),
+        (None, 0.5, 1.5, 115, "raise trainer.params.eval_every"),
         (None, 0.5, 1.5, 114, None),
         (None, 0.4, 1.5, 1000, None),
         (None, 3, 3, 1000, None),
