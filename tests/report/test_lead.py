@@ -155,3 +155,8 @@ def test_report_takes_a_metric(tmp_path):
     assert "best test loss" in page.partition('class="finding"')[2].partition("</article>")[0]
     with pytest.raises(ValueError, match="did you mean 'test_loss'"):
         gs.report.build(directory, metric="test_los")
+
+
+def test_progress_names_the_nodes_although_their_average_has_the_same_value():
+    assert format_main_metric({"test_accuracy": 0.9, LOCAL: 0.9}) == "test_accuracy 0.9 (nodes)"
+    assert format_main_metric({"test_accuracy": 0.9}, {"network": {"nodes": 1}}) == "test_accuracy 0.9"

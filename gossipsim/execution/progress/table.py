@@ -183,7 +183,8 @@ def format_main_metric(metrics: Mapping[str, Any], spec: Mapping[str, Any] | Non
     count, honest = read_local_nodes(run.spec)
     if get_node_prefix(lead.metric) == "local" and 0 < count < honest:
         return f"{text} ({count} of {honest} nodes)"
-    if lead.averaged:
+    has_nodes_value = f"local_{lead.metric}_mean" in record and not lead.note  # it equals the averaged model's
+    if lead.averaged or has_nodes_value:
         return f"{text} (nodes)"  # short, since the title of a run shares the line
     if lead.note:
         return f"{text} ({AVERAGED_MODEL})"
