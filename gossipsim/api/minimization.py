@@ -41,6 +41,7 @@ from gossipsim.spec.built import PathWithDefaults
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import expand_short_name
 from gossipsim.spec.signature import Default
+from gossipsim.utils.containers import split_names
 
 if TYPE_CHECKING:
     from gossipsim.api.problems import Problem
@@ -72,6 +73,7 @@ def minimize(
     tol: Sweepable[float | None] = None,
     batch_size: Sweepable[int | None] = None,
     eval_every: Sweepable[EvaluationInterval] = "auto",
+    within: str | Sequence[str] | None = None,
     **options: Unpack[SharedOptions],
 ) -> Results:
     """Minimizes the mean of the nodes' functions, plus a regularizer or over a set, and returns the results.
@@ -115,6 +117,8 @@ def minimize(
         batch_size: Samples of `data` per node and step. None: all.
         eval_every: Steps between evaluations, "auto" for about 20, or "log" for ten per decade. None: only the first
             and the last state.
+        within: The settings in which compared cells must agree: ["topology"] marks the best method on each graph.
+            [] lets all cells compete. None: inferred from the sweep.
 
     Returns:
         All runs with their metrics and iterates, including failed and diverged ones; see their status.
@@ -188,6 +192,8 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> tuple[Spec, dict[
         "trainer": {"class": DEFAULT_TRAINER, "params": params},
         "network": call.make_network_spec(problem.nodes),
     }
+    if arguments["within"] is not None:
+        config["within"] = split_names(arguments["within"])
     call.add_shared_options(config)
     _add_methods(config, call.grid, pairs)
     mistakes = [

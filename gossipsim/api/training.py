@@ -50,6 +50,7 @@ from gossipsim.spec import is_spec
 from gossipsim.spec.kinds import is_loader_task
 from gossipsim.spec.short_names import expand_short_name
 from gossipsim.spec.signature import Default
+from gossipsim.utils.containers import split_names
 
 _DATASET_TASK = "gossipsim.tasks.DatasetTask"
 
@@ -104,6 +105,7 @@ def train(
     eval_batch_size: Sweepable[int | None] = None,
     targets: Mapping[str, float | Sequence[float]] | None = None,
     figures: Sequence[Mapping[str, Any]] | None = None,
+    within: str | Sequence[str] | None = None,
     patience: Sweepable[int | None] = None,
     watch: Sweepable[str | None] = None,
     keep_best: Sweepable[bool | None] = None,
@@ -174,6 +176,8 @@ def train(
         targets: Values of metrics, such as `{"test_accuracy": [0.8, 0.9]}`. The results have the rounds, bytes and time
             that each run needs to reach them. Unlike `until`, they do not stop a run.
         figures: Figures for the report, as in a file. The first one opens the report, and tables have its metric.
+        within: The settings in which compared cells must agree: ["topology"] marks the best method on each graph.
+            [] lets all cells compete. None: inferred from the sweep.
         patience: Early stopping: a run stops after this number of evaluations without a better `watch` metric.
         watch: Metric for `patience`, `keep_best` and ReduceLROnPlateau. None: "val_loss", or else "train_loss". With
             `personal`, or if nodes never communicate, "local_val_loss_mean" replaces "val_loss".
@@ -254,6 +258,8 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> dict[str, Any]:
     for name in ("targets", "figures"):
         if arguments[name] is not None:
             config[name] = arguments[name]
+    if arguments["within"] is not None:
+        config["within"] = split_names(arguments["within"])
     if starts_apart:
         config["trainer"]["params"]["init"] = "independent"
     if arguments["byzantine"] is not None:

@@ -1,23 +1,37 @@
-"""The `figures` of an experiment must refer to its runs and metrics."""
+"""The `figures` and `within` of an experiment must refer to its runs and metrics."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from gossipsim.builder.checks import find_target_error
 from gossipsim.builder.probe import probe
-from gossipsim.config import NETWORK, Figure, Issue, Plan
+from gossipsim.config import NETWORK, ConfigError, Figure, Issue, Plan
 from gossipsim.results import COUNTERS, LABELS, Run, is_number, run_matches, target_columns
+from gossipsim.results.matching import resolve_within
 from gossipsim.results.metrics import KNOWN_METRICS, RELATIVE, get_base_metric, is_cost
 from gossipsim.spec import did_you_mean
 
 
-def find_figure_errors(plan: Plan) -> list[Issue]:
-    """The errors in `figures`."""
-    runs = [
+def expand_within(plan: Plan) -> Plan:
+    """The plan with the full paths of `within`, which stay valid if further settings are swept later.
+
+    Raises:
+        ConfigError: for a name that no run has.
+    """
+    try:
+        return replace(plan, within=resolve_within(plan.within or (), _describe_runs(plan)))
+    except ValueError as error:
+        raise ConfigError([plan.runs[0].origins.locate(Issue.at("within", str(error)))]) from None
+
+
+def _describe_runs(plan: Plan) -> list[Run]:
+    """The runs as views will see them, without records."""
+    return [
         Run(
             Path(),
             "",
@@ -30,6 +44,11 @@ def find_figure_errors(plan: Plan) -> list[Issue]:
         )
         for run in plan.runs
     ]
+
+
+def find_figure_errors(plan: Plan) -> list[Issue]:
+    """The errors in `figures`."""
+    runs = _describe_runs(plan)
     return [
         plan.runs[0].origins.locate(Issue.at(f"figures[{index}].{path}", message))
         for index, figure in enumerate(plan.figures)

@@ -524,6 +524,11 @@ class Experiment(Strict):
     figures: list[Figure] = Field(
         default_factory=list, description="Additional figures of the report, in the style of a paper."
     )
+    within: list[str] | None = Field(
+        None,
+        description='Settings in which compared cells must agree, besides task and model: ["topology"] marks the best '
+        "method on each graph. [] lets all cells compete. Default: inferred from the sweep.",
+    )
     targets: dict[str, Target] = Field(
         default_factory=dict,
         description="Metric -> values. Results record when each value is first reached. The prefix relative_ divides a "

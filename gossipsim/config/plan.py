@@ -374,6 +374,7 @@ class _Planner(_SectionPlanner):
             allow=self.allow,
             claims=experiment.claims,
             figures=figures,
+            within=experiment.within,
             own_files=own_files,
             study=Study(experiment.seeds, candidates) if is_study else None,
             notes={*self.scope.describe(grid), *self.explain_single_seed()},

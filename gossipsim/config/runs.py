@@ -145,6 +145,7 @@ class Plan:
     study: Study | None = None  # if `selection` has "seeds" or "widen", and something is tuned
     notes: set[str] = field(default_factory=set, compare=False, repr=False)
     warnings: list[Issue] = field(default_factory=list, compare=False, repr=False)  # about the configuration itself
+    within: list[str] | None = None
 
     @property
     def first_stage(self) -> Plan:

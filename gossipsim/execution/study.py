@@ -107,7 +107,7 @@ def _move_to_seed(winner: RunSpec, seed: int, position: int) -> RunSpec:
 
 def _check_runs(plan: Plan, runs: Sequence[RunSpec]) -> tuple[list[RunSpec], list[Issue]]:
     """The runs as the checks complete them, and their warnings."""
-    part, warnings = preflight(replace(plan, runs=list(runs), figures=[]), earlier=plan.runs)
+    part, warnings = preflight(replace(plan, runs=list(runs), figures=[], within=None), earlier=plan.runs)
     return part.runs, warnings
 
 

@@ -11,8 +11,6 @@ from gossipsim.results import Results
 from gossipsim.results.caveats import list_caveats
 from gossipsim.results.cells import (
     build_grid,
-    explain_cut_rounds,
-    explain_test_division,
     format_metric_column,
     format_tuned_values,
     format_verdicts,
@@ -51,12 +49,8 @@ def print_results_table(console: Console, results: Results) -> None:
         print_plain(console, "mean ± standard deviation of the last value over n complete seeds")
     if note := lead.explain_columns(reported.cells, metrics, format_label):
         print_plain(console, note)
-    if note := explain_cut_rounds(reported.cells):
-        print_plain(console, note)
     for caveat in list_caveats(reported.cells, metrics):
         print_plain(console, caveat)
-    if note := explain_test_division(reported.cells, metrics):
-        print_plain(console, note)
 
 
 def print_outcome(console: Console, results: Results) -> None:

@@ -29,7 +29,8 @@ MAX_EXTREMES = 8
 class Gap:
     """Two values of a setting at one combination of the others, the ``context``.
 
-    ``comparison`` is the higher of the two cells minus the lower one, so its difference is positive.
+    ``comparison`` is the higher of the two cells minus the lower one, so its difference is positive. ``doubt`` is why
+    the :class:`~gossipsim.results.contest.Ranking` of the two does not confirm the gap; "" if it does.
     """
 
     context: str
@@ -38,10 +39,15 @@ class Gap:
     cells: tuple[Cell, Cell]
     comparison: Comparison
     in_points: bool = False
+    doubt: str = ""
 
     @property
     def size(self) -> float:
         return self.comparison.difference
+
+    @property
+    def factor(self) -> float | None:
+        return self.comparison.factor
 
     def describe(self, verb: str) -> str:
         """Such as "tracking beats gossip by 4.2 points (ring; 95% interval: 1.1 to 7.3)"."""
@@ -56,12 +62,16 @@ class Gap:
 
     def format_size(self) -> str:
         """Such as "4.2 points" or "a factor of 1,200"."""
-        if self.comparison.factor is not None:
-            return f"a factor of {self._format(self.comparison.factor)}"
+        if self.factor is not None:
+            return f"a factor of {self._format(self.factor)}"
         text = self._format(self.size)
         if self.in_points:
             text += " point" if text == "1" else " points"
         return text
+
+    def format_amount(self) -> str:
+        """The number in :meth:`format_size`."""
+        return self._format(self.factor or self.size)
 
     def _format(self, value: float) -> str:
         scale = 100 if self.in_points else 1
@@ -96,7 +106,7 @@ class Effect:
         """The largest significant gap."""
         for gap in self.gaps:
             is_protected = self.has_clear_winners or self.p_values[gap.context] * len(self.p_values) < self.level
-            if gap.comparison.significant and is_protected:
+            if not gap.doubt and is_protected:
                 return gap
         return None
 
@@ -112,9 +122,7 @@ class Effect:
             return "No difference."
         if self.significant:
             return f"{gap.describe('beats')}."
-        doubt = explain_doubt(gap.comparison)
-        if gap.comparison.significant:
-            doubt += f" among {format_count(self.pairs, 'pair')}"
+        doubt = gap.doubt or f"{explain_doubt(gap.comparison)} among {format_count(self.pairs, 'pair')}"
         return f"{gap.describe('leads')}, but {doubt}."
 
 
@@ -188,6 +196,7 @@ def measure_gap(context: str, better: Cell, worse: Cell, varied: Mapping[str, Se
     comparison = compare(higher, lower, metric)
     if comparison is None or comparison.difference <= 0 or math.isclose(*means, rel_tol=ROUNDING):
         return None
+    doubts = Ranking([better, worse], metric).doubts
     return Gap(
         context,
         _name(varied, better),
@@ -195,4 +204,5 @@ def measure_gap(context: str, better: Cell, worse: Cell, varied: Mapping[str, Se
         (better, worse),
         comparison,
         is_share([better, worse], metric),
+        doubts[0][1] if doubts else "",
     )

@@ -4,6 +4,8 @@ from collections.abc import Collection, Iterable, Sequence
 
 from gossipsim.results.coordinates import UNSWEPT, Coordinates, Grid
 
+MAX_NAMES = 3  # in one sentence
+
 
 def join_labels(labels: Iterable[str]) -> str:
     """
@@ -19,6 +21,17 @@ def join_words(words: Sequence[str]) -> str:
     ('a', 'a, b and c')
     """
     return " and ".join(filter(None, (", ".join(words[:-1]), words[-1])))
+
+
+def join_names(names: Sequence[str]) -> str:
+    """A few names for a sentence, with the number of the others.
+
+    >>> join_names(["a", "b", "c", "d"]), join_names(["a, b", "c"])
+    ('a, b and 2 others', 'a, b; c')
+    """
+    if len(names) > MAX_NAMES:
+        names = [*names[: MAX_NAMES - 1], f"{len(names) - MAX_NAMES + 1} others"]
+    return "; ".join(names) if any("," in name for name in names) else join_words(names)
 
 
 def format_range(counts: Collection[int]) -> str:

@@ -12,7 +12,7 @@ It is the first of these that the experiment has:
 What the headline compares:
 
 - If the figure has several lines over a setting, the headline compares their best points.
-- A figure's `lines` are compared whatever they differ in, and each of its `panels` by itself.
+- A figure's `lines` are compared whatever they differ in, and each of its `panels` by itself. `within` replaces both.
 - Curves of different lengths are compared where the shortest ends, unless they have a budget.
 - The cost of a target is simulated time if the runs record it, otherwise bytes, or steps if nothing is sent.
 - If costs differ widely, the rival is the cheapest cell that is close to the best. *Close* means within one point of

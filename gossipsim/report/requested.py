@@ -35,9 +35,10 @@ from gossipsim.results.contest import Ranking
 from gossipsim.results.coordinates import format_setting
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.matching import select_runs
+from gossipsim.results.reading import override_within
 from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.tables import format_csv
-from gossipsim.utils.containers import group_by
+from gossipsim.utils.containers import group_by, split_names
 from gossipsim.utils.spelling import spell_option
 
 Names = str | Sequence[str] | None
@@ -55,14 +56,16 @@ def format_table(
     spread: Spread = "std",
     baseline: Baseline | None = None,
     where: Sequence[str] = (),
+    within: Names = None,
 ) -> str:
     """A table of the winners as text; see :meth:`Results.to_latex`."""
     if spread not in SPREADS:
         raise ValueError(f"spread must be one of {', '.join(SPREADS)}, got {spread!r}")
     if rows and not columns:
         raise ValueError(f"{spell_option('rows')} requires {spell_option('columns')}")
+    results = override_within(results, within)
     cells = _select_cells(results, where)
-    names = _split(metrics)
+    names = split_names(metrics)
     lead = choose_lead(cells, figures=results.figures)
     if columns or baseline:
         names = names or _choose_scores(cells, lead, for_programs=form == "csv")
@@ -70,8 +73,8 @@ def format_table(
         names = names[:1]
 
     if columns:
-        _require_single_metric(results, _split(metrics))
-        axes = _split(rows) or ["optimizer"], ",".join(_split(columns))
+        _require_single_metric(results, split_names(metrics))
+        axes = split_names(rows) or ["optimizer"], ",".join(split_names(columns))
         tables = [build_pivot_table(cells, *axes, name, with_units=form != "csv") for name in names]
         if not metrics:
             tables = [replace(table, explanation=lead.note) for table in tables]
@@ -173,12 +176,6 @@ def _compare_cells(results: Results, table: Table, metric: str, baseline: Baseli
     if baseline == "frontier":
         return compare_with_frontier(table.cells, metric, results.directory)
     return compare_with_baseline(table.cells, metric, baseline)
-
-
-def _split(names: Names) -> list[str]:
-    if isinstance(names, str):
-        return [name.strip() for name in names.split(",") if name]
-    return list(names or ())
 
 
 def _build_named_table(results: Results, cells: Sequence[Cell], names: Sequence[str]) -> Table:

@@ -1,32 +1,31 @@
 """The sentences of a headline. The opening selects two cells to state, and their ranking has the verdict."""
 
+import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 
 from gossipsim.report.composition import ONE_NODE, Composition
-from gossipsim.report.effects import measure_gap
+from gossipsim.report.effects import Gap, measure_gap
 from gossipsim.report.facets import Setting, group_with_baselines, list_settings, locate_cell
-from gossipsim.report.labels import join_words
+from gossipsim.report.labels import MAX_NAMES, join_names
 from gossipsim.report.metrics import format_cost, format_mean, format_price, is_share
 from gossipsim.report.opening import Opening
 from gossipsim.report.references import ReferenceCell, match_references, name_owner
 from gossipsim.report.style import Styles
 from gossipsim.results import COUNTERS, Cell, Run
 from gossipsim.results.budgets import read_budget
-from gossipsim.results.cells import label_metric
+from gossipsim.results.cells import build_grid, label_metric
 from gossipsim.results.contest import Contest, Ranking, get_ranking_mean
-from gossipsim.results.coordinates import TOPOLOGY
+from gossipsim.results.coordinates import TOPOLOGY, is_name
 from gossipsim.results.differences import COST_TOLERANCE
 from gossipsim.results.frontier import list_frontier
 from gossipsim.results.matching import find_line
 from gossipsim.results.metrics import is_cost, is_never_negative, prefers_log_scale
 from gossipsim.results.recorded_run import has_one_node
-from gossipsim.results.rivals import METHODS, list_conditions
+from gossipsim.results.rivals import METHODS, get_within, list_conditions
 from gossipsim.results.within_round import select_for_axis
-
-_MAX_NAMED = 3  # cells in one sentence
 
 CLOSE_POINTS = 0.01
 """An accuracy within one point is close, as papers on compression count it."""
@@ -113,7 +112,7 @@ class Standing:
         subject = self._name_at_best(best)
         cost = self._choose_cost([best, rival or best])
         value = self._format(best, cost)
-        within = f" within {self._limit}" if self._limit else ""
+        within = f" within {self.limit}" if self.limit else ""
         if is_cost(self.metric):
             text = f"{subject} reaches the target after {value}"
             if rival is not None:
@@ -125,10 +124,30 @@ class Standing:
         return f"{text}{self._describe_doubt()}."
 
     def _describe_gap(self, rival: Cell) -> str:
-        gap = measure_gap("", self.ranking.best, rival, {}, self.metric)
-        if gap is None:
+        if self.gap is None:
             return f"is level with {self._name_at_best(rival)}"
-        return f"leads {self._name_at_best(rival)} by {gap.format_size()}"
+        return f"leads {self._name_at_best(rival)} by {self.gap.format_size()}"
+
+    @cached_property
+    def gap(self) -> Gap | None:
+        """The lead of the best cell over its :attr:`rival`; None if they are level."""
+        return self.rival and measure_gap("", self.ranking.best, self.rival, {}, self.metric)
+
+    @property
+    def is_significant(self) -> bool:
+        """Whether its sentence states a lead without a doubt."""
+        return self.gap is not None and not self._describe_doubt()
+
+    def name_method(self, cell: Cell) -> str:
+        """The name of a cell that recurs under other conditions: its line, if several are compared."""
+        if self._compares_lines:
+            return self._name_line(cell) or name_owner(cell, self.opening.over)
+        return self._name(cell)
+
+    def list_winners(self) -> list[str]:
+        """The names of the best methods. There are several in a tie."""
+        best = [cell for cell in self.ranking.ranked if self.ranking.is_best(cell)] or [self.ranking.best]
+        return sorted(set(map(self.name_method, best)))
 
     def _describe_doubt(self) -> str:
         """The doubt about the stated gap, or else about the closest other one; "" if there is none."""
@@ -158,12 +177,12 @@ class Standing:
             first, second = (cell.statistics("spectral_gap")[0] for cell in (best, self.rival))
             if first is not None and second is not None and first != second:
                 yield f"Their spectral gaps are {first:.2g} and {second:.2g}."
-        further = [(single.name, single.cell) for single in self.single_nodes if single.fits(best)][:_MAX_NAMED]
+        further = [(single.name, single.cell) for single in self.single_nodes if single.fits(best)][:MAX_NAMES]
         further += [(self._name(cell), cell) for cell in ranking.ranked[1:] if cell is not self.rival][-1:]
         if further:
             cost = self._choose_cost([best, *(cell for _, cell in further)])
             yield f"For comparison: {'; '.join(f'{self._format(cell, cost)} with {name}' for name, cell in further)}."
-        close = [cell for cell, _ in ranking.doubts if cell is not self.rival and not cell.is_biased(self.metric)]
+        close = [cell for cell in ranking.undecided if cell is not self.rival]
         if close:
             yield f"Not shown to be worse than the best: {self._list_names(close)}."
         missing = [cell for cell in ranking.cells if cell.is_biased(self.metric)]
@@ -177,11 +196,11 @@ class Standing:
         if len(ordered) == 1:
             return f"{self._name(ordered[0])} ends at {self._format(ordered[0])}."
         low, high = (f"{self._format(cell)} with {self._name(cell)}" for cell in (ordered[0], ordered[-1]))
-        after = f" after {self._limit}" if self._limit else ""
+        after = f" after {self.limit}" if self.limit else ""
         return f"{label_metric(self.metric, self.ranking.cells)} ranges from {low} to {high}{after}."
 
     @property
-    def _limit(self) -> str:
+    def limit(self) -> str:
         """The cost within which all values were reached, such as "8 s and 1 GB"; "" if there is none."""
         return self.cut or " and ".join(format_cost(value, counter) for counter, value in self.ranking.budget.items())
 
@@ -225,10 +244,7 @@ class Standing:
         return f"{line} at its best ({self._name_point(cell)})"
 
     def _list_names(self, cells: Sequence[Cell]) -> str:
-        names = list(dict.fromkeys(map(self._name, cells)))
-        if len(names) > _MAX_NAMED:
-            names[_MAX_NAMED - 1 :] = [f"{len(names) - _MAX_NAMED + 1} others"]
-        return "; ".join(names) if any("," in name for name in names) else join_words(names)
+        return join_names(list(dict.fromkeys(map(self._name, cells))))
 
 
 def _name_choice(cell: Cell, settings: Mapping[str, Setting]) -> str:
@@ -270,7 +286,11 @@ def _list_rankings(opening: Opening, contest: Contest, settings: Mapping[str, Se
     """Those of the contest that have several cells, with the names of their conditions.
 
     A figure may ask for others: its `lines` are compared whatever they differ in, and each of its `panels` by itself.
+    `within` takes precedence.
     """
+    if get_within(opening.cells) is not None:
+        named = [pair for pair in _name_rankings_within(contest) if len(pair[1].cells) > 1]
+        return named or [("", Ranking(opening.cells, opening.metric))]
     paths = list_conditions(opening.cells)
     rankings = list(contest.rankings.values())
     figure = opening.figure
@@ -289,6 +309,19 @@ def _list_rankings(opening: Opening, contest: Contest, settings: Mapping[str, Se
         if len(ranking.cells) > 1:
             named.append((", ".join(filter(None, values)), ranking))
     return named or [("", Ranking(opening.cells, opening.metric))]
+
+
+def _name_rankings_within(contest: Contest) -> Iterator[tuple[str, Ranking]]:
+    """Each ranking with the labels in which its condition differs from the others, such as "ring, drop=0.1"."""
+    grid = build_grid(contest.cells)
+    paths = list_conditions(contest.cells)
+    varies = [len(set(labels)) > 1 for labels in zip(*contest.rankings, strict=True)]
+    for condition, ranking in contest.rankings.items():
+        texts = []
+        for path, label in itertools.compress(zip(paths, condition, strict=True), varies):
+            if label:
+                texts.append(label if is_name(label) else f"{grid.shorten(path)}={label}")
+        yield ", ".join(texts), ranking
 
 
 def _choose_names(

@@ -6,6 +6,7 @@ Numbers are means over the complete seeds of a cell. Their marks come from a
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace
 from pathlib import Path
@@ -33,7 +34,6 @@ from gossipsim.results.budgets import leaves_budget_unspent
 from gossipsim.results.caveats import list_caveats
 from gossipsim.results.cells import (
     build_grid,
-    explain_cut_rounds,
     format_seeds,
     format_tuned_values,
     get_metric,
@@ -44,7 +44,7 @@ from gossipsim.results.contest import Contest, Ranking
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Grid
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.metrics import GRAPH_PROPERTIES
-from gossipsim.results.rivals import group_rivals, list_conditions
+from gossipsim.results.rivals import get_within, group_rivals, list_conditions, name_conditions, read_condition
 from gossipsim.results.run_metrics import Metric, find_metric
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.spelling import get_spelling, spell_option
@@ -224,8 +224,6 @@ class Table:
         parts = [*self._describe_layout(), explain_marks(self.cells, best=best, star=star, spread=spread)]
         if best:
             parts += self._describe_conditions()
-        if any(entry.within_round for entry in entries):
-            parts.append(explain_cut_rounds(self.cells))
         parts += _describe_seeds(entries, metrics)
         runs = [run for cell in self.cells for run in cell.runs]
         if labels := dict.fromkeys(metric.label() for metric in metrics if not metric.is_comparable(runs)):
@@ -233,8 +231,7 @@ class Table:
         return " ".join(filter(None, [*parts, self.explanation]))
 
     def _describe_conditions(self) -> Iterator[str]:
-        grid = build_grid(self.cells)
-        conditions = [grid.shorten(path) for path in list_conditions(self.cells) if grid.count([path]) > 1]
+        conditions = name_conditions(self.cells)
         if conditions and not self.text_columns:
             yield f"Best values are marked among entries with the same {join_words(conditions)}."
         elif len({row.block for row in self.rows}) > 1:
@@ -286,7 +283,7 @@ def build_cell_table(
         rank_by = next(iter(column_metrics), "")
     contests = [Contest(cells, metric) for metric in column_metrics]
     rows: list[Row] = []
-    for block, rivals in group_rivals(cells).items():
+    for block, rivals in _group_rows(cells).items():
         ordered = report_metrics.rank_cells(rivals, rank_by) if rank_by else rivals
         for cell in ordered:
             labels = cell.labels | {"tuned": format_tuned_values(cell)}
@@ -294,6 +291,21 @@ def build_cell_table(
             rows.append(Row([*(labels[head] for head in heads), format_seeds(cell)], numbers, block, cell))
     titles = ["steps" if metric == "step" else label_metric(metric, cells) for metric in column_metrics]
     return Table([*heads, "n"], titles, column_metrics, rows, list(cells), caveats=list_caveats(cells, column_metrics))
+
+
+def _group_rows(cells: Sequence[Cell]) -> dict[tuple[str, ...], list[Cell]]:
+    """The rivals under each condition. The baselines that these share follow in a block of their own."""
+    groups = group_rivals(cells)
+    counts = Counter(id(cell) for rivals in groups.values() for cell in rivals)
+    blocks = {condition: [cell for cell in rivals if counts[id(cell)] == 1] for condition, rivals in groups.items()}
+    return blocks | {(): [cell for cell in cells if counts[id(cell)] > 1]}
+
+
+def describe_conditions(cells: Sequence[Cell]) -> str:
+    """The line beside the first table of a report: what its comparisons hold fixed."""
+    if conditions := name_conditions(cells):
+        return f"Cells are compared only if they have the same {join_words(conditions)}."
+    return "All cells are compared, and no swept setting is held fixed."
 
 
 def build_report_table(cells: Sequence[Cell], lead: Lead | None = None, *, with_seconds: bool = True) -> Table:
@@ -306,6 +318,8 @@ def build_report_table(cells: Sequence[Cell], lead: Lead | None = None, *, with_
     if with_seconds and not is_own_loop:
         metrics.append(TRAIN_SECONDS)
     metrics[:0] = [name for name in lead.scores if name not in metrics]
+    if lead.own_data in metrics:  # it would be the first column
+        metrics = list(dict.fromkeys([*lead.scores, *metrics]))
     if lead.budget is not None:
         metrics.append("step")
     return build_cell_table(cells, metrics, heads=("optimizer", "cell"), rank_by=next(iter(lead.scores), ""))
@@ -366,7 +380,7 @@ def build_pivot_table(
     _check_one_cell_per_entry(grid, [*row_axes, *column_axes])
 
     places = [(grid.list_labels(cell, row_axes), grid.list_labels(cell, column_axes)) for cell in grid.cells]
-    lines, headings = _fill_pivot(cells, places)
+    lines, headings = _fill_pivot(cells, places, column_axes)
     groups = group_by(headings, lambda title: headings[title][0])
     titles = [title for group in groups.values() for title in group]
     contest = Contest(cells, metric)
@@ -384,12 +398,14 @@ def build_pivot_table(
 
 
 def _fill_pivot(
-    cells: Sequence[Cell], places: Sequence[tuple[Place, Place]]
+    cells: Sequence[Cell], places: Sequence[tuple[Place, Place]], column_axes: Sequence[str]
 ) -> tuple[dict[Place, dict[str, Cell]], dict[str, Place]]:
     """The cells by row and column title, and the values of each title. `places` has each cell's row and column.
 
     A baseline without the columns' setting stands in each column that it fits, unless another cell is there.
     """
+    if TOPOLOGY in column_axes and TOPOLOGY in (get_within(cells) or ()):
+        places = _drop_missing_graphs(cells, places, column_axes.index(TOPOLOGY))
     matches = match_baselines(column for _, column in places)
     lines: dict[Place, dict[str, Cell]] = {}
     headings = {}
@@ -400,6 +416,18 @@ def _fill_pivot(
             headings[title] = column
             lines.setdefault(row, {})[title] = cell
     return lines, headings
+
+
+def _drop_missing_graphs(
+    cells: Sequence[Cell], places: Sequence[tuple[Place, Place]], axis: int
+) -> Sequence[tuple[Place, Place]]:
+    """The places without labels such as "server", since these baselines compete on each graph."""
+    graphs = read_condition(cells, build_grid(cells), TOPOLOGY)
+    merged = []
+    for graph, (row, column) in zip(graphs, places, strict=True):
+        label = column[axis] if graph else ""
+        merged.append((row, (*column[:axis], label, *column[axis + 1 :])))
+    return merged if any(graphs) and len(set(merged)) == len(set(places)) else places
 
 
 def _check_one_cell_per_entry(grid: Grid, axes: Sequence[str]) -> None:
@@ -441,7 +469,7 @@ def build_comparison_table(cells: Sequence[Cell], settings: Mapping[str, Setting
         for path in labels.keys() & cell.coordinates.swept.keys() - {TOPOLOGY}:  # its heading has its name
             labels[path] = cell.coordinates.swept[path].short_label
         places.append((tuple(labels.values()), locate_cell(cell, columns.values())))
-    lines, headings = _fill_pivot(cells, places)
+    lines, headings = _fill_pivot(cells, places, list(columns))
     titles = list(headings)
     contest = Contest(cells, metric)
     rows = _build_pivot_rows(lines, paths, titles, contest)
@@ -463,12 +491,15 @@ def _build_pivot_rows(
 ) -> list[Row]:
     """The rows in the order of their `axes`. A block ends where a condition among the outer axes changes."""
     conditions = list_conditions(contest.cells)
+    columns = {title: [line[title] for line in lines.values() if title in line] for title in titles}
     rows = []
     for outer, members in group_by(lines, lambda labels: labels[:-1]).items():
         block = tuple(label for axis, label in zip(axes, outer, strict=False) if axis in conditions)
         for labels in members:
-            cells = map(lines[labels].get, titles)
-            numbers = [build_entry(cell, contest.get_ranking(cell), count=True) if cell else None for cell in cells]
+            numbers: list[Entry | None] = []
+            for title in titles:
+                cell = lines[labels].get(title)
+                numbers.append(cell and build_entry(cell, contest.get_ranking(cell, columns[title]), count=True))
             rows.append(Row(list(labels), numbers, block))
     return [row for block in group_by(rows, lambda row: row.block).values() for row in block]
 

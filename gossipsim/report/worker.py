@@ -1,6 +1,8 @@
 """The program of a process that helps to draw a report; see :mod:`gossipsim.report.figures.workers`."""
 
+import json
 import sys
+from dataclasses import replace
 
 from gossipsim.report import Provenance, hide_paths_in_labels
 from gossipsim.report.figures.draw import digest_contents, open_drawings
@@ -10,8 +12,8 @@ from gossipsim.utils.garbage import reduce_garbage_collection
 
 
 @reduce_garbage_collection()
-def main(directory: str, metric: str, digest: str) -> None:
-    results = hide_paths_in_labels(load(directory))
+def main(directory: str, metric: str, within: str, digest: str) -> None:
+    results = hide_paths_in_labels(replace(load(directory), within=json.loads(within)))
     provenance = Provenance.of(results)
     if digest_contents(results, provenance) == digest:
         with open_drawings(results, provenance, metric or None) as drawings:

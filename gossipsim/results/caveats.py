@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from gossipsim.results.budgets import find_budget_counter, leaves_budget_unspent, read_budget
 from gossipsim.results.cell_names import name_lines
-from gossipsim.results.cells import Cell, build_grid, get_metric
+from gossipsim.results.cells import Cell, build_grid, divides_test_set, get_metric
 from gossipsim.results.differences import list_disparities
 from gossipsim.results.lead import choose_wide_cost
 from gossipsim.results.metrics import format_label
@@ -34,23 +34,62 @@ def list_caveats(cells: Sequence[Cell], shown: Collection[str], *, with_disparit
         with_disparities: False if the view lists them for each pair of cells.
     """
     caveats = [_explain_unspent_budgets(cells), _explain_all_to_all(cells, shown), _explain_statistics(cells, shown)]
+    caveats.append(_explain_edges(cells))
     if with_disparities:
         caveats += [_explain_disparities(cells, shown), explain_short_rounds(cells)]
+    return [*list_caveats_on_values(cells, shown), *filter(None, caveats)]
+
+
+def list_caveats_on_values(cells: Sequence[Cell], shown: Collection[str]) -> list[str]:
+    """The caveats that concern single values. They also hold if each cell is compared with its earlier self."""
+    caveats = [_explain_cut_rounds(cells, shown)]
+    if any(divides_test_set(cells, metric) for metric in shown):
+        caveats.append("Own test data: the test set was divided by class, in each node's proportions.")
     return list(filter(None, caveats))
+
+
+def _join_parts(parts: Sequence[str], rest: str) -> str:
+    """Joins texts about one cell each. `rest` follows the number of those that are left out."""
+    if len(parts) > _MAX_NAMED_CELLS:
+        parts = [*parts[:_MAX_NAMED_CELLS], f"{len(parts) - _MAX_NAMED_CELLS} {rest}"]
+    return "; ".join(parts)
+
+
+def _explain_cut_rounds(cells: Sequence[Cell], shown: Collection[str]) -> str:
+    cut = [name for cell, name in zip(cells, _name_cells(cells), strict=True) if cell.ends_within_round]
+    if not cut or (shown and all(get_metric(cells, metric).is_summary for metric in shown)):
+        return ""
+    caveat = "†: ends within a round, before its exchange."
+    if len(cut) == len(cells):
+        return caveat
+    return f"{caveat} This concerns {_join_parts(sorted(set(cut)), 'more')}."
+
+
+def _explain_edges(cells: Sequence[Cell]) -> str:
+    parts = []
+    for cell, name in zip(cells, _name_cells(cells), strict=True):
+        if edges := [f"the {side} {key.rpartition('.')[2]}" for key, side in cell.runs[0].edges.items()]:
+            parts.append(f"{name} has {' and '.join(edges)} tried")
+    if not parts:
+        return ""
+    return f"Tuning ended at the edge of a grid, so better values may exist: {_join_parts(sorted(parts), 'more')}."
+
+
+def _name_cells(cells: Sequence[Cell]) -> list[str]:
+    return name_lines([cell.coordinates for cell in cells])
 
 
 def _explain_unspent_budgets(cells: Sequence[Cell]) -> str:
     unspent = []
-    for cell, name in zip(cells, name_lines([cell.coordinates for cell in cells]), strict=True):
+    for cell, name in zip(cells, _name_cells(cells), strict=True):
         if leaves_budget_unspent(cell):
             shares = [(cell.statistics(counter)[0] or 0.0) / limit for counter, limit in read_budget(cell).items()]
             unspent.append((max(shares), name))
     if not unspent:
         return ""
     parts = [f"{name} spent {share:.0%}" for share, name in sorted(unspent)]
-    if len(parts) > _MAX_NAMED_CELLS:
-        parts[_MAX_NAMED_CELLS:] = [f"{len(parts) - _MAX_NAMED_CELLS} more also ended early"]
-    return f"The budget did not end all runs: {'; '.join(parts)}. Steps, epochs or early stopping ended them first."
+    spent = _join_parts(parts, "more also ended early")
+    return f"The budget did not end all runs: {spent}. Steps, epochs or early stopping ended them first."
 
 
 def _explain_all_to_all(cells: Sequence[Cell], shown: Collection[str]) -> str:
@@ -78,7 +117,7 @@ def _pays_all_to_all(cell: Cell) -> bool:
 
 def _explain_statistics(cells: Sequence[Cell], shown: Collection[str]) -> str:
     """Gives the best averaged model of either kind, under the first condition that has both."""
-    names = dict(zip(map(id, cells), name_lines([cell.coordinates for cell in cells]), strict=True))
+    names = dict(zip(map(id, cells), _name_cells(cells), strict=True))
     for rivals, metric in itertools.product(group_rivals(cells).values(), shown):
         averaged = find_fair_metric(rivals, metric)
         if averaged is None or not all(cell.values(averaged) for cell in rivals if read_statistics(cell)):
@@ -107,17 +146,22 @@ def _explain_disparities(cells: Sequence[Cell], metrics: Collection[str]) -> str
         for name, (low, high) in _find_extremes(rivals, visible):
             if name not in widest or high.number * widest[name][0].number > widest[name][1].number * low.number:
                 widest[name] = low, high
-    parts = [
-        f"{name} from {low.text} ({low.cell}) to {high.text} ({high.cell})"
-        for name, (low, high) in widest.items()
-        if name not in (*visible, "within_round", "last round")  # which have their own notes
-    ]
+    parts = []
+    named: set[str] = set()
+    for name, (low, high) in widest.items():
+        if name in (*visible, "within_round", "last round"):  # which have their own caveats
+            continue
+        if len(named | {low.cell, high.cell}) > _MAX_NAMED_CELLS:
+            parts.append(f"{name} from {low.text} to {high.text}")
+            continue
+        named |= {low.cell, high.cell}
+        parts.append(f"{name} from {low.text} ({low.cell}) to {high.text} ({high.cell})")
     return f"Compared entries also differ: {'; '.join(parts)}." if parts else ""
 
 
 def _find_extremes(cells: Sequence[Cell], besides: Collection[str]) -> Iterator[tuple[str, tuple[_Value, _Value]]]:
     """The lowest and the highest value of each count that differs; of other things, two values."""
-    names = name_lines([cell.coordinates for cell in cells])
+    names = _name_cells(cells)
     complete = [index for index, cell in enumerate(cells) if cell.complete] or [0]
     # Small differences are not listed, so a cell in the middle could hide an extreme.
     anchors = {complete[0]}

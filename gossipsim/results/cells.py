@@ -73,6 +73,8 @@ class Run:
         candidates: For a run in `winners`, the number of candidates of its method.
         tuning_seeds: For a run in `winners`, the seeds on which it was selected.
         targets: The target values of its experiment, by metric.
+        within: The settings in which its rivals agree with it; None if they are inferred.
+        edges: For a run in `winners`, the tuned parameters whose value is the "smallest" or the "largest" one tried.
     """
 
     directory: Path
@@ -97,6 +99,8 @@ class Run:
     candidates: int = 1
     tuning_seeds: tuple[int, ...] = ()
     targets: Targets = field(default_factory=dict, repr=False, compare=False)
+    within: Sequence[str] | None = field(default=None, repr=False, compare=False)
+    edges: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         vars(self)["_objects"] = find_object_paths(self.spec)  # keeps them alive for `model()` and `Results.config()`
@@ -425,20 +429,9 @@ def mark_cut_round(text: str, cell: Cell) -> str:
     return f"{text} †" if cell.ends_within_round else text
 
 
-def explain_cut_rounds(cells: Iterable[Cell]) -> str:
-    """The note for a table of these cells; "" if none is marked."""
-    if not any(cell.ends_within_round for cell in cells):
-        return ""
-    return "†: ends within a round, before its exchange."
-
-
-def explain_test_division(cells: Iterable[Cell], metrics: Iterable[str]) -> str:
-    """The note for a table with `own_test_` metrics whose test data is an assumption; otherwise ""."""
-    if not any("own_test_" in metric for metric in metrics):
-        return ""
-    if not any(run.summary.get("assumes_label_skew") for cell in cells for run in cell.runs):
-        return ""
-    return "Own test data: the test set was divided by class, in each node's proportions."
+def divides_test_set(cells: Iterable[Cell], metric: str) -> bool:
+    """Whether a metric of each node's own test data rests on an assumed division of the test set."""
+    return "own_test_" in metric and any(run.summary.get("assumes_label_skew") for cell in cells for run in cell.runs)
 
 
 def format_verdicts(runs: Iterable[Run]) -> str:
@@ -498,7 +491,7 @@ def label_metric(metric: str, cells: Iterable[Cell] = ()) -> str:
     label = resolved.label(describe_node_sample(metric, runs))
     if resolved.is_averaged(runs):
         return f"{label}, {AVERAGED_MODEL}"
-    if explain_test_division(cells, [metric]):
+    if divides_test_set(cells, metric):
         return f"{label} (test set divided by class)"
     return label
 

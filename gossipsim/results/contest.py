@@ -78,6 +78,12 @@ class Ranking:
         doubts = [(cell, self._explain_doubt(cell)) for cell in (*self.ranked[1:], *with_lost_seeds)]
         return [(cell, reason) for cell, reason in doubts if reason]
 
+    @property
+    def undecided(self) -> list[Cell]:
+        """The cells of the :attr:`doubts` that a test could not separate from the best one."""
+        gaps = [(cell, compare(self.best, cell, self.metric)) for cell, _ in self.doubts]
+        return [cell for cell, gap in gaps if gap is not None and gap.p is not None]
+
     @cached_property
     def is_clear(self) -> bool:
         """Whether the best cell significantly beats each rival. All tests must succeed, so none is corrected."""
@@ -131,11 +137,23 @@ class Contest:
         self.cells = cells
         self.metric = metric
         self.rankings = {condition: Ranking(rivals, metric) for condition, rivals in group_rivals(cells).items()}
-        self._by_cell = {id(cell): ranking for ranking in self.rankings.values() for cell in ranking.cells}
+        self._by_cell: dict[int, list[Ranking]] = {}
+        for ranking in self.rankings.values():
+            for cell in ranking.cells:
+                self._by_cell.setdefault(id(cell), []).append(ranking)
 
-    def get_ranking(self, cell: Cell) -> Ranking:
-        """A cell with its rivals."""
-        return self._by_cell[id(cell)]
+    def is_shared(self, cell: Cell) -> bool:
+        """Whether a cell is a baseline that competes under several conditions."""
+        return len(self._by_cell[id(cell)]) > 1
+
+    def get_ranking(self, cell: Cell, beside: Collection[Cell] = ()) -> Ranking:
+        """A cell with its rivals. A shared baseline has those that it stands `beside`, or else any that it beats."""
+        rankings = self._by_cell[id(cell)]
+        if len(rankings) == 1:
+            return rankings[0]
+        neighbors = {id(other) for other in beside if not self.is_shared(other)}
+        near = [ranking for ranking in rankings if not neighbors.isdisjoint(map(id, ranking.cells))]
+        return min(near or rankings, key=lambda ranking: (not ranking.is_best(cell), ranking.is_clear))
 
     def list_caveats(self, shown: Collection[str] = ()) -> list[str]:
         """What a reader must know beside the verdict, in a view that has these further metrics."""

@@ -767,6 +767,8 @@ def _build_resolved_json(plan: Plan, key: str, swept: Sequence[str], rows: list[
         document["metrics"] = modes
     if plan.figures:
         document["figures"] = [figure.model_dump(exclude_defaults=True) for figure in plan.figures]
+    if plan.within is not None:
+        document["within"] = plan.within
     return document | {"runs": rows}
 
 

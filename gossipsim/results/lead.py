@@ -2,6 +2,9 @@
 
 A metric such as `test_accuracy` belongs to the average of all models. If the nodes end apart, none of them has that
 model, and no byte was counted for it. The nodes' own models then come first.
+
+Each node's own test data leads only if a cell sets `personal`, if all cells are isolated, or if the first figure names
+it. So a baseline without communication does not change the data on which the other cells are ranked.
 """
 
 import math
@@ -24,12 +27,14 @@ from gossipsim.results.metrics import (
     AVERAGED_MODEL,
     HELD,
     NODE_MODELS,
+    PERSONAL_SPREAD,
     format_label,
     get_node_prefix,
     select_headline_metrics,
+    select_personal_metrics,
     select_primary_metric,
 )
-from gossipsim.results.recorded_run import has_one_node
+from gossipsim.results.recorded_run import has_one_node, is_isolated, sets_personal
 from gossipsim.results.rivals import group_rivals
 from gossipsim.results.run_metrics import APART_TOLERANCE
 from gossipsim.results.targets import name_cost_column
@@ -54,6 +59,7 @@ class Lead:
         clock: "sim_time", if time was simulated.
         figure: The metric of the first figure in the configuration.
         budget: The counter that limits all cells, which then differ in their steps.
+        own_data: The metric of each node's own test data, if it only stands beside isolated cells.
     """
 
     metric: str | None
@@ -64,6 +70,7 @@ class Lead:
     clock: str | None = None
     figure: str | None = None
     budget: str | None = None
+    own_data: str | None = None
 
     @property
     def scores(self) -> list[str]:
@@ -84,8 +91,8 @@ class Lead:
     def extend(self, metrics: Sequence[str]) -> list[str]:
         """The leading metrics, followed by these."""
         steps = "step" if self.budget else None
-        names = [self.metric, self.averaged, self.figure, self.target, self.cost, steps, self.clock, *metrics]
-        return list(dict.fromkeys(filter(None, names)))
+        names = [self.metric, self.averaged, self.figure, self.target, self.cost, steps, self.clock]
+        return list(dict.fromkeys(filter(None, [*names, self.own_data, *metrics])))
 
     def explain_columns(self, cells: Sequence[Cell], metrics: Sequence[str], title: Callable[[str], str] = str) -> str:
         """The line below a table in the terminal, whose headings have no room for the model of each metric."""
@@ -121,7 +128,10 @@ def choose_lead(cells: Sequence[Cell], requested: str | None = None, figures: Se
     if lead.metric is None:
         return lead
     if figures and any(cell.values(name_figure_metric(cells, figures[0])) for cell in cells):
-        lead = replace(lead, figure=name_figure_metric(cells, figures[0]))
+        figure = name_figure_metric(cells, figures[0])
+        if get_node_prefix(figure) == "own" and get_metric(cells, figure).has_curve:
+            lead = Lead(figure)
+        lead = replace(lead, figure=figure)
     return replace(lead, cost=cost, target=_choose_target(cells), clock=clock, budget=budget)
 
 
@@ -139,13 +149,28 @@ def choose_metric(runs: Sequence[Run]) -> Lead:
         return Lead(None)
     recorded = dict.fromkeys(name for run in runs for name in run.last)
     comparable = [name for name in recorded if runs[0].metric(name).is_comparable(runs)]
-    metric = select_primary_metric(comparable, runs[0].modes)
+    metric = choose_primary_metric(comparable, runs)
     if metric is None:
         return Lead(None)
+    personal = select_personal_metrics(comparable, runs[0].modes)
+    own_data = next((name for name in personal if get_node_prefix(name) == "own" and name != metric), None)
     runs = [run for run in runs if metric in run.last]
     if get_node_prefix(metric) or metric == "consensus" or any(run.own_loop for run in runs):
         return Lead(metric)
-    return _choose_models(runs, metric)
+    return replace(_choose_models(runs, metric), own_data=own_data)
+
+
+def choose_primary_metric(names: Sequence[str], runs: Sequence[Run]) -> str | None:
+    """The one of these recorded metrics that ranks some runs."""
+    if not prefers_own_data(runs):
+        names = [name for name in names if name != PERSONAL_SPREAD]
+    return select_primary_metric(names, runs[0].modes)
+
+
+def prefers_own_data(runs: Sequence[Run]) -> bool:
+    """Whether each node's own test data ranks these runs."""
+    complete = [run for run in runs if run.status == "complete"]
+    return any(map(sets_personal, complete)) or all(map(is_isolated, complete))
 
 
 def select_terminal_metrics(cells: Sequence[Cell], lead: Lead) -> list[str]:

@@ -5,7 +5,7 @@ configuration. A value is named by itself, by its label, or by the text of a num
 """
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import IntEnum
 from typing import Any
@@ -43,6 +43,14 @@ def resolve_setting(name: str, runs: Sequence[Run]) -> str:
     if any(get_nested(run.spec, name) is not None for run in runs):
         return name
     raise ValueError(f"{name!r} is not swept{did_you_mean(name, names)}; use {', '.join(names)}")
+
+
+def resolve_within(names: Iterable[str], runs: Sequence[Run]) -> list[str]:
+    """The full names of the settings in `within`. Raises ValueError for others."""
+    paths = [resolve_setting(name, runs) for name in names]
+    for path in {"seed", "status"}.intersection(paths):
+        raise ValueError(f"{path!r} is not a setting of a cell, which has all seeds; name one that is swept")
+    return ["optimizer" if path == "method" else path for path in paths]
 
 
 def select_runs(runs: Sequence[Run], name: str, wanted: Any) -> list[Run]:

@@ -153,7 +153,7 @@ MEAN_SQUARE_DISTANCE = "mean_square_distance"
 PERSONAL_SPREAD = "personal_spread"
 """Only runs with `personal` record it, and those whose nodes never communicate, so that all parameters are personal.
 
-No node has their averaged model, so metrics of the nodes' own models lead.
+No node has their averaged model. :mod:`gossipsim.results.lead` decides whether each node's own test data leads.
 """
 
 WITHIN_ROUND = "within_round"

@@ -11,7 +11,9 @@ _DEFAULTS = {
 }
 """The claim `over` of the built-in strategies, unless it is "graph". Their classes need torch."""
 
-_NAMES = {"graph": None, "server": "server", "complete": "all nodes", "none": "no links"}
+NO_LINKS = "no links"
+
+_NAMES = {"graph": None, "server": "server", "complete": "all nodes", "none": NO_LINKS}
 
 
 def name_graph_replacement(strategy: Mapping[str, Any], claimed: str = "graph") -> str | None:

@@ -26,8 +26,6 @@ from gossipsim.results.caveats import list_caveats
 from gossipsim.results.cells import (
     Cell,
     Run,
-    explain_cut_rounds,
-    explain_test_division,
     format_metric_column,
     format_seeds,
     format_tuned_values,
@@ -48,9 +46,9 @@ from gossipsim.results.files import (
     read_jsonl,
 )
 from gossipsim.results.labels import Label
-from gossipsim.results.lead import choose_lead, select_terminal_metrics
+from gossipsim.results.lead import choose_lead, prefers_own_data, select_terminal_metrics
 from gossipsim.results.long_format import Records, iter_long_rows
-from gossipsim.results.matching import select_runs
+from gossipsim.results.matching import resolve_within, select_runs
 from gossipsim.results.metrics import (
     COUNTERS,
     PERSONAL_SPREAD,
@@ -61,12 +59,14 @@ from gossipsim.results.metrics import (
     mode_of,
     select_primary_metric,
 )
+from gossipsim.results.recorded_run import is_isolated
 from gossipsim.results.run_metrics import Metric, find_metric
 from gossipsim.results.run_record import RunRecord
 from gossipsim.results.selection import (
     Selection,
     SelectionRule,
     format_selection_rules,
+    list_doubtful_edges,
     select_candidates,
     select_cells,
 )
@@ -74,9 +74,9 @@ from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.targets import target_columns
 from gossipsim.results.versions import describe_version_differences
 from gossipsim.results.within_round import infer_marks
-from gossipsim.utils.containers import group_by
+from gossipsim.utils.containers import group_by, split_names
 from gossipsim.utils.hooks import get_hook
-from gossipsim.utils.spelling import PYTHON, use_spelling
+from gossipsim.utils.spelling import PYTHON, spell_option, use_spelling
 from gossipsim.utils.text_table import Column, fit_table
 
 
@@ -97,6 +97,7 @@ class Results:
         report: The report.html that the command has written, or None.
         figures: The figures of the configuration, with their published points.
         sources: The original results, after `where` or a join; [] for a whole experiment.
+        within: The paths of the settings in which compared cells must agree; None if they are inferred.
     """
 
     directory: Path
@@ -109,9 +110,12 @@ class Results:
     report: Path | None = None
     figures: list[Figure] = field(default_factory=list)
     sources: list[Results] = field(default_factory=list)
+    within: list[str] | None = None
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "runs", [run.with_targets(self.targets) for run in self.runs])
+        runs = [run.with_targets(self.targets) for run in self.runs]
+        runs = [run if run.within == self.within else replace(run, within=self.within) for run in runs]
+        object.__setattr__(self, "runs", runs)
 
     @property
     def failed(self) -> list[Run]:
@@ -155,14 +159,13 @@ class Results:
         """The runs of :attr:`selected_cells`, labeled with their method's name: "SGD" instead of "SGD(lr=0.1)"."""
         if not self.selections:
             return self
-        selections = {run.directory: each for each in self.selections for run in each.standing.runs}
-        runs = []
-        for run in (run for cell in self.selected_cells for run in cell.runs):
-            if each := selections.get(run.directory):
-                budget: dict[str, Any] = {"candidates": len(each.candidates), "tuning_seeds": each.tuning_seeds}
-                runs.append(replace(run, labels=run.method_labels, **budget))
-            else:
-                runs.append(replace(run, labels=run.method_labels))
+        tuning: dict[Path, dict[str, Any]] = {}
+        for each in self.selections:
+            budget = {"candidates": len(each.candidates), "tuning_seeds": each.tuning_seeds}
+            fields = budget | {"edges": list_doubtful_edges(each)}
+            tuning |= {run.directory: fields for run in each.standing.runs}
+        runs = [run for cell in self.selected_cells for run in cell.runs]
+        runs = [replace(run, labels=run.method_labels, **tuning.get(run.directory, {})) for run in runs]
         return replace(self, runs=runs, sources=[self])
 
     def where(self, **labels: Any) -> Results:
@@ -360,6 +363,7 @@ class Results:
         percent: bool = False,
         spread: str = "std",
         baseline: Baseline | None = None,
+        within: str | Sequence[str] | None = None,
     ) -> str:
         """The table of the :attr:`winners` that `gossipsim table` prints, as a ``tabular`` for booktabs.
 
@@ -370,14 +374,14 @@ class Results:
             percent: Show accuracies and other scores in percent.
             spread: The value after ±: "std", or "ci95" for half the 95% confidence interval.
             baseline: Show the differences of :meth:`compare`. With `columns`, they follow the table of means.
+            within: The settings in which compared cells must agree: ["topology"] marks the best method on each graph.
+                [] lets all cells compete. Default: `within` of the experiment, or else inferred from the sweep.
 
         Raises:
             ValueError: for an unknown metric or setting, or if several cells share an entry.
         """
-        format_table = get_hook("Results.format_table")
-        return str(
-            format_table(self, "latex", metrics, rows, columns, percent=percent, spread=spread, baseline=baseline)
-        )
+        options = {"percent": percent, "spread": spread, "baseline": baseline, "within": within}
+        return str(get_hook("Results.format_table")(self, "latex", metrics, rows, columns, **options))
 
     @use_spelling(PYTHON)
     def to_markdown(
@@ -389,12 +393,11 @@ class Results:
         percent: bool = False,
         spread: str = "std",
         baseline: Baseline | None = None,
+        within: str | Sequence[str] | None = None,
     ) -> str:
         """The table of :meth:`to_latex` in Markdown."""
-        format_table = get_hook("Results.format_table")
-        return str(
-            format_table(self, "markdown", metrics, rows, columns, percent=percent, spread=spread, baseline=baseline)
-        )
+        options = {"percent": percent, "spread": spread, "baseline": baseline, "within": within}
+        return str(get_hook("Results.format_table")(self, "markdown", metrics, rows, columns, **options))
 
     def to_pandas(self) -> Any:
         """A ``pandas.DataFrame`` with one row per evaluation: labels, swept values, seed and everything recorded.
@@ -419,8 +422,8 @@ class Results:
 
         Args:
             metric: default: a held-out accuracy if there is one (validation first), else a loss. It is that of
-                the averaged model, even if tables lead with the nodes' own models. These count only with
-                `personal`, or if nodes never communicate.
+                the averaged model, even if tables lead with the nodes' own models. These count for all runs if one
+                sets `personal`, and otherwise only for runs whose nodes never communicate.
 
         Raises:
             ValueError: if no complete run has the metric, or its direction is unknown.
@@ -430,7 +433,8 @@ class Results:
         """
         name = metric or self._choose_default_metric()
         runs = [run for run in self._select_shown().runs if run.status == "complete"]
-        values = [(value, run) for run in runs if (value := run.value(name)) is not None]
+        read = Run.value if metric else _read_default_score
+        values = [(value, run) for run in runs if (value := read(run, name)) is not None]
         if not values:
             raise ValueError(f"no complete run has {name!r}; there are {', '.join(self.metrics)}")
         if metric is None and len(values) > 1 and "test" in name.split("_"):
@@ -441,7 +445,7 @@ class Results:
     def _choose_default_metric(self) -> str:
         names = [name for name in self.metrics if any(name in run.last for run in self.runs)]
         preferred = ["val_accuracy", "test_accuracy", "val_loss", "test_loss"]
-        if PERSONAL_SPREAD in names:
+        if PERSONAL_SPREAD in names and prefers_own_data(self.runs):
             preferred = [*(f"local_{name}_mean" for name in preferred), *preferred]
         for name in (*preferred, "train_loss"):
             if name in names:
@@ -491,12 +495,7 @@ class Results:
         cells = self._select_shown().cells
         lead = choose_lead(cells, figures=self.figures)
         metrics = select_terminal_metrics(cells, lead)
-        notes = (
-            lead.explain_columns(cells, metrics),
-            explain_cut_rounds(cells),
-            *list_caveats(cells, metrics),
-            explain_test_division(cells, metrics),
-        )
+        notes = [lead.explain_columns(cells, metrics), *list_caveats(cells, metrics)]
         return [note for note in notes if note]
 
     def overview(self) -> list[list[str]]:
@@ -584,6 +583,13 @@ def load(directory: Path | str, *others: Path | str, assume_equal: bool = False)
         raise ValueError(f"{directory}: the records are damaged ({type(error).__name__}: {error})") from error
 
 
+def _read_default_score(run: Run, metric: str) -> float | None:
+    """No isolated node has the averaged model, so their own models count, on the same data as the other runs."""
+    if is_isolated(run) and f"local_{metric}_mean" in run.last:
+        return run.last[f"local_{metric}_mean"]
+    return run.value(metric)
+
+
 def _select_best(metric: Metric, values: Sequence[tuple[float, Run]]) -> Run:
     runs = [run for _, run in values]
     mode = metric.mode(runs[0].modes)
@@ -616,6 +622,7 @@ def _read_experiment(path: Path) -> Results:
         targets={metric: list(values) for metric, values in plan.get("targets", {}).items()},
         selection=dict(plan.get("selection", {})),
         figures=[Figure.model_validate(figure) for figure in plan.get("figures", [])],
+        within=plan.get("within"),
     )
 
 
@@ -634,7 +641,19 @@ def _join_results(parts: list[Results], *, assume_equal: bool) -> Results:
     if len({each.get("widen", 0) for each in rules}) > 1:  # it then holds only for some methods
         rule.pop("widen", None)
     name = " + ".join(dict.fromkeys(part.name for part in parts))
-    return Results(parts[0].directory, runs, name, swept=swept, targets=targets, selection=rule, sources=parts)
+    within = next((part.within for part in parts if part.within is not None), None)
+    directory = parts[0].directory
+    return Results(directory, runs, name, swept=swept, targets=targets, selection=rule, sources=parts, within=within)
+
+
+def override_within(results: Results, within: str | Sequence[str] | None) -> Results:
+    """The same results with the `within` of one view; unchanged for None. Raises ValueError for an unknown name."""
+    if within is None:
+        return results
+    try:
+        return replace(results, within=resolve_within(split_names(within), results.runs))
+    except ValueError as error:
+        raise ValueError(f"{spell_option('within')}: {error}") from None
 
 
 def _keep_selection_rules(runs: list[Run], parts: Sequence[Results]) -> list[Run]:

@@ -3,7 +3,8 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Protocol
 
-from gossipsim.results.metrics import HELD, Mode, name_single_model
+from gossipsim.results.metrics import HELD, PERSONAL_SPREAD, Mode, name_single_model
+from gossipsim.results.networks import NO_LINKS
 from gossipsim.utils.containers import get_nested
 
 MAX_AGREED_CONSENSUS = 1e-8
@@ -40,6 +41,17 @@ class RecordedRun(Protocol):
 
 def has_one_node(run: RecordedRun) -> bool:
     return bool(get_nested(run.spec, "network.nodes") == 1)
+
+
+def sets_personal(run: RecordedRun) -> bool:
+    return bool(get_nested(run.spec, "trainer.params.personal"))
+
+
+def is_isolated(run: RecordedRun) -> bool:
+    """Whether it has several nodes that never communicate."""
+    if PERSONAL_SPREAD in run.last and not sets_personal(run):
+        return True
+    return run.graph_replacement == NO_LINKS and not has_one_node(run) and not run.last.get("bytes_sent")
 
 
 def find_field(run: RecordedRun, metric: str) -> str:

@@ -1,28 +1,27 @@
 """Which cells compete: those that agree in all conditions.
 
-A *condition* is given to a user, as are the data, the links and the budget. All other settings are a choice.
+The user names the *conditions* in `within`. By default, they are what is given to a user, as are the data, the links
+and the budget. All other settings are a choice. A sweep that this default misreads gets `within`, and no further rule.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 
 from gossipsim.results.cells import Cell, build_grid
-from gossipsim.results.coordinates import TOPOLOGY
+from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Grid, format_setting
+from gossipsim.results.labels import Label
 from gossipsim.results.recorded_run import has_one_node
-from gossipsim.utils.containers import group_by
+from gossipsim.spec.build import is_spec
+from gossipsim.utils.containers import get_nested, group_by
 
 METHODS = ("optimizer", "strategy")
 
+_LENGTHS = ("trainer.params.budget", "trainer.params.steps", "trainer.params.epochs")
+
 _CONDITIONS = (
-    "task",
-    "model",
-    "partition",
-    "network.nodes",
-    "network.links",
-    "network.byzantine",
-    "trainer.params.privacy",
-    "trainer.params.budget",
-    "trainer.params.steps",
-    "trainer.params.epochs",
+    *("task", "model", "partition"),
+    *("network.nodes", "network.links", "network.byzantine", "trainer.params.privacy"),
+    *_LENGTHS,
 )
 
 _NETWORK_PARTS = (TOPOLOGY, "network.weights", "network.compression")
@@ -41,30 +40,112 @@ def is_condition(path: str) -> bool:
     return path.startswith(_CONDITIONS)
 
 
+def get_within(cells: Sequence[Cell]) -> Sequence[str] | None:
+    """The conditions that the user has named; None if they are inferred."""
+    return cells[0].runs[0].within if cells else None
+
+
 def list_conditions(cells: Sequence[Cell]) -> list[str]:
     """The settings that divide these cells into rivals. Tasks and models always do."""
-    grid = build_grid([cell for cell in cells if not has_one_node(cell.runs[0])] or cells)
-    # A rate or a batch size may be scaled with a condition, so only these settings identify a method.
-    method = ["optimizer", *(path for path in grid.varying if path.startswith("strategy") or path in _NETWORK_PARTS)]
+    within = get_within(cells)
+    if within is not None:
+        return list(dict.fromkeys(["task", "model", *within]))
+    linked = [cell for cell in cells if not has_one_node(cell.runs[0])] or cells
+    grid = build_grid(linked)
     conditions = ["task", "model"]
     for path in sorted(filter(is_condition, grid.varying)):
-        follows_from_method = grid.count([*method, path]) == grid.count(method)
-        if not follows_from_method:
+        if not _follows_from_method(path, linked, grid):
             conditions.append(path)
     if grid.count(conditions) == len(grid.cells):  # only conditions were swept, so they are the question
         return ["task", "model"]
     return conditions
 
 
+def _follows_from_method(path: str, cells: Sequence[Cell], grid: Grid) -> bool:
+    """Whether each method has one value of a setting. A rate or a batch size may be scaled with it, and do not count.
+
+    Neither do the parameters of a strategy, such as the attackers that it tolerates. Only a length may follow from
+    them, as the steps do from the local steps.
+    """
+    paths = ["optimizer", *_NETWORK_PARTS]
+    if path.startswith(_LENGTHS):
+        paths += [other for other in grid.varying if other.startswith("strategy")]
+    methods = [(_read_strategy_class(cell), *grid.list_labels(cell.coordinates, paths)) for cell in cells]
+    values = [grid.label(cell.coordinates, path) for cell in cells]
+    return len(set(zip(methods, values, strict=True))) == len(set(methods))
+
+
+def _read_strategy_class(cell: Cell) -> str:
+    strategy = cell.swept.get("strategy", cell.swept.get("strategy.class"))
+    return str(strategy["class"] if strategy and is_spec(strategy) else strategy)
+
+
 def group_rivals(cells: Sequence[Cell]) -> dict[tuple[str, ...], list[Cell]]:
-    """The cells among which every view names the best, by the labels of their conditions."""
+    """The cells among which every view names the best, by the labels of their conditions.
+
+    A baseline that lacks a setting of `within` is in each group that it fits.
+    """
     grid = build_grid(cells)
     conditions = list_conditions(cells)
+    if get_within(cells) is not None:
+        return _group_with_baselines(cells, grid, conditions)
     if "network.nodes" not in conditions and _has_baseline_on_one_node(cells):
         return group_by(
             cells, lambda cell: (*grid.list_labels(cell.coordinates, conditions), str(has_one_node(cell.runs[0])))
         )
     return group_by(cells, lambda cell: grid.list_labels(cell.coordinates, conditions))
+
+
+def _group_with_baselines(
+    cells: Sequence[Cell], grid: Grid, conditions: Sequence[str]
+) -> dict[tuple[str, ...], list[Cell]]:
+    places = list(zip(*(read_condition(cells, grid, path) for path in conditions), strict=True))
+    distinct = list(dict.fromkeys(places))
+    groups = {}
+    for place in distinct:
+        if not any(other != place and _fits(place, other) for other in distinct):
+            groups[place] = [cell for cell, own in zip(cells, places, strict=True) if _fits(own, place)]
+    return groups
+
+
+def _fits(place: Sequence[str], other: Sequence[str]) -> bool:
+    """Whether another place has all the labels that a place has."""
+    return all(label in ("", other_label) for label, other_label in zip(place, other, strict=True))
+
+
+def read_condition(cells: Sequence[Cell], grid: Grid, path: str) -> list[str]:
+    """The label of each cell in a setting of `within`; "" for a cell that lacks the setting."""
+    labels = [_read_label(cell, grid, path) for cell in cells]
+    if path != TOPOLOGY and not path.startswith(f"{TOPOLOGY}."):
+        return labels
+    # A cell that uses no graph only has one if a grid repeats it for each graph.
+    methods = [_identify_without_graph(cell, grid) for cell in cells]
+    counts = Counter(methods)
+    for index, cell in enumerate(cells):
+        has_no_graph = cell.coordinates.graph_replacement is not None or has_one_node(cell.runs[0])
+        if has_no_graph and counts[methods[index]] == 1:
+            labels[index] = ""
+    return labels
+
+
+def _identify_without_graph(cell: Cell, grid: Grid) -> tuple[str, ...]:
+    paths = [path for path in (*COMPONENTS, *grid.paths) if not path.startswith(TOPOLOGY)]
+    return grid.list_labels(cell.coordinates, paths)
+
+
+def _read_label(cell: Cell, grid: Grid, path: str) -> str:
+    if path in cell.labels or path in grid.paths:
+        return grid.label(cell.coordinates, path)
+    run = (cell.complete or cell.runs)[0]
+    value = run.tuned_columns.get(path, get_nested(run.spec, path))
+    return "" if value is None else format_setting(Label.of(path, value))
+
+
+def name_conditions(cells: Sequence[Cell]) -> list[str]:
+    """The short names of the conditions in which these cells differ."""
+    grid = build_grid(cells)
+    varying = [path for path in list_conditions(cells) if len({_read_label(cell, grid, path) for cell in cells}) > 1]
+    return list(map(grid.shorten, varying))
 
 
 def _has_baseline_on_one_node(cells: Sequence[Cell]) -> bool:

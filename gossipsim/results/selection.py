@@ -168,6 +168,11 @@ def format_edge_warnings(selections: Sequence[Selection]) -> list[str]:
     return [*dict.fromkeys(about_sets), *about_edges]
 
 
+def list_doubtful_edges(selection: Selection) -> dict[str, str]:
+    """:attr:`Selection.at_edge`, unless the metric favors an edge by itself."""
+    return {} if _explain_different_sets(selection) else selection.at_edge
+
+
 def _explain_different_sets(selection: Selection) -> str:
     if selection.metric is None:
         return ""

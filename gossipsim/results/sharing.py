@@ -107,6 +107,7 @@ def _build_listing(results: Results, folders: list[str]) -> dict[str, Any]:
         "selection": results.selection,
         "metrics": modes,
         "figures": [figure.model_dump(exclude_defaults=True) for figure in results.figures],
+        **({} if results.within is None else {"within": results.within}),
         "runs": rows,
     }
 

@@ -35,3 +35,14 @@ def flatten_nested(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any
         else:
             flat[f"{prefix}{key}"] = value
     return flat
+
+
+def split_names(names: str | Iterable[str] | None) -> list[str]:
+    """A list of names, which may be given as one text with commas.
+
+    >>> split_names("topology, lr"), split_names(""), split_names(["topology"])
+    (['topology', 'lr'], [], ['topology'])
+    """
+    if isinstance(names, str):
+        return [name.strip() for name in names.split(",") if name]
+    return list(names or ())

@@ -39,6 +39,7 @@ METHODS = {
     "baseline": [*cross([{"optimizer": "FW"}], vary(RADIUS, [1, 2, 4])), {"optimizer": "SGD"}],
     "only a condition": vary("partition.params.alpha", [0.1, 1.0, 10.0]),
 }
+SCALED = "strategy.params.tolerated"
 
 
 @dataclass
@@ -60,6 +61,7 @@ class PlantedSweep:
     budget: float | None
     is_tuned: bool
     figure_axis: str | None
+    within: list | None = None
     groups: list = field(default_factory=list)
 
     @property
@@ -89,7 +91,7 @@ class PlantedSweep:
         for cell, lr in itertools.product(cells, [0.1, 1.0] if self.is_tuned else [None]):
             runs += [self._build_run(folder, cell, paths, lr, seed) for seed in range(len(cell.values))]
         figures = [Figure(name="first", metric=self.metric, over=self.figure_axis)] if self.figure_axis else []
-        return Results(folder, runs, swept=paths, figures=figures)
+        return Results(folder, runs, swept=paths, figures=figures, within=self.within)
 
     def _build_run(self, folder, cell, paths, lr, seed):
         swept = {path: cell.settings[path] for path in paths if path in cell.settings}
@@ -136,12 +138,26 @@ def plant_sweep(seed):
     seeds = rng.randint(1, 5)
     means = iter(rng.sample(range(300, 900, 7), 16))
     costs = [rng.choice([1e5, 1e5, 9e5]) for _ in methods]
+    cells = []
+    is_scaled = "network.nodes" in conditions and len({*conditions} & {STEPS, BUDGET}) == 0 and rng.random() < 0.7
     for condition in cross(*(vary(path, CONDITIONS[path]) for path in conditions)):
-        rivals = []
+        if is_scaled:  # a parameter of the strategy grows with a condition
+            condition[SCALED] = condition["network.nodes"] // 4
         for method, cost in zip(methods, costs, strict=True):
             mean = next(means) / 1000
             noise = rng.choice([0.001, 0.05]) * np.array([rng.uniform(-1, 1) for _ in range(seeds)])
-            rivals.append(PlantedCell(method | condition, mean, mean + noise - noise.mean(), cost))
+            cells.append(PlantedCell(method | condition, mean, mean + noise - noise.mean(), cost))
+
+    if rng.random() < 0.4:  # the user asks another question
+        choices = [[], conditions[:1]]
+        if shape == "grid" and len(conditions) < 2:
+            choices += [[*conditions, GRAPH]] * 2
+        sweep.within = rng.choice(choices)
+    fixed = conditions if sweep.within is None else sweep.within
+    groups = {}
+    for cell in cells:
+        groups.setdefault(tuple(cell.settings[path] for path in fixed), []).append(cell)
+    for rivals in groups.values():
         first, second, *rest = sorted(rivals, key=lambda cell: -sweep.sign * cell.mean)
         accident = rng.random()
         if accident < 0.15:

@@ -143,7 +143,8 @@ def test_budget_has_a_panel_and_a_winner_per_network(tmp_path, saved):
         runs += make_seeds({"network.links": links, GRAPH: graph}, [value], spec=spec)
     results = make_results(*runs)
     headline = read_headline(results)
-    assert headline.finding.startswith("With slow, ring leads star by 30 points within 1.5 s")
+    assert headline.finding.startswith("The winner changes within 1.5 s: star leads ring with fast, by 5 points; ring")
+    assert dict(headline.conditions)["slow"].startswith("ring leads star by 30 points within 1.5 s")
     assert dict(headline.conditions)["fast"].startswith("star leads ring by 5 points")
     list(draw_opening(tmp_path, find_opening(results), *get_looks(results), None))
     ends = [[line.get_ydata()[-1] for line in axes.lines] for axes in saved[0].axes]

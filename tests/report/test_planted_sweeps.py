@@ -66,6 +66,19 @@ def check_sentence(sweep, sentence):
     return mean
 
 
+def check_summary(finding, sentences):
+    """The headline about all conditions agrees with the sentence about each."""
+    leads = [text for text in sentences if " leads " in text]
+    sure = [text for text in leads if ", but " not in text]
+    assert bool(re.search("significantly (on|under) none", finding)) == (bool(leads) and not sure), finding
+    assert bool(re.search("significantly (on|under) (both|all)", finding)) == (len(sure) == len(sentences)), finding
+    if len(leads) == len(sentences):
+        winners = {re.split(" at its best| leads", text)[0] for text in leads}
+        assert finding.startswith("The winner changes") == (len(winners) > 1), finding
+        largest = max(float(re.search(r" by ([\d.]+)", text)[1]) for text in leads)
+        assert f"{largest:g}" in finding
+
+
 def check_report(sweep, results, marks):
     """Returns the mean of the headline's winner."""
     (section,) = _build_sections(results.winners, [], {}, None)
@@ -74,7 +87,10 @@ def check_report(sweep, results, marks):
         best = [entry for metric, entry in entries if metric == sweep.metric and entry and entry.mark == "best"]
         assert {(round(entry.summary.mean, 3), entry.significant) for entry in best} == marks
     headline = section.headline
-    means = [check_sentence(sweep, text) for text in (headline.finding, *dict(headline.conditions).values())]
+    sentences = [re.split(r"(?<=\.) (?=[A-Z])", text)[0] for _, text in headline.conditions] or [headline.finding]
+    means = [check_sentence(sweep, text) for text in sentences]
+    if headline.conditions:
+        check_summary(headline.finding, sentences)
     assert sorted(means) == sorted(mean for mean, _ in marks)
     if sweep.figure_axis and sweep.shape != "graphs":
         assert {"SGD", "FW"} <= set(re.findall(r"\w+", headline.finding))

@@ -40,8 +40,8 @@ def test_graphs_are_the_lines_and_the_subject_of_the_headline(sweep):
     headline = build_headline(
         sweep.cells, list_settings(sweep.cells, styles, parts), lead, choose_opening(sweep.cells, lead, ())
     )
-    assert headline.finding.startswith("With nodes=4, complete_graph leads cycle_graph by")
-    assert headline.details[1].endswith(f"Their spectral gaps are 1 and {ring_gap(4):.2g}.")
+    assert headline.finding.startswith("complete_graph leads cycle_graph under both conditions, by")
+    assert dict(headline.conditions)["nodes=4"].endswith(f"Their spectral gaps are 1 and {ring_gap(4):.2g}.")
     assert [setting for setting, _ in headline.effects] == ["topology", "nodes"]
 
 

@@ -25,6 +25,13 @@ if TYPE_CHECKING:
 AssumeEqual = Annotated[
     bool, typer.Option("--assume-equal", help="Join seeds whose objects, code and files have equal names, unchecked.")
 ]
+Within = Annotated[
+    str | None,
+    typer.Option(
+        metavar="AXIS,...",
+        help="Settings in which compared cells must agree; '' lets all compete. Default: the experiment's `within`.",
+    ),
+]
 
 
 def report(
@@ -45,12 +52,14 @@ def report(
     metric: Annotated[
         str | None, typer.Option(metavar="NAME", help="Metric of the headline, the first table and the first figure.")
     ] = None,
+    within: Within = None,
 ) -> None:
     """Make the tables, plots and report.html of an experiment again: gossipsim report workflow/quickstart/exp_0001"""
     from gossipsim.execution.drawing import draw_report
     from gossipsim.report import write_readme
     from gossipsim.results import load, write_tables
     from gossipsim.results.archive import is_from_archive
+    from gossipsim.results.reading import override_within
     from gossipsim.results.run_metrics import find_metric
     from gossipsim.results.sharing import copy_records
 
@@ -58,6 +67,7 @@ def report(
         results = load(directory, *(others or ()), assume_equal=assume_equal)
         if metric is not None:
             find_metric(metric, results.runs)
+        results = override_within(results, within)
         if results.sources or output is not None or is_from_archive(results.directory):
             results = copy_records(results, output)
     write_tables(results)
@@ -86,7 +96,7 @@ def table(
         str | None,
         typer.Option(
             metavar="AXIS,...",
-            help="Row axes, with --columns. The best value of the last axis is marked. Default: optimizer.",
+            help="Row axes, with --columns. Default: optimizer.",
         ),
     ] = None,
     columns: Annotated[
@@ -112,6 +122,7 @@ def table(
     ] = None,
     others: Annotated[list[Path] | None, typer.Argument(help="Further experiments to join with the first.")] = None,
     assume_equal: AssumeEqual = False,
+    within: Within = None,
 ) -> None:
     """Print results as a table: gossipsim table workflow/quickstart --columns topology --rows strategy,optimizer
 
@@ -141,6 +152,7 @@ def table(
             spread=spread,
             baseline=labels or None,
             where=where or (),
+            within=within,
         )
     typer.echo(text, nl=False)
 
@@ -271,11 +283,11 @@ def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
     Raises:
         ValueError: naming the available metrics, if `metric` is not one of both experiments.
     """
-    from gossipsim.report.metrics import select_primary_metric
+    from gossipsim.results.lead import choose_primary_metric
     from gossipsim.results.run_metrics import find_metric
 
     common = [name for name in a.metrics if name in b.metrics]
-    selected = metric or select_primary_metric(common, b.cells[0].modes)
+    selected = metric or choose_primary_metric(common, b.runs)
     try:
         find_metric(selected or "", a.runs)
         return find_metric(selected or "", b.runs).name
@@ -286,7 +298,7 @@ def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
 
 def _print_comparison(compared: ExperimentComparison, title: str) -> None:
     from gossipsim.report.labels import join_labels, split_shared_labels
-    from gossipsim.results.cells import explain_cut_rounds, explain_test_division
+    from gossipsim.results.caveats import list_caveats_on_values
 
     console = make_console()
     shared, distinct = split_shared_labels([pair.cells[0].coordinates for pair in compared.pairs])
@@ -295,9 +307,8 @@ def _print_comparison(compared: ExperimentComparison, title: str) -> None:
     if shared:
         print_plain(console, f"all rows: {shared}")
     cells = [cell for pair in compared.pairs for cell in pair.cells]
-    for note in (explain_cut_rounds(cells), explain_test_division(cells, [compared.metric])):
-        if note:
-            print_plain(console, note)
+    for caveat in list_caveats_on_values(cells, [compared.metric]):
+        print_plain(console, caveat)
     _print_cell_differences(console, compared.pairs, names)
     _print_experiment_differences(console, compared)
     _print_totals(console, compared.pairs)

@@ -6,6 +6,7 @@ legend are made once for several metrics, and the curves in it replaced.
 """
 
 import hashlib
+import json
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -75,7 +76,8 @@ def draw_plots(
     on_progress: OnProgress | None = None,
 ) -> list[Plot]:
     """Draws all figures of an experiment, whatever the reader's own matplotlib settings are."""
-    worker = ["gossipsim.report.worker", str(results.directory), metric or "", digest_contents(results, provenance)]
+    view = [metric or "", json.dumps(results.within)]
+    worker = ["gossipsim.report.worker", str(results.directory), *view, digest_contents(results, provenance)]
     with open_drawings(results, provenance, metric) as drawings:
         return draw_all(drawings, worker, processes, on_progress)
 

@@ -4,19 +4,22 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from gossipsim.report import metrics as report_metrics
+from gossipsim.report.across_conditions import describe_standings
 from gossipsim.report.effects import Effect, measure_effects
 from gossipsim.report.facets import Setting
 from gossipsim.report.labels import join_labels, split_shared_labels
 from gossipsim.report.opening import Opening
 from gossipsim.report.standings import list_standings
 from gossipsim.results import Cell
-from gossipsim.results.cells import describe_node_sample, get_metric, label_metric
+from gossipsim.results.cells import build_grid, describe_node_sample, get_metric, label_metric
 from gossipsim.results.contest import Contest
+from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.lead import Lead
 from gossipsim.results.metrics import NODE_MODELS, format_label
+from gossipsim.results.rivals import name_conditions
 from gossipsim.results.targets import find_target
 
-_MAX_CONDITIONS = 3  # more would push the figure off the first screen
+_MAX_CONDITIONS = 4  # more would push the figure off the first screen
 
 
 @dataclass(frozen=True)
@@ -31,7 +34,7 @@ class Headline:
         others: The number of cells that it was compared with.
         finding: The one sentence on top; "" if nothing is compared.
         details: The values behind that sentence.
-        conditions: The finding under each further condition, by its name.
+        conditions: The finding under each condition, by its name, if there are several. The widest spread is first.
         caveats: What else may explain these findings.
         effects: The test of each setting, by its name. These stand further down.
     """
@@ -101,20 +104,27 @@ def _add_standings(headline: Headline, opening: Opening, contest: Contest, lead:
     standings = list_standings(opening, contest)
     if not standings:
         return replace(headline, finding=f"The first figure shows the {label}." if opening.figure else "")
-    first, *others = standings
-    finding = first.describe()
-    if first.condition:
-        finding = f"With {first.condition}, {finding}"
+    first = standings[0]
+    compared = [each for each in standings if each.ranking.has_direction and not each.is_on_one_node]
+    remarks = list(first.list_details())
+    if len(compared) > 1:
+        graphs = build_grid(opening.cells).shorten(TOPOLOGY)
+        finding = describe_standings(compared, are_graphs=name_conditions(opening.cells) == [graphs])
+        conditions = [(each.condition, each.describe()) for each in standings[:_MAX_CONDITIONS]]
+        conditions[0] = first.condition, " ".join([first.describe(), *remarks])
+        remarks = []
+    else:
+        finding = f"With {first.condition}, {first.describe()}" if first.condition else first.describe()
+        conditions = [(each.condition, each.describe()) for each in standings[1:_MAX_CONDITIONS]]
     subject = f"Values are the {label}."
     if target := find_target(opening.metric, opening.cells[0].runs[0].targets):
         metric, value = target
         subject = f"The target is {value:g} in {label_metric(metric, opening.cells)}."
-    details = [subject, *first.list_details()]
+    details = [subject, *remarks]
     if not get_metric(opening.cells, opening.metric).is_comparable(
         run for cell in first.ranking.cells for run in cell.runs
     ):
         details.append("They do not rank different feasible sets.")
-    conditions = [(each.condition, each.describe()) for each in others[:_MAX_CONDITIONS]]
     return replace(headline, finding=finding, details=details, conditions=conditions)
 
 

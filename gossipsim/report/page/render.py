@@ -35,6 +35,7 @@ from gossipsim.report.tables import (
     Table,
     build_first_table,
     build_report_table,
+    describe_conditions,
     get_task_and_model,
     group_by_folder,
 )
@@ -83,6 +84,7 @@ class Section:
     opening: Picture | None
     explorer: Explorer | None
     comparison: Table | None
+    conditions: str
     table: Table
     costs: Table | None
     traffic: Table | None
@@ -246,6 +248,7 @@ def _build_sections(
                 opening=pictures[first_plot.png] if first_plot else None,
                 explorer=build_explorer(cells, facets, lead, max_numbers=MAX_NUMBERS // len(groups)),
                 comparison=first_table,
+                conditions=describe_conditions(cells),
                 table=table.drop_shared_labels().split_cell_labels(),
                 costs=build_cost_table(cells, results.targets),
                 traffic=build_traffic_table(cells),

@@ -1,0 +1,101 @@
+"""The headline of a sweep with several conditions: who leads under which, by how much, and where significantly."""
+
+from collections.abc import Sequence
+
+from gossipsim.report.effects import Gap
+from gossipsim.report.labels import MAX_NAMES, join_names, join_words
+from gossipsim.report.standings import Standing
+from gossipsim.utils.containers import group_by
+
+_NUMBER_WORDS = ("three", "four", "five", "six", "seven", "eight", "nine")
+
+
+def describe_standings(standings: Sequence[Standing], *, are_graphs: bool) -> str:
+    """Such as "Frank-Wolfe leads SGD on all three graphs, by 2 to 5 points; significantly on none."
+
+    Args:
+        are_graphs: Whether the conditions differ only in their graph.
+    """
+    standings = sorted(standings, key=lambda standing: standing.condition)
+    places = _Places(len(standings), are_graphs=are_graphs)
+    by_winner = group_by(standings, lambda standing: tuple(standing.list_winners()))
+    groups = sorted(by_winner.values(), key=len, reverse=True)
+    clauses = [_describe_winner(group, places) for group in groups[:MAX_NAMES]]
+    if rest := [standing for group in groups[MAX_NAMES:] for standing in group]:
+        clauses.append(f"others lead {places.name(rest)}{_describe_size(rest)}")
+
+    leads = [standing for standing in standings if standing.gap is not None]
+    limits = {standing.limit for standing in standings}
+    within = f" within {limits.pop()}" if len(limits) == 1 and all(limits) else ""
+    if len(groups) > 1:
+        sentence = f"The winner changes{within}: {'; '.join(clauses)}"
+    else:
+        sentence = f"{clauses[0]}{within}"
+    if not leads:
+        return f"{sentence}."
+    separator = ". They lead " if len(groups) > 1 else "; "
+    return f"{sentence}{separator}{_describe_significance(leads, places)}."
+
+
+class _Places:
+    """Names some of the conditions, with their preposition."""
+
+    def __init__(self, total: int, *, are_graphs: bool) -> None:
+        self.total = total
+        self.preposition = "on" if are_graphs else "under"
+        self._noun = "graphs" if are_graphs else "conditions"
+
+    def name(self, standings: Sequence[Standing]) -> str:
+        if len(standings) == self.total:
+            return f"{self.preposition} {self.name_all()} {self._noun}"
+        names = join_names([standing.condition for standing in standings])
+        if len(standings) > MAX_NAMES or ";" in names:
+            return f"{self.preposition} {len(standings)} of {self.total} {self._noun} ({names})"
+        return f"{'on' if self.preposition == 'on' else 'with'} {names}"
+
+    def name_all(self) -> str:
+        if self.total == 2:
+            return "both"
+        return f"all {_NUMBER_WORDS[self.total - 3] if self.total < 10 else self.total}"
+
+
+def _describe_winner(standings: Sequence[Standing], places: _Places) -> str:
+    """The clause about conditions with the same winners."""
+    winner, *tied = standings[0].list_winners()
+    if tied:
+        return f"{winner} is level with {join_names(tied)} {places.name(standings)}"
+    rivals = {standing.name_method(standing.rival) if standing.rival else "" for standing in standings}
+    subject = f"{winner} leads"
+    if len(rivals) == 1:
+        subject = f"{subject} {rivals.pop()}".rstrip()
+    return f"{subject} {places.name(standings)}{_describe_size(standings)}"
+
+
+def _describe_size(standings: Sequence[Standing]) -> str:
+    """Such as ", by 2 to 5 points"; "" if no gap has a size."""
+    gaps = [standing.gap for standing in standings if standing.gap is not None]
+    kinds = group_by(gaps, lambda gap: gap.factor is None)
+    return f", by {join_words(list(map(_format_range, kinds.values())))}" if gaps else ""
+
+
+def _format_range(gaps: Sequence[Gap]) -> str:
+    ordered = sorted(gaps, key=lambda gap: gap.factor or gap.size)
+    smallest = ordered[0]
+    largest = ordered[-1]
+    size = largest.format_size()
+    if smallest.format_size() == size:
+        return size
+    if largest.factor is not None:
+        return f"{smallest.format_size()} to {largest.format_amount()}"
+    return f"{smallest.format_amount()} to {size}"
+
+
+def _describe_significance(leads: Sequence[Standing], places: _Places) -> str:
+    significant = [standing for standing in leads if standing.is_significant]
+    if len(significant) == places.total:
+        return f"significantly {places.preposition} {places.name_all()}"
+    if significant:
+        return f"significantly {places.name(significant)}"
+    if all(len(standing.ranking.best.complete) == 1 for standing in leads):
+        return f"significantly {places.preposition} none, with one seed"
+    return f"significantly {places.preposition} none"
