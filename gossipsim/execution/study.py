@@ -20,6 +20,7 @@ from gossipsim.config.names import format_candidate_name
 from gossipsim.config.spec_checks import find_problems_besides_formulas
 from gossipsim.config.sweep import get_tuned_path, set_at_path
 from gossipsim.results import Results, Selection
+from gossipsim.results.metrics import format_label
 from gossipsim.results.selection import AUTO_RADIUS
 from gossipsim.utils.containers import group_by
 
@@ -62,6 +63,7 @@ def plan_next_stage(plan: Plan, results: Results, busy: Collection[Method] = ())
         settled.add(method)
         if "seeds" in plan.selection and selection.chosen is not None:
             winner = next(run for run in templates[method] if run.labels == selection.chosen.cell.labels)
+            warnings += _explain_new_winner(selection, results)
             final_runs += [_move_to_seed(winner, seed, k) for k, seed in enumerate(study.seeds)]
     if final_runs:
         checked, issues = _check_runs(plan, final_runs)
@@ -69,6 +71,19 @@ def plan_next_stage(plan: Plan, results: Results, busy: Collection[Method] = ())
         warnings += issues
     study = replace(study, candidates=candidates, settled=frozenset(settled), is_last_stage=settled >= {*selections})
     return replace(plan, runs=_merge(plan.runs, added), study=study), warnings
+
+
+def _explain_new_winner(selection: Selection, results: Results) -> list[Issue]:
+    """A warning if a stored study has its final runs for a candidate that only rounding made the best."""
+    if selection.race is None or selection.chosen is None:
+        return []
+    method = selection.chosen.cell.runs[0].method_labels
+    final_runs = [run for run in results.runs if run.stage in ("final", "both")]
+    stored = {run.labels["optimizer"] for run in final_runs if run.method_labels == method}
+    if not stored or selection.chosen.optimizer in stored:
+        return []
+    reason = f"several candidates reach the level of rounding, so the {format_label(selection.race.cost)} decide"
+    return [Issue((), f"tune: {selection.chosen.optimizer} replaces the stored winner {min(stored)}: {reason}")]
 
 
 def _select_winners(plan: Plan, results: Results) -> dict[Method, Selection]:

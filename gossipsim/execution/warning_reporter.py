@@ -14,7 +14,7 @@ from gossipsim.execution.display import print_warnings, warn_undefined_metrics
 from gossipsim.execution.terminal import is_main_process
 from gossipsim.results import Results
 from gossipsim.results.run_warnings import mask_numbers, merge_stored_warnings
-from gossipsim.results.selection import format_edge_warnings, warn_about_missing_winners
+from gossipsim.results.selection import format_edge_warnings, warn_about_missing_winners, warn_about_sparse_evaluations
 from gossipsim.results.within_round import advise_on_targets
 
 
@@ -54,7 +54,7 @@ class WarningReporter:
         )
         if "radius_share" in plan.metrics and results.metrics and "radius_share" not in results.metrics:
             self.add(["metrics: no run has recorded radius_share, which needs a norm ball for each constrained weight"])
-        self.add(warn_about_missing_winners(results.selections))
+        self.add(warn_about_missing_winners(results.selections) + warn_about_sparse_evaluations(results.selections))
         self.add(advise_on_targets(results.cells, results.targets))
         if not all(path.exists() for path in self._outputs):
             remedy = f"`gossipsim report {results.directory}` makes them again"

@@ -14,6 +14,7 @@ from gossipsim.report.provenance import Provenance, write_readme
 from gossipsim.results import Results, Run, run_matches, write_text
 from gossipsim.results.private_paths import hide_paths
 from gossipsim.results.reading import load_whole
+from gossipsim.results.rivals import is_comparable
 from gossipsim.results.run_metrics import find_metric
 from gossipsim.utils.waiting import explain_wait
 
@@ -58,7 +59,7 @@ def build(
     if metric is not None:
         resolved = find_metric(metric, results.runs)
         metric = resolved.name
-        if not resolved.is_comparable(results.winners.runs):
+        if not is_comparable(results.winners.cells, metric):
             warn_caller([resolved.explain_different_sets()])
     page = results.directory / "report.html"
     with nullcontext() if on_progress else explain_wait("drawing the figures and the report"):

@@ -5,6 +5,8 @@ from collections.abc import Sequence
 from gossipsim.report.effects import Gap
 from gossipsim.report.labels import MAX_NAMES, join_names, join_words
 from gossipsim.report.standings import Standing
+from gossipsim.results.metrics import format_label
+from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.utils.containers import group_by
 
 _NUMBER_WORDS = ("three", "four", "five", "six", "seven", "eight", "nine")
@@ -18,20 +20,20 @@ def describe_standings(standings: Sequence[Standing], *, are_graphs: bool) -> st
     """
     standings = sorted(standings, key=lambda standing: standing.condition)
     places = _Places(len(standings), are_graphs=are_graphs)
-    by_winner = group_by(standings, lambda standing: tuple(standing.list_winners()))
+    by_winner = group_by(standings, lambda standing: (standing.name_accuracy(), *standing.list_winners()))
     groups = sorted(by_winner.values(), key=len, reverse=True)
     clauses = [_describe_winner(group, places) for group in groups[:MAX_NAMES]]
     if rest := [standing for group in groups[MAX_NAMES:] for standing in group]:
         clauses.append(f"others lead {places.name(rest)}{_describe_size(rest)}")
 
-    leads = [standing for standing in standings if standing.gap is not None]
+    leads = [standing for standing in standings if standing.has_lead]
     limits = {standing.limit for standing in standings}
     within = f" within {limits.pop()}" if len(limits) == 1 and all(limits) else ""
-    if len(groups) > 1:
+    if len({tuple(standing.list_winners()) for standing in standings}) > 1:
         sentence = f"The winner changes{within}: {'; '.join(clauses)}"
     else:
-        sentence = f"{clauses[0]}{within}"
-    if not leads:
+        sentence = f"{'; '.join(clauses)}{within}"
+    if not leads or all(standing.ranking.measures_error and standing.has_one_seed for standing in leads):
         return f"{sentence}."
     separator = ". They lead " if len(groups) > 1 else "; "
     return f"{sentence}{separator}{_describe_significance(leads, places)}."
@@ -62,8 +64,15 @@ class _Places:
 def _describe_winner(standings: Sequence[Standing], places: _Places) -> str:
     """The clause about conditions with the same winners."""
     winner, *tied = standings[0].list_winners()
+    accuracy = standings[0].name_accuracy()
+    if tied and accuracy:
+        return f"{join_names([winner, *tied])} reach {accuracy} at equal cost {places.name(standings)}"
     if tied:
         return f"{winner} is level with {join_names(tied)} {places.name(standings)}"
+    if accuracy:
+        size = _describe_size(standings)
+        unit = format_label(resolve_metric(standings[0].ranking_metric).field).removesuffix(" (s)")
+        return f"{winner} reaches {accuracy} first {places.name(standings)}{size and f'{size} in {unit}'}"
     rivals = {standing.name_method(standing.rival) if standing.rival else "" for standing in standings}
     subject = f"{winner} leads"
     if len(rivals) == 1:
@@ -96,6 +105,6 @@ def _describe_significance(leads: Sequence[Standing], places: _Places) -> str:
         return f"significantly {places.preposition} {places.name_all()}"
     if significant:
         return f"significantly {places.name(significant)}"
-    if all(len(standing.ranking.best.complete) == 1 for standing in leads):
+    if all(standing.has_one_seed for standing in leads):
         return f"significantly {places.preposition} none, with one seed"
     return f"significantly {places.preposition} none"

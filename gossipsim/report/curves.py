@@ -3,8 +3,11 @@
 Seeds are matched step by step if all of them are at the same position of the horizontal axis after each step.
 Otherwise, as with simulated time, each seed is interpolated linearly over the range that all of them cover; the spread
 is then that of the metric at equal time. Seeds whose rounds end at different steps are interpolated, too.
+
+The curve of an error ends once all seeds have arrived, and it is at the level of rounding.
 """
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
@@ -14,7 +17,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossipsim.results import Cell, Run, is_finite
-from gossipsim.results.metrics import COST_AXES, DERIVED_COUNTERS, LATE_COUNTERS, Mode, format_label
+from gossipsim.results.arrival import is_at_rounding
+from gossipsim.results.metrics import COST_AXES, DERIVED_COUNTERS, LATE_COUNTERS, Mode, format_label, is_error
 from gossipsim.results.recorded_run import find_field
 from gossipsim.results.targets import read_metric
 from gossipsim.results.within_round import select_for_axis
@@ -106,6 +110,9 @@ def build_curve(cell: Cell, x: str, y: str, *, records: str = "history", best_so
     selected = [select_for_axis(getattr(run, records), x) for run in cell.plotted]
     if not selected:
         return None
+    if is_error(y):
+        end = max(_find_end_of_error(run, y) for run in cell.plotted)
+        selected = [[record for record in own if record["step"] <= end] for own in selected]
     seeds = [_index_by_step(own, x, find_field(run, y)) for run, own in zip(cell.plotted, selected, strict=True)]
     if best_so_far:
         mode = cell.mode(y)
@@ -130,6 +137,14 @@ def build_curve(cell: Cell, x: str, y: str, *, records: str = "history", best_so
         mean=values.mean(axis=0),
         std=values.std(axis=0, ddof=1) if len(seeds) > 1 else None,
     )
+
+
+def _find_end_of_error(run: Run, error: str) -> float:
+    """The step from which the error of an arrived run shows only rounding; otherwise infinity."""
+    if run.arrival is None:
+        return math.inf
+    later = (record for record in run.history if record["step"] >= run.arrival["step"])
+    return next((float(record["step"]) for record in later if is_at_rounding(run, error, record)), math.inf)
 
 
 def thin_indices(length: int, points: int) -> list[int]:

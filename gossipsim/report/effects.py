@@ -15,10 +15,9 @@ from gossipsim.report.facets import Setting, add_dependent, group_with_baselines
 from gossipsim.report.metrics import clamp_rounding_error, is_share
 from gossipsim.report.provenance import format_count
 from gossipsim.results import Cell, compare
-from gossipsim.results.cells import get_ranking_mode
 from gossipsim.results.contest import Ranking, explain_doubt
 from gossipsim.results.coordinates import TOPOLOGY
-from gossipsim.results.rivals import METHODS, compares_topologies
+from gossipsim.results.rivals import METHODS, compares_topologies, get_contest_mode
 from gossipsim.results.statistics import LEVEL, ROUNDING, Comparison, compute_anova_p, take_logarithms
 
 MAX_EXTREMES = 8
@@ -40,6 +39,8 @@ class Gap:
     comparison: Comparison
     in_points: bool = False
     doubt: str = ""
+    ratio: float | None = None
+    """The worse mean over the better one, for a sentence without an interval."""
 
     @property
     def size(self) -> float:
@@ -47,7 +48,7 @@ class Gap:
 
     @property
     def factor(self) -> float | None:
-        return self.comparison.factor
+        return self.comparison.factor or self.ratio
 
     def describe(self, verb: str) -> str:
         """Such as "tracking beats gossip by 4.2 points (ring; 95% interval: 1.1 to 7.3)"."""
@@ -131,7 +132,7 @@ def measure_effects(cells: Sequence[Cell], settings: Mapping[str, Setting], metr
 
     Cells with lost seeds or without a value are left out.
     """
-    if get_ranking_mode(cells, metric) is None:
+    if get_contest_mode(cells, metric) is None:
         return []
     methods = (TOPOLOGY,) if compares_topologies(cells) else METHODS
     short_names = dict(zip(settings, shorten_paths(list(settings)), strict=True))
@@ -169,7 +170,7 @@ def _measure_effect(
     for context, cells in contexts.items():
         ranking = Ranking(cells, metric)
         ranked = list(ranking.ranked)
-        if len(ranked) < 2:
+        if len(ranked) < 2 or not ranking.has_direction:
             continue
         count = math.comb(len(ranked), 2)
         pairs += count

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from gossipsim.results import COUNTERS, Cell, is_number, list_recorded_metrics
 from gossipsim.results.cells import get_metric
 from gossipsim.results.columns import format_bytes
-from gossipsim.results.contest import clamp_rounding_error, rank_cells
+from gossipsim.results.contest import rank_cells
 from gossipsim.results.lead import choose_lead
 from gossipsim.results.metrics import (
     COLUMN_METRICS,
@@ -16,6 +16,7 @@ from gossipsim.results.metrics import (
     PRIMARY_METRICS,
     RECORDED_COUNTERS,
     Modes,
+    clamp_rounding_error,
     format_label,
     is_never_negative,
     select_logged_metrics,
@@ -116,6 +117,7 @@ def format_number(value: float | None, metric: str = "") -> str:
         return ""
     if not math.isfinite(value):
         return str(value)
+    value = clamp_rounding_error(value, metric)
     if resolve_metric(metric).unit == "bytes":
         return format_bytes(value)
     if value == int(value) and abs(value) < 1e7:
@@ -140,6 +142,18 @@ def format_mean(cell: Cell, metric: str, among: Sequence[Cell]) -> str:
     if mean < 0 and is_never_negative(field):
         return "≈ 0"
     return format_number(mean, metric).removesuffix(".")
+
+
+def format_error(value: float) -> str:
+    """An error for a sentence, with two digits.
+
+    >>> [format_error(value) for value in (1e-10, 7.04e-4, 2.43, 0.0)]
+    ['1e-10', '7e-4', '2.4', '0']
+    """
+    digits, exponent = f"{value:.1e}".split("e")
+    if -2 <= int(exponent) < 4:
+        return f"{float(f'{value:.2g}'):g}"
+    return f"{digits.removesuffix('.0')}e{int(exponent)}"
 
 
 def format_cost(value: float, counter: str) -> str:

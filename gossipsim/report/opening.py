@@ -5,9 +5,10 @@ It is the first of these that the experiment has:
 1. the first entry of `figures`;
 2. the cost of its `targets`;
 3. the quality within its `budget`;
-4. the quality over a swept number;
-5. the trade between quality and cost, if costs differ widely;
-6. the final values.
+4. the curves, if an error leads;
+5. the quality over a swept number;
+6. the trade between quality and cost, if costs differ widely;
+7. the final values.
 
 What the headline compares:
 
@@ -25,6 +26,7 @@ from typing import Literal
 
 from gossipsim.config import Figure
 from gossipsim.report.composition import ONE_NODE
+from gossipsim.report.curves import choose_x_axis
 from gossipsim.report.facets import MAX_UNSPLIT_CURVES
 from gossipsim.report.metrics import list_step_metrics
 from gossipsim.report.style import Styles
@@ -33,6 +35,7 @@ from gossipsim.results.cells import build_grid, get_metric
 from gossipsim.results.coordinates import TOPOLOGY, Grid
 from gossipsim.results.lead import Lead, name_figure_metric
 from gossipsim.results.matching import select_figure_cells
+from gossipsim.results.metrics import is_error
 from gossipsim.results.rivals import compares_topologies, group_rivals, is_condition
 from gossipsim.utils.containers import group_by
 
@@ -41,11 +44,15 @@ from gossipsim.utils.containers import group_by
 class Opening:
     """A `metric` of some cells of one task and model, `over` a setting or a counter."""
 
-    kind: Literal["figure", "target", "budget", "number", "trade", "final"]
+    kind: Literal["figure", "target", "budget", "curves", "number", "trade", "final"]
     cells: Sequence[Cell]
     metric: str
     over: str
     figure: Figure | None = None
+
+    @property
+    def subject(self) -> tuple[str, str]:
+        return self.metric, self.over
 
     @property
     def is_over_number(self) -> bool:
@@ -56,6 +63,8 @@ def choose_opening(cells: Sequence[Cell], lead: Lead, figures: Sequence[Figure])
     """The question about the cells of one task and model."""
     if figures and (opening := _open_with_figure(cells, figures[0])):
         return opening
+    if lead.metric is not None and _opens_with_curves(cells, lead):
+        return Opening("curves", cells, lead.metric, choose_x_axis(run for cell in cells for run in cell.plotted))
     if lead.metric is None or len(cells) < 2:
         return Opening("final", cells, lead.metric or "", "optimizer")
     if lead.target is not None:
@@ -72,6 +81,12 @@ def choose_opening(cells: Sequence[Cell], lead: Lead, figures: Sequence[Figure])
     if lead.cost is not None:
         return Opening("trade", cells, lead.metric, lead.cost)
     return Opening("final", cells, lead.metric, "spectral_gap" if compares_topologies(cells) else "strategy")
+
+
+def _opens_with_curves(cells: Sequence[Cell], lead: Lead) -> bool:
+    if not is_error(lead.metric or ""):
+        return False
+    return len(cells) == 1 or (lead.target is None and lead.budget is None)
 
 
 def _open_with_figure(cells: Sequence[Cell], figure: Figure) -> Opening | None:

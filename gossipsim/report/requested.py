@@ -29,13 +29,14 @@ from gossipsim.report.typesetting import (
 from gossipsim.results import Results
 from gossipsim.results.baselines import FRONTIER, Baseline, Difference, compare_with_baseline, compare_with_frontier
 from gossipsim.results.caveats import list_caveats
-from gossipsim.results.cells import Cell, get_ranking_mode
+from gossipsim.results.cells import Cell
 from gossipsim.results.columns import format_comparison
 from gossipsim.results.contest import Ranking
 from gossipsim.results.coordinates import format_setting
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.matching import select_runs
 from gossipsim.results.reading import override_within
+from gossipsim.results.rivals import get_contest_mode
 from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.tables import format_csv
 from gossipsim.utils.containers import group_by, split_names
@@ -239,7 +240,7 @@ def _tabulate_differences(differences: Sequence[Difference], table: Table, metri
         rows += _build_difference_rows(members, metric, scale, remarks, str(block))
         cells += filter(None, [members[0].baseline, *(each.cell for each in members)])
 
-    arrow = {"max": " ↑", "min": " ↓", None: ""}[get_ranking_mode(table.cells, metric)]
+    arrow = {"max": " ↑", "min": " ↓", None: ""}[get_contest_mode(table.cells, metric)]
     titles = [f"difference{arrow}", "95% interval", "p", "p (Holm)", "n"]
     if len({row.texts[-1] for row in rows}) == 1:  # the note has the number of seeds
         titles.pop()

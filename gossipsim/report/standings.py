@@ -10,21 +10,23 @@ from gossipsim.report.composition import ONE_NODE, Composition
 from gossipsim.report.effects import Gap, measure_gap
 from gossipsim.report.facets import Setting, group_with_baselines, list_settings, locate_cell
 from gossipsim.report.labels import MAX_NAMES, join_names
-from gossipsim.report.metrics import format_cost, format_mean, format_price, is_share
+from gossipsim.report.metrics import format_cost, format_error, format_mean, format_price, is_share
 from gossipsim.report.opening import Opening
 from gossipsim.report.references import ReferenceCell, match_references, name_owner
 from gossipsim.report.style import Styles
 from gossipsim.results import COUNTERS, Cell, Run
 from gossipsim.results.budgets import read_budget
-from gossipsim.results.cells import build_grid, label_metric
+from gossipsim.results.cells import build_grid, get_metric, label_metric
 from gossipsim.results.contest import Contest, Ranking, get_ranking_mean
 from gossipsim.results.coordinates import TOPOLOGY, is_name
 from gossipsim.results.differences import COST_TOLERANCE
 from gossipsim.results.frontier import list_frontier
 from gossipsim.results.matching import find_line
-from gossipsim.results.metrics import is_cost, is_never_negative, prefers_log_scale
+from gossipsim.results.metrics import COST_COUNTERS, format_label, is_cost, is_never_negative, prefers_log_scale
+from gossipsim.results.races import Race
 from gossipsim.results.recorded_run import has_one_node
 from gossipsim.results.rivals import METHODS, get_within, list_conditions
+from gossipsim.results.targets import read_metric
 from gossipsim.results.within_round import select_for_axis
 
 CLOSE_POINTS = 0.01
@@ -36,6 +38,9 @@ CLOSE_FRACTION = 0.02
 CLOSE_ERROR_FRACTION = 0.5
 NEGLIGIBLE_ERROR = 1e-12
 """An error spans decades, so it is close within a factor of two, or if both are at the level of rounding."""
+
+_MIN_ERROR_FACTOR = 1.05  # a smaller factor would be printed as 1
+_STALLED_CHANGE = 0.1  # at the slowest usual rate, 1/sqrt(k), an error falls by 29% in the second half
 
 
 @dataclass(frozen=True)
@@ -98,8 +103,8 @@ class Standing:
     @property
     def spread(self) -> float:
         """How much the choice matters."""
-        means = [cell.statistics(self.metric)[0] or 0.0 for cell in self.ranking.ranked]
-        if prefers_log_scale(self.metric) and min(means) > 0:
+        means = [mean for cell in self.ranking.ranked if (mean := cell.statistics(self.ranking_metric)[0]) is not None]
+        if prefers_log_scale(self.ranking_metric) and min(means) > 0:
             return math.log(max(means) / min(means))
         return max(means) - min(means)
 
@@ -107,6 +112,8 @@ class Standing:
         """The best cell beside its rival: the size of their difference, their costs, and then any doubt."""
         if not self.ranking.has_direction:
             return self._describe_range()
+        if self.ranking.race is not None:
+            return self._describe_race(self.ranking.race)
         best = self.ranking.best
         rival = self.rival
         subject = self._name_at_best(best)
@@ -123,6 +130,40 @@ class Standing:
             text = f"{subject} {self._describe_gap(rival)}{within}: {value} against {self._format(rival, cost)}"
         return f"{text}{self._describe_doubt()}."
 
+    def _describe_race(self, race: Race) -> str:
+        """Such as "EXTRA reaches 1e-10 with 77 kB in 60 steps; tracking needs 307 kB in 120. DGD stays at 7e-4.\""""
+        best = self.ranking.best
+        preposition = {"bytes": "with", "sim_seconds": "after", "steps": "in"}[race.unit]
+        text = f"{self._name_at_best(best)} reaches {self.name_accuracy()} {preposition} {_format_speed(best, race)}"
+        if self.rival is not None and self.ranking.has_arrived(self.rival):
+            speed = _format_speed(self.rival, race)
+            text += f"; {self._name_at_best(self.rival)} needs {speed.removesuffix(' steps')}"
+        text += f"{self._describe_doubt()}."
+        if self._first_behind is None:
+            return text
+        return f"{text} {self._name(self._first_behind)} {_describe_last_error(self._first_behind, self.metric)}."
+
+    @cached_property
+    def _first_behind(self) -> Cell | None:
+        """The best cell that has not arrived, if another one has."""
+        if self.ranking.race is None:
+            return None
+        return next((cell for cell in self.ranking.ranked if not self.ranking.has_arrived(cell)), None)
+
+    def name_accuracy(self) -> str:
+        """What the best cell is the first to reach, such as "1e-10" or "the target"; "" if it is ranked otherwise."""
+        if self.ranking.race is None:
+            return "the target" if is_cost(self.metric) else ""
+        error, value = self.ranking.race.accuracy
+        if error == get_metric(self.ranking.cells, self.metric).field:
+            return format_error(value)
+        return f"a {format_label(error)} of {format_error(value)}"
+
+    @property
+    def ranking_metric(self) -> str:
+        """The metric that separates the best cells."""
+        return self.ranking.race.cost if self.ranking.race else self.metric
+
     def _describe_gap(self, rival: Cell) -> str:
         if self.gap is None:
             return f"is level with {self._name_at_best(rival)}"
@@ -130,13 +171,30 @@ class Standing:
 
     @cached_property
     def gap(self) -> Gap | None:
-        """The lead of the best cell over its :attr:`rival`; None if they are level."""
-        return self.rival and measure_gap("", self.ranking.best, self.rival, {}, self.metric)
+        """The lead of the best cell over its :attr:`rival`; None if they are level, or only one has arrived."""
+        metric = self.ranking_metric
+        if self.rival is None or self.rival.is_biased(metric):
+            return None
+        gap = measure_gap("", self.ranking.best, self.rival, {}, metric)
+        better, worse = (cell.statistics(metric)[0] or 0.0 for cell in (self.ranking.best, self.rival))
+        is_large_error = self.ranking.measures_error and worse >= _MIN_ERROR_FACTOR * better
+        if gap is not None and better > 0 and (is_cost(metric) or is_large_error):
+            return replace(gap, ratio=worse / better)
+        return gap
+
+    @property
+    def has_lead(self) -> bool:
+        """Whether the best cell is ahead of its rival."""
+        return self.gap is not None or (self.rival is not None and self.rival is self._first_behind)
+
+    @property
+    def has_one_seed(self) -> bool:
+        return len(self.ranking.best.complete) == 1
 
     @property
     def is_significant(self) -> bool:
         """Whether its sentence states a lead without a doubt."""
-        return self.gap is not None and not self._describe_doubt()
+        return self.has_lead and not self.has_one_seed and not self._describe_doubt()
 
     def name_method(self, cell: Cell) -> str:
         """The name of a cell that recurs under other conditions: its line, if several are compared."""
@@ -155,6 +213,8 @@ class Standing:
         if self.rival is None or ranking.is_best(self.rival):
             return ""
         doubts = ranking.doubts
+        if ranking.measures_error and self.has_one_seed:  # the headline says that once
+            doubts = [(cell, why) for cell, why in doubts if ranking.is_best(cell)]
         if self._compares_lines:  # a line may lead the others, although its best point is uncertain
             doubts = [(cell, why) for cell, why in doubts if self._name_line(cell) != self._name_line(ranking.best)]
         if not doubts:
@@ -173,12 +233,15 @@ class Standing:
         if not ranking.has_direction:
             return
         best = ranking.best
+        if ranking.race is not None and self.gap is not None and self.gap.factor is not None:
+            yield f"That is {self.gap.format_size()}."
         if self.rival is not None and (self.opening.over == "spectral_gap" or list(self.settings) == [TOPOLOGY]):
             first, second = (cell.statistics("spectral_gap")[0] for cell in (best, self.rival))
             if first is not None and second is not None and first != second:
                 yield f"Their spectral gaps are {first:.2g} and {second:.2g}."
         further = [(single.name, single.cell) for single in self.single_nodes if single.fits(best)][:MAX_NAMES]
-        further += [(self._name(cell), cell) for cell in ranking.ranked[1:] if cell is not self.rival][-1:]
+        unnamed = [cell for cell in ranking.ranked[1:] if cell is not self.rival and cell is not self._first_behind]
+        further += [(self._name(cell), cell) for cell in unnamed[-1:] if not ranking.has_arrived(cell)]
         if further:
             cost = self._choose_cost([best, *(cell for _, cell in further)])
             yield f"For comparison: {'; '.join(f'{self._format(cell, cost)} with {name}' for name, cell in further)}."
@@ -206,7 +269,7 @@ class Standing:
 
     def _choose_cost(self, cells: Sequence[Cell]) -> str | None:
         is_cut_at_cost = bool(self.cut) and self.opening.over in ("sim_time", "bytes_sent", "bits_sent")
-        if is_cut_at_cost or is_cost(self.metric):
+        if is_cut_at_cost or is_cost(self.ranking_metric):
             return None
         return self.ranking.choose_stated_cost(cells)
 
@@ -247,6 +310,26 @@ class Standing:
         return join_names(list(dict.fromkeys(map(self._name, cells))))
 
 
+def _format_speed(cell: Cell, race: Race) -> str:
+    """Such as "77 kB in 60 steps"."""
+    steps = format_cost(cell.statistics(race.steps)[0] or 0.0, "step")
+    cost = race.read_cost(cell) or 0.0
+    if race.unit == "steps":
+        return steps
+    return f"{format_cost(cost, COST_COUNTERS[race.unit])} in {steps}"
+
+
+def _describe_last_error(cell: Cell, metric: str) -> str:
+    """Such as "stays at 7e-4". An error stays if it has changed little in the second half of every run."""
+    field = get_metric([cell], metric).field
+    stays = True
+    for run in cell.complete:
+        middle = [record for record in run.history if record["step"] <= run.history[-1]["step"] / 2][-1]
+        before = read_metric(field, middle, run.history[0]) or 0.0
+        stays = stays and math.isclose(before, run.value(field) or 0.0, rel_tol=_STALLED_CHANGE)
+    return f"{'stays' if stays else 'ends'} at {format_error(get_ranking_mean(cell, metric) or 0.0)}"
+
+
 def _name_choice(cell: Cell, settings: Mapping[str, Setting]) -> str:
     """Such as "tracking, SGD on ring"."""
     labels = {path: key(cell) for path, key in settings.items()}
@@ -270,7 +353,8 @@ def list_standings(opening: Opening, contest: Contest) -> list[Standing]:
     for condition, whole in _list_rankings(opening, contest, settings):
         ranking = whole
         cut = ""
-        if opening.kind == "figure" and opening.over in COUNTERS and not any(map(read_budget, whole.cells)):
+        has_curves = opening.kind == "figure" and opening.over in COUNTERS
+        if has_curves and whole.race is None and not any(map(read_budget, whole.cells)):
             cells, cut = _cut_at_common_cost(list(whole.cells), opening.over)
             ranking = Ranking(cells, opening.metric)
         names, axis = _choose_names(opening, ranking.cells, styles, parts)
@@ -299,7 +383,7 @@ def _list_rankings(opening: Opening, contest: Contest, settings: Mapping[str, Se
         paths.append(figure.panels or "")
         keys = [settings[path] for path in paths if path in settings]
         groups = group_with_baselines(opening.cells, keys).values()
-        rankings = [Ranking(cells, opening.metric) for cells in groups]
+        rankings = [Ranking(cells, opening.metric, opening.cells) for cells in groups]
 
     named = []
     for ranking in rankings:
@@ -328,13 +412,12 @@ def _choose_names(
     opening: Opening, cells: Sequence[Cell], styles: Styles, parts: Composition
 ) -> tuple[dict[str, Setting], Setting | None]:
     """The settings that name the lines of some rivals, and the one along these lines."""
-    settings = list_settings(cells, styles, parts)
+    fixed = [path for path in get_within(cells) or () if path not in METHODS]  # a baseline may lack them
+    settings = list_settings(cells, styles, parts, fixed)
     over = opening.over
-    if opening.is_over_number and len({cell.swept.get(over) for cell in cells}) > 1:
-        without = [over, *parts.find_dependent_paths(over)]
-        return list_settings(cells, styles, parts, [path for path in without if path not in METHODS]), partial(
-            _name_number, over
-        )
+    if opening.is_over_number and over not in fixed and len({cell.swept.get(over) for cell in cells}) > 1:
+        without = [path for path in (over, *parts.find_dependent_paths(over)) if path not in METHODS]
+        return list_settings(cells, styles, parts, [*fixed, *without]), partial(_name_number, over)
     if opening.kind == "figure" and over in settings and over not in METHODS and len(settings) > 1:
         axis = settings.pop(over)
         return settings, axis

@@ -43,9 +43,18 @@ from gossipsim.results.cells import (
 from gossipsim.results.contest import Contest, Ranking
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Grid
 from gossipsim.results.lead import Lead, choose_lead
-from gossipsim.results.metrics import GRAPH_PROPERTIES
-from gossipsim.results.rivals import get_within, group_rivals, list_conditions, name_conditions, read_condition
+from gossipsim.results.metrics import COST_COUNTERS, GRAPH_PROPERTIES, clamp_rounding_error, format_label, is_error
+from gossipsim.results.races import list_races
+from gossipsim.results.rivals import (
+    get_within,
+    group_rivals,
+    is_comparable,
+    list_conditions,
+    name_conditions,
+    read_condition,
+)
 from gossipsim.results.run_metrics import Metric, find_metric
+from gossipsim.results.targets import find_target, name_cost_column
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.spelling import get_spelling, spell_option
 
@@ -221,12 +230,14 @@ class Table:
         if not any(metric.is_summary for metric in metrics):
             spread += ", at the last evaluation"
 
-        parts = [*self._describe_layout(), explain_marks(self.cells, best=best, star=star, spread=spread)]
+        of_errors = any(is_error(metric.measured_field) for metric in metrics[:1])
+        marks = explain_marks(self.cells, best=best, star=star, spread=spread, of_errors=of_errors)
+        parts = [*self._describe_layout(), marks]
         if best:
             parts += self._describe_conditions()
         parts += _describe_seeds(entries, metrics)
-        runs = [run for cell in self.cells for run in cell.runs]
-        if labels := dict.fromkeys(metric.label() for metric in metrics if not metric.is_comparable(runs)):
+        parts += _describe_races(entries)
+        if labels := dict.fromkeys(metric.label() for metric in metrics if not is_comparable(self.cells, metric.name)):
             parts.append(f"Not comparable across different feasible sets: {', '.join(labels)}.")
         return " ".join(filter(None, [*parts, self.explanation]))
 
@@ -244,9 +255,19 @@ class Table:
             yield f"Columns: {', '.join(self.column_axes)}."
 
 
+def _describe_races(entries: Sequence[Entry]) -> Iterator[str]:
+    races = dict.fromkeys(entry.ranking.race for entry in entries if entry.ranking is not None)
+    if costs := [format_label(race.cost) for race in races if race is not None]:
+        yield f"Cells that have converged rank first, by their {' or '.join(costs)}."
+
+
 def _describe_seeds(entries: Sequence[Entry], metrics: Sequence[Metric]) -> Iterator[str]:
-    if any(metric.source == "target" for metric in metrics):
+    costs = [metric.name for metric in metrics if metric.source == "target"]
+    targets = next((entry.cell.runs[0].targets for entry in entries if entry.cell), {})
+    if any(find_target(name, targets) for name in costs):
         yield "Costs cover the seeds that reached the target."
+    elif costs:
+        yield "Costs cover the seeds that have converged."
     counts = {entry.summary.n for entry in entries}
     if counts == {1}:
         yield "n = 1 seed."
@@ -283,8 +304,9 @@ def build_cell_table(
         rank_by = next(iter(column_metrics), "")
     contests = [Contest(cells, metric) for metric in column_metrics]
     rows: list[Row] = []
+    order = Contest(cells, rank_by) if rank_by else None
     for block, rivals in _group_rows(cells).items():
-        ordered = report_metrics.rank_cells(rivals, rank_by) if rank_by else rivals
+        ordered = order.get_ranking(rivals[0]).sort(rivals) if order else rivals
         for cell in ordered:
             labels = cell.labels | {"tuned": format_tuned_values(cell)}
             numbers = [build_entry(cell, contest.get_ranking(cell)) for contest in contests]
@@ -298,7 +320,8 @@ def _group_rows(cells: Sequence[Cell]) -> dict[tuple[str, ...], list[Cell]]:
     groups = group_rivals(cells)
     counts = Counter(id(cell) for rivals in groups.values() for cell in rivals)
     blocks = {condition: [cell for cell in rivals if counts[id(cell)] == 1] for condition, rivals in groups.items()}
-    return blocks | {(): [cell for cell in cells if counts[id(cell)] > 1]}
+    blocks[()] = [cell for cell in cells if counts[id(cell)] > 1]
+    return {condition: rivals for condition, rivals in blocks.items() if rivals}
 
 
 def describe_conditions(cells: Sequence[Cell]) -> str:
@@ -320,6 +343,9 @@ def build_report_table(cells: Sequence[Cell], lead: Lead | None = None, *, with_
     metrics[:0] = [name for name in lead.scores if name not in metrics]
     if lead.own_data in metrics:  # it would be the first column
         metrics = list(dict.fromkeys([*lead.scores, *metrics]))
+    for race in lead.races:
+        position = metrics.index(lead.scores[0]) + 1
+        metrics[position:position] = dict.fromkeys([race.cost, race.steps])
     if lead.budget is not None:
         metrics.append("step")
     return build_cell_table(cells, metrics, heads=("optimizer", "cell"), rank_by=next(iter(lead.scores), ""))
@@ -507,7 +533,16 @@ def _build_pivot_rows(
 def _resolve_metrics(names: Sequence[str], cells: Sequence[Cell]) -> list[str]:
     """The standard spellings. Raises ValueError for an unknown name."""
     runs = [run for cell in cells for run in cell.runs]
-    return [find_metric(name, runs).name for name in names]
+    return [name if _is_race_cost(name, cells) else find_metric(name, runs).name for name in names]
+
+
+def _is_race_cost(name: str, cells: Sequence[Cell]) -> bool:
+    """Whether a name is a cost of the accuracy that ranks these cells."""
+    metric = get_metric(cells, name)
+    if metric.source != "target":
+        return False
+    races = [race for error in (metric.measured_field, "suboptimality") for race in list_races(cells, error)]
+    return any(name == name_cost_column(unit, *race.accuracy) for race in races for unit in COST_COUNTERS)
 
 
 def group_by_folder(results: Results, kind: str) -> dict[Path, list[Cell]]:
@@ -516,16 +551,13 @@ def group_by_folder(results: Results, kind: str) -> dict[Path, list[Cell]]:
     return {results.directory / kind / task / model: cells for (task, model), cells in groups.items()}
 
 
-def get_task_and_model(cell: Cell) -> tuple[str, ...]:
-    return cell.labels["task"], cell.labels["model"]
-
-
 def build_entry(cell: Cell, ranking: Ranking, *, count: bool = False) -> Entry | None:
     """The entry of a cell among its rivals; with `count`, it states missing seeds."""
     metric = ranking.metric
     summary = cell.summary(metric)
     if summary is None:
         return None
+    summary = replace(summary, mean=clamp_rounding_error(summary.mean, metric))
     resolved = get_metric([cell], metric)
     if resolved.source == "network" or metric == "step":
         if len(set(cell.values(metric).values())) == 1:  # it has a spread only if each seed has its own graph or links
@@ -544,14 +576,22 @@ def _has_equal_seeds(cell: Cell) -> bool:
     return len(runs) > 1 and all(run.last == runs[0].last for run in runs)
 
 
-def explain_marks(cells: Sequence[Cell], *, best: str, star: str, spread: str) -> str:
-    """The meaning of the numbers and marks of a table; see :meth:`Table.note`. `best` is "" if nothing is marked."""
+def explain_marks(cells: Sequence[Cell], *, best: str, star: str, spread: str, of_errors: bool = False) -> str:
+    """The meaning of the numbers and marks of a table; see :meth:`Table.note`.
+
+    Args:
+        best: "" if nothing is marked.
+        of_errors: Whether an error leads the table.
+    """
     seed_counts = [len(cell.complete) for cell in cells if cell.complete]
     several, has_single_seed = max(seed_counts, default=0) > 1, 1 in seed_counts
     sentences = {
         f"Mean ± {spread}.": several,
         "Tuned optimizers: the candidate selected by validation.": any(cell.tuned for cell in cells),
     }
+    about_equal_seeds = "Cells whose seeds are identical cannot be tested against each other."
+    if of_errors:
+        about_equal_seeds = "Errors that are identical for all seeds need no test."
     if len(seed_counts) > 1:
         sentences |= {
             f"{best}: best value. One seed per cell does not show that others are worse.": bool(best) and not several,
@@ -561,8 +601,7 @@ def explain_marks(cells: Sequence[Cell], *, best: str, star: str, spread: str) -
                 bool(best and star) and several
             ),
             "Cells with one seed cannot be tested.": several and has_single_seed,
-            "Cells whose seeds are identical cannot be tested against each other.": sum(map(_has_equal_seeds, cells))
-            > 1,
+            about_equal_seeds: sum(map(_has_equal_seeds, cells)) > 1,
             "Cells with failed or diverged seeds are ranked last and not marked.": any(map(Cell.is_biased, cells)),
         }
     return " ".join(sentence for sentence, applies in sentences.items() if applies)

@@ -113,7 +113,7 @@ def _describe_choice(results: Results, *, is_brief: bool) -> str:
         if not (selection.chosen and selection.metric):
             continue
         cell = selection.chosen.cell
-        rules.append(_describe_rule(cell, selection.metric))
+        rules.append(_describe_rule(cell, selection.race.cost if selection.race else selection.metric))
         winner = f"{_format_winner(cell)} for {names[_identify(selection.standing)]}"
         edges = [f"the {side} {key.rpartition('.')[2]}" for key, side in selection.at_edge.items()]
         if edges:  # listed even in a brief text, since a better value may lie outside of the grid

@@ -35,9 +35,9 @@ from gossipsim.report.tables import (
 )
 from gossipsim.report.tuning import tabulate_winners
 from gossipsim.results import Results, Summary, safe_name, write_text
-from gossipsim.results.cells import get_ranking_mode
 from gossipsim.results.columns import format_bytes
 from gossipsim.results.lead import choose_lead
+from gossipsim.results.rivals import get_contest_mode
 from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.tables import format_csv
 from gossipsim.spec import escape_markdown
@@ -390,7 +390,7 @@ class _NumberText:
 def _choose_column_formatter(table: Table, metric: str, spread: Spread) -> Callable[[Summary], _NumberText]:
     if resolve_metric(metric).unit == "bytes":
         return partial(_format_bytes, spread=spread)
-    if metric == "step":
+    if resolve_metric(metric).field == "step":
         return partial(_format_decimals, spread=spread, decimals=0)
     summaries = []
     for row in table.rows:
@@ -414,6 +414,8 @@ def _format_entries(table: Table, spread: Spread) -> list[list[_NumberText | Non
         text = format_entry(entry, metric)
         if entry is None or text is None or (entry.seeds and not entry.mark):
             return text
+        if entry.ranking is not None and entry.ranking.race is not None:  # their digits show only rounding
+            return replace(text, bold=entry.mark == "best", starred=entry.significant)
         alike = [other for other in by_text[metric, text] if other.ranking is entry.ranking]
         is_unique = all(other.mark == "best" for other in alike)
         return replace(text, bold=any(other.mark == "best" for other in alike), starred=entry.significant and is_unique)
@@ -505,7 +507,7 @@ def _list_titles(table: Table) -> list[tuple[str, str]]:
 
 def _format_arrow(table: Table, metric: str, *, latex: bool = False) -> str:
     """Direction of a ranked metric, as an arrow."""
-    mode = get_ranking_mode(table.cells, metric)
+    mode = get_contest_mode(table.cells, metric) if metric else None
     if mode is None:
         return ""
     up = mode == "max"

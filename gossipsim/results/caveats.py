@@ -7,14 +7,15 @@ from typing import NamedTuple
 
 from gossipsim.results.budgets import find_budget_counter, leaves_budget_unspent, read_budget
 from gossipsim.results.cell_names import name_lines
-from gossipsim.results.cells import Cell, build_grid, divides_test_set, get_metric
+from gossipsim.results.cells import Cell, build_grid, divides_test_set, get_metric, get_ranking_mode
 from gossipsim.results.differences import list_disparities
 from gossipsim.results.lead import choose_wide_cost
-from gossipsim.results.metrics import format_label
+from gossipsim.results.metrics import format_label, is_error
+from gossipsim.results.races import choose_race, get_task_and_model
 from gossipsim.results.rivals import group_rivals
 from gossipsim.results.running_statistics import find_fair_metric, read_statistics
 from gossipsim.results.short_rounds import explain_short_rounds
-from gossipsim.utils.containers import get_nested
+from gossipsim.utils.containers import get_nested, group_by
 
 _MAX_NAMED_CELLS = 3
 _NETWORK_COSTS = ("bytes_sent", "bits_sent", "sim_time")
@@ -34,7 +35,7 @@ def list_caveats(cells: Sequence[Cell], shown: Collection[str], *, with_disparit
         with_disparities: False if the view lists them for each pair of cells.
     """
     caveats = [_explain_unspent_budgets(cells), _explain_all_to_all(cells, shown), _explain_statistics(cells, shown)]
-    caveats.append(_explain_edges(cells))
+    caveats += [_explain_edges(cells), _explain_sparse_evaluations(cells, shown)]
     if with_disparities:
         caveats += [_explain_disparities(cells, shown), explain_short_rounds(cells)]
     return [*list_caveats_on_values(cells, shown), *filter(None, caveats)]
@@ -73,6 +74,26 @@ def _explain_edges(cells: Sequence[Cell]) -> str:
     if not parts:
         return ""
     return f"Tuning ended at the edge of a grid, so better values may exist: {_join_parts(sorted(parts), 'more')}."
+
+
+def _explain_sparse_evaluations(cells: Sequence[Cell], shown: Collection[str]) -> str:
+    """Names the two cheapest cells of the first race that its evaluations do not decide."""
+    names = dict(zip(map(id, cells), _name_cells(cells), strict=True))
+    error = next((metric for metric in shown if is_error(get_metric(cells, metric).field)), None)
+    if error is None:
+        return ""
+    races = {key: choose_race(members, error) for key, members in group_by(cells, get_task_and_model).items()}
+    for _, rivals in sorted(group_rivals(cells).items()):
+        race = races[get_task_and_model(rivals[0])]
+        if race is None or get_ranking_mode(rivals, error) is None:
+            continue
+        arrived = [cell for cell in rivals if race.read_cost(cell) is not None]
+        arrived.sort(key=lambda cell: (race.read_cost(cell), names[id(cell)]))
+        for other in arrived[1:]:
+            if race.is_too_close(arrived[0], other):
+                pair = f"{names[id(arrived[0])]} from {names[id(other)]}"
+                return f"The evaluations are too sparse to separate {pair}. A smaller eval_every can."
+    return ""
 
 
 def _name_cells(cells: Sequence[Cell]) -> list[str]:

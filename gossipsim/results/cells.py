@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from gossipsim.config.names import format_swept_value, shorten_paths
 from gossipsim.config.runs import Stage
 from gossipsim.given import find_object_paths
+from gossipsim.results.arrival import find_arrival
 from gossipsim.results.columns import format_column
 from gossipsim.results.convergence import Verdict
 from gossipsim.results.coordinates import Coordinates, Grid
@@ -161,6 +162,11 @@ class Run:
     def target_costs(self) -> dict[str, float]:
         """The costs of the targets that it has reached, by their names in tables."""
         return get_target_costs(self, self.targets)
+
+    @cached_property
+    def arrival(self) -> Mapping[str, Any] | None:
+        """The evaluation at which its error has reached the level of rounding, or `tol` or `until`; otherwise None."""
+        return find_arrival(self)
 
     @cached_property
     def recorded(self) -> Collection[str]:

@@ -13,13 +13,14 @@ from gossipsim.results.budgets import find_budget_counter, leaves_budget_unspent
 from gossipsim.results.caveats import list_caveats
 from gossipsim.results.cells import Cell, get_metric, get_ranking_mode
 from gossipsim.results.differences import COST_TOLERANCE
-from gossipsim.results.frontier import read_cost
-from gossipsim.results.lead import choose_cost
-from gossipsim.results.metrics import is_never_negative
+from gossipsim.results.frontier import choose_cost, read_cost
+from gossipsim.results.metrics import clamp_rounding_error, is_error
+from gossipsim.results.races import Race, choose_race, get_task_and_model
 from gossipsim.results.recorded_run import has_one_node
 from gossipsim.results.rivals import group_rivals
 from gossipsim.results.running_statistics import find_fair_metric
 from gossipsim.results.statistics import Comparison, compare
+from gossipsim.utils.containers import group_by
 
 _EQUAL_MEANS = 1e-14  # equal means of different accuracies can differ by rounding
 _FEW_SEEDS = 5  # with fewer, an interval reaches more than three standard errors to each side
@@ -33,18 +34,48 @@ _UNTESTED = {
 
 @dataclass(frozen=True)
 class Ranking:
-    """Rivals by one metric."""
+    """Rivals by one metric. If that is an error, the cells that have arrived come first, by their cost.
+
+    Attributes:
+        section: All cells of their task and model, which share one accuracy. Default: the rivals.
+    """
 
     cells: Sequence[Cell]
     metric: str
+    section: Sequence[Cell] = ()
+
+    @cached_property
+    def race(self) -> Race | None:
+        """The accuracy whose cost ranks the best cell; None unless that has arrived."""
+        race = choose_race(self.section or self.cells, self.metric)
+        if race is None or not self.has_direction or all(race.read_cost(cell) is None for cell in self.cells):
+            return None
+        return race
+
+    def has_arrived(self, cell: Cell) -> bool:
+        return self.race is not None and self.race.read_cost(cell) is not None
+
+    def sort(self, cells: Sequence[Cell]) -> list[Cell]:
+        """Some of the rivals, best first, including those without a mean. A tie keeps their order."""
+        race = self.race
+        if race is None:
+            return rank_cells(cells, self.metric)
+        arrived = sorted(filter(self.has_arrived, cells), key=lambda cell: race.read_cost(cell) or 0.0)
+        return arrived + rank_cells([cell for cell in cells if not self.has_arrived(cell)], self.metric)
+
+    @cached_property
+    def measures_error(self) -> bool:
+        """Whether the metric is an error, or the cost of one."""
+        return is_error(get_metric(self.cells, self.metric).measured_field)
 
     @cached_property
     def ranked(self) -> list[Cell]:
         """The cells in which every seed has a value, best first. In a tie, the cheaper one comes first."""
         cost = choose_cost(self.cells)
         cells = [cell for cell in self.cells if get_ranking_mean(cell, self.metric) is not None]
-        cells.sort(key=lambda cell: (read_cost(cell, cost) or 0.0, cell.labels["optimizer"], _list_labels(cell)))
-        return rank_cells(cells, self.metric)
+        cells.sort(key=lambda cell: (cell.labels["optimizer"], _list_labels(cell)))
+        cells.sort(key=lambda cell: read_cost(cell, self.race.steps if self.race else cost) or 0.0)
+        return self.sort(cells)
 
     @property
     def best(self) -> Cell:
@@ -60,6 +91,9 @@ class Ranking:
         mean = get_ranking_mean(cell, self.metric)
         if mean is None or not self.has_direction or len(self.ranked) < 2:
             return False
+        if self.race is not None:
+            cost = self.race.read_cost(cell)
+            return cost is not None and math.isclose(cost, self.race.read_cost(self.best) or 0.0, rel_tol=_EQUAL_MEANS)
         return math.isclose(mean, get_ranking_mean(self.best, self.metric) or 0.0, rel_tol=_EQUAL_MEANS)
 
     def mark(self, cell: Cell) -> str:
@@ -68,8 +102,14 @@ class Ranking:
             return "best"
         if get_ranking_mean(cell, self.metric) is None or not self.is_best(self.best):
             return ""
-        gap = compare(cell, self.best, self.metric)
+        gap = self._compare_with_best(cell)
         return "tie" if gap is not None and gap.undecided else ""
+
+    def _compare_with_best(self, cell: Cell) -> Comparison | None:
+        """The best cell minus another, in what ranks them. None if only the best has arrived."""
+        if self.race is None:
+            return compare(self.best, cell, self.metric)
+        return compare(self.best, cell, self.race.cost) if self.has_arrived(cell) else None
 
     @cached_property
     def doubts(self) -> list[tuple[Cell, str]]:
@@ -81,7 +121,7 @@ class Ranking:
     @property
     def undecided(self) -> list[Cell]:
         """The cells of the :attr:`doubts` that a test could not separate from the best one."""
-        gaps = [(cell, compare(self.best, cell, self.metric)) for cell, _ in self.doubts]
+        gaps = [(cell, self._compare_with_best(cell)) for cell, _ in self.doubts]
         return [cell for cell, gap in gaps if gap is not None and gap.p is not None]
 
     @cached_property
@@ -92,9 +132,13 @@ class Ranking:
     def _explain_doubt(self, cell: Cell) -> str:
         if self.is_best(cell):
             return "their means are equal"
-        gap = compare(self.best, cell, self.metric)
+        if self.race is not None and not self.has_arrived(cell):
+            return self._explain_doubt_about_arrival(cell)
+        gap = self._compare_with_best(cell)
         if gap is None:
             return _UNTESTED["lost seeds"]
+        if gap.untested == "no variance" and self.measures_error:  # convex problems are often deterministic
+            return ""
         if not gap.significant:
             return explain_doubt(gap)
         if (gap.difference > 0) != (cell.mode(self.metric) == "max"):
@@ -104,6 +148,11 @@ class Ranking:
             if check is None or not check.significant or check.difference * gap.difference < 0:
                 return "BatchNorm's statistics may explain that, since the averaged models do not confirm it"
         return ""
+
+    def _explain_doubt_about_arrival(self, cell: Cell) -> str:
+        if any(run.arrival for run in cell.complete):
+            return "some seeds of both arrive"
+        return _UNTESTED["one seed only"] if len(self.best.complete) == 1 else ""
 
     @cached_property
     def budget(self) -> dict[str, float]:
@@ -136,7 +185,11 @@ class Contest:
     def __init__(self, cells: Sequence[Cell], metric: str) -> None:
         self.cells = cells
         self.metric = metric
-        self.rankings = {condition: Ranking(rivals, metric) for condition, rivals in group_rivals(cells).items()}
+        sections = group_by(cells, get_task_and_model)
+        self.rankings = {
+            condition: Ranking(rivals, metric, sections[get_task_and_model(rivals[0])])
+            for condition, rivals in group_rivals(cells).items()
+        }
         self._by_cell: dict[int, list[Ranking]] = {}
         for ranking in self.rankings.values():
             for cell in ranking.cells:
@@ -179,15 +232,6 @@ def get_ranking_mean(cell: Cell, metric: str) -> float | None:
     if mean is None or cell.is_biased(metric) or not math.isfinite(mean):
         return None
     return clamp_rounding_error(mean, metric)
-
-
-def clamp_rounding_error(value: float, metric: str) -> float:
-    """The value used for ranking: errors below zero are rounding errors and count as zero.
-
-    >>> clamp_rounding_error(-2e-16, "suboptimality"), clamp_rounding_error(-3.0, "test_loss")
-    (0.0, -3.0)
-    """
-    return max(value, 0.0) if is_never_negative(metric) else value
 
 
 def rank_cells(cells: Sequence[Cell], metric: str) -> list[Cell]:

@@ -9,6 +9,7 @@ from pathlib import Path
 from gossipsim.results.cells import Cell
 from gossipsim.results.differences import COST_TOLERANCE
 from gossipsim.results.metrics import is_finite
+from gossipsim.results.recorded_run import has_one_node
 
 
 def is_entry(cell: Cell, first_experiment: Path | None) -> bool:
@@ -19,6 +20,12 @@ def is_entry(cell: Cell, first_experiment: Path | None) -> bool:
 def read_cost(cell: Cell, cost: str) -> float | None:
     """The mean final value of a counter over the complete seeds; None if they have not recorded it."""
     return cell.statistics(cost)[0]
+
+
+def choose_cost(cells: Sequence[Cell]) -> str:
+    """What these cells pay with: simulated time if all have a clock, otherwise bytes. One node needs no links."""
+    linked = [cell for cell in cells if cell.complete and not has_one_node(cell.complete[0])] or cells
+    return "sim_time" if all(read_cost(cell, "sim_time") for cell in linked) else "bytes_sent"
 
 
 def list_frontier(cells: Sequence[Cell], metric: str, cost: str) -> list[tuple[float, Cell]]:

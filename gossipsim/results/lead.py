@@ -18,11 +18,10 @@ from gossipsim.results.cells import (
     Run,
     describe_node_sample,
     get_metric,
-    get_ranking_mode,
     list_recorded_metrics,
     name_metric,
 )
-from gossipsim.results.frontier import read_cost
+from gossipsim.results.frontier import choose_cost, read_cost
 from gossipsim.results.metrics import (
     AVERAGED_MODEL,
     HELD,
@@ -34,10 +33,10 @@ from gossipsim.results.metrics import (
     select_personal_metrics,
     select_primary_metric,
 )
-from gossipsim.results.recorded_run import has_one_node, is_isolated, sets_personal
+from gossipsim.results.races import Race, choose_target, list_races
+from gossipsim.results.recorded_run import is_isolated, sets_personal
 from gossipsim.results.rivals import group_rivals
 from gossipsim.results.run_metrics import APART_TOLERANCE
-from gossipsim.results.targets import name_cost_column
 
 MAX_TERMINAL_METRICS = 4
 """Besides the nodes' models and the cost."""
@@ -60,6 +59,7 @@ class Lead:
         figure: The metric of the first figure in the configuration.
         budget: The counter that limits all cells, which then differ in their steps.
         own_data: The metric of each node's own test data, if it only stands beside isolated cells.
+        races: The accuracy that ranks the arrived cells of each task and model, unless it is a target of the user.
     """
 
     metric: str | None
@@ -71,6 +71,7 @@ class Lead:
     figure: str | None = None
     budget: str | None = None
     own_data: str | None = None
+    races: Sequence[Race] = ()
 
     @property
     def scores(self) -> list[str]:
@@ -91,7 +92,8 @@ class Lead:
     def extend(self, metrics: Sequence[str]) -> list[str]:
         """The leading metrics, followed by these."""
         steps = "step" if self.budget else None
-        names = [self.metric, self.averaged, self.figure, self.target, self.cost, steps, self.clock]
+        speeds = [name for race in self.races for name in (race.cost, race.steps)]
+        names = [self.metric, self.averaged, self.figure, self.target, *speeds, self.cost, steps, self.clock]
         return list(dict.fromkeys(filter(None, [*names, self.own_data, *metrics])))
 
     def explain_columns(self, cells: Sequence[Cell], metrics: Sequence[str], title: Callable[[str], str] = str) -> str:
@@ -123,8 +125,9 @@ def choose_lead(cells: Sequence[Cell], requested: str | None = None, figures: Se
     budget = find_budget_counter(cells)
     clock = "sim_time" if any(read_cost(cell, "sim_time") for cell in cells) else None
     if requested is not None and any(cell.values(requested) for cell in cells):
-        return Lead(requested, cost=None if cost == requested else cost, clock=clock, budget=budget)
-    lead = choose_metric([run for cell in cells for run in cell.complete])
+        return _add_races(Lead(requested, cost=None if cost == requested else cost, clock=clock, budget=budget), cells)
+    groups = [[run for cell in rivals for run in cell.complete] for rivals in group_rivals(cells).values()]
+    lead = choose_metric([run for cell in cells for run in cell.complete], groups)
     if lead.metric is None:
         return lead
     if figures and any(cell.values(name_figure_metric(cells, figures[0])) for cell in cells):
@@ -132,7 +135,15 @@ def choose_lead(cells: Sequence[Cell], requested: str | None = None, figures: Se
         if get_node_prefix(figure) == "own" and get_metric(cells, figure).has_curve:
             lead = Lead(figure)
         lead = replace(lead, figure=figure)
-    return replace(lead, cost=cost, target=_choose_target(cells), clock=clock, budget=budget)
+    return _add_races(replace(lead, cost=cost, target=choose_target(cells), clock=clock, budget=budget), cells)
+
+
+def _add_races(lead: Lead, cells: Sequence[Cell]) -> Lead:
+    """The cost of an accuracy replaces the cost of the whole run, which mostly measures its length."""
+    races = list_races(cells, lead.scores[0])
+    if not races or lead.target is not None:
+        return lead
+    return replace(lead, races=races, cost=None, clock=None)
 
 
 def name_figure_metric(cells: Sequence[Cell], figure: Figure) -> str:
@@ -143,12 +154,16 @@ def name_figure_metric(cells: Sequence[Cell], figure: Figure) -> str:
     return metric.name
 
 
-def choose_metric(runs: Sequence[Run]) -> Lead:
-    """The lead of some runs, without costs. Different feasible sets are ranked by a loss, not by their own optima."""
+def choose_metric(runs: Sequence[Run], groups: Sequence[Sequence[Run]] = ()) -> Lead:
+    """The lead of some runs, without costs.
+
+    Args:
+        groups: The runs of each group of rivals. If these have different feasible sets, a loss ranks them.
+    """
     if not runs:
         return Lead(None)
     recorded = dict.fromkeys(name for run in runs for name in run.last)
-    comparable = [name for name in recorded if runs[0].metric(name).is_comparable(runs)]
+    comparable = [name for name in recorded if all(map(runs[0].metric(name).is_comparable, groups))]
     metric = choose_primary_metric(comparable, runs)
     if metric is None:
         return Lead(None)
@@ -198,28 +213,6 @@ def _choose_models(runs: Sequence[Run], metric: str) -> Lead:
 def _are_close(first: Sequence[float | None], second: Sequence[float | None]) -> bool:
     pairs = zip(first, second, strict=True)
     return all(a is not None and b is not None and math.isclose(a, b, rel_tol=APART_TOLERANCE) for a, b in pairs)
-
-
-def choose_cost(cells: Sequence[Cell]) -> str:
-    """What these cells pay with: simulated time if all have a clock, otherwise bytes. One node needs no links."""
-    linked = [cell for cell in cells if cell.complete and not has_one_node(cell.complete[0])] or cells
-    return "sim_time" if all(read_cost(cell, "sim_time") for cell in linked) else "bytes_sent"
-
-
-def _choose_target(cells: Sequence[Cell]) -> str | None:
-    if choose_cost(cells) == "sim_time":
-        unit = "sim_seconds"
-    elif any(read_cost(cell, "bytes_sent") for cell in cells):
-        unit = "bytes"
-    else:
-        unit = "steps"
-    for metric, values in cells[0].runs[0].targets.items():
-        for value in values:
-            column = name_cost_column(unit, metric, value)
-            is_reached = any(cell.values(column) and not cell.is_biased(column) for cell in cells)
-            if is_reached and get_ranking_mode(cells, column):
-                return column
-    return None
 
 
 def choose_wide_cost(cells: Sequence[Cell]) -> str | None:

@@ -405,6 +405,25 @@ def is_never_negative(recorded: str) -> bool:
     return metric in KNOWN_METRICS and KNOWN_METRICS[metric].kind == "error"
 
 
+def is_error(recorded: str) -> bool:
+    """Whether a metric is zero at a solution, and measures the success of a run.
+
+    >>> is_error("relative_distance"), is_error("consensus"), is_error("train_loss")
+    (True, False, False)
+    """
+    known = KNOWN_METRICS.get(recorded.removeprefix(RELATIVE))
+    return known is not None and known.kind == "error" and known.is_ranked
+
+
+def clamp_rounding_error(value: float, metric: str) -> float:
+    """The value that is ranked and shown: errors below zero are rounding errors and count as zero.
+
+    >>> clamp_rounding_error(-2e-16, "suboptimality"), clamp_rounding_error(-3.0, "test_loss")
+    (0.0, -3.0)
+    """
+    return max(value, 0.0) if is_never_negative(metric.removeprefix("best_")) else value
+
+
 def select_primary_metric(recorded: Iterable[str], modes: Modes | None = None) -> str | None:
     """The metric that ranks a table: accuracy first, then a task's other scores, then errors."""
     names = list(recorded)

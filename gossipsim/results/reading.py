@@ -34,6 +34,7 @@ from gossipsim.results.cells import (
     mark_cut_round,
     name_metric,
 )
+from gossipsim.results.contest import Ranking
 from gossipsim.results.coordinates import Grid
 from gossipsim.results.existing import join_cells
 from gossipsim.results.files import (
@@ -420,6 +421,8 @@ class Results:
     def best(self, metric: str | None = None) -> Run:
         """The complete run with the best final value of a metric, among the :attr:`winners`.
 
+        If the metric is an error, or tables lead with one, the cells that have arrived rank first, by their cost.
+
         Args:
             metric: default: a held-out accuracy if there is one (validation first), else a loss. It is that of
                 the averaged model, even if tables lead with the nodes' own models. These count for all runs if one
@@ -433,6 +436,8 @@ class Results:
         """
         name = metric or self._choose_default_metric()
         runs = [run for run in self._select_shown().runs if run.status == "complete"]
+        if fastest := self._find_fastest(metric):
+            return fastest
         read = Run.value if metric else _read_default_score
         values = [(value, run) for run in runs if (value := read(run, name)) is not None]
         if not values:
@@ -441,6 +446,18 @@ class Results:
             remedy = "add a validation set, or take each run's own model, as in results.runs[0].model()"
             warn_caller([f"the best of {len(values)} runs is chosen by {name}, which biases all later tests; {remedy}"])
         return _select_best(find_metric(name, runs), values)
+
+    def _find_fastest(self, metric: str | None) -> Run | None:
+        """The cheapest run of the best cell, if the metric or else the leading one is an error, and it has arrived."""
+        cells = self._select_shown().cells
+        error = metric or choose_lead(cells).metric
+        if error is None:
+            return None
+        ranking = Ranking(cells, error)
+        if ranking.race is None:
+            return None
+        costs = ranking.best.values(ranking.race.cost)
+        return min(ranking.best.complete, key=lambda run: costs[run.seed])
 
     def _choose_default_metric(self) -> str:
         names = [name for name in self.metrics if any(name in run.last for run in self.runs)]

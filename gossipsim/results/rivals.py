@@ -7,9 +7,10 @@ and the budget. All other settings are a choice. A sweep that this default misre
 from collections import Counter
 from collections.abc import Sequence
 
-from gossipsim.results.cells import Cell, build_grid
+from gossipsim.results.cells import Cell, build_grid, get_metric, get_ranking_mode
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Grid, format_setting
 from gossipsim.results.labels import Label
+from gossipsim.results.metrics import Mode
 from gossipsim.results.recorded_run import has_one_node
 from gossipsim.spec.build import is_spec
 from gossipsim.utils.containers import get_nested, group_by
@@ -94,6 +95,22 @@ def group_rivals(cells: Sequence[Cell]) -> dict[tuple[str, ...], list[Cell]]:
             cells, lambda cell: (*grid.list_labels(cell.coordinates, conditions), str(has_one_node(cell.runs[0])))
         )
     return group_by(cells, lambda cell: grid.list_labels(cell.coordinates, conditions))
+
+
+def is_comparable(cells: Sequence[Cell], metric: str) -> bool:
+    """Whether a metric measures the same among all rivals. Other conditions may have other feasible sets."""
+    resolved = get_metric(cells, metric)
+    groups = group_rivals(cells).values()
+    return all(resolved.is_comparable(run for cell in rivals for run in cell.runs) for rivals in groups)
+
+
+def get_contest_mode(cells: Sequence[Cell], metric: str) -> Mode | None:
+    """The direction of a metric that measures the success among all rivals; None for others."""
+    mode = get_ranking_mode(cells, metric)
+    if mode is not None or not cells:
+        return mode
+    modes = {get_ranking_mode(rivals, metric) for rivals in group_rivals(cells).values()}
+    return modes.pop() if len(modes) == 1 else None
 
 
 def _group_with_baselines(

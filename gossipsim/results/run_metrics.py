@@ -43,7 +43,7 @@ from gossipsim.results.metrics import (
     strip_node_statistic,
 )
 from gossipsim.results.recorded_run import RecordedRun, find_field
-from gossipsim.results.targets import find_target, read_metric, target_columns
+from gossipsim.results.targets import read_accuracy_cost, read_metric, target_columns
 from gossipsim.spec.text import did_you_mean
 from gossipsim.utils.containers import group_by
 
@@ -110,12 +110,13 @@ class Metric:
         """Whether it belongs to the averaged model, and the nodes' own models have scored differently in some run."""
         if self.source == "held":
             return False
-        return any(_do_nodes_differ(run, self._find_measured_field(run)) for run in runs)
+        return any(_do_nodes_differ(run, self.measured_field) for run in runs)
 
-    def _find_measured_field(self, run: RecordedRun) -> str:
-        """For the cost of a target, the metric that has this target."""
-        if self.source == "target" and (target := find_target(self.name, run.targets)):
-            return target[0]
+    @property
+    def measured_field(self) -> str:
+        """Its field, but for the cost of a target, the metric that has this target."""
+        if self.source == "target":
+            return self.name.partition("_to_")[2].rpartition("_")[0]
         return self.field
 
     def is_comparable(self, runs: Iterable[RecordedRun]) -> bool:
@@ -123,7 +124,7 @@ class Metric:
         runs = [run for run in runs if run.history]
         if len(runs) < 2:
             return True
-        field = self._find_measured_field(runs[0])
+        field = self.measured_field
         known = KNOWN_METRICS.get(field.removeprefix(RELATIVE))
         if known is None or not known.depends_on_set:
             return True
@@ -160,6 +161,8 @@ class Metric:
                 value = run.last.get(find_field(run, self.name))
             case "target":
                 value = run.target_costs.get(self.name)
+                if value is None:
+                    value = read_accuracy_cost(run, self.name)
             case "network":
                 value = run.graph_properties.get(self.field)
         return value if is_number(value) else None
@@ -207,7 +210,7 @@ def find_metric(name: str, runs: Sequence[RecordedRun]) -> Metric:
         return metric
     if metric.source == "best" and metric.field in recorded:
         return metric
-    if any(metric.read(run) is not None for run in runs):
+    if metric.source != "target" and any(metric.read(run) is not None for run in runs):
         return metric
     suggestion = did_you_mean(name, [*known, *targets])
     raise ValueError(f"no run has recorded {name!r}{suggestion}; there are {', '.join(known)}")

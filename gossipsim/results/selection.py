@@ -5,6 +5,9 @@ of the cost of a target, over complete seeds. Candidates with fewer seeds that d
 the target always rank first. Ties go to the lower validation loss, and then to the first listed. The test set is never
 used, and the selection is not repeated for the report: test results are those of the candidate selected here.
 
+If the metric is an error, the candidates that have arrived rank first, by their cost of one accuracy. Ties go to the
+lower error one evaluation earlier.
+
 If `selection` has seeds, only the runs on those select, and only the winner's runs on the experiment's seeds are shown.
 """
 
@@ -17,15 +20,18 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from gossipsim.results.cells import Cell, Run, get_metric_value, list_recorded_metrics
+from gossipsim.results.cells import Cell, Run, get_metric_value, get_ranking_mode, list_recorded_metrics
 from gossipsim.results.metrics import (
     PERSONAL_SPREAD,
     SELECTION_METRICS,
     is_finite,
     is_number,
 )
+from gossipsim.results.races import Race, choose_race
 from gossipsim.results.statistics import Summary, summarize
 from gossipsim.results.targets import Targets
+from gossipsim.utils.containers import group_by
+from gossipsim.utils.spelling import spell_setting
 
 MAX_LISTED_CELLS = 3
 """Cells listed in a warning."""
@@ -69,7 +75,11 @@ class Candidate:
 
 @dataclass(frozen=True)
 class Selection:
-    """The ``candidates`` of a method, compared by ``metric``. ``chosen`` is the winner; None if none has a value."""
+    """The ``candidates`` of a method, compared by ``metric``. ``chosen`` is the winner; None if none has a value.
+
+    ``race`` has the accuracy whose cost has decided, if the winner has arrived. ``is_close`` says that its evaluations
+    were too sparse to separate it from the next candidate.
+    """
 
     task: str
     model: str
@@ -78,6 +88,8 @@ class Selection:
     metric: str | None
     candidates: list[Candidate]
     chosen: Candidate | None
+    race: Race | None = None
+    is_close: bool = False
 
     @property
     def final_runs(self) -> list[Run]:
@@ -117,6 +129,13 @@ class Selection:
             elif read_tuned_number(value) == tried[0] and tried[0] not in (0, lowest):
                 edges[name] = "smallest"
         return edges
+
+    def read_score(self, candidate: Candidate) -> tuple[str | None, Summary | None]:
+        """The metric that has ranked a candidate, and its value on the tuning seeds."""
+        tuning = replace(candidate.cell, runs=[run for run in candidate.cell.runs if run.stage != "final"])
+        if self.race is not None and self.race.read_cost(tuning) is not None:
+            return self.race.cost, tuning.summary(self.race.cost)
+        return self.metric, candidate.validation
 
     def list_numbers(self, name: str) -> list[float]:
         """The values tried for a parameter, in ascending order; [] unless all are numbers, or all are "auto*V"."""
@@ -179,6 +198,16 @@ def _explain_different_sets(selection: Selection) -> str:
     runs = [run for candidate in selection.candidates for run in candidate.cell.runs]
     metric = runs[0].metric(selection.metric)
     return "" if metric.is_comparable(runs) else metric.explain_different_sets()
+
+
+def warn_about_sparse_evaluations(selections: Sequence[Selection]) -> list[str]:
+    """One sentence for each optimizer whose fastest candidates reach their accuracy between the same evaluations."""
+    groups = group_by([selection for selection in selections if selection.is_close], lambda each: each.optimizer)
+    return [
+        f"tune: the evaluations are too sparse to separate the fastest candidates of {optimizer}"
+        f"{_format_affected_cells(members, selections)}; use a smaller {spell_setting('trainer.params.eval_every')}"
+        for optimizer, members in groups.items()
+    ]
 
 
 def warn_about_missing_winners(selections: Sequence[Selection]) -> list[str]:
@@ -250,13 +279,27 @@ def _build_selection(
     finalists = [k for k, cell in enumerate(cells) if any(run.stage in ("final", "both") for run in cell.runs)]
     # After tuning seeds were added, an earlier winner can lack them. Its mean is then not comparable.
     finalists = [k for k in finalists if candidates[k].seeds == max(candidates[other].seeds for other in finalists)]
-    ranks = [
-        (rank, k) for k in finalists or range(len(cells)) if (rank := _rank(candidates[k], tuning_cells[k], metric))
-    ]
-    best = min(ranks)[1] if ranks else next(iter(finalists), None)
-    chosen = None if best is None else candidates[best]
-    task, model, cell, optimizer = group
-    return Selection(task, model, cell, optimizer, metric, candidates, chosen)
+    eligible = finalists or range(len(cells))
+    race, arrived = _run_race(tuning_cells, metric)
+    if fastest := [k for k in arrived if k in eligible]:
+        assert race is not None
+        best = fastest[0]
+        is_close = any(race.is_too_close(tuning_cells[best], tuning_cells[k]) for k in fastest[1:])
+        is_fastest = best == arrived[0]  # otherwise an earlier rule has selected it
+        return Selection(*group, metric, candidates, candidates[best], race if is_fastest else None, is_close)
+    ranks = [(rank, k) for k in eligible if (rank := _rank(candidates[k], tuning_cells[k], metric))]
+    winner = min(ranks)[1] if ranks else next(iter(finalists), None)
+    return Selection(*group, metric, candidates, None if winner is None else candidates[winner])
+
+
+def _run_race(cells: Sequence[Cell], metric: str | None) -> tuple[Race | None, list[int]]:
+    """The race of some candidates, and the indices of those that have arrived with all seeds, the cheapest first."""
+    race = choose_race(cells, metric) if metric else None
+    if metric is None or race is None or get_ranking_mode(cells, metric) is None:
+        return None, []
+    complete = [k for k, cell in enumerate(cells) if len(cell.complete) == len(cell.runs)]
+    arrived = [k for k in complete if race.read_cost(cells[k]) is not None]
+    return race, sorted(arrived, key=lambda k: (race.read_cost(cells[k]), race.read_last_error(cells[k])))
 
 
 def _choose_default_metric(cells: Sequence[Cell]) -> str | None:

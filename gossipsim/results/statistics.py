@@ -259,7 +259,7 @@ def compute_anova_p(samples: Sequence[Mapping[int, float]]) -> float:
     seeds = [seed for seed in samples[0] if all(seed in sample for sample in samples)]
     if len(seeds) < 2:
         return 1.0
-    values = np.array([[sample[seed] for sample in samples] for seed in seeds])  # (seeds, samples)
+    values = np.array([[sample[seed] for sample in samples] for seed in seeds], dtype=float)  # (seeds, samples)
     values /= np.abs(values).max() or 1.0  # fourth powers could underflow
     values -= values.mean(axis=1, keepdims=True)
     effects = values.mean(axis=0)

@@ -17,6 +17,7 @@ from gossipsim.results.metrics import (
     MEAN_SQUARE_DISTANCE,
     RELATIVE,
     Mode,
+    is_error,
     is_number,
     select_round_ends,
 )
@@ -101,3 +102,18 @@ def find_target(column: str, targets: Targets) -> tuple[str, float] | None:
             if column in target_columns({metric: [value]}):
                 return metric, value
     return None
+
+
+def read_accuracy_cost(run: RecordedRun, column: str) -> float | None:
+    """The cost of an accuracy that is not among a run's targets. Only a run that has arrived has one."""
+    cost, _, target = column.partition("_to_")
+    error, _, value = target.rpartition("_")
+    if not is_error(error) or run.arrival is None:
+        return None
+    try:
+        accuracy = float(value)
+    except ValueError:
+        return None
+    records = select_round_ends(run.history_with_costs)
+    reached = next((record for record in records if is_reached(error, accuracy, record, records[0], "min")), {})
+    return reached.get(COST_COUNTERS[cost])

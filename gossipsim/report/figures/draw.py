@@ -212,7 +212,7 @@ def _draw_metrics(
         _draw_curves(figure_frame, cell_curves, metric, x)
         title = f"{label_metric(metric, visible)} against {report_metrics.format_label(x)}"
         png = directory / _name_curve_file(section, metric, x, main_axis)
-        plot = Plot(labels["task"], labels["model"], section, title, x, png, " ".join(notes))
+        plot = Plot(labels["task"], labels["model"], section, title, x, png, " ".join(notes), (metric, x))
         save_plot(figure_frame.figure, plot, provenance)
         yield plot
 

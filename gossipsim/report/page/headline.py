@@ -12,10 +12,11 @@ from gossipsim.report.opening import Opening
 from gossipsim.report.standings import list_standings
 from gossipsim.results import Cell
 from gossipsim.results.cells import build_grid, describe_node_sample, get_metric, label_metric
-from gossipsim.results.contest import Contest
+from gossipsim.results.contest import Contest, Ranking
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.lead import Lead
 from gossipsim.results.metrics import NODE_MODELS, format_label
+from gossipsim.results.races import choose_race
 from gossipsim.results.rivals import name_conditions
 from gossipsim.results.targets import find_target
 
@@ -37,6 +38,7 @@ class Headline:
         conditions: The finding under each condition, by its name, if there are several. The widest spread is first.
         caveats: What else may explain these findings.
         effects: The test of each setting, by its name. These stand further down.
+        tested: The label of their metric.
     """
 
     metric: str
@@ -54,6 +56,7 @@ class Headline:
     conditions: Sequence[tuple[str, str]] = ()
     caveats: Sequence[str] = ()
     effects: Sequence[tuple[str, str]] = ()
+    tested: str = ""
 
 
 def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting], lead: Lead, opening: Opening) -> Headline:
@@ -62,6 +65,10 @@ def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting], lead:
     headline = _describe_best(cells, lead)
     if headline.best is None:
         return headline
+    headline = replace(headline, tested=headline.metric)
+    if race := choose_race(cells, metric):  # the final errors of these cells show only rounding
+        metric = race.cost
+        headline = replace(headline, tested=format_label(metric))
     effects = measure_effects(cells, settings, metric)
     headline = replace(
         headline, effects=[(each.setting, _describe_test(each, headline.others + 1)) for each in effects]
@@ -81,7 +88,7 @@ def _describe_best(cells: Sequence[Cell], lead: Lead) -> Headline:
         label = f"{format_label(lead.averaged)} of {sample or f'the {NODE_MODELS}'}"
     extreme = "highest" if cells[0].mode(metric) == "max" else "lowest"
     headline = Headline(label, extreme, sum(cell.is_biased() for cell in cells))
-    ranked = [cell for cell in report_metrics.rank_cells(cells, metric) if cell.summary(metric)]
+    ranked = [cell for cell in Ranking(cells, metric).sort(cells) if cell.summary(metric)]
     if not ranked:
         return headline
 
@@ -120,6 +127,8 @@ def _add_standings(headline: Headline, opening: Opening, contest: Contest, lead:
     if target := find_target(opening.metric, opening.cells[0].runs[0].targets):
         metric, value = target
         subject = f"The target is {value:g} in {label_metric(metric, opening.cells)}."
+    if first.ranking.measures_error and first.has_one_seed:
+        subject = f"{subject.removesuffix('.')}, with one seed."
     details = [subject, *remarks]
     if not get_metric(opening.cells, opening.metric).is_comparable(
         run for cell in first.ranking.cells for run in cell.runs

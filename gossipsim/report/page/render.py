@@ -36,7 +36,6 @@ from gossipsim.report.tables import (
     build_first_table,
     build_report_table,
     describe_conditions,
-    get_task_and_model,
     group_by_folder,
 )
 from gossipsim.report.typesetting import ALL_METRICS, TARGET_COSTS
@@ -46,9 +45,10 @@ from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.metrics import COST_AXES
 from gossipsim.results.private_paths import hide_paths
+from gossipsim.results.races import get_task_and_model
 from gossipsim.results.rivals import compares_topologies
 from gossipsim.results.run_warnings import merge_stored_warnings
-from gossipsim.results.selection import format_edge_warnings
+from gossipsim.results.selection import format_edge_warnings, warn_about_sparse_evaluations
 from gossipsim.results.statistics import ROUNDING
 from gossipsim.results.within_round import advise_on_axis, advise_on_targets
 from gossipsim.utils.containers import flatten_nested
@@ -132,7 +132,7 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance,
         candidate_labels=candidate_labels,
         shared_by_candidates=shared_by_candidates,
         tuning_pictures=by_section["tuning"],
-        edges=format_edge_warnings(results.selections),
+        edges=format_edge_warnings(results.selections) + warn_about_sparse_evaluations(results.selections),
         networks=sections.build_networks(results.runs),
         asked_pictures=[each for each in by_section["asked"] if not any(each is part.opening for part in parts)],
         network_pictures=by_section["network"],
@@ -266,11 +266,13 @@ def _build_sections(
 def _find_plot(opening: Opening, plots: Sequence[Plot]) -> Plot | None:
     if opening.figure is not None:
         return next((plot for plot in plots if (plot.section, plot.title) == ("asked", opening.figure.name)), None)
+    if opening.kind == "curves":
+        return next((plot for plot in plots if plot.section == "curves" and plot.subject == opening.subject), None)
     if opening.kind in ("trade", "final"):  # not every sweep has a figure over that axis
         axes = opening.over, "topology" if compares_topologies(opening.cells) else "optimizer"
         finals = [plot for plot in plots if plot.section == "final"]
         return min(finals, key=lambda plot: [plot.x != axis for axis in axes], default=None)
-    return next((plot for plot in plots if plot.subject == (opening.metric, opening.over)), None)
+    return next((plot for plot in plots if plot.section == "final" and plot.subject == opening.subject), None)
 
 
 def _build_shards(results: Results, pictures: Mapping[Path, Picture]) -> list[Shards]:

@@ -1,0 +1,158 @@
+"""When a run has *arrived* at its solution. From then on, its error shows only rounding, and its cost ranks it.
+
+A run has arrived at the first evaluation at which an error is at the level of rounding, and its nodes agree to
+rounding. It has also arrived when `tol` or `until` ends it. Later drift does not undo that, but divergence does. Nodes
+that never communicate do not arrive.
+
+All levels are relative to the first evaluation, so they do not depend on the units of f and x.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from gossipsim.results.convergence import ACCURACY, MEASURES, ROUNDING, Record, is_within_tolerance
+from gossipsim.results.metrics import (
+    MEAN_SQUARE_DISTANCE,
+    RELATIVE,
+    is_error,
+    is_finite,
+    select_primary_metric,
+    select_round_ends,
+)
+from gossipsim.results.recorded_run import RecordedRun, is_isolated
+from gossipsim.results.targets import is_reached, read_metric
+from gossipsim.utils.containers import get_nested
+
+_EPSILONS = {"float32": 2.0**-23, "float64": 2.0**-52}
+
+POINT_ROUNDING = 500
+"""Rounding error of an iterate or its gradient, in machine epsilons.
+
+A step below the last digit is lost, which leaves about the condition number. EXTRA also adds up errors in its state.
+"""
+
+_FINEST_DISTANCE = math.sqrt(ROUNDING * _EPSILONS["float64"])
+"""A loss in float64 separates no closer points, so an optimum is known no better. Relative to the size of x."""
+
+_RESOLVED_SHARE = 1e-10
+"""A loss that resolves this share of the first error hides no bias that matters. Otherwise, the distance must confirm
+an arrival. It is not always asked, since it stays large if there are several solutions."""
+
+
+class Accuracy(NamedTuple):
+    """A value of an error."""
+
+    error: str
+    value: float
+
+
+def find_arrival(run: RecordedRun) -> Record | None:
+    """The evaluation at which a run has arrived; None if it has not."""
+    errors = [name for name in ("suboptimality", "distance", *MEASURES) if name in run.last]
+    if run.status != "complete" or not errors or is_isolated(run):
+        return None
+    _, *records = select_round_ends(run.history) or [{}]
+    for record in records:
+        for error in errors:
+            if is_at_rounding(run, error, record) and _has_settled(run, error, record):
+                # An unstable direction can grow out of the rounding errors, and yet stay finite.
+                has_left = abs(run.last[error]) > ACCURACY * _read_first(run, error)
+                if not has_left or is_at_rounding(run, error, run.last):
+                    return record
+    return records[-1] if records and _has_met_stopping_rule(run, records[-1]) else None
+
+
+def is_at_rounding(run: RecordedRun, error: str, record: Record) -> bool:
+    """Whether rounding can explain the value of an error in an evaluation."""
+    value = read_metric(error, record, run.history[0])
+    return is_finite(value) and abs(value) <= estimate_rounding(run, error, record)
+
+
+def estimate_rounding(run: RecordedRun, error: str, record: Record) -> float:
+    """The level of rounding of an error at an evaluation. NaN, which fails every comparison, if it is unknown."""
+    field = error.removeprefix(RELATIVE)
+    first = _read_first(run, field)
+    if field != error:
+        return estimate_rounding(run, field, record) / first
+    epsilon = _read_epsilon(run)
+    if error == "suboptimality":  # a difference of two losses
+        return ROUNDING * epsilon * max(first, abs(record.get("train_loss") or 0.0))
+    if error == "fw_gap":
+        return ROUNDING * epsilon * first
+    if error == MEAN_SQUARE_DISTANCE:
+        return (POINT_ROUNDING * epsilon) ** 2 * first
+    return POINT_ROUNDING * epsilon * first
+
+
+def _read_epsilon(run: RecordedRun) -> float:
+    return _EPSILONS.get(get_nested(run.spec, "trainer.params.dtype", "float32"), math.nan)
+
+
+def _read_first(run: RecordedRun, error: str) -> float:
+    """The size of an error at the start; NaN if it is zero or missing. Outside of a set, it can be negative."""
+    value = read_metric(error, run.history[0], run.history[0])
+    return abs(value) if is_finite(value) and value else math.nan
+
+
+def _has_settled(run: RecordedRun, error: str, record: Record) -> bool:
+    """Whether the nodes agree, and the distance shows no bias that the rounding of the loss hides."""
+    tolerance = max(POINT_ROUNDING * _read_epsilon(run), _FINEST_DISTANCE) * _estimate_size(run)
+    if math.sqrt(record.get("consensus") or 0.0) > tolerance:
+        return False
+    if error != "suboptimality" or not is_finite(record.get("distance")):
+        return True
+    is_resolved = estimate_rounding(run, error, record) <= _RESOLVED_SHARE * _read_first(run, error)
+    return is_resolved or bool(record["distance"] <= tolerance)
+
+
+def _estimate_size(run: RecordedRun) -> float:
+    """The distance from the start to the solution. For a convex f, it is at least the decrease over the gradient."""
+    decrease = (run.history[0].get("train_loss") or 0.0) - run.last.get("train_loss", math.nan)
+    sizes = _read_first(run, "distance"), decrease / _read_first(run, "grad_norm")
+    return next((size for size in sizes if size > 0), 1.0)
+
+
+def _has_met_stopping_rule(run: RecordedRun, record: Record) -> bool:
+    tol = get_nested(run.spec, "trainer.params.tol")
+    if is_finite(tol) and is_within_tolerance(record, tol):
+        return True
+    until: Any = get_nested(run.spec, "trainer.params.until")
+    if not isinstance(until, dict):
+        return False
+    targets = {metric: value for metric, value in until.items() if metric != "epsilon"}  # which is a limit
+    # A classifier that stops at an accuracy is not near a solution.
+    if not targets or not any(map(is_error, [*targets, select_primary_metric(run.last) or ""])):
+        return False
+    return all(is_reached(name, value, record, run.history[0], run.mode(name)) for name, value in targets.items())
+
+
+def choose_accuracy(runs: Sequence[RecordedRun], error: str) -> Accuracy | None:
+    """A power of ten that all arrived runs reach, well above rounding. None if there is none below their start.
+
+    It depends only on their arrivals, so further steps do not change it.
+    """
+    accuracy = _choose_value(runs, error)
+    if error != "suboptimality":
+        return accuracy
+    # A large loss in float32 has too few digits left to show a rate.
+    if accuracy and all(accuracy.value <= ACCURACY * _read_first(run, error) for run in runs if run.arrival):
+        return accuracy
+    distance = _choose_value(runs, "distance")
+    has_coarse_loss = any(is_at_rounding(run, error, run.arrival) for run in runs if run.arrival)
+    return distance if distance and has_coarse_loss else accuracy
+
+
+def _choose_value(runs: Sequence[RecordedRun], error: str) -> Accuracy | None:
+    bounds = []
+    starts = []
+    for run in runs:
+        if run.arrival is None or not is_finite(value := read_metric(error, run.arrival, run.history[0])):
+            continue
+        margin = _read_epsilon(run) ** (-1 / 6)  # a sixth of the digits: 400 in float64, and 14 in float32
+        bounds.append(max(margin * estimate_rounding(run, error, run.arrival), value))
+        starts.append(read_metric(error, run.history[0], run.history[0]))
+    if not bounds or not all(bound > 0 for bound in bounds):
+        return None
+    value = float(f"1e{math.ceil(math.log10(max(bounds)))}")
+    return Accuracy(error, value) if all(is_finite(start) and value < start for start in starts) else None
