@@ -23,7 +23,7 @@ from torch import Tensor
 from gossipsim.utils.equal_work import compute_or_reuse
 from gossipsim.utils.svd import compute_svd
 
-Method = Literal["svd", "exact_fast", "newton_schulz", "polar_express"]
+Method = Literal["svd", "exact_fast", "newton_schulz", "polar_express", "gram"]
 
 KELLER_JORDAN = (3.4445, -4.775, 2.0315)
 """a, b, c of X <- a X + b (X X^T) X + c (X X^T)^2 X: https://kellerjordan.github.io/posts/muon, as torch.optim.Muon."""
@@ -42,6 +42,8 @@ CLASSICAL_QUINTIC = (1.875, -1.25, 0.375)
 
 _MAX_VALUE_LOSS = 1e-3  # relative loss of the value above which "exact_fast" falls back to an SVD
 _MIN_GRAM_SIDE = 64  # below this smaller side the SVD is faster (4x4 to 64x64: 0.2 to 1.0 of the time)
+_MIN_GRAM_ASPECT = 2  # for matrices that are less wide, products of Gram matrices save no work
+_GRAM_STEPS = (2, 3)  # steps per Gram matrix: all five on one would lose 1e-3 in float32 on ill-conditioned matrices
 
 
 def orthogonalize(
@@ -57,9 +59,10 @@ def orthogonalize(
         method: "svd": torch.linalg.svd. "exact_fast": eigenvectors of the smaller Gram matrix, or an SVD if these lose
             more than 1e-3 of the value. "newton_schulz": Keller Jordan's quintic iteration. "polar_express": the
             iteration of Amsel et al., from the sixth step on the classical quintic, which returns to the ball: 8 steps
-            are accurate to 1e-5 for well-conditioned matrices.
-        steps: Number of iterations of the last two methods. None: 5.
-        dtype: Data type for the computation. None: that of G, but at least float32 for the exact methods.
+            are accurate to 1e-5 for well-conditioned matrices. "gram": "newton_schulz" on the smaller Gram matrix,
+            which is faster if one side is at least twice as long as the other. The two agree to 1e-3.
+        steps: Number of iterations of the last three methods, at most 5 for "gram". None: 5.
+        dtype: Data type for the computation. None: that of G, but at least float32 for the exact methods and "gram".
             torch.optim.Muon uses bfloat16.
 
     Raises:
@@ -86,7 +89,7 @@ def orthogonalize_all(
     """
     is_exact = method in _EXACT_METHODS
     if dtype is None:
-        dtype = torch.promote_types(G.dtype, torch.float32) if is_exact else G.dtype
+        dtype = torch.promote_types(G.dtype, torch.float32) if method in _NEEDS_FLOAT32 else G.dtype
 
     def find_factor(scaled: Tensor) -> Tensor:
         is_tall = G.shape[1] > G.shape[2]
@@ -124,7 +127,11 @@ def check_method(method: str, steps: int | None = None, dtype: torch.dtype | Non
             raise ValueError(f"orthogonalization by {method!r} has no steps; remove steps={steps}")
         if isinstance(steps, bool) or not isinstance(steps, int) or not 1 <= steps < 100:
             raise ValueError(f"steps of the orthogonalization must be a whole number from 1 to 99, got {steps!r}")
-    if dtype is not None and method in _EXACT_METHODS and dtype not in (torch.float32, torch.float64):
+        if method == "gram" and steps > sum(_GRAM_STEPS):
+            raise ValueError(
+                f'orthogonalization by "gram" is unstable beyond 5 steps, got {steps}; use "newton_schulz"'
+            )
+    if dtype is not None and method in _NEEDS_FLOAT32 and dtype not in (torch.float32, torch.float64):
         raise ValueError(f"orthogonalization by {method!r} supports float32 and float64, not {dtype}")
 
 
@@ -210,8 +217,39 @@ def _iterate_quintic(X: Tensor, steps: int, margin: float, schedule: Sequence[tu
     return X
 
 
+def _iterate_on_gram_matrix(X: Tensor, steps: int) -> Tensor:
+    """Keller Jordan's iteration as X <- P X, where P is a product of polynomials of the small matrix X X^T.
+
+    Source: Zhang, Amsel, Chen and Dao, "Gram Newton-Schulz", 2026.
+    """
+    if X.shape[-1] < _MIN_GRAM_ASPECT * X.shape[-2]:
+        return _iterate_quintic(X, steps, 1, [KELLER_JORDAN])
+    X = X / (X.norm() if X.ndim == 2 else X.norm(dim=(1, 2), keepdim=True))
+    first_steps = min(steps, _GRAM_STEPS[0])
+    for count in filter(None, (first_steps, steps - first_steps)):
+        gram = X @ X.mT
+        product = factor = _quintic_factor(gram)
+        for _ in range(count - 1):
+            gram = factor @ gram @ factor
+            factor = _quintic_factor(gram)
+            product = factor @ product
+        X = product @ X
+    return X
+
+
+def _quintic_factor(gram: Tensor) -> Tensor:
+    """a I + b X X^T + c (X X^T)^2, with Keller Jordan's coefficients."""
+    a, b, c = KELLER_JORDAN
+    add_product = torch.addmm if gram.ndim == 2 else torch.baddbmm
+    factor = add_product(gram, gram, gram, beta=b, alpha=c)
+    factor.diagonal(dim1=-2, dim2=-1).add_(a)
+    return factor
+
+
 _EXACT_METHODS: dict[str, Callable[[Tensor], Tensor]] = {"svd": _polar_by_svd, "exact_fast": _polar_by_gram_matrix}
 _ITERATIVE_METHODS: dict[str, Callable[[Tensor, int], Tensor]] = {
     "newton_schulz": partial(_iterate_quintic, margin=1, schedule=[KELLER_JORDAN]),
     "polar_express": partial(_iterate_quintic, margin=1.02, schedule=[*POLAR_EXPRESS, CLASSICAL_QUINTIC]),
+    "gram": _iterate_on_gram_matrix,
 }
+_NEEDS_FLOAT32 = (*_EXACT_METHODS, "gram")

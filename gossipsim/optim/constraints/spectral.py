@@ -165,8 +165,8 @@ class SpectralBall(_MatrixBall):
     Args:
         radius: A number > 0, ``"auto*V"``, or a function of (name, shape).
         method: Method for U V^T, see :func:`gossipsim.optim.orthogonalize`. "svd" and "exact_fast" return a point in
-            the ball with the best value, up to rounding and 1e-3, respectively. The iterations "newton_schulz" and
-            "polar_express" leave the ball by up to 20 %.
+            the ball with the best value, up to rounding and 1e-3, respectively. The iterations "newton_schulz",
+            "gram" and "polar_express" leave the ball by up to 20 %.
         stacks: Whether a parameter with three or more dimensions is a stack of matrices, rather than a convolution.
             None: its module decides.
 
