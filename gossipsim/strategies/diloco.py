@@ -52,7 +52,7 @@ from gossipsim.mixing import Mix
 from gossipsim.network import Collective
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked, keeps_arguments
-from gossipsim.spec.ranges import Fraction, Momentum, Positive, PositiveInt
+from gossipsim.spec.ranges import Fraction, Momentum, Positive, PositiveInt, Probability
 from gossipsim.strategies.fedavg import (
     ClientWeights,
     count_clients,
@@ -113,10 +113,13 @@ class DiLoCo:
         reset_optimizer: Start every round with the state of a new optimizer. By default each node keeps its momentum.
         collective: The all-reduce that replaces the server in traffic and simulated time, as in `AllReduce`. torchrun
             has the cost of "direct".
+        error_decay: With `error_feedback`, the factor beta of a node's error e, as in MuLoCo. A node with the update D
+            sends Q(c) for c = beta e + D, and keeps e = c - Q(c).
     """
 
     collective: Collective | None = None
     error_feedback = False
+    error_decay = 1.0
     local_epochs: int | None = None
     reset_optimizer = False
     participation = 1.0
@@ -136,14 +139,19 @@ class DiLoCo:
         local_epochs: PositiveInt | None = None,
         reset_optimizer: bool = False,
         collective: Collective | None = None,
+        error_decay: Probability = 1.0,
     ) -> None:
         check_over(over, client_weights)
         if error_feedback and over == "graph":
             raise ValueError('error_feedback needs over="server"; over a graph, CHOCO has error feedback')
+        if error_decay != 1 and not error_feedback:
+            raise ValueError("error_decay needs error_feedback=True")
         if participation < 1 and over == "graph":
             raise ValueError('participation needs over="server"; over a graph, see RandomParticipation')
         if error_feedback:  # otherwise the attributes stay out of the keys of subclasses' runs
             self.error_feedback = True
+        if error_decay != 1:
+            self.error_decay = error_decay
         if local_epochs is not None:
             self.local_epochs = local_epochs
         if reset_optimizer:
@@ -209,6 +217,7 @@ class DiLoCo:
             participants,
             self._weights,
             error_feedback=self.error_feedback,
+            error_decay=self.error_decay,
             local_epochs=self.local_epochs,
             reset_optimizer=self.reset_optimizer,
         )

@@ -84,6 +84,7 @@ def train_clients(
     weights: Weights | None = None,
     *,
     error_feedback: bool = False,
+    error_decay: float = 1.0,
     rule: RobustRule | None = None,
     local_epochs: int | None = None,
     reset_optimizer: bool = False,
@@ -103,7 +104,9 @@ def train_clients(
     combine = mix.combine_at_server(torch.zeros_like(x) if mix.compresses else x, rule, model=x)
     if not mix.compresses:
         return mix.to_server(nodes.X, participants, weights, combine, extra_bytes=extra_bytes)
-    updates = compress_uplink(nodes, mix, nodes.X - x, participants, error_feedback=error_feedback)
+    updates = compress_uplink(
+        nodes, mix, nodes.X - x, participants, error_feedback=error_feedback, error_decay=error_decay
+    )
     return x + mix.to_server(updates, participants, weights, combine, extra_bytes=extra_bytes)
 
 

@@ -3,6 +3,8 @@
     m_i <- Q(D_i)                                     D_i: node i's update or gradient
     m_i <- Q(D_i + e_i);  e_i <- D_i + e_i - m_i      with error feedback; e_i starts at zero
 
+With an `error_decay` beta below 1, a sender first multiplies its error by beta, as in MuLoCo.
+
 The server's answer is not compressed. Without error feedback Q should be unbiased. With it, Q should be a contraction.
 A node keeps its error while it does not take part. One node: nothing is compressed.
 
@@ -17,13 +19,15 @@ from gossipsim.network import Mask
 from gossipsim.nodes import Nodes
 
 
-def compress_uplink(nodes: Nodes, mix: Mix, D: torch.Tensor, senders: Mask, *, error_feedback: bool) -> Compressed:
+def compress_uplink(
+    nodes: Nodes, mix: Mix, D: torch.Tensor, senders: Mask, *, error_feedback: bool, error_decay: float = 1.0
+) -> Compressed:
     """The messages for the rows D (n, d). Only the errors of the senders (N,) change."""
     assert mix.compress is not None
     if not error_feedback:
         return mix.compress(D)
     error = nodes.rows("error")
-    corrected = D + error
+    corrected = D + error_decay * error
     message = mix.compress(corrected)
     error[:] = torch.where(nodes.hosting(senders), corrected - message.rows, error)
     return message
