@@ -351,12 +351,14 @@ class Objective:
         with torch.set_grad_enabled(out is not None), self._model.drawing(LOSS_STREAM):
             joined = join_outputs(outputs, list(map(len, batches)))
             loss = self._task.loss_fn(joined, self._train.take_labels(samples)) * share
-        for i, (batch, tensors) in enumerate(zip(batches, output_tensors, strict=False)):
-            differentiable = [t for t in tensors if t.requires_grad]
-            gradients = torch.autograd.grad(loss, differentiable, retain_graph=True, allow_unused=True)
+        if out is None:
+            return loss.item()
+        differentiable = [t for tensors in output_tensors for t in tensors if t.requires_grad]
+        gradients = iter(torch.autograd.grad(loss, differentiable, allow_unused=True))
+        for i, batch in enumerate(batches):
             recomputed = list_tensors(self._model(self._train.take_inputs(batch), first + i))
-            recomputed = [t for t in recomputed if t.is_floating_point()]
-            pairs = [(t, g) for t, g in zip(recomputed, gradients, strict=True) if g is not None and t.requires_grad]
+            with_gradients = [(t, next(gradients)) for t in recomputed if t.is_floating_point()]
+            pairs = [(t, g) for t, g in with_gradients if g is not None and t.requires_grad]
             self._model.add_gradient(out, [t for t, _ in pairs], [g for _, g in pairs])
         return loss.item()
 
