@@ -32,7 +32,7 @@ from gossipsim.tasks.text import LanguageModeling
 from gossipsim.trainers.components import cast_samples
 from gossipsim.utils.sharing import has_adapters
 from gossipsim.utils.spelling import spell_entry
-from gossipsim.utils.torch_private import convert_tensors
+from gossipsim.utils.torch_private import convert_tensors, strip_compiled
 
 CPU = torch.device("cpu")
 
@@ -337,6 +337,8 @@ def load_initial(model: nn.Module, initial: str | nn.Module) -> list[str]:
         names = find_base_names(model)
         trained = {names.get(name) for name, p in model.named_parameters() if p.requires_grad}
         optional = {name for name in names if names[name] in trained}  # peft also keeps a frozen original
+    spellings = {strip_compiled(name): name for name in weights}  # either side may be compiled
+    names = {name: spellings.get(strip_compiled(source_name), source_name) for name, source_name in names.items()}
     matched = {name: weights[source_name] for name, source_name in names.items() if source_name in weights}
     for name in [name for name, value in matched.items() if _get_shape(value) != _get_shape(model_state[name])]:
         if name not in optional:

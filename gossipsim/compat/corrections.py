@@ -460,6 +460,14 @@ CORRECTIONS = (
         detector="shares_other_radii",
         changes_training=False,
     ),
+    Correction(
+        "compiled_roles",
+        revision=8,
+        faulty_since=1,
+        text="torch.compile changes no role of Muon and Scion",
+        condition=lambda run: _is_foreign(run.spec.model) and not run.spec.optimizer["class"].startswith("torch."),
+        detector="has_compiled_roles",
+    ),
 )
 
 

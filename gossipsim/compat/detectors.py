@@ -80,6 +80,7 @@ from gossipsim.trainers.metrics import MAX_OUTPUT_BYTES
 from gossipsim.trainers.model_metrics import find_weight_balls
 from gossipsim.trainers.record_schedule import LOG_SPACED
 from gossipsim.utils.streams import seeded
+from gossipsim.utils.torch_private import unwrap_compiled
 from gossipsim.world import single_thread_mode
 from gossipsim.world.gpus import count_gpus
 from gossipsim.world.isolation import call_isolated
@@ -89,12 +90,25 @@ from gossipsim.world.isolation import call_isolated
 
 def has_other_roles(run: RunSpec) -> bool:
     """Whether the optimizer depends on roles that the order of definition does not give. No built-in model does."""
+    return any(map(differs_from_plain_roles, _list_assignments(run)))
+
+
+def has_compiled_roles(run: RunSpec) -> bool:
+    """Whether the optimizer depends on the call order of a model with compiled modules."""
+    for _, model, choose in _list_assignments(run):
+        is_compiled = any(unwrap_compiled(module) is not module for module in model.modules())
+        if is_compiled and choose(assign_roles(model, by_call_order=False)) != choose(assign_roles(model)):
+            return True
+    return False
+
+
+def _list_assignments(run: RunSpec) -> list[Assignment]:
     if not has_user_code(run.deciding):
-        return False
+        return []
     objects, _ = probe(run)
     with record_assignments() as assignments, seeded(run.seed, 0, "init"):
         build_node_optimizer(objects.run.optimizer, objects.models.build_model())
-    return any(map(differs_from_plain_roles, assignments))
+    return assignments
 
 
 def differs_from_plain_roles(assignment: Assignment) -> bool:

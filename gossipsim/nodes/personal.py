@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from gossipsim.engines.layout import RowLayout, allocate_zero_rows, list_trainable_parameters
 from gossipsim.engines.queries import Data
 from gossipsim.nodes.nodes import Nodes
+from gossipsim.utils.torch_private import strip_compiled
 
 if TYPE_CHECKING:
     from gossipsim.optim.constraints import ConstraintSet
@@ -97,7 +98,7 @@ def select_personal(model: nn.Module, patterns: Sequence[str]) -> Personal:
     tensors += [(name, p) for name, p in model.named_parameters(remove_duplicate=False) if p.requires_grad]
     matched: set[int] = set()
     for pattern in patterns:
-        matches = {id(tensor) for name, tensor in tensors if fnmatchcase(name, pattern)}
+        matches = {id(tensor) for name, tensor in tensors if _matches(name, pattern)}
         if not matches:
             raise ValueError(f'"{pattern}" matches no trainable parameter; {_list_names(list(trainable))}')
         matched |= matches
@@ -110,6 +111,10 @@ def select_personal(model: nn.Module, patterns: Sequence[str]) -> Personal:
             matched |= set(map(id, module.buffers(recurse=False)))
     parameters = tuple(name for name, p in trainable.items() if id(p) in matched)
     return Personal(parameters, tuple(name for name, b in model.named_buffers() if id(b) in matched), is_shared)
+
+
+def _matches(name: str, pattern: str) -> bool:
+    return fnmatchcase(name, pattern) or fnmatchcase(strip_compiled(name), pattern)
 
 
 def _list_names(names: list[str]) -> str:

@@ -27,6 +27,7 @@ import torch
 from torch import fx, nn
 
 from gossipsim.utils.streams import seeded
+from gossipsim.utils.torch_private import strip_compiled, unwrap_compiled
 
 Role = Literal["input", "hidden", "output", "embedding", "vector"]
 Architecture = Literal["mlp", "cnn", "transformer"]
@@ -35,6 +36,7 @@ _EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 _NORMALIZATIONS = (nn.LayerNorm, nn.RMSNorm)
 _CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d)
 _TABLE_NAME = re.compile(r"(^|_)(pos|positions?|positional|(cls|class)_token)(_|$)")
+_ATTENTION_NAME = re.compile(r"attention|attn|query|qkv|(^|\.)wpe$", re.IGNORECASE)
 _WEIGHT_NAME = re.compile("weight|kernel|filter")
 _MAX_LISTED_NAMES = 3
 
@@ -54,7 +56,7 @@ class Roles:
     order: str
 
 
-def assign_roles(model: nn.Module) -> Roles:
+def assign_roles(model: nn.Module, *, by_call_order: bool = True) -> Roles:
     """Assigns roles by module type and call order. The model and the random generators are left unchanged.
 
     >>> list(assign_roles(nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 2))).by_parameter.values())
@@ -63,7 +65,7 @@ def assign_roles(model: nn.Module) -> Roles:
     named = list_weights(model)
     free = {p: role for name, p in named if len(named) > 1 and (role := _classify_free_parameter(name, p))}
     weights, order = [p for _, p in named if p not in free], "order of definition"
-    if len(weights) > 1:
+    if len(weights) > 1 and by_call_order:
         try:
             used = _list_used_weights(model, set(free))
         except Exception as error:  # user code can raise anything for symbolic inputs
@@ -101,6 +103,13 @@ def _classify_free_parameter(path: str, p: nn.Parameter) -> Role | None:
 
 def _has_layer(model: nn.Module, types: type | tuple[type, ...]) -> bool:
     return any(isinstance(module, types) for module in model.modules())
+
+
+def has_attention_or_positions(model: nn.Module) -> bool:
+    """Whether the names of its modules, their classes or its tables suggest attention or a position embedding."""
+    modules = [text for name, module in model.named_modules() for text in (name, type(module).__name__)]
+    tables = [part for name, p in model.named_parameters() if p.ndim >= 2 for part in name.split(".")]
+    return any(map(_ATTENTION_NAME.search, modules)) or any(map(_TABLE_NAME.search, tables))
 
 
 def guess_architecture(model: nn.Module) -> Architecture:
@@ -154,7 +163,7 @@ class _Caller(nn.Module):
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
         self.model = model
-        arguments = inspect.signature(model.forward).parameters.values()
+        arguments = inspect.signature(unwrap_compiled(model).forward).parameters.values()
         self.count = max(1, sum(a.default is a.empty and a.kind < a.VAR_POSITIONAL for a in arguments))
 
     def forward(self, x: Any) -> None:
@@ -169,8 +178,9 @@ class _LayerTracer(fx.Tracer):
         self._layers = layers
 
     def call_module(self, m: nn.Module, forward: Callable[..., Any], args: Any, kwargs: dict[str, Any]) -> Any:
+        m = unwrap_compiled(m)
         path = self.path_of_module(m)
-        if path != "model" and (path in self._layers or self.is_leaf_module(m, path)):
+        if strip_compiled(f"{path}.") != "model." and (path in self._layers or self.is_leaf_module(m, path)):
             return self.create_proxy("call_module", path, args, kwargs)
         return m.forward(*args, **kwargs)
 

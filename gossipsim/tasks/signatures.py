@@ -11,6 +11,7 @@ from typing import Any, Literal
 from torch import nn
 
 from gossipsim.given import is_instance
+from gossipsim.utils.torch_private import unwrap_compiled
 
 Objective = Literal["causal", "masked", "sequence to sequence"]
 """What a language model predicts: the next token, masked tokens, or another text."""
@@ -29,7 +30,8 @@ def unwrap_model(model: nn.Module) -> nn.Module:
         return unwrap_model(children["model"])
     if is_instance(model, "peft", "PeftModel"):
         return unwrap_model(model.get_base_model())  # type: ignore[operator]
-    return unwrap_model(children["_orig_mod"]) if "_orig_mod" in children else model
+    inner = unwrap_compiled(model)
+    return model if inner is model else unwrap_model(inner)
 
 
 def read_forward_signature(model: nn.Module) -> list[inspect.Parameter]:

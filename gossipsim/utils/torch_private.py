@@ -361,3 +361,21 @@ def read_group_timeout(group: Any) -> float | None:
         with suppress(AttributeError, RuntimeError):
             return float(group._get_backend(torch.device(device)).options._timeout.total_seconds())
     return None
+
+
+_COMPILED_CHILD = "_orig_mod"
+
+
+def unwrap_compiled(module: nn.Module) -> nn.Module:
+    """The module that `torch.compile` has wrapped; any other module itself."""
+    inner = dict(module.named_children()).get(_COMPILED_CHILD)
+    return module if inner is None else unwrap_compiled(inner)
+
+
+def strip_compiled(name: str) -> str:
+    """The name that a parameter or a buffer has without `torch.compile`.
+
+    >>> strip_compiled("_orig_mod.head.weight")
+    'head.weight'
+    """
+    return ".".join(part for part in name.split(".") if part != _COMPILED_CHILD)
