@@ -45,10 +45,10 @@ from torch import Tensor, nn
 from gossipsim.optim.constrained import Block, LmoOptimizer, Member, Params, Sets
 from gossipsim.optim.constraints import L2, ColumnNormBall, ConstraintSet, Linf, RowNormBall, SpectralBall
 from gossipsim.optim.constraints.base import Place, matrix_shape
-from gossipsim.optim.constraints.stacks import is_stack
+from gossipsim.optim.constraints.stacks import is_stack, report_guess
 from gossipsim.optim.orthogonalize import Method
 from gossipsim.optim.ranges import check_ranges
-from gossipsim.optim.roles import Role, Roles, choose_by_role
+from gossipsim.optim.roles import Role, Roles, assign_roles, choose_by_role, has_attention_or_positions
 from gossipsim.spec.ranges import Momentum, NonNegative
 
 Norm = Literal["Spectral", "SpectralMax", "Sign", "ColNorm", "RowNorm", "Embedding", "BiasRMS"]
@@ -187,6 +187,19 @@ def scion_sets(
     return sets
 
 
+def _warn_about_default_rate(model: nn.Module, recipe: str) -> None:
+    """The default rate ruins transformers. An MLP after one embedding has the same radii, and needs that rate."""
+    if not has_attention_or_positions(model):
+        return
+    if recipe == "auto":
+        recipe = assign_roles(model, by_call_order=False).architecture
+    if recipe == "transformer":
+        report_guess(
+            "Scion's default lr of 2**-8 is too large for the radii of a transformer, so the loss may rise; "
+            "its authors use lr=2**-12, which is 0.000244"
+        )
+
+
 class _Scion(LmoOptimizer):
     """Base class of both variants: sets by layer, and momentum."""
 
@@ -218,6 +231,8 @@ class _Scion(LmoOptimizer):
         recipe_args = (recipe, radius, output_radius, norms, method, stacks)
         if constraint is None:
             constraint = scion_sets(model, *recipe_args)
+            if radius is None and "lr" not in params:
+                _warn_about_default_rate(model, recipe)
         elif recipe_args != ("auto", None, None, None, "exact_fast", None):
             raise ValueError(
                 "constraint cannot be combined with recipe, radius, output_radius, norms, method and stacks"
