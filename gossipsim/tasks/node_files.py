@@ -50,7 +50,7 @@ def check_held_out(path: object, held_out: Mapping[str, Any], hosting: Hosting) 
     for role, value in held_out.items():
         if is_per_node_path(value):
             raise ValueError(f"{role} is the same for all nodes; name one file, without {PLACEHOLDER}")
-        if is_per_node_path(path) and value and not isinstance(value, str) and hosting.size > 1:
+        if is_per_node_path(path) and value and not isinstance(value, str | list | tuple) and hosting.size > 1:
             raise ValueError(
                 f"{role} is a share of each node's file, but every rank evaluates on the whole {role} set, and no "
                 f"sample leaves its rank; set {role} to a file that all ranks have"

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence, Sized
+from collections.abc import Iterator, Mapping, Sequence, Sized
 from pathlib import Path
 from typing import Any, Literal
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 from torch.utils.data import ConcatDataset, TensorDataset
 
-from gossipsim.config.runs import hash_file
+from gossipsim.config.runs import hash_file, hash_files
 from gossipsim.data.groups import Groups
 from gossipsim.data.in_memory import to_tensor_dataset
 from gossipsim.data.stand_ins import join_node_datasets, number_shards
@@ -26,11 +25,23 @@ from gossipsim.spec.ranges import PositiveInt, ProperFraction
 from gossipsim.tasks.corpora import HELP_TOPICS, hash_texts, read_texts
 from gossipsim.tasks.node_files import check_held_out, is_per_node_path, list_node_paths
 from gossipsim.tasks.outputs import get_logits
+from gossipsim.tasks.token_files import (
+    Source,
+    Tokens,
+    advise_on_skipped_tokens,
+    find_shared_file,
+    has_tokens,
+    hash_shards,
+    list_files,
+    map_shards,
+    names_shards,
+)
 from gossipsim.tasks.tokenizers import hash_tokenizer_files, load_tokenizer, tokenize_serially
 from gossipsim.utils.installing import format_install_hint
 from gossipsim.world.hosting import Hosting, get_hosting
 
-Tokens = NDArray[Any]
+MAX_HELD_TOKENS = 1 << 24
+"""Sets from files of tokens are read batch by batch above this size. In memory, a token takes 16 bytes instead of 2."""
 
 
 def compute_perplexity(loss: float) -> float:
@@ -75,16 +86,17 @@ class TextTask(LanguageModeling):
 
     Args:
         path: A text file, a folder of them, or a file of tokens: ``.npy``, or ``.bin`` with 16-bit tokens or the header
-            of llm.c. Default: Python's help topics, 465,000 characters. With `{node}` in it, each node has its own
-            text, which only its rank opens.
+            of llm.c. A list of such files, or a pattern such as "train_*.bin", is one corpus; no sequence crosses two
+            files. Default: Python's help topics, 465,000 characters. With `{node}` in it, each node has its own text,
+            which only its rank opens.
         context: Context length in tokens.
         tokens: "bytes", "characters", the JSON file of a tokenizer of Hugging Face's `tokenizers`, or the name or
             folder of a model of transformers, such as "distilbert/distilgpt2".
-        test: Fraction of the text for the test set, or the path of another text. Default: 0.1, or 0 with `{node}`.
+        test: Fraction of the text for the test set, or another text in any form of `path`. Default: 0.1, or 0 with `{node}`.
         val: Validation set, in the same form as `test`.
-        groups: Group of each sequence, for :class:`gossipsim.data.ByGroup`: "file" for the files of a folder (or help
-            topics), a string that separates the groups in a file, such as "<|endoftext|>", or a number of contiguous
-            parts of equal length.
+        groups: Group of each sequence, for :class:`gossipsim.data.ByGroup`: "file" for each file or help topic, a
+            string that separates the groups in a text, such as "<|endoftext|>", or a number of contiguous parts of
+            equal length.
         num_tokens: Vocabulary size of a file of tokens. Default: determined from all tokens.
         nodes: Number of nodes, for `{node}` in the path.
 
@@ -94,42 +106,49 @@ class TextTask(LanguageModeling):
 
     shards: list[Tensor] | None = None
     test_shards: list[Tensor] | None = None
+    assumptions: tuple[str, ...] = ()
 
     def __init__(
         self,
-        path: str | None = None,
+        path: str | list[str] | None = None,
         context: PositiveInt = 64,
         tokens: str = "bytes",
-        test: ProperFraction | str | None = None,
-        val: ProperFraction | str = 0.0,
+        test: ProperFraction | str | list[str] | None = None,
+        val: ProperFraction | str | list[str] = 0.0,
         groups: Literal["file"] | str | PositiveInt | None = "file",
         num_tokens: int | None = None,
         nodes: int | None = None,
     ) -> None:
         is_per_node = is_per_node_path(path)
         hosting = get_hosting(nodes) if is_per_node else Hosting(1)
+        if notes := tuple(_list_assumptions(path, val, test)):
+            self.assumptions = notes
         if test is None:
             test = 0.0 if is_per_node else 0.1
         held_out = {"val": val, "test": test}  # each is a share of the training text, or a file
         check_held_out(path, held_out, hosting)
-        val, test = (0.0 if isinstance(value, str) else value for value in held_out.values())
+        val, test = (0.0 if isinstance(value, str | Sequence) else value for value in held_out.values())
         if test + val >= 1:
             raise ValueError(f"test and val must be fractions with a sum below 1, got {test} and {val}")
         paths: list[Any] = [path]
-        if path and is_per_node:
-            paths = list_node_paths(path, hosting, lambda source: hash_file(source) or hash_texts(source))
-        files = {role: value for role, value in held_out.items() if isinstance(value, str)}
+        if isinstance(path, str) and is_per_node:
+            paths = list_node_paths(path, hosting, _hash_source)
+        files = {role: value for role, value in held_out.items() if isinstance(value, str | Sequence)}
         corpora, self.num_classes, self.bytes_per_token = _load_tokens(
             paths, list(files.values()), tokens, None if isinstance(groups, int) else groups, num_tokens, hosting
         )
         if isinstance(groups, int):
-            corpora = [_cut_into_parts(corpus, groups) for corpus in corpora]
+            if any(len(corpus) > 1 for corpus in corpora[: len(paths)]):
+                raise ValueError(
+                    f"groups={groups} cuts one file into parts, but each of these files is a group already"
+                )
+            corpora = [_cut_into_parts(corpus, groups) if len(corpus) == 1 else corpus for corpus in corpora]
         self.input_shape = (context,)
 
         training_texts = corpora[: len(paths)]
         held_out_texts = dict(zip(files, corpora[len(paths) :], strict=True))
         pieces = _split_texts(training_texts, held_out_texts, context, test, val)
-        self.train, self.val, self.test = map(_build_dataset, pieces.values())
+        self.train, self.val, self.test = (_build_dataset(texts, context) for texts in pieces.values())
         self.groups = None if is_per_node else pieces["train"][0].groups
         self.test_groups = None if is_per_node else pieces["test"][0].groups
         if is_per_node:
@@ -137,15 +156,40 @@ class TextTask(LanguageModeling):
         if is_per_node and test:
             self.test_shards = number_shards(list(map(len, pieces["test"])))
 
+    def __key_state__(self) -> dict[str, Any]:
+        """The attributes in stored keys."""
+        return {name: value for name, value in vars(self).items() if name != "assumptions"}
+
     @staticmethod
     def inputs(
-        path: str | None = None, test: object = None, val: object = None, tokens: object = None, **_: object
+        path: Source | None = None, test: object = None, val: object = None, tokens: object = None, **_: object
     ) -> dict[str, str]:
-        """The SHA-256 of the texts of folders or of the help topics, and of a tokenizer in a folder."""
-        sources = [path, *(value for value in (test, val) if isinstance(value, str))]
-        unnamed = [source for source in sources if source is None or Path(resolve_spelling(source)).is_dir()]
-        texts = {source or HELP_TOPICS: digest for source in unnamed if (digest := hash_texts(source)) is not None}
-        return texts if tokens in ("bytes", "characters") else texts | hash_tokenizer_files(tokens)
+        """The SHA-256 of shards, of the texts of folders or of the help topics, and of a tokenizer in a folder."""
+        digests: dict[str, str] = {}
+        for source in (path, *(value for value in (test, val) if isinstance(value, str | Sequence))):
+            if source is not None and (names_shards(source) or not isinstance(source, str)):
+                digests |= hash_files(list_files(source))
+            elif (source is None or Path(resolve_spelling(source)).is_dir()) and (digest := hash_texts(source)):
+                digests[source or HELP_TOPICS] = digest
+        return digests if tokens in ("bytes", "characters") else digests | hash_tokenizer_files(tokens)
+
+
+def _hash_source(source: str) -> str | None:
+    return hash_shards(source) if names_shards(source) else hash_file(source) or hash_texts(source)
+
+
+def _list_assumptions(path: Source | None, val: float | Source, test: float | Source | None) -> Iterator[str]:
+    """What a user who comes from nanoGPT would not expect."""
+    if isinstance(val, str | Sequence) and test is None and not is_per_node_path(path):
+        yield "a tenth of the training text is the test set, although val is a file; set test=0 to train on all of it"
+    for source in (path, val, test):
+        if isinstance(source, str) and (advice := advise_on_skipped_tokens(source)):
+            yield advice
+    if path is None or not names_shards(path):
+        return
+    for role, source in {"val": val, "test": test}.items():
+        if isinstance(source, str | Sequence) and (shared := find_shared_file(path, source)):
+            yield f"{shared} is in both path and {role}, so the nodes train on it"
 
 
 def _cut_into_parts(corpus: dict[str, Tokens], count: int) -> dict[str, Tokens]:
@@ -191,6 +235,10 @@ class _Pieces:
         self._part_index = np.repeat(np.arange(len(selection)), [len(starts) for _, starts in selection])
         self.groups = Groups(torch.from_numpy(self._part_index), tuple(name for name, _ in selection))
 
+    @property
+    def is_mapped(self) -> bool:
+        return all(isinstance(part, np.memmap) for part in self._parts)
+
     def __len__(self) -> int:
         return len(self._starts)
 
@@ -200,16 +248,23 @@ class _Pieces:
         return piece[:-1], piece[1:]
 
 
-def _build_dataset(texts: Sequence[Any]) -> TensorDataset | None:
+def _build_dataset(texts: Sequence[Any], context: int) -> TensorDataset | None:
     """The sequences of several texts as one data set."""
-    if not sum(map(len, texts)):
+    if not (count := sum(map(len, texts))):
         return None
-    dataset: TensorDataset = to_tensor_dataset(texts[0] if len(texts) == 1 else ConcatDataset(texts))
+    on_demand = count * context > MAX_HELD_TOKENS and all(text.is_mapped for text in texts)
+    joined = texts[0] if len(texts) == 1 else ConcatDataset(texts)
+    dataset: TensorDataset = to_tensor_dataset(joined, on_demand=on_demand)
     return dataset
 
 
 def _load_tokens(
-    paths: Sequence[Any], held_out: list[str], tokens: str, groups: str | None, num_tokens: int | None, hosting: Hosting
+    paths: Sequence[Any],
+    held_out: Sequence[Source],
+    tokens: str,
+    groups: str | None,
+    num_tokens: int | None,
+    hosting: Hosting,
 ) -> tuple[list[dict[str, Tokens]], int, float | None]:
     """The tokens of each group of each text, the vocabulary size, and the average number of bytes per token.
 
@@ -217,14 +272,14 @@ def _load_tokens(
         paths: The training texts of this rank.
         held_out: The texts that follow them in the result.
     """
-    sources = [*paths, *held_out]
-    are_tokens = [path is not None and Path(path).suffix.lower() in (".bin", ".npy") for path in sources]
+    sources: list[Any] = [*paths, *held_out]
+    are_tokens = list(map(has_tokens, sources))
     if any(are_tokens):
         if not all(are_tokens):
             raise ValueError("path, test and val must all be texts, or all be files of tokens")
         stored, vocab_size = _map_token_files(sources, num_tokens, hosting)
         return stored, vocab_size, None
-    corpora = [_group_texts(read_texts(path), groups) for path in sources]
+    corpora = [_group_texts(_read_texts(path), groups) for path in sources]
     if tokens == "bytes":
         return [{name: np.frombuffer(text, np.uint8) for name, text in texts.items()} for texts in corpora], 256, 1.0
     encoded, vocab_size = _encode_corpora(corpora, tokens, hosting)
@@ -234,11 +289,20 @@ def _load_tokens(
     return encoded, vocab_size, total_bytes / max(total_tokens, 1)
 
 
+def _read_texts(path: str | None) -> dict[str, bytes]:
+    try:
+        return read_texts(path)
+    except FileError as error:
+        if advice := advise_on_skipped_tokens(path):
+            raise FileError(f"{error}: {advice}") from None
+        raise
+
+
 def _map_token_files(
     paths: Sequence[Any], num_tokens: int | None, hosting: Hosting
 ) -> tuple[list[dict[str, Tokens]], int]:
     """The tokens of each file as one group, and the vocabulary size over all ranks."""
-    stored = [{Path(path).name: _map_token_file(path)} for path in paths]
+    stored = list(map(map_shards, paths))
     vocab_size = num_tokens or 1 + max(int(values.max()) for groups in stored for values in groups.values())
     return stored, max(hosting.gather_ranks("vocabulary", vocab_size))
 
@@ -305,51 +369,3 @@ def _tokenize_texts(texts: dict[Any, str], tokens: str, hosting: Hosting) -> tup
     if hasattr(tokenizer, "compile"):  # tokenizers 1.0
         tokenizer = tokenizer.compile()
     return {name: np.array(tokenizer.encode(text).ids) for name, text in texts.items()}, tokenizer.get_vocab_size()
-
-
-def _map_token_file(path: str) -> Tokens:
-    """Tokens from a file, memory-mapped."""
-    file = Path(resolve_spelling(path))
-    if not file.is_file():
-        raise FileError(f"{file.absolute()} does not exist")
-    if file.suffix.lower() == ".npy":
-        tokens = np.load(file, mmap_mode="r", allow_pickle=False)
-        if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
-            raise FileError(
-                f"{file} has {tokens.dtype} of shape {tokens.shape}; tokens must be integers in one dimension"
-            )
-        return tokens  # type: ignore[no-any-return]
-    return _map_binary_tokens(file)
-
-
-_LLM_C_DTYPES = {20240520: "<u2", 20240801: "<u4"}
-"""Type of the tokens by the magic number of a file of llm.c: for GPT-2 and for Llama 3."""
-
-_MAX_HIGH_HALF = 16
-"""Upper bound of the high half of a 32-bit token, for a vocabulary of up to a million."""
-
-_HEADER_WORDS = 256
-"""Length of such a file's header in 32-bit integers. The third one is the number of tokens."""
-
-
-def _map_binary_tokens(file: Path) -> Tokens:
-    """The tokens in a binary file, with or without the header of llm.c.
-
-    Raises:
-        FileError: The file is truncated, or contains other numbers.
-    """
-    size = file.stat().st_size
-    header = np.fromfile(file, dtype="<i4", count=_HEADER_WORDS)
-    dtype = _LLM_C_DTYPES.get(int(header[0])) if len(header) == _HEADER_WORDS else None
-    if dtype is not None:
-        count, available = int(header[2]), (size - 4 * _HEADER_WORDS) // np.dtype(dtype).itemsize
-        if count > available:
-            raise FileError(f"{file} is truncated: its header declares {count} tokens, but {available} follow")
-        return np.memmap(file, dtype=dtype, mode="r", offset=4 * _HEADER_WORDS, shape=(count,))
-    if size % 2:
-        raise FileError(f"{file} has {size} bytes, which is not a multiple of the 2 bytes per token")
-    tokens = np.memmap(file, dtype="<u2", mode="r")
-    low, high = tokens[: 1 << 20 : 2], tokens[1 : 1 << 20 : 2]
-    if len(tokens) % 2 == 0 and size and high.max() < _MAX_HIGH_HALF <= low.max() >> 4:
-        raise FileError(f"{file} seems to contain 32-bit tokens, but .bin files have 16-bit tokens; save them as .npy")
-    return tokens

@@ -1,0 +1,143 @@
+"""Files of tokens: ``.npy``, or ``.bin`` as nanoGPT and llm.c write them. A list or a pattern names several shards."""
+
+from __future__ import annotations
+
+import glob
+import hashlib
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossipsim.config.runs import hash_files
+from gossipsim.files.paths import FileError, resolve_spelling
+
+Tokens = NDArray[Any]
+Source = str | Sequence[str]
+"""A path, a pattern such as ``train_*.bin``, or a list of them."""
+
+SUFFIXES = (".bin", ".npy")
+
+
+def names_shards(source: Source | None) -> bool:
+    """Whether it is a list or a pattern. A path that exists is not a pattern."""
+    if not isinstance(source, str):
+        return source is not None
+    return glob.has_magic(source) and not os.path.exists(resolve_spelling(source))
+
+
+def list_files(source: Source) -> list[str]:
+    """The paths that it names, with the matches of a pattern in alphabetical order. One without a match stays."""
+    if not isinstance(source, str):
+        return [path for entry in source for path in list_files(os.fspath(entry))]
+    if not names_shards(source):
+        return [source]
+    return sorted(glob.glob(os.path.expanduser(source), recursive=True)) or [source]
+
+
+def has_tokens(source: Source | None) -> bool:
+    """Whether it names files of tokens, rather than texts.
+
+    Raises:
+        FileError: A list or a pattern names no file, or one of another kind.
+    """
+    if source is None:
+        return False
+    paths = list_files(source)
+    if not paths:
+        raise FileError("the list of token files is empty")
+    if unmatched := next(filter(names_shards, paths), None):
+        raise FileError(f"no file matches {os.path.abspath(os.path.expanduser(unmatched))}")
+    others = [path for path in paths if Path(path).suffix.lower() not in SUFFIXES]
+    if others and names_shards(source):
+        raise FileError(
+            f"a list or a pattern takes only .bin and .npy files, not {others[0]}; for texts, name a folder"
+        )
+    return not others
+
+
+def hash_shards(source: Source) -> str:
+    """The SHA-256 of the names and contents of its files."""
+    return hashlib.sha256(repr(hash_files(list_files(source))).encode()).hexdigest()
+
+
+def map_shards(source: Source) -> dict[str, Tokens]:
+    """The tokens of each file by its name, or by its path if names repeat.
+
+    Raises:
+        FileError: A file is named twice, or cannot be read.
+    """
+    paths = list_files(source)
+    if repeated := next((path for path in paths if paths.count(path) > 1), None):
+        raise FileError(f"{repeated} is named twice")
+    names = [Path(path).name for path in paths]
+    return dict(zip(names if len(set(names)) == len(names) else paths, map(_map_token_file, paths), strict=True))
+
+
+def find_shared_file(first: Source, second: Source) -> str | None:
+    """A file that both name."""
+    of_first = {os.path.realpath(resolve_spelling(path)) for path in list_files(first)}
+    return next((path for path in list_files(second) if os.path.realpath(resolve_spelling(path)) in of_first), None)
+
+
+def advise_on_skipped_tokens(path: str | None) -> str | None:
+    """For a folder with files of tokens, the pattern that reads them."""
+    if path is None or not (folder := Path(resolve_spelling(path))).is_dir():
+        return None
+    files = sorted(file for suffix in SUFFIXES for file in folder.rglob(f"*{suffix}"))
+    if not files:
+        return None
+    example = next((file for file in files if "train" in file.name), files[0])
+    pattern = example.with_name(("*train*" if "train" in example.name else "*") + example.suffix)
+    return f'a folder is read as texts, so {example.name} is skipped; for its tokens, pass the pattern "{pattern}"'
+
+
+def _map_token_file(path: str) -> Tokens:
+    """Tokens from a file, memory-mapped."""
+    file = Path(resolve_spelling(path))
+    if not file.is_file():
+        raise FileError(f"{file.absolute()} does not exist")
+    if file.suffix.lower() == ".npy":
+        tokens = np.load(file, mmap_mode="r", allow_pickle=False)
+        if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
+            raise FileError(
+                f"{file} has {tokens.dtype} of shape {tokens.shape}; tokens must be integers in one dimension"
+            )
+        return tokens  # type: ignore[no-any-return]
+    return _map_binary_tokens(file)
+
+
+_LLM_C_DTYPES = {20240520: "<u2", 20240801: "<u4"}
+"""Type of the tokens by the magic number of a file of llm.c: for GPT-2 and for Llama 3."""
+
+_MAX_HIGH_HALF = 16
+"""Upper bound of the high half of a 32-bit token, for a vocabulary of up to a million."""
+
+_HEADER_WORDS = 256
+"""Length of such a file's header in 32-bit integers. The third one is the number of tokens."""
+
+
+def _map_binary_tokens(file: Path) -> Tokens:
+    """The tokens in a binary file, with or without the header of llm.c.
+
+    Raises:
+        FileError: The file is truncated, or contains other numbers.
+    """
+    size = file.stat().st_size
+    header = np.fromfile(file, dtype="<i4", count=_HEADER_WORDS)
+    dtype = _LLM_C_DTYPES.get(int(header[0])) if len(header) == _HEADER_WORDS else None
+    if dtype is not None:
+        count, available = int(header[2]), (size - 4 * _HEADER_WORDS) // np.dtype(dtype).itemsize
+        if count > available:
+            raise FileError(f"{file} is truncated: its header declares {count} tokens, but {available} follow")
+        return np.memmap(file, dtype=dtype, mode="r", offset=4 * _HEADER_WORDS, shape=(count,))
+    if size % 2:
+        raise FileError(f"{file} has {size} bytes, which is not a multiple of the 2 bytes per token")
+    tokens = np.memmap(file, dtype="<u2", mode="r")
+    low, high = tokens[: 1 << 20 : 2], tokens[1 : 1 << 20 : 2]
+    if len(tokens) % 2 == 0 and size and high.max() < _MAX_HIGH_HALF <= low.max() >> 4:
+        raise FileError(f"{file} seems to contain 32-bit tokens, but .bin files have 16-bit tokens; save them as .npy")
+    return tokens
