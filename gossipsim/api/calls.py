@@ -163,6 +163,8 @@ def _check_argument_names(function: str, signature: inspect.Signature, positiona
         hint = advise_on_rounds(name) or did_you_mean(name, signature.parameters)
         if (path := find_full_path(name)) and ".params." in path:
             hint = f'; it is a parameter of the {path.partition(".")[0]}: pass overrides={{"{path}": ...}}'
+        if name == "accumulate":
+            hint += ". It divides a batch into micro-batches, so batch_size counts the samples of a whole step"
         raise TypeError(f"{function}() got an unexpected keyword argument {name!r}{hint}")
 
 

@@ -102,6 +102,7 @@ def train(
     byzantine: Sweepable[Mapping[str, Any] | None] = None,
     eval_every: Sweepable[EvaluationInterval] = _EVAL_EVERY,
     eval_samples: Sweepable[int | None] = None,
+    last_eval_samples: Sweepable[int | None] = None,
     eval_batch_size: Sweepable[int | None] = None,
     targets: Mapping[str, float | Sequence[float]] | None = None,
     figures: Sequence[Mapping[str, Any]] | None = None,
@@ -172,6 +173,7 @@ def train(
             decade. None: only the first and the last state. By default, an epoch's evaluation waits for the end of its
             round.
         eval_samples: Size of the subset of each data set that is evaluated during training. None: all samples.
+        last_eval_samples: The same for the last evaluation.
         eval_batch_size: Samples per forward pass in evaluations. None: chosen from the data and the model.
         targets: Values of metrics, such as `{"test_accuracy": [0.8, 0.9]}`. The results have the rounds, bytes and time
             that each run needs to reach them. Unlike `until`, they do not stop a run.

@@ -46,7 +46,7 @@ UNTIL = Setting("`until`", "trainer.params.until")
 TOL = Setting("`tol`", "trainer.params.tol")
 PATIENCE = Setting("`patience`", "trainer.params.patience")
 KEEP_BEST = Setting("`keep_best`", "trainer.params.keep_best")
-EVAL_SAMPLES = Setting("`eval_samples`", "trainer.params.eval_samples")
+EVAL_SAMPLES = Setting("`eval_samples` other than `last_eval_samples`", "trainer.params.eval_samples")
 TRAINING_FEEDBACK = Setting("a training metric in `until` or `watch`", "trainer.params")
 BATCH_STATISTICS = Setting("BatchNorm", "model")
 OVERLAPPING_SHARDS = Setting("overlapping shards", "partition")
@@ -57,7 +57,10 @@ NO_CLASSES = Setting("targets that are not class indices", "task")
 
 _NEEDS_SAMPLES = "it needs samples (input, target) of one shape, which are held as tensors"
 _NEEDS_FIXED_INPUTS = "it changes fixed inputs, but batches are read from the data set; use per_node instead"
-_INCOMPARABLE = "eval_samples makes the last evaluation incomparable for patience and keep_best; remove it"
+_INCOMPARABLE = (
+    "eval_samples makes the last evaluation incomparable for patience and keep_best; "
+    "give eval_samples and last_eval_samples the same value, or remove them"
+)
 
 CONFLICTS = (
     Conflict(ATTACKS, MERGE, "the final merge would trust the Byzantine nodes; remove trainer.params.merge"),
@@ -127,7 +130,7 @@ def list_trainer_settings(trainer: Any, watched: str | None) -> frozenset[Settin
             TOL: trainer.tol,
             PATIENCE: trainer.patience,
             KEEP_BEST: trainer.keep_best,
-            EVAL_SAMPLES: trainer.eval_samples,
+            EVAL_SAMPLES: trainer.ends_with_other_samples,
             TRAINING_FEEDBACK: any(map(_is_training_metric, (*(trainer.until or ()), watched or ""))),
         }
     return select_settings(is_used)

@@ -38,6 +38,7 @@ class TaskFacts:
         splits: Its held-out sets, of "val" and "test".
         has_classes: Whether its targets can be read as classes.
         lacks_class_indices: Whether it holds its targets, and they are not integers of at least two classes.
+        context: The number of tokens per sample of a text, or None.
         loads_batches: Whether it collates each batch from its data sets.
         has_own_generator: Whether a data set has a state or a random generator of its own.
         may_report_metrics: Whether the user's task class or `training_step` may compute metrics.
@@ -54,6 +55,7 @@ class TaskFacts:
     has_classes: bool
     lacks_class_indices: bool
     is_text: bool
+    context: int | None
     loads_batches: bool
     has_random_transforms: bool
     has_own_generator: bool

@@ -76,7 +76,7 @@ from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.functions import FunctionTask
 from gossipsim.tasks.metrics import build_metrics, resolve_metric_modes
 from gossipsim.tasks.set_checks import warn_about_augmented_shares
-from gossipsim.tasks.text import LanguageModeling
+from gossipsim.tasks.text import LanguageModeling, TextTask
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.components import get_schedule_unit
 from gossipsim.trainers.interface import TrainerConfig
@@ -341,6 +341,7 @@ def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
         has_classes=has_classes,
         lacks_class_indices=not problem.loads_batches and (not has_indices or classes < 2),
         is_text=isinstance(task, LanguageModeling),
+        context=task.input_shape[0] if isinstance(task, TextTask) else None,
         loads_batches=problem.loads_batches,
         has_random_transforms=has_transforms,
         has_own_generator=problem.randomness == "own",

@@ -23,7 +23,7 @@ from gossipsim.results.metrics import get_base_metric, get_node_prefix
 from gossipsim.strategies import AllReduce, Claims, PowerSGD, convergence_rate, stability_limit
 from gossipsim.tasks.signatures import warn_vocabularies
 from gossipsim.trainers.checkpoints import keeps_nodes
-from gossipsim.trainers.record_schedule import advise_fewer_evaluations, evaluates_too_often
+from gossipsim.trainers.record_schedule import advise_fewer_evaluations, ends_with_slow_evaluation, evaluates_too_often
 from gossipsim.utils.spelling import spell_entry
 
 MAX_SPECTRUM_NODES = 500
@@ -66,6 +66,7 @@ def warn_cell(run: RunSpec, algorithm: Algorithm, facts: Facts) -> Iterator[Issu
             "reads in an object without the model",
         )
     yield from _warn_data(run, facts)
+    yield from _warn_conventions(run, facts)
     yield from _warn_personal_models(run, facts)
     if isinstance(until := run.trainer["params"].get("until"), Mapping):  # the user's trainer may mean something else
         yield from warn_targets("trainer.params.until", {metric: [until[metric]] for metric in until}, run, facts)
@@ -91,6 +92,7 @@ def warn_seed(run: RunSpec, trainer: Any, algorithm: Algorithm, facts: Facts) ->
     sizes = facts.shards.sizes
     for text in warn_frequent_evaluations(trainer, algorithm.steps, sum(sizes), algorithm.nodes):
         yield Issue.at("trainer.params", text)
+    yield from _warn_last_evaluation(trainer, algorithm, facts)
     if algorithm.steps is not None and facts.schedule is not None:
         is_explicit = trainer.steps is None or run.origins.is_written(("optimizer", "schedule", "every"))
         for text in warn_schedule_length(facts.schedule, algorithm.steps, is_explicit=is_explicit):
@@ -101,6 +103,38 @@ def warn_seed(run: RunSpec, trainer: Any, algorithm: Algorithm, facts: Facts) ->
             "strategy",
             f"{algorithm.name} weights nodes by their samples, here {min(sizes)} to {max(sizes)}, and minimizes the "
             "mean over all samples; train_loss, suboptimality and distance refer to the mean over the nodes",
+        )
+
+
+def _warn_last_evaluation(trainer: Any, algorithm: Algorithm, facts: Facts) -> Iterator[Issue]:
+    steps, samples = algorithm.steps, sum(facts.shards.sizes)
+    if steps is None or not ends_with_slow_evaluation(
+        trainer, steps, samples, algorithm.nodes, facts.task.context or 1
+    ):
+        return
+    remedy = f"bound it with {spell_entry('trainer.params.last_eval_samples', 1000)}"
+    if trainer.eval_samples is None:
+        remedy += f", and the others with {spell_entry('trainer.params.eval_samples', 100)}"
+    reason = f"the last evaluation reads all {samples:,} training samples, and takes much longer than the {steps} steps"
+    yield Issue.at("trainer.params", f"{reason}; {remedy}")
+
+
+def _warn_conventions(run: RunSpec, facts: Facts) -> Iterator[Issue]:
+    """Settings that mean something else in other training scripts."""
+    batch_size, parts = facts.config.batch_size, facts.config.accumulate
+    if batch_size is not None and parts > batch_size and facts.task.loaders is None:
+        whole_step = spell_entry("trainer.params.batch_size", batch_size * parts)
+        yield Issue.at(
+            "trainer.params.accumulate",
+            f"accumulate divides a batch, so a step has only {batch_size} samples per node; "
+            f"for {parts} micro-batches of that size, set {whole_step}",
+        )
+    params = run.trainer["params"]
+    keeps_best = params.get("patience") if params.get("keep_best") is None else params["keep_best"]
+    if keeps_best and facts.watched and facts.watched.startswith("ema_"):
+        yield Issue.at(
+            "trainer.params.watch",
+            f"{facts.watched} scores the moving average, but the best model has the plain weights of that step",
         )
 
 

@@ -79,14 +79,15 @@ class TrainerOptions:
         checkpoint_every: Interval between checkpoints, in steps (100) or time ("90s", "5m", "1h"). null disables them.
         precision: "full", or "bf16" to compute gradients with torch.autocast. Parameters, updates, messages and
             evaluations always use `dtype`.
-        accumulate: Gradient accumulation: number of micro-batches per batch.
+        accumulate: Gradient accumulation: number of micro-batches into which a batch is divided. A step still has
+            `batch_size` samples per node.
         until: Early stopping: {metric: value}. The run completes at the first evaluation that reaches all targets. As
             for `patience` and `keep_best`, an evaluation within a round does not count, and is repeated at its end.
             `epsilon` is a limit instead: the run completes at the last step that does not exceed it.
         label_smoothing: Weight of the uniform distribution in the targets of cross-entropy. Evaluations do not use it.
         eval_samples: Size of the fixed random subset of each data set that is evaluated during training. The last
-            evaluation uses all samples, and so does one that may end the run by `until` or `tol`. If the optimum is
-            known, the training set stays whole. null always uses all.
+            evaluation has `last_eval_samples` instead, and so does one that may end the run by `until` or `tol`. If the
+            optimum is known, the training set stays whole. null uses all samples.
         ema: Decay per step of an exponential moving average of the parameters, such as 0.999. Evaluations add its
             metrics, such as `ema_test_accuracy`. Training does not change.
         initial: Initial weights: a state dict in a .pt or .safetensors file, or a model.
@@ -115,6 +116,8 @@ class TrainerOptions:
         budget: Length of the run as a cost: {"sim_time": seconds}, {"bytes_sent": bytes} or both. It becomes `steps`:
             the last end of a round within it, for each cell and seed. Given `steps` or `epochs` are a further limit.
             `eval_every` then counts steps, and defaults to about 20 evaluations at ends of rounds.
+        last_eval_samples: Like `eval_samples`, for the last evaluation. It also bounds the nodes' own test data, in all
+            evaluations. null uses all samples.
     """
 
     # Programs may give options by position, so a new one goes to the end.
@@ -152,6 +155,7 @@ class TrainerOptions:
     tol: Training[Positive | None] = None
     personal: Training[list[str] | str | None] = None
     budget: Training[dict[str, float] | None] = None
+    last_eval_samples: Recording[PositiveInt | None] = None
 
 
 _OPTIONS = fields(TrainerOptions)

@@ -238,7 +238,7 @@ def continue_from(shorter: Sequence[Path], run: RunSpec, directory: Path, proces
                 records = _read_records(source, shared["recorder"], snapshots)
                 files = {f"{kind}.jsonl": content for kind, content in records.items()}
                 # The check of the resume may need the later records, unless a last step differs from other steps.
-                if trainer.eval_samples is None and not trainer.merge:
+                if not (trainer.ends_with_other_samples or trainer.merge):
                     files |= {file: (source / file).read_bytes() for file in ("steps.jsonl", "history.jsonl")}
                 if (source / INPUTS).exists():
                     files[INPUTS] = (source / INPUTS).read_bytes()

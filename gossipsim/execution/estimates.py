@@ -70,7 +70,8 @@ class Measurement:
         rounds_per_step: In the measured rounds.
         setup: Time to build a run. None: times were not measured.
         step, record, evaluation: Time for one step of all nodes, one record of steps.jsonl, and one evaluation.
-        subset_share: The share of that evaluation's samples that remains with `eval_samples`.
+        subset_share, last_share: The share of that evaluation's samples that remains with `eval_samples`, and with
+            `last_eval_samples`.
         roles: The roles that Muon or Scion give the parameters; empty for other optimizers.
     """
 
@@ -84,6 +85,7 @@ class Measurement:
     record: float = 0.0
     evaluation: float = 0.0
     subset_share: float = 1.0
+    last_share: float = 1.0
     roles: list[str] = field(default_factory=list)
 
     def scale_nodes(self, factor: float) -> Measurement:
@@ -166,8 +168,8 @@ def _count_rounds_per_step(runner: RoundRunner) -> float:
 
 def _time_evaluations(
     objects: RunObjects, nodes: Nodes, train: Pair, held_out: dict[str, Pair], clock: Callable[[], float]
-) -> tuple[float, float, float]:
-    """`record`, `evaluation` and `subset_share` of a :class:`Measurement`, from a part of large data sets."""
+) -> tuple[float, float, float, float]:
+    """`record`, `evaluation` and the two shares of a :class:`Measurement`, from a part of large data sets."""
     per_shard = math.ceil(EVALUATED_SAMPLES / nodes.world.nodes)
     shards = [shard[:per_shard].to(nodes.world.device) for shard in objects.data.shards]
     subsets = {name: (x[:EVALUATED_SAMPLES], y[:EVALUATED_SAMPLES]) for name, (x, y) in held_out.items()}
@@ -179,15 +181,19 @@ def _time_evaluations(
     record *= samples / timed_samples
     record += _measure_seconds(lambda: ConsensusState(evaluator.reported).distances, clock)
     timed_samples += models * sum(len(x) for x, _ in subsets.values())
-    limit = objects.trainer.eval_samples or math.inf
-    subset_samples = samples if plan.optimum is not None else min(samples, limit)
-    subset_samples += models * sum(min(len(x), limit) for x, _ in held_out.values())
-    samples += models * sum(len(x) for x, _ in held_out.values())
+
+    def count_evaluated(limit: int | None) -> float:
+        bound = limit or math.inf
+        trained = samples if plan.optimum is not None else min(samples, bound)
+        return trained + models * sum(min(len(x), bound) for x, _ in held_out.values())
 
     def evaluate() -> None:
         evaluator.all_metrics(ConsensusState(evaluator.reported), evaluator.held_out.local_metrics())
 
-    return record, _measure_seconds(evaluate, clock) * samples / timed_samples, subset_samples / samples
+    total = count_evaluated(None)
+    subset_share = count_evaluated(objects.trainer.eval_samples) / total
+    last_share = count_evaluated(objects.trainer.last_eval_samples) / total
+    return record, _measure_seconds(evaluate, clock) * total / timed_samples, subset_share, last_share
 
 
 def _measure_seconds(observe: Callable[[], object], clock: Callable[[], float]) -> float:
@@ -264,7 +270,7 @@ class Estimator:
     def _estimate_seconds(self, trainer: SupervisedTrainer, measurement: Measurement, steps: int, length: int) -> float:
         unit = 1 if trainer.steps is not None else length
         before_last = 1 if trainer.eval_every is None else math.ceil(steps / (trainer.eval_every * unit))
-        evaluations = 1 + before_last * measurement.subset_share
+        evaluations = measurement.last_share + before_last * measurement.subset_share
         records = 1 + math.ceil(steps / min(trainer.frequencies.values()))
         return steps * measurement.step + records * measurement.record + evaluations * measurement.evaluation
 

@@ -88,6 +88,7 @@ class ActiveRun:
             test_shards=components.test_shards or (),
             shifted_test_inputs=components.shifted_test_inputs,
             samples=trainer.eval_samples,
+            last_samples=trainer.last_eval_samples,
             batch_size=trainer.eval_batch_size,
             metrics=components.run.metrics or {},
             logged=trainer.requested,

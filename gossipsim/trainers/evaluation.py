@@ -100,10 +100,10 @@ class Evaluator:
         metrics = SetMetrics(model, self.task, objects, chunk)
         return metrics, Objective(model, self.task, train, metrics)
 
-    def use_subsets(self, subsets: bool) -> None:
-        """Selects the data of further evaluations: random subsets of about `plan.samples` samples, or all samples."""
-        self.objective.use_subsets(subsets)
-        self.held_out.use_subsets(subsets)
+    def select_samples(self, *, is_last: bool) -> None:
+        """Selects the data of further evaluations: about `plan.last_samples` or `plan.samples` random samples."""
+        self.objective.select_samples(is_last=is_last)
+        self.held_out.select_samples(is_last=is_last)
 
     def watch_drift(self, mix: Mix, every: int | None, total: int) -> None:
         """Measures :attr:`drift` every `every` steps and at the last one; None disables it."""

@@ -30,7 +30,7 @@ class EvaluationPlan:
         metrics: Settings of the experiment's metrics: name -> "class", "params" and "mode".
         test_shards: Index tensors into the test set for all nodes, if they have test data of their own.
         shifted_test_inputs: The inputs that `test_shards` index, if they are not those of the test set.
-        samples: Size of the subsets of the data; see `Evaluator.use_subsets`.
+        samples, last_samples: Size of the subsets of the data, during training and in the last evaluation. None: all.
         honest: Mask (N,) of the nodes that metrics cover. None: all.
         presence: Says which nodes are absent. None: the reported model never leaves one out.
         batch_size: Maximum number of samples per forward pass. None: the default.
@@ -49,6 +49,7 @@ class EvaluationPlan:
     test_shards: Sequence[torch.Tensor] = ()
     shifted_test_inputs: torch.Tensor | None = None
     samples: int | None = None
+    last_samples: int | None = None
     batch_size: int | None = None
 
     # Metrics

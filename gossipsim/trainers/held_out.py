@@ -58,18 +58,28 @@ class HeldOutSets:
         self._evaluated_rows = [node - nodes.ids.start for node in self.evaluated_ids if node in nodes.ids]
 
         self.sets = {name: Split(*pair) for name, pair in plan.held_out.items()}
-        self._node_test_sets = self._select_node_test_sets(plan.test_shards)
-        self._full_sets = self.sets
-        if plan.samples is not None:
-            draw = partial(draw_subset, count=plan.samples, seed=nodes.recipe.seed, node=None)
-            self.sets = {name: Split(draw(data.inputs), draw(data.labels)) for name, data in self.sets.items()}
-        self._subsets = self.sets
-        for data in (*self._full_sets.values(), *self._subsets.values(), *self._node_test_sets.values()):
+        self._node_test_sets = self._select_node_test_sets(self._bound_test_shards(plan.test_shards))
+        self._last_sets = self._draw_subsets(plan.last_samples)
+        self._earlier_sets = self._draw_subsets(plan.samples)
+        self.sets = self._earlier_sets
+        for data in (*self._last_sets.values(), *self._earlier_sets.values(), *self._node_test_sets.values()):
             metrics.find_chunk_sizes(data)  # runs the model before it has the state of any node
 
-    def use_subsets(self, subsets: bool) -> None:
-        """Selects the samples of further evaluations: the subsets of the sets, or all."""
-        self.sets = self._subsets if subsets else self._full_sets
+    def _draw_subsets(self, count: int | None) -> dict[str, Split]:
+        if count is None:
+            return self.sets
+        draw = partial(draw_subset, count=count, seed=self._nodes.recipe.seed, node=None)
+        return {name: Split(draw(data.inputs), draw(data.labels)) for name, data in self.sets.items()}
+
+    def _bound_test_shards(self, shards: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
+        if self._plan.last_samples is None:
+            return shards
+        count = math.ceil(self._plan.last_samples / self._world.nodes)
+        return [draw_subset(shard, count, self._nodes.recipe.seed, node) for node, shard in enumerate(shards)]
+
+    def select_samples(self, *, is_last: bool) -> None:
+        """Selects the samples of further evaluations: those of the last one, or of the earlier ones."""
+        self.sets = self._last_sets if is_last else self._earlier_sets
 
     # One model
 

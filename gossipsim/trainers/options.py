@@ -105,6 +105,11 @@ class CheckedOptions(TrainerOptions):
         self.steps = steps
         self.eval_every = resolve_evaluation_interval(self.evaluation_rule or self.eval_every, steps)
 
+    @property
+    def ends_with_other_samples(self) -> bool:
+        """Whether the last evaluation has other samples than the earlier ones."""
+        return self.eval_samples != self.last_eval_samples
+
     def epoch_length(self, samples: int, nodes: int) -> int:
         """Steps per epoch."""
         return 1 if self.batch_size is None else math.ceil(samples / (nodes * self.batch_size))

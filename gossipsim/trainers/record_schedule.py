@@ -372,6 +372,14 @@ def evaluates_too_often(trainer: Any, steps: int, samples: int, nodes: int) -> b
     return evaluated_samples > max(SLOW_EVALUATION_SAMPLES, 10 * training_cost)
 
 
+def ends_with_slow_evaluation(trainer: Any, steps: int, samples: int, nodes: int, tokens_per_sample: int) -> bool:
+    """Whether the last evaluation will take much longer than the training, except in small runs."""
+    if not isinstance(trainer, TrainerOptions) or trainer.last_eval_samples is not None or not trainer.batch_size:
+        return False
+    training_cost = 3 * steps * nodes * trainer.batch_size
+    return samples > max(SLOW_EVALUATION_SAMPLES / tokens_per_sample, 10 * training_cost)
+
+
 def advise_fewer_evaluations() -> str:
     return f"set {spell_entry('trainer.params.eval_every', 'auto')} for about {AUTO_EVALUATIONS} of them"
 

@@ -69,7 +69,7 @@ class RecordWriter:
                 self._write_now(due)
 
     def _write_now(self, due: Due) -> None:
-        self.evaluator.use_subsets(not due.is_last)
+        self.evaluator.select_samples(is_last=due.is_last)
         state = ConsensusState(self.evaluator.reported)
         if self._kept_batch_loss is not None:
             state.batch_loss = self._kept_batch_loss
@@ -96,7 +96,7 @@ class RecordWriter:
         self.round_ends.end_round()
         if self.round_ends.owes_evaluation:
             self.flush()
-            self.evaluator.use_subsets(True)
+            self.evaluator.select_samples(is_last=False)
             with self._read_rows():
                 self._write_evaluation(ConsensusState(self.evaluator.reported), is_last=False)
 
@@ -205,8 +205,9 @@ class RecordWriter:
         self.round_ends.begin_evaluation(is_marked=self._is_within_round())
         self.divergence.anticipate(state)
         record, local_metrics = self._evaluate(state)
-        if self.evaluator.plan.samples is not None and not is_last and self.callbacks.may_end_run(record):
-            self.evaluator.use_subsets(False)  # all samples decide whether the run ends
+        plan = self.evaluator.plan
+        if plan.samples != plan.last_samples and not is_last and self.callbacks.may_end_run(record):
+            self.evaluator.select_samples(is_last=True)  # these decide whether the run ends
             record, local_metrics = self._evaluate(state)
         self.round_ends.write("history", record)
 

@@ -141,7 +141,7 @@ class ResultWriter:
         has_objective = regularizer is None or regularizer.has_value
         size = max(start_norm, end_norm)
         epsilon = torch.finfo(run.nodes.X.dtype).eps
-        has_estimates = run.trainer.eval_samples is not None
+        has_estimates = run.trainer.ends_with_other_samples
         return Evidence(run.recorder.history, size, epsilon, has_objective, run.trainer.tol, has_estimates).judge()
 
     def _describe(self, strategy_warnings: list[str]) -> dict[str, Any]:

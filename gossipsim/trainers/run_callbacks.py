@@ -35,7 +35,7 @@ class RunCallbacks:
         self._merges = trainer.merge
         self._reads_rows = trainer.ema is not None or bool(trainer.callbacks)
         self._planned_steps = trainer.total(components.epoch_length)
-        stop_delay = int(trainer.merge or trainer.eval_samples is not None)  # these must know the last step in advance
+        stop_delay = int(trainer.merge or trainer.ends_with_other_samples)  # these must know the last step in advance
         self._training = Training(evaluator.nodes, evaluator, self._planned_steps, stop_delay, components.run.labels)
 
         self.of_user = trainer.callbacks

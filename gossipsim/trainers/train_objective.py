@@ -43,16 +43,20 @@ class TrainObjective:
         self._chunk = metrics.find_chunk_sizes(train)[0]  # runs the model before it has the state of any node
         self._stacks_objectives: bool | None = None  # whether the engine evaluates all objectives at once, same bits
 
-        self._shards = plan.shards
-        if plan.samples is not None and self._optimum is None:  # gaps to the optimum need the exact objective
-            count = math.ceil(plan.samples / self._world.nodes)
-            by_node = zip(plan.shards, self._nodes.ids, strict=True)
-            self._shards = [draw_subset(shard, count, self._nodes.recipe.seed, node) for shard, node in by_node]
-        self._subsets = self._shards
+        self._last_shards = self._draw_subsets(plan.last_samples)
+        self._earlier_shards = self._draw_subsets(plan.samples)
+        self._shards = self._earlier_shards
 
-    def use_subsets(self, subsets: bool) -> None:
-        """Selects the samples of further evaluations: the subsets of the shards, or all."""
-        shards = self._subsets if subsets else self._plan.shards
+    def _draw_subsets(self, samples: int | None) -> list[torch.Tensor]:
+        if samples is None or self._optimum is not None:  # gaps to the optimum need the exact objective
+            return self._plan.shards
+        count = math.ceil(samples / self._world.nodes)
+        by_node = zip(self._plan.shards, self._nodes.ids, strict=True)
+        return [draw_subset(shard, count, self._nodes.recipe.seed, node) for shard, node in by_node]
+
+    def select_samples(self, *, is_last: bool) -> None:
+        """Selects the samples of further evaluations: those of the last one, or of the earlier ones."""
+        shards = self._last_shards if is_last else self._earlier_shards
         if shards is not self._shards:
             self._shards = shards
             self._stacks_objectives = None
