@@ -1,4 +1,4 @@
-"""The one warning about the runs of an experiment that have not converged, and what to change."""
+"""The warnings about the runs of an experiment that have not converged or have ended worse, and what to change."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 
 from gossipsim.results import Results, Run
 from gossipsim.results.convergence import get_measure
+from gossipsim.results.setbacks import ends_worse, format_losses
 
 FUNCTION_TASK = "gossipsim.tasks.FunctionTask"
 
@@ -26,6 +27,19 @@ def warn_not_converged(results: Results) -> list[str]:
     remedies = Counter(map(_advise, runs)).most_common(MAX_REMEDIES)
     details = "; ".join(f"{count} {remedy}" for remedy, count in remedies)
     return [f"{len(runs)} of {len(reported)} runs {outcome}: {details}"]
+
+
+def warn_about_setbacks(results: Results) -> list[str]:
+    """One line for all runs that have ended clearly worse than they began, or none."""
+    reported = results.winners.runs
+    runs = list(filter(ends_worse, reported))
+    if not runs:
+        return []
+    rise = f"train_loss went {format_losses(runs[0])}"
+    if len(reported) == 1:
+        return [f"the run ended worse than its start ({rise}): try a smaller lr"]
+    name = ", ".join(filter(None, (runs[0].labels["optimizer"], runs[0].labels["cell"])))
+    return [f"{len(runs)} of {len(reported)} runs ended worse than their start ({name}: {rise}): try a smaller lr"]
 
 
 def _needs_warning(run: Run) -> bool:

@@ -14,6 +14,7 @@ from gossipsim.results.metrics import format_label, is_error
 from gossipsim.results.races import choose_race, get_task_and_model
 from gossipsim.results.rivals import group_rivals
 from gossipsim.results.running_statistics import find_fair_metric, read_statistics
+from gossipsim.results.setbacks import ends_worse, format_losses
 from gossipsim.results.short_rounds import explain_short_rounds
 from gossipsim.utils.containers import get_nested, group_by
 
@@ -43,7 +44,7 @@ def list_caveats(cells: Sequence[Cell], shown: Collection[str], *, with_disparit
 
 def list_caveats_on_values(cells: Sequence[Cell], shown: Collection[str]) -> list[str]:
     """The caveats that concern single values. They also hold if each cell is compared with its earlier self."""
-    caveats = [_explain_cut_rounds(cells, shown)]
+    caveats = [_explain_cut_rounds(cells, shown), _explain_setbacks(cells)]
     if any(divides_test_set(cells, metric) for metric in shown):
         caveats.append("Own test data: the test set was divided by class, in each node's proportions.")
     return list(filter(None, caveats))
@@ -64,6 +65,15 @@ def _explain_cut_rounds(cells: Sequence[Cell], shown: Collection[str]) -> str:
     if len(cut) == len(cells):
         return caveat
     return f"{caveat} This concerns {_join_parts(sorted(set(cut)), 'more')}."
+
+
+def _explain_setbacks(cells: Sequence[Cell]) -> str:
+    parts = []
+    for cell, name in zip(cells, _name_cells(cells), strict=True):
+        if runs := list(filter(ends_worse, cell.runs)):
+            seeds = f" in {len(runs)} of {len(cell.runs)} seeds" if len(cell.runs) > 1 else ""
+            parts.append(f"{name}{seeds}, with a train loss {format_losses(runs[0])}")
+    return f"Worse than the start: {_join_parts(sorted(parts), 'more')}." if parts else ""
 
 
 def _explain_edges(cells: Sequence[Cell]) -> str:
