@@ -36,6 +36,7 @@ from gossipsim.results.metrics import (
     is_number,
 )
 from gossipsim.results.networks import name_graph_replacement
+from gossipsim.results.recorded_run import count_tokens
 from gossipsim.results.run_metrics import Metric, resolve_metric
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.statistics import Summary, summarize
@@ -261,6 +262,7 @@ class Run:
     def history_with_costs(self) -> list[dict[str, Any]]:
         """The history with `bits_sent`, which is 8 times `bytes_sent`, and `train_seconds` from timing.jsonl.
 
+        A `TextTask` also has `tokens_seen`, over all nodes.
         `function_evals` and `hvp_evals` are 0 before their first call, if the run has any.
         """
         zeros = {name: 0 for name in LATE_COUNTERS if name in self.last}
@@ -271,6 +273,7 @@ class Run:
             costs = {
                 "bits_sent": 8 * sent if is_number(sent) else None,
                 "train_seconds": seconds.get(record.get("step")),
+                "tokens_seen": count_tokens(self, record),
             }
             records.append({name: cost for name, cost in costs.items() if cost is not None} | zeros | record)
         return records

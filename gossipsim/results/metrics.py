@@ -77,16 +77,20 @@ KNOWN_METRICS: dict[str, MetricInfo] = {
     "projections": MetricInfo("projections", None, "counter"),
     "sim_time": MetricInfo("simulated time (s)", None, "counter"),
     "bits_sent": MetricInfo("bits sent", "min", "counter"),
+    "tokens_seen": MetricInfo("tokens seen", "min", "counter"),
     "train_seconds": MetricInfo("train time (s)", "min", "counter"),
 }
 
 COUNTERS = tuple(name for name, known in KNOWN_METRICS.items() if known.kind == "counter")
 
-DERIVED_COUNTERS = ("bits_sent", "train_seconds")
+DERIVED_COUNTERS = ("bits_sent", "train_seconds", "tokens_seen")
 """Counters that are not in history.jsonl; see :attr:`gossipsim.results.Run.history_with_costs`."""
 
 LATE_COUNTERS = ("function_evals", "hvp_evals")
 """Counters that history.jsonl has only from their first call on."""
+
+OPTIONAL_COUNTERS = (*LATE_COUNTERS, "tokens_seen")
+"""Counters that few runs have."""
 
 RECORDED_COUNTERS = tuple(name for name in COUNTERS if name not in DERIVED_COUNTERS)
 
@@ -181,6 +185,7 @@ COST_COUNTERS = {
     "sim_seconds": "sim_time",
     "steps": "step",
     "sample_gradients": "sample_gradients",
+    "tokens": "tokens_seen",
     "function_evals": "function_evals",
     "hvp_evals": "hvp_evals",
     "lmo_calls": "lmo_calls",
@@ -475,7 +480,9 @@ def select_headline_metrics(recorded: Iterable[str], modes: Modes | None = None)
     if "suboptimality" in names:
         names = [name for name in names if name not in MEASURES]
     held_out = [name for name in ("test_loss", "val_loss") if name in names]
-    scores = select_personal_metrics(names, modes) or _select_scores(names, modes) or held_out[:1]
+    if "val_perplexity" not in names:  # papers on language models report the validation loss
+        held_out = held_out[:1]
+    scores = select_personal_metrics(names, modes) or _select_scores(names, modes) or held_out
     leading = [*scores, *select_logged_metrics(names, modes)]
     return list(dict.fromkeys([*leading, *(name for name in HEADLINE_METRICS if name in names)]))
 

@@ -1,5 +1,6 @@
 """What metrics and targets read of a run. :class:`~gossipsim.results.Run` documents the members."""
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -9,6 +10,12 @@ from gossipsim.utils.containers import get_nested
 
 MAX_AGREED_CONSENSUS = 1e-8
 """Nodes agree up to this consensus error. Rounding in float32 leaves about 1e-12."""
+
+
+DEFAULT_CONTEXT = 64
+"""The context of a `TextTask` whose spec has none."""
+
+_TEXT_TASK = re.compile(r"gossipsim\.(?:\w+\.)*(?:Text|Shakespeare)Task(?:_\w+)?")
 
 
 class RecordedRun(Protocol):
@@ -54,6 +61,20 @@ def is_isolated(run: RecordedRun) -> bool:
     if PERSONAL_SPREAD in run.last and not sets_personal(run):
         return True
     return run.graph_replacement == NO_LINKS and not has_one_node(run) and not run.last.get("bytes_sent")
+
+
+def read_context(run: RecordedRun) -> int | None:
+    """The number of tokens per sample of a `TextTask`; None for other tasks."""
+    if not _TEXT_TASK.fullmatch(get_nested(run.spec, "task.class") or ""):
+        return None
+    shape = get_nested(run.summary, "model_takes.input_shape")
+    return int(shape[0] if shape else get_nested(run.spec, "task.params.context") or DEFAULT_CONTEXT)
+
+
+def count_tokens(run: RecordedRun, record: Mapping[str, Any]) -> int | None:
+    """The number of tokens that all nodes have trained on until a record; None unless the task is a `TextTask`."""
+    context, samples = read_context(run), record.get("sample_gradients")
+    return None if context is None or samples is None else int(context * samples)
 
 
 def find_field(run: RecordedRun, metric: str) -> str:

@@ -5,7 +5,7 @@
     test_loss_at_best_val           the value at the evaluation with the best validation
     held_test_accuracy              the final value of the server's model, or else the mean over the nodes' models
     rounds_to_val_accuracy_0.9      the cost of a target
-    train_seconds, bits_sent        counters that are derived from other records
+    train_seconds, tokens_seen      counters that are derived from other records
     relative_distance               the final value over the initial one
     spectral_gap, network.slem      a property of the graph
 
@@ -29,6 +29,7 @@ from gossipsim.results.metrics import (
     GRAPH_PROPERTIES,
     HELD,
     KNOWN_METRICS,
+    LATE_COUNTERS,
     RELATIVE,
     Mode,
     Modes,
@@ -42,7 +43,7 @@ from gossipsim.results.metrics import (
     select_round_ends,
     strip_node_statistic,
 )
-from gossipsim.results.recorded_run import RecordedRun, find_field
+from gossipsim.results.recorded_run import RecordedRun, count_tokens, find_field, read_context
 from gossipsim.results.targets import read_accuracy_cost, read_metric, target_columns
 from gossipsim.spec.text import did_you_mean
 from gossipsim.utils.containers import group_by
@@ -203,8 +204,9 @@ def find_metric(name: str, runs: Sequence[RecordedRun]) -> Metric:
         ValueError: if these runs cannot have it. The message lists those that they have.
     """
     recorded = dict.fromkeys(field for run in runs for field in run.recorded)
-    targets = dict.fromkeys(column for run in runs[:1] for column in target_columns(run.targets))
-    known = [*recorded, *DERIVED_COUNTERS, *GRAPH_PROPERTIES]
+    known = [*recorded, *list_derived_counters(runs), *GRAPH_PROPERTIES]
+    counters = [*known, *LATE_COUNTERS]
+    targets = dict.fromkeys(column for run in runs[:1] for column in target_columns(run.targets, recorded=counters))
     metric = resolve_metric(name, is_recorded=name in recorded)
     if metric.name in known or metric.name in targets:
         return metric
@@ -216,6 +218,12 @@ def find_metric(name: str, runs: Sequence[RecordedRun]) -> Metric:
     raise ValueError(f"no run has recorded {name!r}{suggestion}; there are {', '.join(known)}")
 
 
+def list_derived_counters(runs: Iterable[RecordedRun]) -> list[str]:
+    """The counters that these runs have besides their records."""
+    has_text = any(map(read_context, runs))
+    return [name for name in DERIVED_COUNTERS if name != "tokens_seen" or has_text]
+
+
 def _read_last(run: RecordedRun, field: str) -> Any:
     if field in run.last:
         return run.last[field]
@@ -225,6 +233,8 @@ def _read_last(run: RecordedRun, field: str) -> Any:
         return None
     if field == "bits_sent" and "bytes_sent" in run.last:
         return 8 * run.last["bytes_sent"]
+    if field == "tokens_seen":
+        return count_tokens(run, run.last)
     return read_metric(field, run.last, run.history[0])
 
 

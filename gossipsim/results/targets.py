@@ -13,8 +13,8 @@ from typing import Any
 
 from gossipsim.results.metrics import (
     COST_COUNTERS,
-    LATE_COUNTERS,
     MEAN_SQUARE_DISTANCE,
+    OPTIONAL_COUNTERS,
     RELATIVE,
     Mode,
     is_error,
@@ -26,23 +26,23 @@ from gossipsim.results.recorded_run import RecordedRun, find_field
 Targets = Mapping[str, Sequence[float]]
 
 
-def target_columns(targets: Targets, *, timed: bool = True, recorded: Collection[str] = LATE_COUNTERS) -> list[str]:
+def target_columns(targets: Targets, *, timed: bool = True, recorded: Collection[str] = OPTIONAL_COUNTERS) -> list[str]:
     """The names of the costs of all targets.
 
     Args:
         timed: whether to include real seconds. Files that are identical for every launch leave them out.
-        recorded: the experiment's metrics. Counters that few strategies have get a column only if they are among them.
+        recorded: the experiment's metrics. Counters that few runs have get a column only if they are among them.
 
     >>> target_columns({"test_accuracy": [0.9]})[:2]
     ['epochs_to_test_accuracy_0.9', 'rounds_to_test_accuracy_0.9']
     """
-    omitted = {*LATE_COUNTERS}.difference(recorded) | (set() if timed else {"seconds"})
+    omitted = {*OPTIONAL_COUNTERS}.difference(recorded) | (set() if timed else {"train_seconds"})
     return [
         name_cost_column(cost, metric, value)
         for metric, values in targets.items()
         for value in values
-        for cost in COST_COUNTERS
-        if cost not in omitted
+        for cost, counter in COST_COUNTERS.items()
+        if counter not in omitted
     ]
 
 
