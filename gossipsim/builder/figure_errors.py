@@ -12,9 +12,16 @@ from gossipsim.builder.checks import find_target_error
 from gossipsim.builder.probe import probe
 from gossipsim.config import NETWORK, ConfigError, Figure, Issue, Plan
 from gossipsim.results import COUNTERS, LABELS, Run, is_number, run_matches, target_columns
-from gossipsim.results.matching import resolve_within
+from gossipsim.results.matching import list_axis_settings, resolve_figure, resolve_within
 from gossipsim.results.metrics import KNOWN_METRICS, RELATIVE, get_base_metric, is_cost
+from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.spec import did_you_mean
+
+
+def expand_figures(plan: Plan) -> Plan:
+    """The plan with the full paths of the axes and panels of its `figures`."""
+    swept = [path for path in plan.swept if path not in LABELS]
+    return replace(plan, figures=[resolve_figure(figure, swept) for figure in plan.figures])
 
 
 def expand_within(plan: Plan) -> Plan:
@@ -59,8 +66,9 @@ def find_figure_errors(plan: Plan) -> list[Issue]:
 def _check_figure(plan: Plan, runs: Sequence[Run], figure: Figure) -> Iterator[tuple[str, str]]:
     over_counter = figure.over in COUNTERS
     settings = [*LABELS[:3], *plan.swept]
-    if not over_counter and figure.over not in settings:
-        suggestion = did_you_mean(figure.over, [*COUNTERS, *settings])
+    axes = list_axis_settings([path for path in plan.swept if path not in LABELS])
+    if not over_counter and figure.over not in axes.values():
+        suggestion = did_you_mean(figure.over, [*COUNTERS, *axes])
         yield "over", f"{figure.over!r} is neither a counter ({', '.join(COUNTERS)}) nor a swept path{suggestion}"
         return
     positions = [run.swept[figure.over] for run in runs if figure.over in run.swept]  # a baseline has none
@@ -73,7 +81,7 @@ def _check_figure(plan: Plan, runs: Sequence[Run], figure: Figure) -> Iterator[t
     if error := _find_metric_error(plan, figure, over_counter):
         yield "metric", error
     if figure.panels is not None and figure.panels not in settings:
-        suggestion = did_you_mean(figure.panels, settings)
+        suggestion = did_you_mean(figure.panels, [name for name, path in axes.items() if path in settings])
         yield "panels", f"{figure.panels!r} is neither swept nor task, model or optimizer{suggestion}"
     figure_runs = _select_runs(runs, figure.where)
     if not figure_runs:
@@ -92,16 +100,17 @@ def _check_figure(plan: Plan, runs: Sequence[Run], figure: Figure) -> Iterator[t
 def _find_metric_error(plan: Plan, figure: Figure, over_counter: bool) -> str | None:
     """An error if the metric cannot exist. Tasks can define metrics of their own."""
     metric = figure.metric
+    resolved = resolve_metric(metric, is_recorded=metric in plan.metrics)
+    if over_counter and (resolved.is_summary or resolved.source == "held"):
+        return f"{metric!r} has one value per run; set 'over' to a swept path"
     if is_cost(metric):
-        if over_counter:
-            return f"{metric!r} has one value per run; set 'over' to a swept path"
         return find_target_error(metric, plan)
     if metric.startswith(NETWORK):
         certificate = probe(plan.runs[0])[0].algorithm.network.certificate()
         known = [f"{NETWORK}{name}" for name, value in certificate.items() if value]
         known += [f"{NETWORK}exact_after"]
         return None if metric in known else f"networks have no {metric!r}{did_you_mean(metric, known)}"
-    name = metric.removeprefix(RELATIVE)
+    name = resolved.field.removeprefix(RELATIVE)
     if name in KNOWN_METRICS or name in plan.metrics or get_base_metric(name) != name:
         return None
     by_split = [f"{split}_{quantity}" for split in ("train", "val", "test") for quantity in ("loss", "accuracy")]

@@ -17,7 +17,7 @@ from gossipsim.builder.cache import cached, clear_caches, select_specs
 from gossipsim.builder.checks import find_errors
 from gossipsim.builder.data import get_hosting, get_loader_order, load_task, task_key
 from gossipsim.builder.facts import Facts
-from gossipsim.builder.figure_errors import expand_within, find_figure_errors
+from gossipsim.builder.figure_errors import expand_figures, expand_within, find_figure_errors
 from gossipsim.builder.inspection import find_label_unit, has_user_code, link_run_objects
 from gossipsim.builder.link_notes import list_link_notes
 from gossipsim.builder.model_source import find_model_source
@@ -90,6 +90,7 @@ def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
             checked.append(outcome or _CheckedRun(loaded or run, ()))
         plan = _complete_plan(plan, checked, checker.fork_problem)
         if plan.figures:
+            plan = expand_figures(plan)
             errors.extend(errors.attempt(find_figure_errors, plan) or ())
         if plan.within:
             plan = errors.attempt(expand_within, plan) or plan

@@ -376,7 +376,7 @@ class Figure(Strict):
     )
     over: str = Field(
         description='Horizontal axis: "step", "round", "sample_gradients", "lmo_calls", "bits_sent", "train_seconds", '
-        "..., a swept path such as network.nodes or strategy, or task, model or optimizer."
+        "..., a swept setting such as lr, network.nodes or strategy, task, model, optimizer, or spectral_gap."
     )
     best_so_far: bool = Field(default=False, description="Over a counter: draw the best value up to each point.")
     value: Literal["last", "best"] = Field(
@@ -387,7 +387,7 @@ class Figure(Strict):
         default_factory=list, description="Lines of the figure. Default: one per combination of the other swept values."
     )
     panels: str | None = Field(
-        default=None, description="A swept path, or task, model or optimizer. Draws one panel per value."
+        default=None, description="A swept setting, or task, model or optimizer. Draws one panel per value."
     )
     x: Axis = Field(default=Axis(), description="Horizontal axis.")
     y: Axis = Field(default=Axis(), description="Vertical axis.")

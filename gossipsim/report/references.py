@@ -1,7 +1,7 @@
 """Baselines in a view over a swept setting that they do not have, such as SGD beside the radii of Frank-Wolfe."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from gossipsim.report.composition import ONE_NODE, Composition
 from gossipsim.report.facets import Setting, list_settings, locate_cell, select_varying
@@ -47,10 +47,10 @@ def split_references(cells: Sequence[Cell], path: str, styles: Styles, parts: Co
     if are_colored_graphs:
         return SweptCells(swept, references, styles, parts)
     # Other baselines need no color of their own, which leaves the colors to what the lines differ in.
-    styles = Styles.from_cells(swept)
+    styles = styles.restrict(swept)
     owners = {name_owner(cell, path) for cell in swept}
     if len(styles.optimizers) == len(owners) == 1:  # a single line would be named by the optimizer that all cells have
-        styles = replace(styles, groups={styles.optimizers[0]: owners.pop()})
+        styles = styles.name_optimizer(owners.pop())
     return SweptCells(swept, references, styles, Composition.from_cells(swept))
 
 

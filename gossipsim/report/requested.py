@@ -14,13 +14,13 @@ from gossipsim.report.tables import (
     build_cell_table,
     build_entry,
     build_lead_table,
-    build_paper_table,
     build_pivot_table,
     list_main_metrics,
 )
 from gossipsim.report.typesetting import (
     SPREADS,
     Spread,
+    fit_paper_table,
     format_latex,
     format_markdown,
     format_text,
@@ -82,7 +82,7 @@ def format_table(
     elif names:
         tables = [_build_named_table(results, cells, names)]
     else:
-        tables = [_build_default_table(cells, lead, form)]
+        tables = [_build_default_table(cells, lead, form, spread)]
     if percent:
         tables = _convert_to_percent(tables)
 
@@ -116,11 +116,11 @@ def _require_single_metric(results: Results, names: Sequence[str]) -> None:
         raise ValueError(f"{given}: with {spell_option('columns')}, give a single metric")
 
 
-def _build_default_table(cells: Sequence[Cell], lead: Lead, form: str) -> Table:
+def _build_default_table(cells: Sequence[Cell], lead: Lead, form: str, spread: Spread) -> Table:
     if form == "csv":
         return build_cell_table(cells, list(dict.fromkeys([*list_main_metrics(cells), *lead.scores])))
     if form == "latex":
-        return build_paper_table(cells, lead)
+        return fit_paper_table(cells, lead, spread)
     return build_lead_table(cells, lead, list_main_metrics(cells))
 
 

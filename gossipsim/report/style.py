@@ -3,15 +3,17 @@
 Colors are those of Okabe and Ito, safe for color-blind readers, then the most distinct further ones. An optimizer has a
 color, a topology a dash pattern, other swept values a marker, so figures also work in grayscale. With a single
 optimizer, the method gets the colors too. Well-known optimizers and topologies look the same in all
-experiments if possible. A single topology is drawn solid. If each topology has its own panel, dashes follow the colors,
-so that lines that coincide stay visible.
+experiments if possible, unless the user has a color cycle. A single topology is drawn solid. If each topology has its
+own panel, dashes follow the colors, so that lines that coincide stay visible.
+
+Each optimizer, strategy and topology has one slot in an experiment, which is its place in the colors and the markers.
 """
 
 from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
@@ -91,7 +93,9 @@ class Styles:
     ``topologies`` and ``rests`` describe each cell: its topology, and its other swept values as text. ``families`` maps
     optimizers and topologies to their well-known names, ``groups`` maps candidates to their tuned optimizer, whose
     color they share. ``paired`` has the optimizer of each cell, if its swept values determine it.
-    ``titled`` are the dimensions that the titles of panels state.
+    ``titled`` are the dimensions that the titles of panels state. ``strategies`` has the label of each cell's swept
+    strategy, and ``inherited`` the slots of the whole experiment. ``painted`` has the user's colors, by optimizer and
+    cell.
     """
 
     optimizers: Sequence[str]
@@ -103,6 +107,10 @@ class Styles:
     paired: Mapping[str, str] = field(default_factory=dict)
     titled: frozenset[str] = frozenset()
     compares_topologies: bool = False
+    strategies: Mapping[str, str] = field(default_factory=dict)
+    inherited: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    palette: Sequence[str] = PALETTE
+    painted: Mapping[tuple[str, str], str] = field(default_factory=dict)
 
     @classmethod
     def from_results(cls, results: Results) -> Styles:
@@ -120,7 +128,17 @@ class Styles:
             groups=parts.groups,
             paired=parts.optimizers,
             compares_topologies=compares_topologies(cells),
+            strategies={cell.labels["cell"]: parts.grid.label(cell.coordinates, "strategy") for cell in cells},
         )
+
+    def restrict(self, cells: Sequence[Cell]) -> Styles:
+        """The styles of some of the cells. Their methods and topologies keep their slots."""
+        return replace(Styles.from_cells(cells), inherited=self._slots, palette=self.palette, painted=self.painted)
+
+    def name_optimizer(self, owner: str) -> Styles:
+        """The same styles, with the only optimizer named after the method that has it, in that method's color."""
+        slot = self._slots["strategy"].get(owner, self._slots["optimizer"][self.group(self.optimizers[0])])
+        return replace(self, groups={self.optimizers[0]: owner}, inherited={**self._slots, "optimizer": {owner: slot}})
 
     def __call__(self, optimizer: str, cell: str) -> Style:
         slots = self._slots
@@ -131,9 +149,26 @@ class Styles:
         dash_slot = slots["topology"][keys["topology"]] if self._varies("topology") else 0
         if self.dashes_follow_colors:
             dash_slot = self.names(self.color_dimension).index(keys[self.color_dimension])
-        return Style(
-            PALETTE[color_slot % len(PALETTE)], DASHES[dash_slot % len(DASHES)], MARKERS[marker_slot % len(MARKERS)]
-        )
+        color = self.painted.get((optimizer, cell), self._pick_color(color_slot))
+        return Style(color, DASHES[dash_slot % len(DASHES)], MARKERS[marker_slot % len(MARKERS)])
+
+    def _pick_color(self, slot: int) -> str:
+        return self.palette[slot % len(self.palette)]
+
+    def paint(self, cell: Cell, style: Style) -> Style:
+        """A style in the color that the user has given a cell, if any."""
+        return replace(style, color=self.painted.get((cell.labels["optimizer"], cell.labels["cell"]), style.color))
+
+    def identify(self, cell: Cell, path: str) -> Style:
+        """The look of a cell's optimizer, strategy or topology, in a figure whose colors show that setting."""
+        label = cell.labels["cell"]
+        names = {"optimizer": self.group(cell.labels["optimizer"]), "strategy": self.strategies.get(label, "")}
+        slot = self._slots[path][names[path]] if path in names else self._slots["topology"][self.topology(label)]
+        return self.paint(cell, Style(self._pick_color(slot), "-", MARKERS[slot % len(MARKERS)]))
+
+    @property
+    def has_several_methods(self) -> bool:
+        return len(self._slots["optimizer"]) > 1 or len(self._slots["strategy"]) > 1
 
     def of(self, cell: Cell) -> Style:
         return self(cell.labels["optimizer"], cell.labels["cell"])
@@ -155,7 +190,7 @@ class Styles:
 
     def color_topology(self, name: str) -> str:
         """The color of a topology, in figures whose colors show topologies."""
-        return PALETTE[self._slots["topology"][name] % len(PALETTE)]
+        return self._pick_color(self._slots["topology"][name])
 
     def mark_topology(self, name: str) -> str:
         """The marker of a topology, in figures whose markers show topologies."""
@@ -211,24 +246,34 @@ class Styles:
 
     @cached_property
     def _slots(self) -> dict[str, dict[str, int]]:
-        return {
-            "optimizer": _assign_slots(map(self.group, self.optimizers), OPTIMIZER_SLOTS, self.families),
-            "topology": _assign_slots(map(self.topology, self.cells), _TOPOLOGY_SLOTS, self.families),
-            "rest": _assign_slots(map(self.rest, self.cells), {}, {}),
+        strategies = [self.strategies.get(cell, "") for cell in self.cells]
+        slots = {
+            "optimizer": self._assign("optimizer", map(self.group, self.optimizers), OPTIMIZER_SLOTS),
+            "topology": self._assign("topology", map(self.topology, self.cells), _TOPOLOGY_SLOTS),
+            "strategy": self._assign("strategy", strategies, {}),
         }
+        # If the rest names the strategy, the first line of each strategy takes its slot.
+        pairs = set(zip(map(self.rest, self.cells), strategies, strict=True))
+        owners = dict(pairs) if len(dict(pairs)) == len(pairs) else {}
+        return slots | {"rest": _assign_slots(map(self.rest, self.cells), slots["strategy"], owners)}
+
+    def _assign(self, dimension: str, names: Iterable[str], well_known: Mapping[str, int]) -> dict[str, int]:
+        if dimension in self.inherited:
+            return _assign_slots(names, self.inherited[dimension], {})
+        return _assign_slots(names, well_known if self.palette == PALETTE else {}, self.families)
 
 
-def make_distinct(styles: Sequence[Style]) -> list[Style]:
+def make_distinct(styles: Sequence[Style], palette: Sequence[str] = PALETTE) -> list[Style]:
     """Styles for lines that share their axes, and may differ in anything, such as the model or a tuned value.
 
-    Styles that all differ in color are kept. Otherwise, each line gets its own color and marker.
+    Styles that all differ are kept. Otherwise, each line gets its own color and marker.
 
     >>> [style.color for style in make_distinct([Style("red", "-", "o")] * 2)]
     ['#0072B2', '#D55E00']
     """
-    if len({style.color for style in styles}) == len(styles):
+    if len(set(styles)) == len(styles):
         return list(styles)
-    looks = zip(styles, itertools.cycle(PALETTE), itertools.cycle(MARKERS))
+    looks = zip(styles, itertools.cycle(palette), itertools.cycle(MARKERS))
     return [Style(color, style.dash, marker) for style, color, marker in looks]
 
 

@@ -63,6 +63,8 @@ TRAIN_SECONDS = "train_seconds"
 MAX_PAPER_METRICS = 3
 """More columns with a spread rarely fit beside the labels."""
 
+_ENTRY_LETTERS = 15  # of "0.9123 ± 0.0046"
+
 
 @dataclass(frozen=True)
 class Entry:
@@ -127,6 +129,33 @@ class Table:
     """What the rows' texts refer to."""
     caveats: Sequence[str] = ()
     """What may explain the marks, besides the labels. In LaTeX, they are comments."""
+    column_setting: str = ""
+    """The setting whose values head the columns, for the title of a default table."""
+
+    def count_letters(self) -> int:
+        """The approximate width of the table without line breaks."""
+        widths = [max(map(len, labels)) for labels in zip(*(row.labels for row in self.rows), strict=True)]
+        return sum(widths) + _ENTRY_LETTERS * len(self.columns)
+
+    def drop_metric(self, metric: str) -> Table:
+        """The same table of cells without the column of a metric."""
+        kept = [index for index, name in enumerate(self.metrics) if name != metric]
+        rows = [replace(row, numbers=[row.numbers[index] for index in kept]) for row in self.rows]
+        columns = [self.columns[index] for index in kept]
+        return replace(self, columns=columns, metrics=[self.metrics[index] for index in kept], rows=rows)
+
+    def transpose(self) -> Table:
+        """The same table of one metric, with its columns as rows."""
+        titles = [", ".join(row.labels) for row in self.rows]
+        rows = [Row([title], [row.numbers[k] for row in self.rows]) for k, title in enumerate(self.columns)]
+        return replace(
+            self,
+            heads=[self.column_setting],
+            columns=titles,
+            metrics=[self.pivot_metric] * len(titles),
+            rows=rows,
+            column_setting=join_words(self.heads),
+        )
 
     def label(self, metric: str) -> str:
         """The title of a metric, with its unit."""
@@ -365,6 +394,16 @@ def build_paper_table(cells: Sequence[Cell], lead: Lead) -> Table:
     return build_lead_table(cells, lead, further[: max(0, MAX_PAPER_METRICS - len(lead.metrics))])
 
 
+def choose_grid_metric(cells: Sequence[Cell], lead: Lead) -> str | None:
+    """The metric of a paper's grid: the one that decides the headline, or its cost if that ranks in all conditions."""
+    if not lead.scores:
+        return None
+    rankings = Contest(cells, lead.scores[0]).rankings.values()
+    if lead.races and all(ranking.race for ranking in rankings):
+        return lead.races[0].cost
+    return lead.scores[0]
+
+
 def build_first_table(cells: Sequence[Cell], settings: Mapping[str, Setting], lead: Lead) -> Table:
     """The table that opens a report: a single leading metric over the grid of settings, or else a row per cell."""
     if len(lead.metrics) == 1 and (pivot := build_comparison_table(cells, settings, lead.metrics[0])):
@@ -509,6 +548,7 @@ def build_comparison_table(cells: Sequence[Cell], settings: Mapping[str, Setting
         shared,
         metric,
         caveats=contest.list_caveats(),
+        column_setting=join_words(shorten_paths(list(columns))),
     )
 
 
@@ -524,8 +564,10 @@ def _build_pivot_rows(
         for labels in members:
             numbers: list[Entry | None] = []
             for title in titles:
-                cell = lines[labels].get(title)
-                numbers.append(cell and build_entry(cell, contest.get_ranking(cell, columns[title]), count=True))
+                if (cell := lines[labels].get(title)) is None:
+                    numbers.append(None)
+                else:
+                    numbers.append(build_entry(cell, contest.get_ranking(cell, columns[title]), count=True))
             rows.append(Row(list(labels), numbers, block))
     return [row for block in group_by(rows, lambda row: row.block).values() for row in block]
 

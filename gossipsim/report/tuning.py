@@ -260,11 +260,11 @@ def tabulate_winners(results: Results) -> list[list[str]]:
     return rows
 
 
-def sweep_candidates(results: Results, name: str, metric: str) -> Results:
-    """The candidates that tune the parameter `name` by this metric, as if their tuned values had been swept."""
+def sweep_candidates(results: Results, name: str, metric: str | None = None) -> Results:
+    """The candidates that tune the parameter `name` by this metric or any, as if their tuned values had been swept."""
     runs = []
     for selection in results.selections:
-        if selection.metric != metric:
+        if metric not in (None, selection.metric):
             continue
         for candidate in selection.candidates:
             for run in candidate.cell.runs:

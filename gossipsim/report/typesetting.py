@@ -30,13 +30,14 @@ from gossipsim.report.tables import (
     build_comparison_table,
     build_paper_table,
     build_report_table,
+    choose_grid_metric,
     group_by_folder,
     list_main_metrics,
 )
 from gossipsim.report.tuning import tabulate_winners
-from gossipsim.results import Results, Summary, safe_name, write_text
+from gossipsim.results import Cell, Results, Summary, safe_name, write_text
 from gossipsim.results.columns import format_bytes
-from gossipsim.results.lead import choose_lead
+from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.rivals import get_contest_mode
 from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.tables import format_csv
@@ -65,8 +66,8 @@ _MIN_LABEL_LETTERS = 14  # of a label that wraps
 def write_paper_tables(results: Results, metric: str | None = None) -> list[Path]:
     """Writes ``tables/<task>/<model>.tex`` and ``.md``: the main metrics of the selected cells.
 
-    If settings form a grid, ``<model>/<metric>.tex`` has each main metric over it. So do the first two files, unless
-    they need further columns: for the first figure, a target, or the steps within a budget.
+    If settings form a grid, the first two files have the leading metric over it, and ``<model>/<metric>.tex`` has each
+    main metric. Otherwise they have as many metrics as fit on a page.
     That folder also has the report's tables of all metrics and of the costs of targets.
     ``tables/protocol`` and ``tables/winners``, in both formats, describe the tuning.
     """
@@ -80,10 +81,8 @@ def write_paper_tables(results: Results, metric: str | None = None) -> list[Path
         main_metrics = list_main_metrics(cells)
         names = dict.fromkeys([*lead.metrics, *main_metrics])
         pivots = [pivot for name in names if (pivot := build_comparison_table(cells, settings, name))]
-        if pivots and len(lead.scores) == 1 and lead.budget is None:
-            first = replace(pivots[0], explanation=lead.note)
-        else:
-            first = build_paper_table(cells, lead)
+        grid = next((pivot for pivot in pivots if pivot.pivot_metric == choose_grid_metric(cells, lead)), None)
+        first = _fit_grid(grid, lead) or fit_paper_table(cells, lead)
         tables = {stem: first, stem / ALL_METRICS: build_report_table(cells, lead, with_seconds=False)}
         tables |= {stem / safe_name(pivot.pivot_metric): pivot for pivot in pivots}
         if costs := build_cost_table(cells, results.targets):
@@ -106,6 +105,35 @@ def write_paper_tables(results: Results, metric: str | None = None) -> list[Path
             written[-1].parent.mkdir(exist_ok=True)
             write_text(written[-1], f"{text}\n")
     return written
+
+
+def _fit_grid(grid: Table | None, lead: Lead) -> Table | None:
+    """A grid as it fits on a page, with the methods in its columns if need be; None if it does not."""
+    if grid is None:
+        return None
+    grid = replace(grid, explanation=lead.note)
+    return next(filter(_fits_page, (grid, grid.transpose())), None)
+
+
+def fit_paper_table(cells: Sequence[Cell], lead: Lead, spread: Spread = "std") -> Table:
+    """A row per cell, without the last metrics if these would continue below. The deciding metrics stay."""
+    table = build_paper_table(cells, lead)
+    deciding = {*lead.scores, *(race.cost for race in lead.races)}
+    for metric in reversed(table.metrics):
+        if metric not in deciding and len(table.metrics) > 1 and not _fits_page(table, spread):
+            table = table.drop_metric(metric)
+    if not _fits_page(table, spread):
+        table = table.drop_labels("tuned")  # tables/winners has these values
+    for metric in reversed(lead.scores[1:]):
+        if not _fits_page(table, spread):
+            table = table.drop_metric(metric)
+    return table
+
+
+def _fits_page(table: Table, spread: Spread = "std") -> bool:
+    table = table.condense()
+    label_widths, widths = _measure_columns(table, _format_entries(table, spread))
+    return _choose_layout(label_widths, widths)[2] == len(widths)
 
 
 def _format_winners_latex(rows: Sequence[Sequence[str]]) -> str:
@@ -136,8 +164,8 @@ def _is_known_to_pdflatex(character: str) -> bool:
     return character < _LATIN_END and character not in _MISSING_LATIN
 
 
-def _format_tabular(table: Table, spread: Spread) -> str:
-    texts = _format_entries(table, spread)
+def _measure_columns(table: Table, texts: Sequence[Sequence[_NumberText | None]]) -> tuple[list[int], list[int]]:
+    """The widths of the labels and of the numbers."""
     label_widths = [
         max(map(_measure_text, column)) for column in zip(table.heads, *(row.labels for row in table.rows), strict=True)
     ]
@@ -145,6 +173,12 @@ def _format_tabular(table: Table, spread: Spread) -> str:
         max(map(_measure_text, [title, *(text.to_text() + text.suffix for text in column if text)]))
         for title, *column in zip(_list_short_titles(table), *texts, strict=True)
     ]
+    return label_widths, widths
+
+
+def _format_tabular(table: Table, spread: Spread) -> str:
+    texts = _format_entries(table, spread)
+    label_widths, widths = _measure_columns(table, texts)
     gap, limit, size = _choose_layout(label_widths, widths)
     formats = ["l" if width <= limit else f"p{{{limit / 2:g}em}}" for width in label_widths] + ["c"] * size
     separator = "" if gap == _COLUMN_GAP else rf"@{{\hspace{{{gap / 2:g}em}}}}"
@@ -153,6 +187,8 @@ def _format_tabular(table: Table, spread: Spread) -> str:
     if table.pivot_metric:
         title = escape_latex(table.label(table.pivot_metric))
         title += _format_arrow(table, table.pivot_metric, latex=True)
+        if table.column_setting:
+            title += f" by {escape_latex(table.column_setting)}"
         lines.append(f"{'& ' * len(table.heads)}\\multicolumn{{{size}}}{{c}}{{{title}}} \\\\")
         lines.append(rf"\cmidrule(l){{{len(table.heads) + 1}-{len(table.heads) + size}}}")
     for start in range(0, max(len(widths), 1), max(size, 1)):
@@ -285,7 +321,10 @@ def format_text(table: Table, *, spread: Spread = "std") -> str:
 
 def _format_title(table: Table) -> str:
     """The metric of a table that has only one."""
-    return table.pivot_metric and table.label(table.pivot_metric) + _format_arrow(table, table.pivot_metric)
+    if not table.pivot_metric:
+        return ""
+    title = table.label(table.pivot_metric) + _format_arrow(table, table.pivot_metric)
+    return f"{title} by {table.column_setting}" if table.column_setting else title
 
 
 def table_to_csv(table: Table, *others: Table) -> str:

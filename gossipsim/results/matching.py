@@ -5,17 +5,18 @@ configuration. A value is named by itself, by its label, or by the text of a num
 """
 
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import IntEnum
 from typing import Any
 
-from gossipsim.config.models import Figure, Line
+from gossipsim.config.models import AXIS_ALIASES, Figure, Line
 from gossipsim.config.names import format_spec, shorten_paths
 from gossipsim.results.cells import Cell, Run
 from gossipsim.results.coordinates import TOPOLOGY, format_setting
 from gossipsim.results.files import LABELS
 from gossipsim.results.labels import Label
+from gossipsim.results.metrics import COUNTERS, GRAPH_PROPERTIES
 from gossipsim.spec.build import is_spec
 from gossipsim.spec.text import did_you_mean
 from gossipsim.utils.containers import get_nested
@@ -84,6 +85,21 @@ def run_matches(run: Run, key: str, wanted: str | float, *, numbered: bool = Fal
 def run_matches_all(run: Run, where: Mapping[str, Any], *, numbered: bool = False) -> bool:
     """Whether a run meets all conditions of :func:`run_matches`."""
     return all(run_matches(run, key, value, numbered=numbered) for key, value in where.items())
+
+
+def list_axis_settings(swept: Sequence[str], recorded: Collection[str] = ()) -> dict[str, str]:
+    """The settings that a figure can have on an axis, by their names. A counter keeps its name, such as "bits"."""
+    paths = {name: name for name in GRAPH_PROPERTIES if name not in recorded}
+    paths |= dict(zip(shorten_paths(swept), swept, strict=True))
+    paths |= {path: path for path in (*LABELS, *swept)}
+    return {name: path for name, path in paths.items() if AXIS_ALIASES.get(name, name) not in COUNTERS}
+
+
+def resolve_figure(figure: Figure, swept: Sequence[str]) -> Figure:
+    """The figure with full paths instead of short names. Unknown names stay."""
+    paths = list_axis_settings(swept)
+    panels = figure.panels and paths.get(figure.panels, figure.panels)
+    return figure.model_copy(update={"over": paths.get(figure.over, figure.over), "panels": panels})
 
 
 def select_figure_cells(figure: Figure, cells: Sequence[Cell]) -> list[Cell]:

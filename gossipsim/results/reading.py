@@ -61,7 +61,7 @@ from gossipsim.results.metrics import (
     select_primary_metric,
 )
 from gossipsim.results.recorded_run import is_isolated
-from gossipsim.results.run_metrics import Metric, find_metric
+from gossipsim.results.run_metrics import Metric, find_metric, list_derived_counters
 from gossipsim.results.run_record import RunRecord
 from gossipsim.results.selection import (
     Selection,
@@ -216,12 +216,6 @@ class Results:
         """The directories of the winners' runs on the seeds of the experiment."""
         return {run.directory for selection in self.selections for run in selection.final_runs}
 
-    def _select_shown(self, *, candidates: bool = False) -> Results:
-        """The winners. If there are none, or on request, the candidates on the seeds that they share."""
-        if self.winners.runs and not candidates:
-            return self.winners
-        return replace(self, runs=[run for run in self.runs if run.stage != "final"] or self.runs, sources=[self])
-
     @property
     def paths(self) -> list[str]:
         """The swept paths with a column of their own.
@@ -245,7 +239,7 @@ class Results:
     @property
     def cost_columns(self) -> list[str]:
         """The columns of results.csv with the costs of the targets."""
-        return target_columns(self.targets, timed=False, recorded=self.metrics)
+        return target_columns(self.targets, timed=False, recorded=[*self.metrics, *list_derived_counters(self.runs)])
 
     def table(self) -> list[dict[str, Any]]:
         """One row per run, with the :attr:`columns` of results.csv.
@@ -269,7 +263,7 @@ class Results:
 
     def plot(
         self,
-        metric: str,
+        metric: str | None = None,
         x: str = "epoch",
         ax: Any = None,
         *,
@@ -277,17 +271,22 @@ class Results:
         panels: str | Sequence[str] | bool = False,
         candidates: bool = False,
         final: bool = False,
-        colors: str | None = None,
+        colors: str | Mapping[str, Any] | None = None,
+        records: str = "history",
+        figure: str | Mapping[str, Any] | None = None,
     ) -> Any:
         """Plots a metric over the epochs, or another counter, and returns the matplotlib axes.
+
+        Without a metric, it draws the first figure of the report. The report shows the call of each further figure.
+        Fonts, sizes and a color cycle follow `matplotlib.rcParams`.
 
         Each line is the mean over the seeds of a cell; its band is one standard deviation. The legend also lists the
         cells without a line, with the reason. Curves over rounds, bytes and time leave out evaluations within a round,
         and warn if too few remain.
 
         If `x` is a swept setting, the plot shows final values: a dot per seed, and the mean with one standard
-        deviation. Seeds without a value, or far beyond the axis, are stated at their cell. Cells that do not have
-        that setting are horizontal lines.
+        deviation. Over a number, a line joins the means of each method. Over other values, seeds without a value, or
+        far beyond the axis, are stated at their cell. Cells that do not have that setting are horizontal lines.
 
         - A curve uses the evaluations that all seeds have. If their costs differ, or their rounds end at different
           steps, each seed is interpolated linearly instead.
@@ -295,6 +294,8 @@ class Results:
           equally long above and below the mean.
         - If the nodes start apart, the consensus figure has a dotted line for mixing alone. It shrinks by SLEM² per
           round.
+        - A linear axis leaves out the untrained model if that would take most of it.
+        - Markers that coincide are drawn as rings around each other.
         - A hollow marker is the mean of a cell with lost seeds.
         - With `final=True`, a line joins strategies whose names agree up to a comma or a parenthesis.
 
@@ -308,11 +309,15 @@ class Results:
             best_so_far: draw the best value of each seed up to each point.
             panels: a swept setting, such as "strategy", or several, to get a panel per value. True chooses them as the
                 report does.
-            candidates: draw all candidates of tuned methods, instead of their :attr:`winners`.
+            candidates: draw all candidates of tuned methods, instead of their :attr:`winners`. `x` may then be a
+                tuned parameter.
             final: draw a point per cell, at the final values of the metric and of the counter `x`, such as
                 "bytes_sent". A gray line is the frontier: the best value within each budget. In joined results, it
                 covers the first experiment, and the cells of the other experiments are stars.
-            colors: a swept setting, to get a color per value. Other curves then differ in their pattern.
+            colors: a swept setting, to get a color per value. Other curves then differ in their pattern. Or a dict
+                of colors by label, such as `{"gossip": "black"}`. A label is a value of a setting, or a legend's entry.
+            records: "steps" draws a curve from steps.jsonl.
+            figure: instead of a metric, the name of one of the experiment's `figures`, or a dict with their keys.
 
         Returns:
             The `Axes`. With `panels`, the first panel. The others share its limits, and are in `ax.figure.axes`.
@@ -320,10 +325,8 @@ class Results:
         Raises:
             ValueError: for a metric or a counter that no run has recorded, or panels of a setting that is not swept.
         """
-        shown = self._select_shown(candidates=candidates)
-        return get_hook("Results.plot")(
-            shown, metric, x, ax, best_so_far=best_so_far, panels=panels, final=final, colors=colors
-        )
+        options = {"best_so_far": best_so_far, "panels": panels, "candidates": candidates, "final": final}
+        return get_hook("Results.plot")(self, metric, x, ax, colors=colors, records=records, figure=figure, **options)
 
     def protocol(self) -> str:
         """A paragraph on the tuning: values tried, candidates, metric, seeds and winners; "" without any."""
@@ -435,7 +438,7 @@ class Results:
             ExperimentWarning: if the default metric uses test data to choose among several runs.
         """
         name = metric or self._choose_default_metric()
-        runs = [run for run in self._select_shown().runs if run.status == "complete"]
+        runs = [run for run in select_shown(self).runs if run.status == "complete"]
         if fastest := self._find_fastest(metric):
             return fastest
         read = Run.value if metric else _read_default_score
@@ -449,7 +452,7 @@ class Results:
 
     def _find_fastest(self, metric: str | None) -> Run | None:
         """The cheapest run of the best cell, if the metric or else the leading one is an error, and it has arrived."""
-        cells = self._select_shown().cells
+        cells = select_shown(self).cells
         error = metric or choose_lead(cells).metric
         if error is None:
             return None
@@ -509,7 +512,7 @@ class Results:
         return f"<table><thead><tr>{cells}</tr></thead><tbody>{body}</tbody></table>{note}"
 
     def _list_notes(self) -> list[str]:
-        cells = self._select_shown().cells
+        cells = select_shown(self).cells
         lead = choose_lead(cells, figures=self.figures)
         metrics = select_terminal_metrics(cells, lead)
         notes = [lead.explain_columns(cells, metrics), *list_caveats(cells, metrics)]
@@ -520,7 +523,7 @@ class Results:
         return self._tabulate(plain_names=False)
 
     def _tabulate(self, *, plain_names: bool) -> list[list[str]]:
-        cells = self._select_shown().cells
+        cells = select_shown(self).cells
         lead = choose_lead(cells, figures=self.figures)
         columns = _list_label_columns(cells)
         if self.selections:
@@ -661,6 +664,14 @@ def _join_results(parts: list[Results], *, assume_equal: bool) -> Results:
     within = next((part.within for part in parts if part.within is not None), None)
     directory = parts[0].directory
     return Results(directory, runs, name, swept=swept, targets=targets, selection=rule, sources=parts, within=within)
+
+
+def select_shown(results: Results, *, candidates: bool = False) -> Results:
+    """The winners. If there are none, or on request, the candidates on the seeds that they share."""
+    if results.winners.runs and not candidates:
+        return results.winners
+    runs = [run for run in results.runs if run.stage != "final"] or results.runs
+    return replace(results, runs=runs, sources=[results])
 
 
 def override_within(results: Results, within: str | Sequence[str] | None) -> Results:

@@ -2,11 +2,13 @@
 
 import math
 from collections.abc import Sequence
-from typing import Literal
+from typing import Any, Literal
 
+import matplotlib as mpl
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.axis import Axis
+from matplotlib.font_manager import FontProperties
 from matplotlib.ticker import (
     EngFormatter,
     FixedLocator,
@@ -21,7 +23,9 @@ from numpy.typing import NDArray
 from gossipsim.config.models import Axis as AxisConfig
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve
+from gossipsim.report.figures.settings import TICK_FONT_SIZE
 from gossipsim.report.scales import add_margin, compute_log_limits, prefers_log_cost, trim_untrained_range
+from gossipsim.report.style import MARKERS
 from gossipsim.results.cells import Cell, get_metric, label_metric
 from gossipsim.results.metrics import COST_AXES
 
@@ -30,6 +34,7 @@ _WIDE_AXIS_INCHES = 2.0  # inches, of an axis with room for many ticks
 _DIGIT_WIDTH, LABEL_GAP = 0.062, 0.05  # inches, of tick labels
 _UNITS = {"bytes_sent": "B", "bits_sent": "bit"}
 _MAX_PLAIN_COUNT = 1e5  # larger counts on a linear axis are written with k, M, ...
+_RING_WIDTH = 1.1  # in marker sizes: what a hidden marker grows by, so that its color and shape show
 OVERHANG = 0.08  # inches, that a tick label may reach beyond its axis: the next panel is near
 
 
@@ -272,4 +277,25 @@ def thin_ticks(axes: Axes) -> None:
 
 def estimate_label_widths(texts: Sequence[str]) -> NDArray[np.float64]:
     """Approximate width of tick labels in inches. Measuring them would take as long as drawing them."""
-    return _DIGIT_WIDTH * np.array([len(text) for text in texts], dtype=np.float64)
+    scale = FontProperties(size=mpl.rcParams["xtick.labelsize"]).get_size_in_points() / TICK_FONT_SIZE
+    return _DIGIT_WIDTH * scale * np.array([len(text) for text in texts], dtype=np.float64)
+
+
+def nest_markers(axes: Axes) -> None:
+    """Puts a larger copy behind each marker that another one hides, so that all of them show as rings."""
+    placed: list[tuple[NDArray[np.float64], float]] = []  # in points, with their sizes
+    for line in reversed(axes.lines):  # the last one is on top
+        if line.get_marker() not in MARKERS or line.get_markevery() is not None:
+            continue
+        data = np.asarray(line.get_xydata(), dtype=np.float64)
+        positions = axes.transData.transform(data) * 72 / axes.figure.dpi
+        own = line.get_markersize()
+        sizes = []
+        for point, position in zip(data, positions, strict=True):
+            covers = [size for other, size in placed if np.hypot(*(other - position)) < own / 2]
+            sizes.append(max(covers) + _RING_WIDTH * own if covers else own)
+            if covers:
+                look: dict[str, Any] = {"marker": line.get_marker(), "color": line.get_color(), "edgecolors": "white"}
+                behind = 1.9 - 1e-3 * sizes[-1]  # lines are at 2
+                axes.scatter(point[0], point[1], s=sizes[-1] ** 2, linewidths=0.4, zorder=behind, label="_ring", **look)
+        placed += zip(positions, sizes, strict=True)

@@ -1,11 +1,9 @@
-"""Draws one figure from its lines: scales, fits, reference slopes, and published points."""
+"""Draws lines: scales, fits, reference slopes, and published points."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-import matplotlib as mpl
-import matplotlib.figure
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
@@ -21,14 +19,16 @@ from gossipsim.report.figures.axes import (
     find_start,
     get_zero_level,
     label_best_so_far,
+    nest_markers,
     scale_horizontally,
     scale_vertically,
 )
+from gossipsim.report.figures.chart import Chart
 from gossipsim.report.figures.final_values import prefers_log_axis, set_numeric_ticks
-from gossipsim.report.figures.frame import MUTED, NEUTRAL, build_frame
+from gossipsim.report.figures.frame import MUTED, NEUTRAL
 from gossipsim.report.figures.levels import Level, build_level_handles, draw_levels
 from gossipsim.report.figures.lines import MIN_SAMPLES, Line
-from gossipsim.report.figures.settings import FONT_SIZE
+from gossipsim.report.figures.settings import scale_line, scale_marker
 from gossipsim.report.scales import spans_decades
 from gossipsim.report.style import MARKERS
 from gossipsim.results import COUNTERS, Cell
@@ -89,79 +89,65 @@ class _Scales:
         return np.exp(y) if self.log_y else y
 
 
-def compose_figure(
-    figure: Figure,
-    lines: Sequence[Line],
-    cells: Sequence[Cell],
-    layout: Facets,
-    title: str = "",
-    note: str = "",
-    *,
-    levels: Sequence[Level] = (),
-) -> matplotlib.figure.Figure:
-    """Draws the lines, each in its panel.
+def chart_lines(
+    figure: Figure, lines: Sequence[Line], cells: Sequence[Cell], layout: Facets, levels: Sequence[Level] = ()
+) -> Chart:
+    """The chart of some lines, each in its panel.
 
     Args:
         cells: the cells in the lines, which determine the panels.
-        title, note: used unless the figure defines its own.
     """
     published = _collect_published(figure, lines)
     all_curves = [line.curve for line in lines] + [points.curve for points in published]
     all_curves += [replace(level.curve, x=lines[0].x[-1:]) for level in levels]  # which extend only the vertical axis
     scales = _choose_scales(figure, all_curves, cells)
-    figure_frame = build_frame(
-        cells,
-        layout,
-        title=title if figure.title is None else figure.title,
-        note=note if figure.note is None else figure.note,
-        handles=list(_iter_legend_handles(figure, lines, published, scales)),
-        width=figure.width,
-        baselines=build_level_handles(levels),
-    )
-    for panel, axes in figure_frame.panels.items():
-        _scale_axes(axes, figure, all_curves, cells, scales)
-        panel_lines = [line for line in lines if line.panel == panel]
-        _draw_curves(axes, [line for line in panel_lines if not line.dotted])
-        for line in panel_lines:
-            _draw_line(axes, line, scales.fit(line) if figure.fit else None, scales)
-        for reference in figure.references:
-            _draw_reference(axes, reference, panel_lines, scales)
-        for points in published:
-            if panel in points.panels or not points.panels:
-                axes.plot(points.x, points.y, color=points.color, marker=points.marker, zorder=4, **_RING_STYLE)
-    draw_levels(figure_frame.panels, levels)
-    figure_frame.label()
-    return figure_frame.figure
+
+    def draw(panels: Mapping[str, Axes]) -> None:
+        for panel, axes in panels.items():
+            _scale_axes(axes, figure, all_curves, cells, scales)
+            panel_lines = [line for line in lines if line.panel == panel]
+            _draw_curves(axes, [line for line in panel_lines if not line.dotted])
+            for line in panel_lines:
+                _draw_line(axes, line, scales.fit(line) if figure.fit else None, scales)
+            nest_markers(axes)
+            for reference in figure.references:
+                _draw_reference(axes, reference, panel_lines, scales)
+            for points in published:
+                if panel in points.panels or not points.panels:
+                    axes.plot(points.x, points.y, color=points.color, marker=points.marker, zorder=4, **_RING_STYLE)
+        draw_levels(panels, levels)
+
+    handles = list(_iter_legend_handles(figure, lines, published, scales))
+    texts: dict[str, Any] = {"title": figure.title or "", "note": figure.note or ""}
+    return Chart(cells, layout, draw, handles, build_level_handles(levels), width=figure.width, **texts)
 
 
 def draw_panels(
-    panels: Mapping[Axes, Sequence[Line]], cells: Sequence[Cell], metric: str, x: str, *, start: bool = False
+    panels: Mapping[Axes, Sequence[Line]], cells: Sequence[Cell], metric: str, x: str, *, marked: bool = False
 ) -> None:
-    """Draws the curves of each panel, and gives all panels the scales that suit the curves of these cells.
-
-    Args:
-        start: whether to include the untrained model even if it takes up most of a linear axis.
-    """
+    """Draws the curves of each panel, and gives all panels the scales that suit the curves of these cells."""
     curves = [line.curve for lines in panels.values() for line in lines]
     bands = max(map(len, panels.values())) <= MAX_BANDS
     is_power_law = metric == "fw_gap" and spans_decades(curves, metric)  # so its rate shows as a slope
     logarithmic = is_power_law or is_log_spaced(run for cell in cells for run in cell.plotted)
     for axes, lines in panels.items():
         scale_horizontally(axes, curves, x, logarithmic=logarithmic)
-        lowest = scale_vertically(axes, curves, metric, cells, bands=bands, start=start)
-        _draw_curves(axes, lines, bands=bands, lowest=lowest)
+        lowest = scale_vertically(axes, curves, metric, cells, bands=bands, start=False)
+        _draw_curves(axes, lines, bands=bands, lowest=lowest, marked=marked)
 
 
-def _draw_curves(axes: Axes, lines: Sequence[Line], *, bands: bool = True, lowest: float = -np.inf) -> None:
+def _draw_curves(
+    axes: Axes, lines: Sequence[Line], *, bands: bool = True, lowest: float = -np.inf, marked: bool = False
+) -> None:
     """Draws curves; values below `lowest`, the smallest meaningful one, are drawn at the edge.
 
     On a log axis, leaves out records before the first meaningful value, when all nodes are still equal. A curve that is
-    zero throughout, like the consensus error of a single node, is drawn at the edge.
+    zero throughout, like the consensus error of a single node, is drawn at the edge. A single curve has markers only
+    if it is `marked`.
     """
     edge = get_zero_level(axes)
     bottom, top = sorted(axes.get_ylim())
     crowded = len(lines) > 4
-    size = mpl.rcParams["font.size"] / FONT_SIZE  # lines grow with the user's text
     for index, line in enumerate(lines):
         # Each line has its markers at places of its own, so that lines that coincide stay visible.
         stride = max(2 if len(line.x) > 6 else 1, len(line.x) // 6)
@@ -179,10 +165,10 @@ def _draw_curves(axes: Axes, lines: Sequence[Line], *, bands: bool = True, lowes
             label=line.name,
             color=color,
             linestyle=line.style.dash,
-            marker=line.style.marker if len(lines) > 1 else "",
+            marker=line.style.marker if len(lines) > 1 or marked else "",
             markevery=places,
-            linewidth=size * (1.0 if crowded else 1.2),
-            markersize=size * (2.6 if crowded else 3.2),
+            linewidth=scale_line(1.0 if crowded else 1.2),
+            markersize=scale_marker(2.6 if crowded else 3.2),
             alpha=0.9,
         )
         if bands and line.spread is not None:
@@ -234,12 +220,13 @@ def _scale_axes(axes: Axes, figure: Figure, curves: Sequence[Curve], cells: Sequ
 
 def _draw_line(axes: Axes, line: Line, fit: tuple[float, float] | None, scales: _Scales) -> None:
     """The points of a swept number with their bars, joined unless a fit goes through them; the fit of a curve."""
-    line_style: dict[str, Any] = {"color": line.style.color, "linewidth": 0.9}
+    line_style: dict[str, Any] = {"color": line.style.color, "linewidth": scale_line(0.9)}
     if line.dotted:
         linestyle = "" if fit else line.style.dash
-        bars: dict[str, Any] = {"markersize": 3.4, "capsize": 1.5, "elinewidth": 0.9}
+        bars: dict[str, Any] = {"markersize": scale_marker(3.4), "capsize": 1.5, "elinewidth": scale_line(0.9)}
         spread = compute_bars(axes, line.curve)
-        axes.errorbar(line.x, line.mean, spread, marker=line.style.marker, linestyle=linestyle, **line_style, **bars)
+        look: dict[str, Any] = line_style | {"marker": line.style.marker, "linestyle": linestyle}
+        axes.errorbar(line.x, line.mean, spread, **look, **bars).lines[0].set_label(line.name)
     if fit is not None:
         visible_x = line.x[line.x > 0] if scales.log_x else line.x
         positions = scales.space_evenly(float(visible_x.min()), float(visible_x.max()))

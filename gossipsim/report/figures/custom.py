@@ -1,18 +1,24 @@
 """The figures defined in the configuration of an experiment: ``plots/<name>``."""
 
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import matplotlib as mpl
 import matplotlib.figure
+import numpy as np
+from matplotlib.axes import Axes
 
 from gossipsim.config import Figure
 from gossipsim.report.composition import Composition
 from gossipsim.report.facets import Facets, choose_facets, read_setting
-from gossipsim.report.figures.compose import compose_figure
-from gossipsim.report.figures.dots import build_strips, compose_strips, describe_strips, merge_sparse_panels
+from gossipsim.report.figures.axes import apply_axis_config
+from gossipsim.report.figures.chart import Chart, format_call, render_chart
+from gossipsim.report.figures.compose import chart_lines
+from gossipsim.report.figures.dots import build_strips, chart_strips, merge_sparse_panels
+from gossipsim.report.figures.graph_properties import chart_property, select_drawable_cells
 from gossipsim.report.figures.levels import build_levels, describe_levels
 from gossipsim.report.figures.lines import (
     AxisPositions,
@@ -24,6 +30,7 @@ from gossipsim.report.figures.lines import (
     format_notes,
     group_custom_lines,
     group_lines,
+    limit_lines,
     measure_seeds,
     position_cells,
 )
@@ -32,7 +39,11 @@ from gossipsim.report.provenance import Provenance
 from gossipsim.report.references import SweptCells, split_references
 from gossipsim.report.style import Styles
 from gossipsim.results import COUNTERS, Cell, Results, Run, is_number, unique_names
+from gossipsim.results.coordinates import TOPOLOGY
+from gossipsim.results.lead import name_figure_metric
 from gossipsim.results.matching import select_figure_cells
+from gossipsim.results.metrics import GRAPH_PROPERTIES
+from gossipsim.results.targets import Targets
 from gossipsim.results.within_round import advise_on_axis
 
 
@@ -48,17 +59,17 @@ def draw_custom_figures(results: Results, styles: Styles, parts: Composition, pr
     """Draws each of them that has data."""
     files = unique_names([figure.name for figure in results.figures])
     for figure, file in zip(results.figures, files, strict=True):
-        composed = _compose_with_notes(results, figure, styles, parts)
-        if composed is None:
+        chart = chart_custom_figure(results, figure, styles, parts)
+        if chart is None:
             text = f"figure {figure.name!r} is not drawn: no complete run has {figure.metric} over {figure.over}"
             text += ", or its direction for best_so_far is unknown" * figure.best_so_far
             advice = advise_on_axis(select_figure_cells(figure, results.selected_cells), figure.over)
             warnings.warn(NothingToDraw("; ".join([text, *advice])), stacklevel=2)
         else:
-            image, notes = composed
             png = results.directory / "plots" / f"{file}.png"
-            plot = Plot("", "", CUSTOM_SECTION, figure.name, figure.over, png, " ".join(notes))
-            save_plot(image, plot, provenance)
+            call = format_call(figure=figure.name)
+            plot = Plot("", "", CUSTOM_SECTION, figure.name, figure.over, png, chart.caption, call=call)
+            save_plot(render_chart(chart), plot, provenance)
             yield plot
 
 
@@ -72,57 +83,82 @@ def build_custom_figure(
     results: Results, figure: Figure, styles: Styles, parts: Composition, *, captioned: bool = False
 ) -> matplotlib.figure.Figure | None:
     """One figure; None if no run has its data. If `captioned`, its name and its caption are part of the image."""
-    composed = _compose_with_notes(results, figure, styles, parts, captioned=captioned)
-    return composed and composed[0]
+    chart = chart_custom_figure(results, figure, styles, parts)
+    if chart is None:
+        return None
+    if captioned:
+        title = figure.name if figure.title is None else figure.title
+        chart = replace(chart, title=title, note=chart.caption if figure.note is None else figure.note)
+    return render_chart(chart)
 
 
-def _compose_with_notes(
-    results: Results, figure: Figure, styles: Styles, parts: Composition, *, captioned: bool = False
-) -> tuple[matplotlib.figure.Figure, list[str]] | None:
-    """The figure, and the sentences of its caption."""
+def chart_custom_figure(results: Results, figure: Figure, styles: Styles, parts: Composition) -> Chart | None:
+    """The chart of one figure; None if no run has its data."""
+    return chart_figure(select_figure_cells(figure, results.selected_cells), figure, results.targets, styles, parts)
+
+
+def chart_figure(
+    selected: Sequence[Cell], figure: Figure, targets: Targets, styles: Styles, parts: Composition
+) -> Chart | None:
+    """The chart of a figure with the cells that it selects."""
+    if figure.over in GRAPH_PROPERTIES:
+        return _chart_over_property(selected, figure, styles, parts)
     counted = figure.over in COUNTERS
-    measure = build_measure(figure, results.targets)
-    axis = split_references(select_figure_cells(figure, results.selected_cells), figure.over, styles, parts)
+    measure = build_measure(figure, targets)
+    axis = split_references(selected, figure.over, styles, parts)
     is_numeric = all(is_number(cell.swept.get(figure.over)) for cell in axis.cells)
     if not (counted or is_numeric or figure.list_line_options()):
-        return _compose_side_by_side(axis, figure, measure, captioned=captioned)
+        return _chart_side_by_side(axis, figure, measure)
     cells = [cell for cell in axis.cells if cell.complete]
     with_values = cells if counted else [cell for cell in cells if measure_seeds(cell, measure)]
     if not with_values:
         return None
     positions = AxisPositions.for_curves(with_values) if counted else position_cells(with_values, figure.over, parts)
     layout = _choose_facets(with_values, figure, axis.styles, axis.parts).share_baselines(with_values)
-    groups = (
-        list(group_custom_lines(with_values, positions, layout, figure))
-        if figure.lines
-        else group_lines(with_values, positions, layout)
-    )
+    not_shown: list[str] = []
+    if figure.lines:
+        groups = list(group_custom_lines(with_values, positions, layout, figure))
+    else:
+        groups, not_shown = limit_lines(group_lines(with_values, positions, layout))
     lines = build_curve_lines(groups, figure) if counted else build_sweep_lines(groups, measure)
     if not lines:
         return None
     notes = format_notes(figure, lines, with_values, len(cells) - len(with_values))
     notes += format_axis_notes(cells, figure.over) if counted else []
-    notes += _warn_of_namesakes(figure, with_values, groups)
+    notes += not_shown or _warn_of_namesakes(figure, with_values, groups)
     notes += describe_levels(axis.references, measure)
     levels = build_levels(axis.references, layout, measure, figure)
-    texts = (figure.name, " ".join(notes)) if captioned else ()
-    return compose_figure(figure, lines, with_values, layout, *texts, levels=levels), notes
+    return replace(chart_lines(figure, lines, with_values, layout, levels), notes=notes)
 
 
-def _compose_side_by_side(
-    axis: SweptCells, figure: Figure, measure: Callable[[Run], float | None], *, captioned: bool
-) -> tuple[matplotlib.figure.Figure, list[str]] | None:
-    """The figure over a setting that is not a number, and its caption."""
+def _chart_over_property(cells: Sequence[Cell], figure: Figure, styles: Styles, parts: Composition) -> Chart | None:
+    metric = name_figure_metric(cells, figure)
+    cells = select_drawable_cells(cells, metric, figure.over)
+    if not cells:
+        return None
+    layout = _choose_facets(cells, figure.model_copy(update={"over": TOPOLOGY}), styles, parts)
+    chart = chart_property(cells, layout, metric, figure.over)
+
+    def draw(panels: Mapping[str, Axes]) -> None:
+        chart.draw(panels)
+        values = np.array([value for cell in cells for value in cell.values(metric).values()])
+        for axes in panels.values():
+            axes.set_xlabel(figure.x.label or axes.get_xlabel())
+            apply_axis_config(axes, "y", figure.y, values, logarithmic=(figure.y.scale or axes.get_yscale()) == "log")
+
+    return replace(chart, draw=draw, width=figure.width, title=figure.title or "", note=figure.note or "")
+
+
+def _chart_side_by_side(axis: SweptCells, figure: Figure, measure: Callable[[Run], float | None]) -> Chart | None:
+    """The chart over a setting that is not a number."""
     layout = _choose_facets(axis.cells, figure, axis.styles, axis.parts).share_baselines(axis.cells)
     strips = build_strips(axis.cells, figure.over, layout, axis.parts, measure)
     if not any(strip.values for strip in strips):
         return None
     if figure.panels is None:
         strips, layout = merge_sparse_panels(strips, layout)
-    note = " ".join([describe_strips(strips), *describe_levels(axis.references, measure)])
-    if captioned:
-        figure = figure.model_copy(update={"title": figure.title or figure.name, "note": figure.note or note})
-    return compose_strips(figure, strips, layout, build_levels(axis.references, layout, measure)), [note]
+    chart = chart_strips(figure, strips, layout, build_levels(axis.references, layout, measure))
+    return replace(chart, notes=[*chart.notes, *describe_levels(axis.references, measure)])
 
 
 def _warn_of_namesakes(figure: Figure, cells: Sequence[Cell], groups: Sequence[LineGroup]) -> list[str]:
@@ -136,7 +172,7 @@ def _warn_of_namesakes(figure: Figure, cells: Sequence[Cell], groups: Sequence[L
     return [f"Not shown: {'; '.join(names)}."]
 
 
-def _choose_facets(cells: list[Cell], figure: Figure, styles: Styles, parts: Composition) -> Facets:
+def _choose_facets(cells: Sequence[Cell], figure: Figure, styles: Styles, parts: Composition) -> Facets:
     """The panels given in the configuration, else as many as the lines need."""
     without = [] if figure.over in COUNTERS else [figure.over, *parts.find_dependent_paths(figure.over)]
     optimizers = {styles.group(cell.labels["optimizer"]) for cell in cells}

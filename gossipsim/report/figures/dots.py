@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import matplotlib as mpl
-import matplotlib.figure
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.font_manager import FontProperties
@@ -23,18 +22,19 @@ from gossipsim.report.composition import Composition
 from gossipsim.report.curves import Curve
 from gossipsim.report.facets import Facets, count_values, list_settings
 from gossipsim.report.figures.axes import LABEL_GAP, apply_axis_config, compute_bars, measure_width, scale_vertically
-from gossipsim.report.figures.frame import build_frame
+from gossipsim.report.figures.chart import Chart
 from gossipsim.report.figures.levels import Level, build_level_handles, draw_levels
 from gossipsim.report.figures.names import fit_names
-from gossipsim.report.figures.settings import FONT_SIZE
+from gossipsim.report.figures.settings import scale_line, scale_marker
 from gossipsim.report.labels import format_range
 from gossipsim.report.metrics import clamp_rounding_error
 from gossipsim.report.provenance import format_count
-from gossipsim.report.style import MARKERS, Style, make_distinct
+from gossipsim.report.style import Style, Styles, make_distinct
 from gossipsim.results import Cell, Run, is_number
 from gossipsim.results.cells import format_tuned_values
-from gossipsim.results.coordinates import Grid
+from gossipsim.results.coordinates import TOPOLOGY, Grid
 from gossipsim.results.metrics import is_cost, is_finite
+from gossipsim.results.rivals import METHODS
 from gossipsim.utils.containers import group_by
 
 _STRIP_WIDTH = 0.14  # inches, for the mean and the dots of a cell
@@ -88,21 +88,29 @@ def build_strips(
     if all(is_number(cell.swept.get(path)) for cell in cells):
         cells = sorted(cells, key=lambda cell: cell.swept[path])
     names = _name_cells(cells, path, facets, parts)
-    styles: dict[str, Style] = {}
-    for cell, name in zip(cells, names, strict=True):
-        styles.setdefault(name, replace(facets.styles.of(cell), marker=MARKERS[len(styles) % len(MARKERS)]))
-    colors = {style.color for style in styles.values()}
-    if facets.styles.color_dimension != "topology" or len(colors) == 1:  # graphs keep their colors
-        styles = dict(zip(styles, make_distinct(list(styles.values())), strict=True))
+    looks = _choose_looks({name: cells[names.index(name)] for name in names}, facets.styles)
     strips = []
     for cell, name in zip(cells, names, strict=True):
         values = [float(value) for value in map(measure, cell.complete) if is_finite(value)]
-        style = styles[name]
-        if len(styles) == 1:  # without a legend, each graph keeps the color that it has in other figures
-            style = replace(style, color=facets.styles.of(cell).color)
+        if len(looks) > 1:
+            style = looks[name]
+        elif path in METHODS:  # without a legend, each method keeps the look that it has in other figures
+            style = facets.styles.identify(cell, path)
+        else:
+            style = facets.styles.of(cell)
         place = read_place(cell, path, parts.grid)
         strips += [Strip(cell, title, place, name, style, values) for title in facets.list_titles(cell)]
     return strips
+
+
+def _choose_looks(cells: Mapping[str, Cell], styles: Styles) -> dict[str, Style]:
+    """The style of each name. A dot has no dashes, so its marker shows the graph if that is needed."""
+    looks = [replace(styles.of(cell), dash="-") for cell in cells.values()]
+    if len(set(looks)) < len(looks):
+        markers = [styles.identify(cell, TOPOLOGY).marker for cell in cells.values()]
+        looks = [replace(look, marker=marker) for look, marker in zip(looks, markers, strict=True)]
+    looks = make_distinct(looks, styles.palette)
+    return {name: styles.paint(cell, look) for (name, cell), look in zip(cells.items(), looks, strict=True)}
 
 
 def _name_cells(cells: Sequence[Cell], path: str, facets: Facets, parts: Composition) -> list[str]:
@@ -175,32 +183,33 @@ def describe_strips(strips: Sequence[Strip]) -> str:
     return f"{text}."
 
 
-def compose_strips(
-    figure: Figure, strips: Sequence[Strip], facets: Facets, levels: Sequence[Level] = ()
-) -> matplotlib.figure.Figure:
-    """A figure for one or two columns of a paper."""
-    frame = build_frame(
+def chart_strips(figure: Figure, strips: Sequence[Strip], facets: Facets, levels: Sequence[Level] = ()) -> Chart:
+    """The chart of some strips, at least one of which has a value."""
+
+    def draw(panels: Mapping[str, Axes]) -> None:
+        _draw_strips(panels, strips, figure, levels)
+        labels = [label.get_text() for axes in panels.values() for label in axes.get_xticklabels()]
+        if any("\n" in label for label in labels) and not figure.x.label:
+            for axes in panels.values():
+                axes.set_xlabel("")  # further lines need its room
+
+    return Chart(
         [strip.cell for strip in strips],
         facets,
+        draw,
+        build_handles(strips),
+        build_level_handles(levels),
+        notes=[describe_strips(strips)],
+        panel_width=estimate_panel_width(strips),
+        width=figure.width,
         title=figure.title or "",
         note=figure.note or "",
-        handles=build_handles(strips),
-        width=figure.width,
-        panel_width=estimate_panel_width(strips),
-        baselines=build_level_handles(levels),
     )
-    draw_strips(frame.panels, strips, figure, levels)
-    for axes in frame.panels.values():
-        if any("\n" in label.get_text() for label in axes.get_xticklabels()) and not figure.x.label:
-            next(iter(frame.panels.values())).set_xlabel("")  # further lines need its room
-    frame.label()
-    return frame.figure
 
 
-def draw_strips(
+def _draw_strips(
     panels: Mapping[str, Axes], strips: Sequence[Strip], figure: Figure, levels: Sequence[Level] = ()
 ) -> None:
-    """Draws the strips, at least one of which has a value, on the axes of their panels."""
     strips = [
         replace(strip, values=[clamp_rounding_error(value, figure.metric) for value in strip.values])
         for strip in strips
@@ -270,7 +279,6 @@ def _label_places(axes: Axes, places: Sequence[str]) -> None:
 def _draw_strip(axes: Axes, strip: Strip, x: float, step: float) -> None:
     if not strip.values:
         return
-    size = mpl.rcParams["font.size"] / FONT_SIZE  # marks grow with the user's text
     color = strip.style.color
     bottom, top = axes.get_ylim()
     mean = np.mean(strip.values)
@@ -278,12 +286,12 @@ def _draw_strip(axes: Axes, strip: Strip, x: float, step: float) -> None:
         # Each seed has its own offset, so that equal values stay visible.
         offsets = min(step, 0.25) * np.linspace(0.25, 0.55, len(strip.values))
         dots = [value if bottom <= value <= top else np.nan for value in strip.values]
-        axes.plot(x + offsets, dots, ".", color=color, markersize=4 * size, markeredgewidth=0, alpha=0.6)
+        axes.plot(x + offsets, dots, ".", color=color, markersize=scale_marker(4), markeredgewidth=0, alpha=0.6)
         below, above = compute_bars(axes, strip.curve)[:, 0]
-        axes.vlines(x, *np.clip([mean - below, mean + above], bottom, top), color=color, linewidth=size)
+        axes.vlines(x, *np.clip([mean - below, mean + above], bottom, top), color=color, linewidth=scale_line(1))
     if not bottom <= mean <= top:  # an arrowhead points to it
         arrow: Any = CARETDOWN if mean < bottom else CARETUP
-        axes.plot([x], [np.clip(mean, bottom, top)], marker=arrow, color=color, markersize=5 * size)
+        axes.plot([x], [np.clip(mean, bottom, top)], marker=arrow, color=color, markersize=scale_marker(5))
         return
     axes.plot(
         [x],
@@ -291,8 +299,8 @@ def _draw_strip(axes: Axes, strip: Strip, x: float, step: float) -> None:
         linestyle="",
         color=color,
         marker=strip.style.marker,
-        markersize=3.4 * size,
-        markeredgewidth=0.7 * size,
+        markersize=scale_marker(3.4),
+        markeredgewidth=scale_line(0.7),
         markerfacecolor="white" if strip.lost else color,
         zorder=3,
     )

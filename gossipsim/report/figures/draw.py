@@ -10,34 +10,31 @@ import json
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import matplotlib as mpl
-from matplotlib.axes import Axes
 
 from gossipsim.config import Figure
 from gossipsim.config.models import Axis
 from gossipsim.config.names import shorten_paths
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.composition import Composition
-from gossipsim.report.curves import Curve, build_curve, choose_x_axis, list_extra_axes
+from gossipsim.report.curves import choose_x_axis, list_extra_axes
 from gossipsim.report.facets import choose_facets
-from gossipsim.report.figures.compose import compose_figure, draw_panels
-from gossipsim.report.figures.custom import collect_texts, draw_custom_figures
+from gossipsim.report.figures.chart import format_call, frame_chart, render_chart
+from gossipsim.report.figures.curve_chart import build_curves, chart_curves
+from gossipsim.report.figures.custom import chart_figure, collect_texts, draw_custom_figures
 from gossipsim.report.figures.final_values import draw_finals
-from gossipsim.report.figures.frame import GUIDE_DASH, MUTED, Frame, build_frame
+from gossipsim.report.figures.frame import Frame
 from gossipsim.report.figures.frontier import draw_trade_off
 from gossipsim.report.figures.graph_properties import draw_spectral_gap
-from gossipsim.report.figures.levels import build_levels, describe_levels
 from gossipsim.report.figures.lines import (
     MIN_SAMPLES,
     AxisPositions,
-    Line,
     build_measure,
-    build_sweep_lines,
     format_axis_notes,
-    format_notes,
     group_lines,
     limit_lines,
     measure_seeds,
@@ -46,7 +43,6 @@ from gossipsim.report.figures.lines import (
 from gossipsim.report.figures.opening import draw_opening
 from gossipsim.report.figures.partition import collect_placements, draw_heat_map, format_caption, select_drawable
 from gossipsim.report.figures.settings import Plot, configure_matplotlib, save_plot
-from gossipsim.report.figures.theory import GUIDE_LABEL, build_guides, has_guide
 from gossipsim.report.figures.topology import draw_networks
 from gossipsim.report.figures.workers import Drawing, OnProgress, draw_all
 from gossipsim.report.labels import format_range
@@ -64,7 +60,6 @@ from gossipsim.results.rivals import METHODS
 MAX_METRICS = 14  # per task and model
 MAX_STEP_METRICS = 6
 _MINOR_AXES = ("step", "gradient_evals", "sample_gradients", "projections")  # with plots of two metrics only
-_GUIDE_AXES = ("epoch", "step", "round")  # the axes along which mixing is a straight line
 _CURVES_PER_DRAWING = 3  # they share a frame, but cannot be divided among processes
 
 
@@ -129,7 +124,9 @@ def _draw_comparisons(
         settings.append("optimizer")
     lead = choose_lead(cells, requested, results.figures)
     opening = choose_opening(cells, lead, results.figures if requested is None else ())
-    yield from draw_opening(directory, opening, styles, parts, provenance)
+    for plot in draw_opening(directory, opening, styles, parts, provenance):
+        # `Results.plot` opens with the default metric.
+        yield plot if requested is None or opening.is_over_number else replace(plot, call="")
     yield from draw_trade_off(directory, cells, styles, parts, provenance, lead)
     for metric in filter(None, (lead.metric, lead.averaged)):
         yield from draw_finals(directory, cells, styles, parts, settings, provenance, metric)
@@ -198,36 +195,23 @@ def _draw_metrics(
     visible = list({id(cell): cell for group in groups for _, cell in group.members}.values())
     frames: dict[tuple[object, ...], Frame] = {}  # by their cells: not every cell has every metric
     for section, metric, x, records in figures:
-        cell_curves = _build_drawable_curves(visible, metric, x, records)
-        if not cell_curves:
+        curves = build_curves(visible, metric, x, records)
+        drawn = [curve for curve in curves if curve is not None]
+        # A metric that is always zero, such as the consensus distance of a single node, needs no figure.
+        is_zero = report_metrics.is_never_negative(metric) and not any((curve.mean > 0).any() for curve in drawn)
+        if not drawn or is_zero:
             continue
-        guided = metric == "consensus" and x in _GUIDE_AXES and any(has_guide(*pair) for pair in cell_curves)
-        notes = [*_list_run_notes(cells), *not_shown, *format_axis_notes(visible, x)]
-        present = (guided, *(id(cell) for cell, _ in cell_curves))
+        chart = chart_curves(visible, curves, facets, metric, x)
+        present = (chart.guide, *map(id, chart.cells))
         if present not in frames:
-            frames[present] = build_frame(
-                [cell for cell, _ in cell_curves], facets, guide=GUIDE_LABEL if guided else ""
-            )
-        figure_frame = frames[present]
-        _draw_curves(figure_frame, cell_curves, metric, x)
+            frames[present] = frame_chart(chart)
+        notes = [*_list_run_notes(cells), *not_shown, *format_axis_notes(visible, x)]
         title = f"{label_metric(metric, visible)} against {report_metrics.format_label(x)}"
         png = directory / _name_curve_file(section, metric, x, main_axis)
-        plot = Plot(labels["task"], labels["model"], section, title, x, png, " ".join(notes), (metric, x))
-        save_plot(figure_frame.figure, plot, provenance)
+        call = format_call(metric, x=x, panels=bool(facets.paths), records=records if section == "steps" else None)
+        plot = Plot(labels["task"], labels["model"], section, title, x, png, " ".join(notes), (metric, x), call)
+        save_plot(render_chart(chart, frames[present]), plot, provenance)
         yield plot
-
-
-def _build_drawable_curves(cells: Sequence[Cell], metric: str, x: str, records: str) -> list[tuple[Cell, Curve]]:
-    """The curves that advance along `x`, with their cells; empty if the figure would show nothing."""
-    cell_curves = []
-    for cell in cells:
-        curve = build_curve(cell, x, metric, records=records)
-        if curve is not None and curve.advances:
-            cell_curves.append((cell, curve))
-    # A metric that is always zero, such as the consensus distance of a single node, needs no figure.
-    if report_metrics.is_never_negative(metric) and not any((curve.mean > 0).any() for _, curve in cell_curves):
-        return []
-    return cell_curves
 
 
 def _name_curve_file(section: str, metric: str, x: str, main_axis: str) -> str:
@@ -255,33 +239,6 @@ def _plan_figures(cells: Sequence[Cell], main_axis: str) -> Iterator[tuple[str, 
         yield "steps", metric, "step", "steps"
 
 
-def _draw_curves(figure_frame: Frame, cell_curves: Sequence[tuple[Cell, Curve]], metric: str, x: str) -> None:
-    facets = figure_frame.facets
-    panels: dict[Axes, list[Line]] = {axes: [] for axes in figure_frame.panels.values()}
-    for axes in panels:
-        for artist in [*axes.lines, *axes.collections, *axes.texts]:
-            artist.remove()
-    for cell, curve in cell_curves:
-        for title in facets.list_titles(cell):
-            panels[figure_frame.panels[title]].append(Line.from_curve("", title, facets.styles.of(cell), curve))
-    draw_panels(panels, [cell for cell, _ in cell_curves], metric, x)
-    if figure_frame.guided:
-        for title, axes in figure_frame.panels.items():
-            _draw_guides(axes, [pair for pair in cell_curves if facets.get_title(pair[0]) == title], facets.styles, x)
-    figure_frame.label()
-
-
-def _draw_guides(axes: Axes, cell_curves: Sequence[tuple[Cell, Curve]], styles: Styles, x: str) -> None:
-    """A thin dotted line for each topology, in its color if it has one."""
-    if axes.get_yscale() != "log":
-        return
-    guided = [(cell, line) for cell, line in cell_curves if has_guide(cell, line)]
-    colors = {styles.topology(line.cell): styles(line.optimizer, line.cell).color for _, line in guided}
-    for guide in build_guides(guided, x, styles.topology, lowest=axes.get_ylim()[0]):
-        color = colors[guide.topology] if styles.color_dimension == "topology" else MUTED
-        axes.plot(guide.x, guide.y, color=color, linestyle=GUIDE_DASH, linewidth=0.9, zorder=1.5)
-
-
 # Rounds to a target against a swept number, on log axes: ``rounds_to_<metric>_<target>_vs_<path>``.
 #
 # Each point is a cell: the mean over its seeds with one standard deviation. Cells that differ only in the number
@@ -305,18 +262,13 @@ def draw_costs(
             figure = Figure(name=title[:48], metric=f"rounds_to_{target}", over=path, fit=True, x=log, y=log)
             measure = build_measure(figure, targets)
             axis = split_references(cells, path, styles, parts)
-            with_values = [cell for cell in axis.cells if measure_seeds(cell, measure)]
-            positions = position_cells(with_values, path, parts)
+            positions = position_cells([cell for cell in axis.cells if measure_seeds(cell, measure)], path, parts)
             if not positions.numeric or len(set(positions.values)) < MIN_SAMPLES or min(positions.values) <= 0:
                 continue
-            without = (path, *axis.parts.find_dependent_paths(path))
-            layout = choose_facets(with_values, axis.styles, axis.parts, without=without)
-            groups, not_shown = limit_lines(group_lines(with_values, positions, layout))
-            lines = build_sweep_lines(groups, measure)
-            notes = [*format_notes(figure, lines, with_values, len(axis.cells) - len(with_values)), *not_shown]
-            notes += describe_levels(axis.references, measure)
-            levels = build_levels(axis.references, layout, measure)
+            chart = chart_figure(cells, figure, targets, styles, parts)
+            assert chart is not None
             png = directory / f"rounds_to_{safe_name(target)}_vs_{safe_name(short)}.png"
-            plot = Plot(labels["task"], labels["model"], "final", title, short, png, " ".join(notes))
-            save_plot(compose_figure(figure, lines, with_values, layout, levels=levels), plot, provenance)
+            call = format_call(figure=figure.model_dump(exclude_defaults=True, exclude={"name"}))
+            plot = Plot(labels["task"], labels["model"], "final", title, short, png, chart.caption, call=call)
+            save_plot(render_chart(chart), plot, provenance)
             yield plot

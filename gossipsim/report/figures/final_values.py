@@ -5,12 +5,11 @@ one standard deviation). Other values are placed side by side, as in :mod:`~goss
 Files: ``final_<metric>_vs_<path>``.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-import matplotlib.figure
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.ticker import NullLocator
@@ -29,26 +28,27 @@ from gossipsim.report.figures.axes import (
     estimate_label_widths,
     get_zero_level,
     measure_width,
+    nest_markers,
     scale_vertically,
     set_log_ticks,
     thin_ticks,
 )
+from gossipsim.report.figures.chart import Chart, ChoosePanels, format_call, render_chart
 from gossipsim.report.figures.dots import (
     MAX_PLACES,
     build_strips,
-    compose_strips,
-    describe_strips,
+    chart_strips,
     merge_sparse_panels,
     read_place,
 )
-from gossipsim.report.figures.frame import build_frame
+from gossipsim.report.figures.frame import build_line_handle
 from gossipsim.report.figures.levels import Level, build_level_handles, build_levels, describe_levels, draw_levels
 from gossipsim.report.figures.lines import LineGroup, format_missing_note, group_lines, limit_lines, position_cells
-from gossipsim.report.figures.settings import Plot, save_plot
+from gossipsim.report.figures.settings import Plot, save_plot, scale_line, scale_marker
 from gossipsim.report.labels import format_range
 from gossipsim.report.provenance import Provenance, format_count
 from gossipsim.report.references import split_references
-from gossipsim.report.style import Style, Styles
+from gossipsim.report.style import Style, Styles, make_distinct
 from gossipsim.results import Cell, Run, safe_name
 from gossipsim.results.cells import count_seeds, label_metric
 from gossipsim.results.metrics import is_cost
@@ -60,6 +60,7 @@ _MIN_LOG_RATIO = 7.0  # ratio of the largest to the smallest value from which th
 class Series:
     """One line: cells that differ only in the swept number, whose ``values`` it has."""
 
+    name: str
     panel: str
     style: Style
     values: NDArray[np.float64]
@@ -90,76 +91,115 @@ def draw_finals(
     """
     kind = "tuning" if is_tuning else "final"
     labels = cells[0].labels
-    measure = partial(Run.value, metric=metric)
     for path, short in zip(swept, shorten_paths(swept), strict=True):
-        axis = split_references(cells, path, styles, parts)
-        with_values = [cell for cell in axis.cells if cell.values(metric)]
-        if is_cost(metric):  # the seeds that have reached a target are the fastest, so their mean would be too good
-            with_values = [cell for cell in with_values if not cell.is_biased(metric)]
-        positions = position_cells(with_values, path, axis.parts)
-        without = (path, *axis.parts.find_dependent_paths(path))
-        place_count = len({read_place(cell, path, parts.grid) for cell in axis.cells})
-        if positions.numeric and len(set(positions.words)) > 1:
-            layout = choose_facets(with_values, axis.styles, axis.parts, without=without).share_baselines(with_values)
-            groups, not_shown = limit_lines(group_lines(with_values, positions, layout))
-            levels = build_levels(axis.references, layout, measure)
-            image = _compose_series(groups, levels, layout, metric, short, is_tuning=is_tuning)
-            missing = format_missing_note(len(axis.cells) - len(with_values))
-            notes = [describe_seeds(with_values, metric), *missing, *not_shown]
-        elif 1 < place_count <= MAX_PLACES:
-            layout = choose_facets(axis.cells, axis.styles, axis.parts, without=without).share_baselines(axis.cells)
-            strips = build_strips(axis.cells, path, layout, axis.parts, measure)
-            if not any(strip.values for strip in strips) or len({strip.name for strip in strips}) > MAX_LINES:
-                continue
-            strips, layout = merge_sparse_panels(strips, layout)
-            levels = build_levels(axis.references, layout, measure)
-            image = compose_strips(Figure(name=kind, metric=metric, over=path), strips, layout, levels)
-            notes = [describe_strips(strips)]
-        else:
+        chart = chart_final_values(cells, path, styles, parts, metric, is_tuning=is_tuning)
+        if chart is None or not _is_readable(chart, path, parts):
             continue
-        notes += describe_levels(axis.references, measure)
         png = directory / f"{kind}_{safe_name(metric)}_vs_{safe_name(short)}.png"
-        title = f"{label_metric(metric, with_values)} against {short}"
+        title = f"{label_metric(metric, chart.cells)} against {short}"
         if not is_cost(metric):
             title = f"final {title}"
-        plot = Plot(labels["task"], labels["model"], kind, title, short, png, " ".join(notes), (metric, path))
-        save_plot(image, plot, provenance)
+        call = format_call(metric, x=path, panels=True, candidates=is_tuning)
+        plot = Plot(labels["task"], labels["model"], kind, title, short, png, chart.caption, (metric, path), call)
+        save_plot(render_chart(chart), plot, provenance)
         yield plot
 
 
-def _compose_series(
+def _is_readable(chart: Chart, path: str, parts: Composition) -> bool:
+    """Whether a chart compares several values, and has room for them if they stand side by side."""
+    if chart.panel_width is None:
+        return True
+    places = {read_place(cell, path, parts.grid) for cell in chart.cells}
+    return 1 < len(places) <= MAX_PLACES and len(chart.handles) <= MAX_LINES
+
+
+def chart_final_values(
+    cells: Sequence[Cell],
+    path: str,
+    styles: Styles,
+    parts: Composition,
+    metric: str,
+    choose_panels: ChoosePanels = choose_facets,
+    *,
+    merges: bool = True,
+    is_tuning: bool = False,
+) -> Chart | None:
+    """Lines over a swept number, or dots over other values; None if no cell has a value.
+
+    Args:
+        merges: Whether panels that would be half empty become one.
+    """
+    measure = partial(Run.value, metric=metric)
+    axis = split_references(cells, path, styles, parts)
+    with_values = [cell for cell in axis.cells if cell.values(metric)]
+    if is_cost(metric):  # the seeds that have reached a target are the fastest, so their mean would be too good
+        with_values = [cell for cell in with_values if not cell.is_biased(metric)]
+    positions = position_cells(with_values, path, axis.parts)
+    without = (path, *axis.parts.find_dependent_paths(path))
+    if positions.numeric and len(set(positions.words)) > 1:
+        layout = choose_panels(with_values, axis.styles, axis.parts, without=without).share_baselines(with_values)
+        groups, not_shown = limit_lines(group_lines(with_values, positions, layout))
+        levels = build_levels(axis.references, layout, measure)
+        chart = _chart_series(groups, levels, layout, metric, parts.grid.shorten(path), is_tuning=is_tuning)
+        missing = format_missing_note(len(axis.cells) - len(with_values))
+        notes = [describe_seeds(with_values, metric), *missing, *not_shown]
+    else:
+        layout = choose_panels(axis.cells, axis.styles, axis.parts, without=without).share_baselines(axis.cells)
+        strips = build_strips(axis.cells, path, layout, axis.parts, measure)
+        if not any(strip.values for strip in strips):
+            return None
+        if merges:
+            strips, layout = merge_sparse_panels(strips, layout)
+        levels = build_levels(axis.references, layout, measure)
+        chart = chart_strips(Figure(name="final", metric=metric, over=path), strips, layout, levels)
+        notes = list(chart.notes)
+    return replace(chart, notes=[*notes, *describe_levels(axis.references, measure)])
+
+
+def _chart_series(
     groups: Sequence[LineGroup], levels: Sequence[Level], layout: Facets, metric: str, label: str, *, is_tuning: bool
-) -> matplotlib.figure.Figure:
-    """The figure over a swept number."""
+) -> Chart:
+    """The chart over a swept number."""
     lines = build_series(groups, metric)
     cells = [cell for group in groups for _, cell in group.members]
+    # Styles do not tell models apart, or the candidates of a method. Such lines only meet in a plot of the user.
+    looks = {group.name: group.style for group in groups}
+    looks = dict(zip(looks, make_distinct(list(looks.values()), layout.styles.palette), strict=True))
+    if len({(group.panel, group.style) for group in groups}) < len(groups):
+        lines = [replace(series, style=looks[series.name]) for series in lines]
     values = np.sort(np.concatenate([seed_values for series in lines for seed_values in series.seeds]))
     # The seeds count in descending order, since zeros at the start of a curve get no room on a log axis.
     curves = [*(series.curve for series in lines), Curve("", "", values, values[::-1], None)]
     curves += [level.curve for level in levels]
-    frame = build_frame(cells, layout, baselines=build_level_handles(levels))
-    for axes in frame.panels.values():
-        scale_vertically(axes, curves, metric, cells, bands=True)
-        axes.set_xlabel(report_metrics.format_label(label))
-        set_numeric_ticks(axes, sorted({float(value) for series in lines for value in series.values}))
-        if is_tuning and axes.get_xscale() == "log":  # the methods' grids interleave, so their values are poor ticks
-            set_log_ticks(axes.xaxis, *axes.get_xlim())
-            thin_ticks(axes)
-    for series in lines:
-        _draw_series(frame.panels[series.panel], series)
-    draw_levels(frame.panels, levels)
-    frame.label()
-    return frame.figure
+
+    def draw(panels: Mapping[str, Axes]) -> None:
+        for title, axes in panels.items():
+            scale_vertically(axes, curves, metric, cells, bands=True)
+            axes.set_xlabel(report_metrics.format_label(label))
+            set_numeric_ticks(axes, sorted({float(value) for series in lines for value in series.values}))
+            if is_tuning and axes.get_xscale() == "log":  # the methods' grids interleave, so they are poor ticks
+                set_log_ticks(axes.xaxis, *axes.get_xlim())
+                thin_ticks(axes)
+            for series in lines:
+                if series.panel == title:
+                    _draw_series(axes, series)
+            nest_markers(axes)
+        draw_levels(panels, levels)
+
+    named = {series.name: series.style for series in lines}
+    handles = [build_line_handle(name, style) for name, style in named.items()]
+    return Chart(cells, layout, draw, handles, build_level_handles(levels), explains_styles=True)
 
 
 def build_series(groups: Sequence[LineGroup], metric: str) -> list[Series]:
     """The values of each line, whose cells all have some."""
     lines = []
-    for _, panel, style, members in groups:
+    for name, panel, style, members in groups:
         summaries = [summary for _, cell in members if (summary := cell.summary(metric)) is not None]
         clamp = partial(report_metrics.clamp_rounding_error, metric=metric)
         lines.append(
             Series(
+                name,
                 panel,
                 style,
                 np.array([value for value, _ in members]),
@@ -221,10 +261,11 @@ def _draw_series(axes: Axes, series: Series) -> None:
         compute_bars(axes, series.curve),
         color=style.color,
         fmt="none",
-        linewidth=0.8,
+        linewidth=scale_line(0.8),
         capsize=1.5,
     )
     bars.lines[2][0].set_alpha(0.6)
-    axes.plot(series.values, series.mean, color=style.color, linestyle=style.dash, linewidth=1.1, marker=style.marker)
+    look = {"color": style.color, "linestyle": style.dash, "marker": style.marker}
+    axes.plot(series.values, series.mean, linewidth=scale_line(1.1), label=series.name, **look)
     x = np.repeat(series.values, list(map(len, series.seeds)))
-    axes.scatter(x, np.concatenate(series.seeds), s=4, color=style.color, linewidths=0, alpha=0.6)
+    axes.scatter(x, np.concatenate(series.seeds), s=scale_marker(2) ** 2, color=style.color, linewidths=0, alpha=0.6)

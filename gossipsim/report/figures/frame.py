@@ -18,6 +18,7 @@ from matplotlib.textpath import text_to_path
 
 from gossipsim.report.facets import Facets
 from gossipsim.report.figures.names import MAX_NAME_LENGTH, fit_names, shorten_name
+from gossipsim.report.figures.settings import scale_line
 from gossipsim.report.style import Style, Styles
 from gossipsim.results import Cell
 
@@ -47,8 +48,6 @@ class Frame:
     panels: dict[str, Axes]
     x_label: Text
     y_label: Text
-    facets: Facets
-    guided: bool = False
 
     def label(self) -> None:
         """One label for all panels, and tick labels at the outer ones only."""
@@ -171,7 +170,7 @@ def build_frame(
         top -= block.height + 0.04
     if lines:
         figure.text(0.07 / width, 0.05 / height, "\n".join(lines), fontsize=6, color=MUTED, va="bottom")
-    return Frame(figure, panels, x_label, y_label, facets, bool(guide))
+    return Frame(figure, panels, x_label, y_label)
 
 
 def _choose_layout(
@@ -193,9 +192,16 @@ def _build_legend_blocks(
     handle_groups = build_legend_handles(cells, facets) if handles is None else [handles]
     blocks = [_LegendBlock(entries, width) for entries in handle_groups if entries]
     if guide:
-        guide_handle = Line2D([], [], color=MUTED, linestyle=GUIDE_DASH, linewidth=0.9, label=guide)
-        blocks.append(_LegendBlock([guide_handle], width))
+        blocks.append(_LegendBlock([build_guide_handle(guide)], width))
     return blocks
+
+
+def build_guide_handle(label: str) -> Line2D:
+    return Line2D([], [], color=MUTED, linestyle=GUIDE_DASH, linewidth=scale_line(0.9), label=label)
+
+
+def build_line_handle(label: str, style: Style) -> Line2D:
+    return Line2D([], [], color=style.color, linestyle=style.dash, marker=style.marker, label=label)
 
 
 def _choose_plot_height(panels: int, rows: int, columns: int) -> float:

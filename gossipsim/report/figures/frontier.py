@@ -4,9 +4,11 @@ Each cell is a point: the mean over its seeds, with a bar of one standard deviat
 method. These are the cells whose strategies have the same name up to a comma or a parenthesis, such as "CHOCO, top 1%".
 """
 
+import itertools
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,13 +20,19 @@ from gossipsim.config.names import format_spec, shorten_paths
 from gossipsim.report.composition import Composition
 from gossipsim.report.curves import Curve
 from gossipsim.report.facets import MAX_LINES, MAX_PANELS, Facets, add_dependent, count_values, list_settings
-from gossipsim.report.figures.axes import compute_bars, get_zero_level, scale_horizontally, scale_vertically
-from gossipsim.report.figures.frame import build_frame
+from gossipsim.report.figures.axes import (
+    compute_bars,
+    get_zero_level,
+    nest_markers,
+    scale_horizontally,
+    scale_vertically,
+)
+from gossipsim.report.figures.chart import Chart, format_call, render_chart
 from gossipsim.report.figures.names import fit_names
-from gossipsim.report.figures.settings import Plot, save_plot
+from gossipsim.report.figures.settings import Plot, save_plot, scale_line, scale_marker
 from gossipsim.report.provenance import Provenance
 from gossipsim.report.scales import add_margin
-from gossipsim.report.style import MARKERS, PALETTE, Styles
+from gossipsim.report.style import MARKERS, Style, Styles
 from gossipsim.results import Cell
 from gossipsim.results.cells import label_metric
 from gossipsim.results.coordinates import TOPOLOGY
@@ -36,7 +44,6 @@ from gossipsim.results.rivals import METHODS, list_conditions
 from gossipsim.utils.containers import group_by
 
 _BUDGET_PATHS = ("strategy.params", "network.compression")
-_LINE_LOOK: dict[str, Any] = {"linewidth": 1.0, "markersize": 5}
 _FRONTIER_LOOK: dict[str, Any] = {"color": "#d9d9d9", "linewidth": 3.0, "drawstyle": "steps-post", "zorder": 1.6}
 _ENTRY_LOOK: dict[str, Any] = {"marker": "*", "markersize": 13, "markeredgecolor": "black", "zorder": 4}
 _LOST_LOOK: dict[str, Any] = {"marker": "o", "markersize": 11, "color": "#c00000", "fillstyle": "none", "linestyle": ""}
@@ -47,25 +54,38 @@ def draw_trade_off(
     directory: Path, cells: Sequence[Cell], styles: Styles, parts: Composition, provenance: Provenance, lead: Lead
 ) -> Iterator[Plot]:
     """The figure that opens a report if costs differ widely, with a panel per condition."""
-    metric, x = lead.metric, lead.cost
-    if metric is None or x is None:
+    chart = chart_trade_off(cells, styles, parts, lead)
+    if chart is None or lead.metric is None or lead.cost is None:
         return
-    cells = select_priced_cells(cells, metric, x)
+    labels = cells[0].labels
+    title = f"final {label_metric(lead.metric, chart.cells)} against {format_label(lead.cost)}"
+    png = directory / f"final_{safe_name(lead.metric)}_vs_{lead.cost}.png"
+    call = format_call(lead.metric, x=lead.cost, final=True, panels=list(chart.facets.paths))
+    plot = Plot(labels["task"], labels["model"], "final", title, lead.cost, png, chart.caption, call=call)
+    save_plot(render_chart(chart), plot, provenance)
+    yield plot
+
+
+def chart_trade_off(cells: Sequence[Cell], styles: Styles, parts: Composition, lead: Lead) -> Chart | None:
+    """The leading metric over the cost; None unless costs differ widely, and the figure has room for all cells."""
+    if lead.metric is None or lead.cost is None:
+        return None
+    cells = select_priced_cells(cells, lead.metric, lead.cost)
     settings = list_settings(cells, styles, parts, without=METHODS)
     conditions = add_dependent(cells, settings, [path for path in settings if path in list_conditions(cells)])
     facets = Facets.split(styles, parts, conditions)
     if not cells or count_values(cells, facets.keys) > MAX_PANELS or len(_group_methods(cells, facets)) > MAX_LINES:
-        return
-    frame = build_frame(cells, facets, handles=build_cost_handles(cells, facets, metric))
-    draw_over_cost(frame.panels, cells, facets, metric, x)
-    frame.label()
-    labels = cells[0].labels
-    title = f"final {label_metric(metric, cells)} against {format_label(x)}"
-    png = directory / f"final_{safe_name(metric)}_vs_{x}.png"
+        return None
+    return chart_costs(cells, facets, lead.metric, lead.cost)
+
+
+def chart_costs(
+    cells: Sequence[Cell], facets: Facets, metric: str, x: str, first_experiment: Path | None = None
+) -> Chart:
+    """The chart of cells that have final values of both. Those of other experiments than the first are stars."""
+    draw = partial(_draw_over_cost, cells=cells, facets=facets, metric=metric, x=x, first_experiment=first_experiment)
     note = "A point is the mean of a cell, with one standard deviation. A line joins the budgets of one method."
-    plot = Plot(labels["task"], labels["model"], "final", title, x, png, note)
-    save_plot(frame.figure, plot, provenance)
-    yield plot
+    return Chart(cells, facets, draw, _build_handles(cells, facets, metric, first_experiment), notes=[note])
 
 
 def select_priced_cells(cells: Sequence[Cell], metric: str, x: str) -> list[Cell]:
@@ -73,7 +93,7 @@ def select_priced_cells(cells: Sequence[Cell], metric: str, x: str) -> list[Cell
     return [cell for cell in cells if is_finite(cell.statistics(metric)[0]) and read_cost(cell, x) is not None]
 
 
-def build_cost_handles(
+def _build_handles(
     cells: Sequence[Cell], facets: Facets, metric: str, first_experiment: Path | None = None
 ) -> list[Line2D]:
     """The entries of the legend."""
@@ -94,12 +114,18 @@ def _choose_looks(
     marks = [mark for own in options for mark in own]
     graphs = [styles.topology(members[0].labels["cell"]) for members in methods.values()]
     if len(set(marks)) != len(marks) or len(marks) != len(methods):
-        marks = [(PALETTE[index % len(PALETTE)], _MARKERS[index % len(_MARKERS)]) for index in range(len(methods))]
+        marks = list(itertools.islice(zip(itertools.cycle(styles.palette), itertools.cycle(_MARKERS)), len(methods)))
         if len(set(graphs)) == len(graphs):
             marks = [(styles.color_topology(graph), styles.mark_topology(graph)) for graph in graphs]
-    looks = {}
+    looks: dict[str, dict[str, Any]] = {}
     for (name, members), (color, marker) in zip(methods.items(), marks, strict=True):
-        looks[name] = _LINE_LOOK | {"color": color, "marker": marker}
+        style = styles.paint(members[0], Style(color, "-", marker))
+        looks[name] = {
+            "color": style.color,
+            "marker": marker,
+            "linewidth": scale_line(1),
+            "markersize": scale_marker(5),
+        }
         if all(is_entry(cell, first_experiment) for cell in members):
             looks[name] |= _ENTRY_LOOK
     return looks
@@ -113,7 +139,7 @@ def _get_mark(cell: Cell, styles: Styles) -> tuple[str, str]:
     return style.color, style.marker
 
 
-def draw_over_cost(
+def _draw_over_cost(
     panels: Mapping[str, Axes],
     cells: Sequence[Cell],
     facets: Facets,
@@ -133,6 +159,8 @@ def draw_over_cost(
     for name, look in _choose_looks(methods, facets.styles, first_experiment).items():
         for title, line in group_by(methods[name], facets.get_title).items():
             _draw_method(panels[title], line, metric, x, look)
+    for axes in panels.values():
+        nest_markers(axes)
 
     baselines = [cell for cell in cells if not is_entry(cell, first_experiment)]
     for title, members in group_by(baselines, facets.get_title).items():

@@ -5,6 +5,7 @@ joins the graphs that share all other settings.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +18,12 @@ from gossipsim.report import metrics as report_metrics
 from gossipsim.report.composition import Composition
 from gossipsim.report.curves import Curve
 from gossipsim.report.facets import Facets, choose_facets
-from gossipsim.report.figures.axes import compute_bars, scale_vertically, set_log_ticks, thin_ticks
+from gossipsim.report.figures.axes import compute_bars, nest_markers, scale_vertically, set_log_ticks, thin_ticks
+from gossipsim.report.figures.chart import Chart, format_call, render_chart
 from gossipsim.report.figures.final_values import describe_seeds, prefers_log_axis
-from gossipsim.report.figures.frame import MUTED, build_frame
+from gossipsim.report.figures.frame import MUTED
 from gossipsim.report.figures.names import fit_names
-from gossipsim.report.figures.settings import Plot, save_plot
+from gossipsim.report.figures.settings import Plot, save_plot, scale_line, scale_marker
 from gossipsim.report.provenance import Provenance
 from gossipsim.report.scales import add_margin
 from gossipsim.report.style import DASHES, Styles
@@ -35,20 +37,32 @@ def draw_spectral_gap(
     directory: Path, cells: Sequence[Cell], styles: Styles, parts: Composition, provenance: Provenance, metric: str
 ) -> Iterator[Plot]:
     """The figure of a metric, if these cells of one task and model have several topologies."""
-    x = "spectral_gap"
-    cells = select_drawable_cells(cells, metric, x)
-    if len({styles.topology(cell.labels["cell"]) for cell in cells}) < 2:
+    chart = chart_spectral_gap(cells, styles, parts, metric)
+    if chart is None:
         return
-    facets = choose_facets(cells, styles, parts, without=[TOPOLOGY], only_if_crowded=True)
-    frame = build_frame(cells, facets, handles=build_property_handles(cells, facets))
-    draw_over_property(frame.panels, cells, facets, metric, x)
-    frame.label()
+    x = "spectral_gap"
     labels = cells[0].labels
-    title = f"final {label_metric(metric, cells)} against the spectral gap"
+    title = f"final {label_metric(metric, chart.cells)} against the spectral gap"
     png = directory / f"final_{safe_name(metric)}_vs_{x}.png"
-    plot = Plot(labels["task"], labels["model"], "final", title, x, png, describe_seeds(cells, metric))
-    save_plot(frame.figure, plot, provenance)
+    call = format_call(metric, x=x, panels=list(chart.facets.paths))
+    plot = Plot(labels["task"], labels["model"], "final", title, x, png, chart.caption, call=call)
+    save_plot(render_chart(chart), plot, provenance)
     yield plot
+
+
+def chart_spectral_gap(cells: Sequence[Cell], styles: Styles, parts: Composition, metric: str) -> Chart | None:
+    """The chart with as few panels as its lines need; None without several topologies."""
+    cells = select_drawable_cells(cells, metric, "spectral_gap")
+    if len({styles.topology(cell.labels["cell"]) for cell in cells}) < 2:
+        return None
+    facets = choose_facets(cells, styles, parts, without=[TOPOLOGY], only_if_crowded=True)
+    return chart_property(cells, facets, metric, "spectral_gap")
+
+
+def chart_property(cells: Sequence[Cell], facets: Facets, metric: str, x: str) -> Chart:
+    """The chart of cells that have finite values of both."""
+    draw = partial(_draw_over_property, cells=cells, facets=facets, metric=metric, x=x)
+    return Chart(cells, facets, draw, _build_handles(cells, facets), notes=[describe_seeds(cells, metric)])
 
 
 def select_drawable_cells(cells: Sequence[Cell], metric: str, x: str) -> list[Cell]:
@@ -70,7 +84,7 @@ def _read_seeds(cell: Cell, metric: str, x: str) -> NDArray[np.float64]:
     return np.compress(np.isfinite(points).all(axis=1), points, axis=0)
 
 
-def draw_over_property(panels: Mapping[str, Axes], cells: Sequence[Cell], facets: Facets, metric: str, x: str) -> None:
+def _draw_over_property(panels: Mapping[str, Axes], cells: Sequence[Cell], facets: Facets, metric: str, x: str) -> None:
     """Draws each cell on the axes of its panel."""
     seeds = {id(cell): _read_seeds(cell, metric, x) for cell in cells}
     all_positions, all_values = np.concatenate(list(seeds.values())).T
@@ -79,7 +93,7 @@ def draw_over_property(panels: Mapping[str, Axes], cells: Sequence[Cell], facets
         for title, line in group_by(members, facets.get_title).items():
             means = sorted(tuple(seeds[id(cell)].mean(axis=0)) for cell in line)
             color = _find_shared_color(members, facets.styles)
-            panels[title].plot(*zip(*means, strict=True), color=color, linestyle=_pick_dash(index), linewidth=0.8)
+            panels[title].plot(*zip(*means, strict=True), color=color, linestyle=_pick_dash(index), lw=scale_line(0.8))
     centers = [_summarize_seeds(seeds[id(cell)]) for cell in cells]
     for axes in panels.values():
         _scale_positions(axes, all_positions, x)
@@ -89,9 +103,12 @@ def draw_over_property(panels: Mapping[str, Axes], cells: Sequence[Cell], facets
         color = facets.styles.of(cell).color
         marker = facets.styles.mark_topology(facets.styles.topology(cell.labels["cell"]))
         bars = compute_bars(axes, center)
-        axes.errorbar(center.x, center.mean, bars, color=color, marker=marker, markersize=4.2, elinewidth=0.8, zorder=3)
+        sizes: dict[str, Any] = {"markersize": scale_marker(4.2), "elinewidth": scale_line(0.8)}
+        axes.errorbar(center.x, center.mean, bars, color=color, marker=marker, zorder=3, **sizes)
         positions, values = seeds[id(cell)].T
-        axes.scatter(positions, values, s=4, color=color, linewidths=0, alpha=0.6)
+        axes.scatter(positions, values, s=scale_marker(2) ** 2, color=color, linewidths=0, alpha=0.6)
+    for axes in panels.values():
+        nest_markers(axes)
 
 
 def _summarize_seeds(points: NDArray[np.float64]) -> Curve:
@@ -112,7 +129,7 @@ def _scale_positions(axes: Axes, positions: NDArray[np.float64], x: str) -> None
     thin_ticks(axes)
 
 
-def build_property_handles(cells: Sequence[Cell], facets: Facets) -> list[Line2D]:
+def _build_handles(cells: Sequence[Cell], facets: Facets) -> list[Line2D]:
     """The legend: the lines if there are several, then the markers of the graphs."""
     styles = facets.styles
     lines = _group_lines(cells, facets)
@@ -125,7 +142,9 @@ def build_property_handles(cells: Sequence[Cell], facets: Facets) -> list[Line2D
     for name, members in by_graph.items():
         color = _find_shared_color(members, styles)
         marker = styles.mark_topology(name)
-        handles.append(Line2D([], [], color=color, marker=marker, markersize=4.2, linestyle="", label=labels[name]))
+        handles.append(
+            Line2D([], [], color=color, marker=marker, ms=scale_marker(4.2), linestyle="", label=labels[name])
+        )
     return handles
 
 

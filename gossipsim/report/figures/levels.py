@@ -14,6 +14,7 @@ from gossipsim.report.figures.axes import compute_bars
 from gossipsim.report.figures.frame import NEUTRAL
 from gossipsim.report.figures.lines import measure_seeds
 from gossipsim.report.figures.names import fit_names
+from gossipsim.report.figures.settings import scale_line
 from gossipsim.report.references import ReferenceCell
 from gossipsim.report.style import DASHES, Style
 from gossipsim.results import Run, Summary, summarize
@@ -61,11 +62,12 @@ def build_levels(
     names: list[str] = []
     for (panel, name), members in namesakes.items():
         looks = _distinguish(name, list(members.values()), facets)
-        for summary, (label, color) in zip(members, looks, strict=True):
+        for (summary, reference), (label, color) in zip(members.items(), looks, strict=True):
             if label not in names:
                 names.append(label)
             dash = DASHES[1 + names.index(label) % (len(DASHES) - 1)]  # the first one is solid
-            levels.append(Level(label, panel, Style(colors.get(name) or color, dash, ""), summary))
+            style = Style(colors.get(name) or color, dash, "")
+            levels.append(Level(label, panel, facets.styles.paint(reference.cell, style), summary))
     return levels
 
 
@@ -96,7 +98,7 @@ def draw_levels(panels: Mapping[str, Axes], levels: Sequence[Level]) -> None:
         if axes is None:  # none of its rivals has a value
             continue
         mean = level.summary.mean
-        axes.axhline(mean, color=level.style.color, linestyle=level.style.dash, linewidth=0.9, zorder=1.8)
+        axes.axhline(mean, color=level.style.color, linestyle=level.style.dash, linewidth=scale_line(0.9), zorder=1.8)
         below, above = compute_bars(axes, level.curve)[:, 0]
         axes.axhspan(mean - below, mean + above, color=level.style.color, alpha=0.06, linewidth=0)
 
@@ -109,7 +111,9 @@ def build_level_handles(levels: Sequence[Level]) -> list[Line2D]:
         style = members[0].style
         if any(level.style != style for level in members):
             style = replace(style, color=NEUTRAL)
-        handles.append(Line2D([], [], color=style.color, linestyle=style.dash, linewidth=0.9, label=labels[name]))
+        handles.append(
+            Line2D([], [], color=style.color, linestyle=style.dash, linewidth=scale_line(0.9), label=labels[name])
+        )
     return handles
 
 

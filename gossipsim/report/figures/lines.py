@@ -21,9 +21,10 @@ from gossipsim.report.curves import Curve, build_curve, explain_missing_axis
 from gossipsim.report.facets import MAX_LINES, Facets
 from gossipsim.report.figures.names import shorten_compound_names, shorten_name
 from gossipsim.report.provenance import format_count
-from gossipsim.report.style import PALETTE, Style
+from gossipsim.report.style import Style
 from gossipsim.results import Cell, Run, get_metric_value, is_number, summarize
 from gossipsim.results.cell_names import name_lines
+from gossipsim.results.cells import get_metric
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.matching import run_matches_all
 from gossipsim.results.targets import Targets
@@ -164,7 +165,8 @@ def group_custom_lines(
     cells: Sequence[Cell], positions: AxisPositions, layout: Facets, figure: Figure
 ) -> Iterator[LineGroup]:
     """The lines defined in the configuration, in each panel that has their cells; each has its own color."""
-    free = [color for color in PALETTE if color not in {line.colour for line in figure.lines}]
+    palette = layout.styles.palette
+    free = [color for color in palette if color not in {line.colour for line in figure.lines}]
     for line in figure.lines:
         name = line.name or shorten_name(", ".join(map(str, line.where.values())), MAX_LEGEND_LENGTH)
         panels: dict[str, list[tuple[float, Cell]]] = {}
@@ -176,9 +178,9 @@ def group_custom_lines(
             style = layout.styles.of(members[0][1])
             if color is None:
                 color = style.color if style.color in free else free[0]
-                free = [other for other in free if other != color] or list(PALETTE)
+                free = [other for other in free if other != color] or list(palette)
             marker = marker or style.marker  # the legend has one entry for all panels
-            style = replace(style, color=color, marker=marker)
+            style = layout.styles.paint(members[0][1], replace(style, color=color, marker=marker))
             yield LineGroup(name, panel, style, sorted(members, key=lambda member: member[0]))
 
 
@@ -207,7 +209,9 @@ def build_curve_lines(groups: Sequence[LineGroup], figure: Figure) -> list[Line]
     """The curve of each group's cell, if it has recorded the metric."""
     lines = []
     for name, panel, style, ((_, cell), *_) in groups:
-        build = partial(build_curve, cell, figure.over, figure.metric, best_so_far=figure.best_so_far)
+        build = partial(
+            build_curve, cell, figure.over, get_metric([cell], figure.metric).name, best_so_far=figure.best_so_far
+        )
         line = build() or build(records="steps")
         if line is not None and line.advances:
             lines.append(Line.from_curve(name, panel, style, line))

@@ -1,14 +1,16 @@
 """The first figure of an experiment with `targets` or a `budget`. It has a panel per condition, such as the links."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from gossipsim.config import Figure
 from gossipsim.report.composition import Composition
 from gossipsim.report.facets import MAX_PANELS, Facets, count_values, list_settings, select_conditions
-from gossipsim.report.figures.compose import compose_figure
-from gossipsim.report.figures.dots import build_strips, compose_strips, describe_strips
+from gossipsim.report.figures.chart import Chart, format_call, render_chart
+from gossipsim.report.figures.compose import chart_lines
+from gossipsim.report.figures.dots import build_strips, chart_strips
 from gossipsim.report.figures.final_values import draw_finals
 from gossipsim.report.figures.levels import build_levels, describe_levels
 from gossipsim.report.figures.lines import (
@@ -38,34 +40,41 @@ def draw_opening(
     if opening.kind not in ("target", "budget") or opening.is_over_number:
         return
 
-    figure = Figure(name=opening.kind, metric=metric, over=over)
-    axis = split_references(opening.cells, over, styles, parts)
-    facets = _split_by_condition(axis, over)
-    measure = partial(Run.value, metric=metric)
-    levels = build_levels(axis.references, facets, measure)
-    if over in COUNTERS:
-        lines = build_curve_lines(group_lines(axis.cells, AxisPositions.for_curves(axis.cells), facets), figure)
-        if not lines:
-            return
-        image = compose_figure(figure, lines, axis.cells, facets, levels=levels)
-        lost = sum(not cell.complete for cell in axis.cells)
-        notes = [*format_notes(figure, lines, axis.cells, lost), *format_axis_notes(axis.cells, over)]
-    else:
-        strips = build_strips(axis.cells, over, facets, axis.parts, measure)
-        if not any(strip.values for strip in strips):
-            return
-        image = compose_strips(figure, strips, facets, levels)
-        notes = [describe_strips(strips)]
-    notes += describe_levels(axis.references, measure)
-
+    chart = chart_opening(opening, styles, parts)
+    if chart is None:
+        return
     labels = opening.cells[0].labels
     title = label_metric(metric, opening.cells)
     if opening.kind == "budget":
         title += ", within the budget"
     png = directory / f"{opening.kind}.png"
-    plot = Plot(labels["task"], labels["model"], "final", title, "", png, " ".join(notes), (metric, over))
-    save_plot(image, plot, provenance)
+    plot = Plot(labels["task"], labels["model"], "final", title, "", png, chart.caption, (metric, over), format_call())
+    save_plot(render_chart(chart), plot, provenance)
     yield plot
+
+
+def chart_opening(opening: Opening, styles: Styles, parts: Composition) -> Chart | None:
+    """The chart of a target or a budget, over a counter or a setting that is not a number; None without values."""
+    over = opening.over
+    figure = Figure(name=opening.kind, metric=opening.metric, over=over)
+    axis = split_references(opening.cells, over, styles, parts)
+    facets = _split_by_condition(axis, over)
+    measure = partial(Run.value, metric=opening.metric)
+    levels = build_levels(axis.references, facets, measure)
+    if over in COUNTERS:
+        lines = build_curve_lines(group_lines(axis.cells, AxisPositions.for_curves(axis.cells), facets), figure)
+        if not lines:
+            return None
+        chart = chart_lines(figure, lines, axis.cells, facets, levels)
+        lost = sum(not cell.complete for cell in axis.cells)
+        notes = [*format_notes(figure, lines, axis.cells, lost), *format_axis_notes(axis.cells, over)]
+    else:
+        strips = build_strips(axis.cells, over, facets, axis.parts, measure)
+        if not any(strip.values for strip in strips):
+            return None
+        chart = chart_strips(figure, strips, facets, levels)
+        notes = list(chart.notes)
+    return replace(chart, notes=[*notes, *describe_levels(axis.references, measure)])
 
 
 def _split_by_condition(axis: SweptCells, over: str) -> Facets:

@@ -21,6 +21,9 @@ from gossipsim.utils.progress import note_progress
 
 FONT = "gossipsim sans"
 FONT_SIZE = 8
+LINE_WIDTH = 1.2
+MARKER_SIZE = 3.2
+TICK_FONT_SIZE = 7
 _LETTERS = {*range(0x20, 0x7F), *range(0xA0, 0x180), *range(0x391, 0x3CA)}  # Latin and Greek
 _LETTERS |= set(map(ord, "−×·±‖₀₁₂∇–—…⁻⁰¹²³⁴⁵⁶⁷⁸⁹∞≤≥≈"))
 _SETTINGS: dict[str, Any] = {
@@ -33,11 +36,12 @@ _SETTINGS: dict[str, Any] = {
     "axes.axisbelow": True,
     "grid.linewidth": 0.4,
     "grid.color": "#dddddd",
-    "lines.markersize": 3.2,
+    "lines.linewidth": LINE_WIDTH,
+    "lines.markersize": MARKER_SIZE,
     "pdf.fonttype": 42,  # TrueType: journals refuse Type 3
     "text.parse_math": False,  # names of optimizers may hold a dollar sign
-    "xtick.labelsize": 7,
-    "ytick.labelsize": 7,
+    "xtick.labelsize": TICK_FONT_SIZE,
+    "ytick.labelsize": TICK_FONT_SIZE,
     "xtick.major.width": 0.6,
     "ytick.major.width": 0.6,
 }
@@ -58,6 +62,21 @@ def configure_matplotlib(text: Iterable[str], **settings: Any) -> None:
     families = [FONT, "DejaVu Sans", *_find_fallback_fonts("".join(sorted(uncovered)))] if uncovered else [FONT]
     rc_params: Any = {**_SETTINGS, "font.family": families, **settings}
     mpl.rcParams.update(rc_params)
+
+
+def is_customized(setting: Any) -> bool:
+    """Whether the user has changed one of the rcParams."""
+    return bool(mpl.rcParams[setting] != mpl.rcParamsDefault[setting])
+
+
+def scale_line(width: float) -> float:
+    """A width of the report's figures, in the current style."""
+    return width * float(mpl.rcParams["lines.linewidth"] / LINE_WIDTH)
+
+
+def scale_marker(size: float) -> float:
+    """A marker size of the report's figures, in the current style."""
+    return size * float(mpl.rcParams["lines.markersize"] / MARKER_SIZE)
 
 
 def _is_visible(character: str) -> bool:
@@ -151,6 +170,8 @@ class Plot:
     """The caption: the meaning of points and bands, and what is left out."""
     subject: tuple[str, str] | None = None
     """Its metric and the path or counter on its horizontal axis, if a report can open with it."""
+    call: str = ""
+    """The method of the results that draws it again, with its arguments."""
 
 
 def is_wide(png: Path) -> bool:

@@ -63,7 +63,7 @@ MAX_CONFIG_CHARS = 200_000
 class Picture:
     """A figure on the page; ``data`` is None if it is only linked, ``note`` goes into the caption.
 
-    A ``wide`` figure takes two columns.
+    A ``wide`` figure takes two columns. ``call`` draws it in Python.
     """
 
     title: str
@@ -71,6 +71,7 @@ class Picture:
     data: str | None
     note: str = ""
     wide: bool = False
+    call: str = ""
 
 
 @dataclass(frozen=True)
@@ -109,7 +110,7 @@ class Shards:
 
 def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance, metric: str | None = None) -> str:
     """The text of report.html."""
-    pictures = _embed_pictures(results.directory, plots)
+    pictures = _embed_pictures(results, plots)
     parts = _build_sections(results.winners, [plot for plot in plots if plot.section != "tuning"], pictures, metric)
     film = build_player(results.winners)
     shared_by_runs, run_labels = split_shared_labels([run.coordinates for run in results.runs])
@@ -207,15 +208,24 @@ def _format_entry(entry: Entry | None, metric: str) -> str:
     )
 
 
-def _embed_pictures(directory: Path, plots: Sequence[Plot]) -> dict[Path, Picture]:
+def _embed_pictures(results: Results, plots: Sequence[Plot]) -> dict[Path, Picture]:
     """Every figure by its file; embedded while there is space: the user's own, final values, then curves."""
     bytes_left, pictures = MAX_EMBEDDED_BYTES, {}
     for plot in sorted(plots, key=lambda plot: (plot.section != "asked", plot.section != "final", plot.x in COST_AXES)):
         bytes_left -= plot.png.stat().st_size
         data = "data:image/png;base64," + base64.b64encode(plot.png.read_bytes()).decode() if bytes_left >= 0 else None
-        path = plot.png.relative_to(directory).as_posix()
-        pictures[plot.png] = Picture(plot.title, path, data, plot.note, wide=is_wide(plot.png))
+        path = plot.png.relative_to(results.directory).as_posix()
+        pictures[plot.png] = Picture(plot.title, path, data, plot.note, is_wide(plot.png), _format_call(results, plot))
     return pictures
+
+
+def _format_call(results: Results, plot: Plot) -> str:
+    if not plot.call:
+        return ""
+    if plot.task and len(set(map(get_task_and_model, results.cells))) > 1:
+        task, model = (json.dumps(label, ensure_ascii=False) for label in (plot.task, plot.model))
+        return f"results.where(task={task}, model={model}).{plot.call}"
+    return f"results.{plot.call}"
 
 
 def _build_sections(
