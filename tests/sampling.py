@@ -1,15 +1,14 @@
-"""The marks `sampled`, which divides the cases of a test between the fast and the slow suite, and `takes_turns`.
+"""The mark `sampled`, which divides the cases of a test between the fast and the slow suite.
 
 With `sampled(3)`, the same three cases are always fast. The slow suite runs:
 
-    sampled(3)                      all other cases
-    sampled(3, cover=["a", "b,c"])  a fixed subset with every value of `a`, and every pair of `b` and `c`
-    sampled(3, slow=10)             ten other cases, which the commit chooses, so all get their turn over time
-    takes_turns                     the test for one commit in five; for tests of half a minute
+    sampled(3)                        all other cases
+    sampled(3, cover=["a", "b,c"])    a fixed subset with every value of `a`, and every pair of `b` and `c`
+    sampled(3, slow=1)                one other case, which the commit chooses, so all get their turn over time
+    sampled(3, expensive=["x", "y"])  one of the cases with these IDs, which the commit chooses, and all others
 
+Every test function keeps at least one case, and those of `MAIN_JOB` keep all. The collection fails otherwise.
 `--all-cases` runs everything, and `--part` divides that among machines.
-
-Cases that depend on the commit get the mark `rotating`. On a slow machine, `--seconds` makes their share smaller.
 """
 
 from __future__ import annotations
@@ -18,7 +17,6 @@ import hashlib
 import math
 import os
 import subprocess
-import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import islice
@@ -43,17 +41,12 @@ MAIN_JOB = (
 )
 """Experiments under torchrun, the laws over gloo, a sweep with its resume and report, and the stored releases."""
 
-TURNS = 5
-
 Case = pytest.Function
-
-_STARTED_AT = time.monotonic()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all-cases", action="store_true", help="run all slow cases, not only those of this commit")
     parser.addoption("--part", default="1/1", metavar="K/N", help="run only the K-th of N parts of the cases")
-    parser.addoption("--seconds", type=float, help="begin no case after this time; the commit orders the files")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -73,18 +66,6 @@ def _read_commit(folder: Path) -> str:
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     if config.getoption("markexpr") != "not slow" and not config.getoption("all_cases"):
         terminalreporter.write_line(f"To repeat this choice of slow cases, set {ROTATION}={os.environ[ROTATION]}")
-    if _is_out_of_time(config):
-        terminalreporter.write_line("The time of --seconds is over. Cases that are not counted below have not run.")
-
-
-def _is_out_of_time(config: pytest.Config) -> bool:
-    seconds = config.getoption("seconds")
-    return seconds is not None and time.monotonic() > _STARTED_AT + seconds
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_protocol(item: Case) -> bool | None:
-    return True if _is_out_of_time(item.config) else None
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -93,25 +74,24 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[Case]) -> N
     for item in items:
         if item.get_closest_marker("sampled"):
             tests[item.nodeid.partition("[")[0]].append(item)
-        if item.get_closest_marker("takes_turns"):
-            item.add_marker("rotating")
-    omitted = {case for name, cases in tests.items() for case in _divide_cases(name, cases)}
-    omitted |= {item for item in items if _waits_for_its_turn(item)}
+    omitted: set[Case] = set()
+    for name, cases in tests.items():
+        waiting = _divide_cases(name, cases)
+        _check_coverage(name, cases, waiting)
+        omitted.update(waiting)
     if config.getoption("all_cases"):
         omitted.clear()
     part, parts = map(int, config.getoption("part").split("/"))
     omitted |= {item for index, item in enumerate(items) if index % parts != part - 1}
     config.hook.pytest_deselected(items=list(omitted))
     items[:] = [item for item in items if item not in omitted]
-    if config.getoption("seconds") is not None:  # otherwise the same files would always come too late
-        items.sort(key=lambda item: _hash(f"{os.environ[ROTATION]} {item.location[0]}"))
 
 
-def _waits_for_its_turn(case: Case) -> bool:
-    """Applies `takes_turns`. The tests of a marked module run together, so its fixtures are built in one turn only."""
-    for marked, _ in case.iter_markers_with_node("takes_turns"):
-        return _hash(marked.nodeid.partition("[")[0]) % TURNS != _hash(os.environ[ROTATION]) % TURNS
-    return False
+def _check_coverage(name: str, cases: Sequence[Case], waiting: Sequence[Case]) -> None:
+    if len(waiting) == len(cases):
+        raise pytest.UsageError(f"{name} runs no case")
+    if waiting and name.startswith(MAIN_JOB):
+        raise pytest.UsageError(f"{name} belongs to the main job, so all its cases must run")
 
 
 def _hash(text: str) -> int:
@@ -119,7 +99,7 @@ def _hash(text: str) -> int:
 
 
 def _divide_cases(name: str, cases: Sequence[Case]) -> list[Case]:
-    """Applies `sampled(n, slow=m)` or `sampled(n, cover=[...])`, and returns the cases that this commit omits.
+    """Applies `sampled`, and returns the cases that this commit omits.
 
     n cases stay fast, but none that has its own mark `slow`. The others are slow, in parts of m. Default: one part.
     """
@@ -134,10 +114,12 @@ def _divide_cases(name: str, cases: Sequence[Case]) -> list[Case]:
         covering = _cover_values(fast, others, mark.kwargs["cover"])
         return [case for case in others if case not in covering]
     size = mark.kwargs.get("slow", len(others))
+    if "expensive" in mark.kwargs:
+        others, size = [case for case in others if case.callspec.id in mark.kwargs["expensive"]], 1
     if size >= len(others):
         return []
-    for case in others:
-        case.add_marker("rotating")
+    if size == 0:
+        return others
     # With the name in the hash, the expensive parts of different tests do not always meet in the same commit.
     part = _hash(f"{os.environ[ROTATION]} {name}") % math.ceil(len(others) / size)
     chosen = set(islice(_order_cases(others, uses), part * size, (part + 1) * size))

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.sampling import MAIN_JOB
+
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[1]
@@ -55,26 +57,26 @@ def test_cover_has_every_value_and_does_not_rotate(tmp_path: Path) -> None:
     assert collect(tmp_path) == ALL_CASES
 
 
-def test_a_test_that_takes_turns_runs_whole_for_some_commits(tmp_path: Path) -> None:
-    (tmp_path / "test_sweep.py").write_text(SWEEP.replace("sampled(2, slow=6)", "takes_turns"))
-    assert {collect(tmp_path, TEST_ROTATION=rotation) for rotation in "0123"} == {frozenset(), frozenset(ALL_CASES)}
+def test_expensive_cases_take_turns_and_cheap_ones_all_run(tmp_path: Path) -> None:
+    (tmp_path / "test_sweep.py").write_text(SWEEP.replace("slow=6", "expensive=['1-c', '2-c']"))
+    choices = {collect(tmp_path, TEST_ROTATION=rotation) for rotation in "0123"}
+    assert choices == {frozenset(ALL_CASES - {"1-c"}), frozenset(ALL_CASES - {"2-c"})}
     assert collect(tmp_path, "--all-cases") == ALL_CASES
 
 
-def test_only_cases_that_depend_on_the_commit_are_marked_as_rotating(tmp_path: Path) -> None:
-    (tmp_path / "test_sweep.py").write_text(SWEEP)
-    assert collect(tmp_path, "-m", "rotating") == collect(tmp_path, "-m", "slow")
-    (tmp_path / "test_sweep.py").write_text(SWEEP.replace("slow=6", "cover=['digit']"))
-    assert not collect(tmp_path, "-m", "rotating")
+def test_function_without_a_case_fails_the_collection(tmp_path: Path) -> None:
+    (tmp_path / "test_sweep.py").write_text(SWEEP.replace("2, slow=6", "0, slow=0"))
+    outcome = run_pytest(tmp_path)
+    assert outcome.returncode == pytest.ExitCode.USAGE_ERROR
+    assert "test_sweep.py::test_sweep runs no case" in outcome.stderr
 
 
-def test_time_limit_omits_later_cases_and_keeps_a_failure(tmp_path: Path) -> None:
-    body = "import tests.sampling; tests.sampling._STARTED_AT -= 600; assert False"
-    (tmp_path / "test_sweep.py").write_text(SWEEP.replace("pass", body))
-    outcome = run_pytest(tmp_path, "--seconds=1000")
-    assert outcome.returncode == 1
-    assert "2 failed" in outcome.stdout
-    assert "have not run" in outcome.stdout
+def test_cases_of_the_main_job_cannot_take_turns(tmp_path: Path) -> None:
+    path = tmp_path / MAIN_JOB[0]
+    path.parent.mkdir(parents=True)
+    path.write_text(SWEEP)
+    assert "belongs to the main job, so all its cases must run" in run_pytest(tmp_path).stderr
+    assert all((ROOT / name).is_file() for name in MAIN_JOB)
 
 
 def test_parts_have_each_case_once(tmp_path: Path) -> None:
@@ -88,6 +90,7 @@ def test_run_without_git_prints_how_to_repeat_its_choice(tmp_path: Path) -> None
     assert "set TEST_ROTATION=0\n" in run_pytest(tmp_path, "-m", "slow", PATH=str(tmp_path)).stdout
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("text", "is_allowed"),
     [

@@ -23,7 +23,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -43,15 +43,9 @@ jobs:
         run: sudo apt-get update -qq && sudo apt-get install -y -qq --no-install-recommends texlive-latex-recommended
       - name: Install gossipsim
         run: uv pip install --no-deps -e .
-      - name: Check style and types
-        if: matrix.python == '3.11' # the version that ruff and mypy target
-        run: |
-          ruff check .
-          ruff format --check .
-          mypy gossipsim
-      - name: Run the fast tests
-        timeout-minutes: 40
-        run: pytest -n auto --dist worksteal
+      - name: Check style, types, the fast tests and the main job
+        timeout-minutes: 60
+        run: .ci/quick
       - name: Check the released names and results
         run: pytest -m slow tests/architecture/test_released_names.py tests/stored/test_releases.py
         env:

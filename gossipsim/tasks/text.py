@@ -92,7 +92,8 @@ class TextTask(LanguageModeling):
         context: Context length in tokens.
         tokens: "bytes", "characters", the JSON file of a tokenizer of Hugging Face's `tokenizers`, or the name or
             folder of a model of transformers, such as "distilbert/distilgpt2".
-        test: Fraction of the text for the test set, or another text in any form of `path`. Default: 0.1, or 0 with `{node}`.
+        test: Fraction of the text for the test set, or another text in any form of `path`. Default: 0.1, or 0 with
+            `{node}`.
         val: Validation set, in the same form as `test`.
         groups: Group of each sequence, for :class:`gossipsim.data.ByGroup`: "file" for each file or help topic, a
             string that separates the groups in a text, such as "<|endoftext|>", or a number of contiguous parts of

@@ -233,6 +233,7 @@ def test_a_share_does_not_silently_renumber_saved_indices():
         train((X, Y), partition=[range(10), range(10, 36)], val=0.25)
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_names_are_not_in_the_key_but_other_names_train_again():
     named = gs.per_node(CLIENTS)
@@ -257,6 +258,7 @@ def test_metrics_add_to_a_task():
     assert run.last["test_f1"] == pytest.approx(run.last["test_accuracy"])
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_other_metrics_of_a_task_train_again():
     path = write_table("all.csv")
@@ -316,6 +318,8 @@ def test_correction_affects_partitions_by_more_than_labels(partition, params, is
     assert ("test_owners" in list_corrections(plan(config).runs[0], since=3)) == is_affected
 
 
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("wards", "order", "corrections"),

@@ -219,6 +219,7 @@ class WarmingUp(nn.Sequential):
         return super().forward(x) * (1 + self.steps / 10)
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_late_draws_from_numpy_use_the_stream_of_the_node():
     class Late(WarmingUp):
@@ -237,7 +238,7 @@ def shuffled(node):
     return DataLoader(Noisy(), 5 + node, shuffle=True, generator=torch.Generator().manual_seed(node))
 
 
-@pytest.mark.sampled(0, cover=["law", "params"])
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("law", ["layout", "resume", "degenerate"])
 @pytest.mark.parametrize(
     "params",

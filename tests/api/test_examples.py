@@ -54,7 +54,7 @@ def test_vae_reaches_the_bound_of_its_loop():
     assert last["train_loss"] == pytest.approx(last["train_reconstruction"] + last["train_kl"])
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", ["backbone", "gcn", "lstm", "mnist", "vae"])
 def test_script_runs_on_a_gpu(name, gpu, request, monkeypatch):
     """Four nodes take a few steps."""

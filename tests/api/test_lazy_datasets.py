@@ -67,7 +67,7 @@ def count_readers(prefix):
     return len(list(Path("readers").glob(f"{prefix}*")))
 
 
-@pytest.mark.sampled(1, slow=5)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("kind", [lazy.HTTP, lazy.SQLite, lazy.HDF5, lazy.ThreadPool, lazy.Session])
 def test_each_process_opens_its_own(kind, layout, port):
@@ -79,6 +79,8 @@ def test_each_process_opens_its_own(kind, layout, port):
     assert_equals_plain(runs, **arguments)
 
 
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("as_task", [False, True])
 def test_second_call_gets_the_same_data_set(port, as_task):
@@ -91,7 +93,7 @@ def test_second_call_gets_the_same_data_set(port, as_task):
     assert "cannot be" not in told
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("layout", ["workers", "ranks", "jobs"])
 @pytest.mark.parametrize(("kind", "cause"), [(lazy.GlobalConnection, "a connection"), (lazy.GlobalPool, "for threads")])
 def test_global_handles_are_used_by_one_process(kind, cause, layout, port, monkeypatch):

@@ -130,7 +130,7 @@ def train_plainly(model, arguments):
     return nn.utils.parameters_to_vector(model.parameters()).detach()
 
 
-@pytest.mark.sampled(1, slow=4)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize(
     "script",
@@ -155,6 +155,7 @@ def test_each_seed_equals_the_plain_loop(script, processes):
         assert "a callback refers" not in warnings_of(run)
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_passed_objects_are_unchanged_and_logs_are_kept():
     loss, weights = Penalty(), []

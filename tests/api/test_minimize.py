@@ -107,6 +107,7 @@ FORMS = {
 }
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_default_with_a_set_is_defw(form: str) -> None:
@@ -143,6 +144,7 @@ def soft_threshold(x, step):
     return np.sign(x) * np.maximum(np.abs(x) - 0.1 * step, 0)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("regularizer", [regularizers.L1(0.1), soft_threshold])
 def test_default_with_a_regularizer_is_exact(regularizer) -> None:
@@ -246,6 +248,7 @@ def test_strategy_without_apply_obeys_the_laws(strategy) -> None:
     testing.check(config)
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_processes_give_the_same_bytes_and_results_are_reused() -> None:
     arguments = {"functions": loss, "x0": X0, "data": DATA, "constraint": numpy_lmo, "batch_size": 3, "steps": 4}

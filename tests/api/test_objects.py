@@ -188,6 +188,7 @@ class HeavyBall(SGD):
             p.data = p.data - 0.1 * p.grad + 0.5 * (p.data - previous)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", [gs.strategies.LocalThenGossip, gs.strategies.GradientTracking])
 def test_forward_and_step_may_replace_weights_and_attributes(strategy):
@@ -379,6 +380,7 @@ def test_loss_and_metrics_can_be_classes_or_partials_of_them():
     assert [run.last["test_loss"], run.last["test_ce"]] == pytest.approx(expected)
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_partition_can_be_a_partial_with_positional_arguments():
     partitions = partial(gs.data.Dirichlet, 0.5, min_samples=1), gs.data.Dirichlet(0.5, min_samples=1)

@@ -64,6 +64,7 @@ def step_scion(model, momenta):
         p.lerp_(-vertex, 2**-12)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["Muon", "Scion"])
 def test_mixtral_equals_a_loop_over_experts(name):

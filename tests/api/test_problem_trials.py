@@ -57,6 +57,7 @@ def lasso(x, A, b):
     return squares(x, A, b) + 0.1 * abs(x).sum()
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("function", "verdict"), [(hinge, "too large"), (lasso, "too small")])
 def test_trial_steps_replace_a_misleading_rate(function, verdict):

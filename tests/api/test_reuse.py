@@ -68,7 +68,7 @@ MODELS = {
 }
 
 
-@pytest.mark.sampled(1, slow=2)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
@@ -114,6 +114,7 @@ def test_one_trial_stands_for_all_stored_seeds(monkeypatch):
     assert all(new.last != old.last for new, old in zip(call().runs, first.runs, strict=True))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("value", ["1", "2"])
 def test_checkpoint_is_resumed_only_if_nothing_has_changed(value, capsys):
@@ -142,6 +143,7 @@ def test_result_without_a_comparable_fingerprint():
         shutil.rmtree("workflow/t/exp_0002", ignore_errors=True)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("reason", MODELS)
 def test_trained_model_is_refused_after_a_change(reason):

@@ -45,6 +45,7 @@ def build_frank_wolfe(parameters):
     return StochasticFrankWolfe(parameters, L1(RADIUS))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["object", "function"])
 def test_frank_wolfe_starts_in_its_set_in_every_form(form):
@@ -121,6 +122,7 @@ def test_muon_of_torch_gets_the_warning_about_skewed_data():
     assert "converges to the wrong point" in told
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "params", "expected"),
@@ -170,6 +172,7 @@ def test_metrics_fn_that_returns_a_number_is_named():
     assert "metrics_fn must return a dict" in run.error["message"]
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("length", "fits"), [(20, True), (2000, False), (10, False)])
 def test_schedule_is_judged_by_its_rates(length, fits):
@@ -250,6 +253,7 @@ class HalvesStart(StochasticFrankWolfe):
         return float(self.param_groups[0]["params"][0].data.mul_(0.5).norm())
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("cls", "factor"), [(KeepsStart, 1), (HalvesStart, 0.5)])
 def test_subclass_decides_on_its_start(cls, factor):
@@ -265,6 +269,7 @@ def train_named_graph():
     return train(build_model(), build_sites(), topology=nx.star_graph(["hub", "west", "east", "north"]))[0]
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "call"), [("feasible_start", train_infeasible_start), ("named_graph", train_named_graph)]

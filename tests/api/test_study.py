@@ -94,6 +94,7 @@ def stamp_results(name):
     return {path: path.stat().st_mtime_ns for path in Path("workflow", name).rglob("parameters.npz")}
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_study_equals_single_calls_even_if_it_is_killed_twice():
     expected = {
@@ -131,6 +132,7 @@ def list_tried(results, name):
     return list(dict.fromkeys(candidate.params[name] for candidate in selection.candidates))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("rates", "widen", "tried", "best"),
@@ -212,6 +214,7 @@ def test_seed_in_both_lists_is_trained_once_with_a_warning():
     assert sorted(run.seed for run in results.selected_cells[0].runs) == [0, 1]
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_further_seed_trains_only_the_winner(capsys):
     study = partial(minimize, lr=gs.tune(0.125, 0.25), selection={"seeds": [7], "widen": 1})

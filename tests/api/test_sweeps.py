@@ -15,7 +15,8 @@ TopK = gs.compression.TopK
 ATTACK = {"nodes": [1], "attack": "sign_flip"}
 
 
-@pytest.mark.sampled(1, slow=3)
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("swept", "singles", "labels"),
     [

@@ -129,6 +129,8 @@ def run_file(**options):
     return gs.run(config(), overrides={"trainer.params.engine": "loop"}, **options)
 
 
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("call", [partial(gs.train, net, (X, Y), nodes=2, epochs=2), minimize, run_file])
 def test_tensorboard_has_the_history(call, capsys):
@@ -194,6 +196,7 @@ def train_with(cfg):
     )
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_key_is_that_of_the_plain_values():
     cfg = OmegaConf.create(SETTINGS)
@@ -247,6 +250,7 @@ class Average:
         nodes.end_step()
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("rate", "count"), [({}, 0), ({"lr": 0.1}, 1)])
 def test_only_given_rates_are_reported_as_unused(rate, count):
@@ -277,6 +281,7 @@ main()
 """
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_strategy_with_a_node_of_hydra_is_reused():
     Path("mine.py").write_text(STRATEGY_WITH_NODE)

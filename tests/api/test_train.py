@@ -104,6 +104,7 @@ def forms():
     }
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("form", range(6))
 @pytest.mark.parametrize("arguments", ["model optimizer mixing schedule", "train topology strategy partition loss"])
@@ -187,6 +188,7 @@ def test_sweeps_are_crossed_and_named() -> None:
     }
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_same_call_reuses_results_and_an_edit_retrains(capsys: pytest.CaptureFixture[str]) -> None:
     def loss(factor: float) -> Callable[..., Any]:

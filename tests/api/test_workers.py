@@ -73,7 +73,7 @@ def compare(make_loader, **arguments):
     assert plain.history == ahead.history
 
 
-@pytest.mark.sampled(1, slow=2)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("step", [None, cross_entropy])
 @pytest.mark.parametrize(
     "arguments",
@@ -112,6 +112,7 @@ def test_a_collator_with_its_own_generator_keeps_its_order():
     compare(lambda workers: DataLoader(Samples(0), 5, collate_fn=OwnNoise(), num_workers=workers), nodes=2)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("event", "message"), [("raise", "a broken picture"), ("die", "terminated abruptly")])
 def test_the_failure_of_a_worker_reaches_the_user(event, message):

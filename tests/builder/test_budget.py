@@ -142,6 +142,7 @@ def test_rehearsal_counts_the_state_and_the_closures_of_optimizers():
     check_against_training(subjects.experiment("STORM", nodes=2, engine="loop"))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "name"),

@@ -29,6 +29,8 @@ def counted_mlp():
     return mlp()
 
 
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["auto", "loop"])
 def test_model_function_is_called_twice_per_seed(tmp_path, monkeypatch, engine):

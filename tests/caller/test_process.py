@@ -85,7 +85,7 @@ SLOW_LAWS = gs.testing.LAWS.keys() - {
 }  # one that launches runs, and one that builds the parts itself
 
 
-@pytest.mark.sampled(0, slow=4)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("call", [pytest.param(call, marks=[pytest.mark.slow] * (call in SLOW_LAWS)) for call in CALLS])
 def test_call_leaves_the_process_unchanged(call):
     file = write_experiment("a")
@@ -120,6 +120,7 @@ def test_run_releases_the_task():
     assert {task() for task in TASKS} == {None}
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_each_configuration_uses_the_module_beside_it(monkeypatch):
     first, second = write_experiment("a"), write_experiment("b", PARTS.replace("1.0", "2.0"))
@@ -130,6 +131,7 @@ def test_each_configuration_uses_the_module_beside_it(monkeypatch):
     assert sys.modules["beside"] is module
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_module_of_a_configuration_is_imported_again_after_an_edit():
     original, edited = run_and_identify(write_experiment("a")), PARTS.replace("1.0", "2.0")
@@ -138,6 +140,7 @@ def test_module_of_a_configuration_is_imported_again_after_an_edit():
     )
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_callers_module_keeps_its_key_until_it_is_reloaded(monkeypatch):
     file = write_experiment("a")
@@ -196,6 +199,7 @@ def test_warnings_as_errors_stop_before_training():
     assert not Path("wf").exists()
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_train_reports_warnings_of_new_and_stored_runs_once(capsys, monkeypatch):
     monkeypatch.setattr("gossipsim.trainers.evaluation.Evaluator.warnings", ["seen during the run"])

@@ -57,6 +57,7 @@ def assert_undisturbed(run, parts, stored=()):
     assert (run.summary, run.history, run.steps) == (summary, expected.history, expected.steps)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", HARMLESS)
 def test_harmless_attribute_is_named_and_the_run_continues(name, capsys):
@@ -67,6 +68,7 @@ def test_harmless_attribute_is_named_and_the_run_continues(name, capsys):
     assert_undisturbed(run, HARMLESS[name], stored=[warning])
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("name", NEEDED)
@@ -78,6 +80,7 @@ def test_run_that_needs_an_omitted_attribute_starts_again(name, processes):
     assert_undisturbed(run, NEEDED[name])
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SAVED)
 def test_state_in_and_around_built_in_parts_is_saved(name, capsys):
@@ -88,6 +91,7 @@ def test_state_in_and_around_built_in_parts_is_saved(name, capsys):
     assert_undisturbed(run, SAVED[name])
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 1)])
 @pytest.mark.parametrize("parts", [{"callbacks": [Distance()]}, SECONDS, ROWS])
@@ -99,6 +103,7 @@ def test_only_rows_of_hosted_nodes_need_the_same_processes(parts, before, after,
     assert_undisturbed(run, parts, stored=[] if parts is ROWS else messages)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("transport", "program"), [("gloo", "NEEDED['growing ball']"), ("shared", "ROWS")])
 def test_torchrun_job_starts_a_run_again_by_itself(transport, program):
@@ -124,6 +129,7 @@ def test_stopped_run_goes_back_one_checkpoint_only_once(capsys):
     assert_undisturbed(run, HARMLESS["path"], stored=[warning])
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["no record", "other platform", "own metric"])
 def test_undecided_check_leaves_a_warning_in_the_result(obstacle):
@@ -139,7 +145,7 @@ def test_undecided_check_leaves_a_warning_in_the_result(obstacle):
     assert warning in run.summary["warnings"]
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("name", [*OCCASIONAL, "path", "growing ball"])
 def test_finished_run_with_omitted_state_is_not_extended(name, capsys):
     parts = (HARMLESS | NEEDED | OCCASIONAL)[name]
@@ -153,6 +159,7 @@ def test_finished_run_with_omitted_state_is_not_extended(name, capsys):
     assert_undisturbed(run, parts)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [10, 5, 7])
 @pytest.mark.parametrize("name", OCCASIONAL)

@@ -48,6 +48,7 @@ def check(place: Workplace, content: Config, processes: int, kind: str, message:
     return error
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("processes", "node", "rank"), [(1, None, 0), (2, None, 1), (4, 3, 3)])
 def test_strategy_error_fails_the_run(processes: int, node: int | None, rank: int, place: Workplace) -> None:
@@ -65,6 +66,7 @@ def test_strategy_error_fails_the_run(processes: int, node: int | None, rank: in
     assert f"failed at {place_name}: RuntimeError: strategy gave up" in outcome.out
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 4])
 def test_optimizer_error_names_its_node(processes: int, place: Workplace) -> None:
@@ -151,6 +153,7 @@ def test_report_failure_keeps_the_results(place: Workplace, monkeypatch: pytest.
     assert (place.folder / "wf/exp_0001/results.csv").is_file()
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("processes", [1, 4])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.slow

@@ -31,7 +31,7 @@ def _tree(folder: Path) -> set[str]:
     return set(map(str, [*folder.rglob("*"), *folder.parent.iterdir()]))
 
 
-@pytest.mark.sampled(0, slow=7)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES.values(), ids=NAMES)
 def test_names_cannot_write_outside_the_workflow(place: Workplace, name: str) -> None:

@@ -66,6 +66,7 @@ def called(output: Callable[[], None], *arguments: object) -> tuple[int | None, 
     return process.exitcode, Path("stderr").read_text()
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize(

@@ -22,6 +22,7 @@ def _config(**trainer: Any) -> helpers.Config:
     return helpers.config(task, nodes=2, trainer=helpers.FULL_BATCHES | {"log_every": 2} | trainer)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("monitor", ["full", "light"])
 def test_only_full_monitoring_sends_rows_and_names_the_setting(
     monitor: str, place: Workplace, monkeypatch: pytest.MonkeyPatch
@@ -39,6 +40,7 @@ def test_only_full_monitoring_sends_rows_and_names_the_setting(
     assert f'data-value="{float(long["monitoring_bytes"])}"' in table
 
 
+@pytest.mark.reuse_checks
 def test_real_bytes_survive_a_resume(place: Workplace) -> None:
     assert place.run(_config(steps=6), processes=2).code == 0
     assert "resuming from step" in place.run(_config(steps=12), "--exp-id", "1", processes=2).out

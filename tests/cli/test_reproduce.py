@@ -46,6 +46,7 @@ def extra(strategy: str) -> dict[str, Any]:
     return experiment | {"workflow": "wf", "claims": [claim | {"where": {"strategy": "EXTRA"}}]}
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "verdict"), [("gossipsim.strategies.EXTRA", "PASS"), ("broken.Forgetful", "FAIL")]

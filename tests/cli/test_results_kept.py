@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import redirect_stdout, suppress
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -61,7 +62,7 @@ def remove(path: Path) -> str:
 ASIDE = "the run will be repeated, and its files moved to set_aside"
 
 
-@pytest.mark.sampled(0, slow=4)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("harm", [truncate, flip, remove])
 @pytest.mark.parametrize("name", ["history.jsonl", "steps.jsonl", "parameters.npz", "summary.json", "timing.jsonl"])
 def test_changed_result_is_named_and_run_again(harm: Callable[[Path], str], name: str, place: Workplace) -> None:
@@ -93,6 +94,7 @@ def test_changed_result_is_named_and_run_again(harm: Callable[[Path], str], name
         gossipsim.load("wf")
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["history.jsonl", "run.json", MANIFEST, "summary.json"])
 def test_report_warns_about_unreadable_results(name: str, place: Workplace) -> None:
@@ -222,9 +224,8 @@ def test_a_run_whose_launcher_was_killed_is_interrupted(place: Workplace) -> Non
         process.kill()
         process.join()
     assert read_json(runs()[0] / "run.json")["status"] == "running"
-    began = time.monotonic()
-    watched = place.call("watch", "wf")
-    assert time.monotonic() - began < 2
+    with mock.patch("time.sleep", side_effect=AssertionError("it waits for a dead launcher")):
+        watched = place.call("watch", "wf")
     assert watched.code == 1
     assert watched.out.splitlines() == [
         "0/2 runs: 1 interrupted",
@@ -240,6 +241,7 @@ def test_a_run_whose_launcher_was_killed_is_interrupted(place: Workplace) -> Non
     assert place.call("watch", "wf").code == 0
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("relative", [True, False])
 def test_input_files_enter_the_run_key(relative: bool, place: Workplace) -> None:

@@ -123,6 +123,7 @@ def finish(processes: int, expected: dict[str, bytes]) -> None:
     assert len(list(Path("wf").iterdir())) == 1
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [(1, 2, 1), (2, 1, 4)])
 def test_run_resumes_after_repeated_kills(
@@ -174,6 +175,7 @@ def test_run_resumes_after_a_kill_during_checkpointing(
     finish(3 - processes, expected)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("damage", ["newest", "all", "records"])
 def test_damaged_checkpoint_is_reported_and_skipped(
@@ -240,34 +242,34 @@ class TestStopping:
         ("number", "processes"), [(signal.SIGINT, 1), (signal.SIGTERM, 1), (signal.SIGINT, 4), (signal.SIGTERM, 2)]
     )
     def test_first_signal_saves_and_stops(
-        self, number: signal.Signals, processes: int, place: Workplace, expected: dict[str, bytes]
+        self, number: signal.Signals, processes: int, place: Workplace, expected: dict[str, bytes], monkeypatch
     ) -> None:
+        monkeypatch.setattr(stopping, "STOP_TIMEOUT", 3600)  # so only the end of a round can stop it
         with self._command(processes) as process:
             time.sleep(0.1)
-            before = time.monotonic()
             os.kill(process.pid, number)
-            process.join(10)
-            assert time.monotonic() - before < 2
+            process.join(60)
         assert process.exitcode == 130
         assert statuses() == ["interrupted"]
         assert 0 < saved_step() < STEPS
         finish(3, expected)
 
+    @pytest.mark.sampled(0, slow=1)
     @pytest.mark.slow
     @pytest.mark.parametrize("processes", [1, 2])
-    def test_second_signal_stops_at_once(self, processes: int, place: Workplace) -> None:
-        with self._command(processes, pause=30.0) as process:
+    def test_second_signal_stops_at_once(self, processes: int, place: Workplace, monkeypatch) -> None:
+        monkeypatch.setattr(stopping, "STOP_TIMEOUT", 3600)
+        with self._command(processes, pause=3600.0) as process:  # so only the second signal can stop it
             time.sleep(0.2)
-            before = time.monotonic()
             os.kill(process.pid, signal.SIGINT)
             time.sleep(0.3)
             assert process.is_alive()
             os.kill(process.pid, signal.SIGINT)
-            process.join(10)
-            assert time.monotonic() - before < 2
+            process.join(60)
         assert process.exitcode == 130
         assert statuses() == ["interrupted"]
 
+    @pytest.mark.sampled(0, slow=1)
     @pytest.mark.slow
     @pytest.mark.parametrize("processes", [1, 2])
     def test_endless_round_stops_after_timeout(

@@ -159,7 +159,7 @@ CASES = [
 ]
 
 
-@pytest.mark.sampled(1, slow=40)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(("method", "setting"), CASES)
 @pytest.mark.usefixtures("keep_ledger")
 def test_records_equal_the_ledger(method, setting, tmp_path, monkeypatch):

@@ -236,6 +236,7 @@ def test_own_strategy_that_cuts_the_last_epoch_gets_the_remedy(train_epochs):
     assert run.ends_within_round
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["SCAFFOLD", "KGT", "LTADMM", "DiLoCo", "StreamingDiLoCo", "FedProx", "ClippedGossip"])
 def test_short_last_round_equals_a_round_with_that_many_steps(name, train_epochs):
@@ -256,6 +257,7 @@ def test_scaffnew_exchanges_after_the_last_epoch_and_its_seeds_share_a_curve(tra
     assert list(build_curve(results.cells[0], "step", "train_loss").x) == sorted(steps)
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_postponed_evaluations_have_their_snapshots_also_in_a_continued_run(train_epochs):
     train = partial(train_epochs, gs.strategies.LocalThenGossip(3), batch_size=2, val=(INPUTS[0], TARGETS[0]))

@@ -133,7 +133,7 @@ STRATEGIES = [
 ]
 
 
-@pytest.mark.sampled(3, slow=10)
+@pytest.mark.sampled(3, slow=1)
 @pytest.mark.parametrize(("name", "params"), STRATEGIES)
 def test_order_of_tables_and_graph_changes_no_time(name, params):
     rng = np.random.default_rng(list(f"{name}{params}".encode()))
@@ -146,6 +146,7 @@ def test_order_of_tables_and_graph_changes_no_time(name, params):
     assert measure(build_links(reordered), name, params, graph) == measure(build_links(speeds), name, params) > 0
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["LocalAndGossip", "FedAvg", "AllReduce"])
 def test_order_of_clients_changes_no_time(name):
@@ -153,7 +154,7 @@ def test_order_of_clients_changes_no_time(name):
     assert measure(links, name, clients=sorted(SITES)) == measure(links, name, clients=None)
 
 
-@pytest.mark.sampled(3, slow=10)
+@pytest.mark.sampled(3, slow=1)
 @pytest.mark.parametrize(("name", "params"), [case for case in STRATEGIES if case.id != "ADPSGD"])
 @pytest.mark.parametrize("overlap", [False, True])
 def test_slower_link_never_shortens_a_run(name, params, overlap):

@@ -118,7 +118,7 @@ def _fixed_point(graph: str, gamma: float) -> Array:
     return np.linalg.solve(np.eye(N * D) - W @ (np.eye(N * D) - ETA * H), ETA * W @ Hb).reshape(N, D)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("name", "graph"), [*((name, "ring") for name in COMPRESSORS), ("top 4", "star"), ("QSGD, blocks", "star")]
 )
@@ -268,6 +268,7 @@ def test_the_proved_gamma_has_the_proved_rate(spec: dict[str, Any], delta: float
         assert gossip.consensus + gossip.behind <= (1 - rho**2 * delta / 82) ** t * first
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "default", "too_large"),

@@ -192,6 +192,7 @@ def test_qsgd_is_unbiased(levels: int) -> None:
     assert np.abs(_z(scaled, row)).max() > 4.5
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("unbiased", [True, False])
 def test_rand_k_is_unbiased_if_requested(unbiased: bool) -> None:

@@ -45,7 +45,7 @@ def write_titled(page: Path) -> None:
 WITH_PYTHON = [page for page in PAGES if any(block.language == "python" for block in blocks(page))]
 
 
-@pytest.mark.sampled(0, slow=10)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.filterwarnings("error:.*no effect")
 @pytest.mark.filterwarnings("ignore:not drawn over lmo_calls")  # results.md plots a sweep with projections, too

@@ -156,6 +156,7 @@ def test_buffers_created_during_the_run_are_restored() -> None:
     assert torch.equal(first.engine.buffers()[4]["last"], second.engine.buffers()[4]["last"])
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("init", ["same", "independent"])
 def test_runs_with_buffers_resume(init: str) -> None:
@@ -163,6 +164,7 @@ def test_runs_with_buffers_resume(init: str) -> None:
     assert testing.resume(config, hosted=((2, "loop"), (1, "loop"), (1, "loop"))) == 3
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_engines_resume_from_each_others_buffers() -> None:
     config = _config("Counted", nodes=3, local_eval=False)

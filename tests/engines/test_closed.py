@@ -159,6 +159,7 @@ def test_closed_form_gradients_equal_autograd(problem: tuple[Any, Any], batch_si
     torch.testing.assert_close(closed.losses(), loop.losses(), rtol=tolerance, atol=0)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [SGD, MOMENTUM, PROJECTED, "torch.optim.Adam"])
 @pytest.mark.parametrize("task", [NOISY, LOGISTIC])
@@ -203,6 +204,7 @@ def test_fused_descend_equals_grad_and_apply_bitwise(task: Any, model: Any, dtyp
     assert torch.equal(one.X, two.X)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "config",

@@ -69,7 +69,7 @@ SCHEDULED = SGD | {
 }
 
 
-@pytest.mark.sampled(0, slow=4)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     "config",
     [

@@ -53,6 +53,7 @@ def compare_with_loop(engine="auto", spread=0.3, **options):
     return nodes
 
 
+@pytest.mark.sampled(0, expensive=["softplus-dtype0", "softplus-dtype1", "softmax-dtype0", "softmax-dtype1"])
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("name", SPELLINGS)
@@ -226,7 +227,7 @@ def train_one_step(tutorial, engine):
     return run, start - end
 
 
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", TUTORIALS)
 @pytest.mark.filterwarnings("ignore:Using a target size", "ignore:Implicit dimension choice")
 def test_a_run_of_a_tutorial_has_the_step_and_the_losses_of_the_loop(name, tmp_path, monkeypatch):

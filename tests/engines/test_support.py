@@ -480,6 +480,7 @@ def late_noise():
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 8), Late(add_noise), nn.Linear(8, 10))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("after", [1, 6])
 @pytest.mark.parametrize(("model", "augment"), [("pooled", f"{__name__}.RareCrop"), ("late_noise", None)])

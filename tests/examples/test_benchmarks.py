@@ -77,6 +77,7 @@ def test_findings_on_images_follow_from_the_runs(stored):
         assert stats.ttest_rel(ours, theirs).pvalue < 0.03
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.usefixtures("data_root")
 @pytest.mark.filterwarnings("ignore:.*(different versions|select)")
 @pytest.mark.parametrize("kind", ["strategy", "optimizer"])

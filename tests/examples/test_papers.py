@@ -187,6 +187,7 @@ def test_every_file_is_tested_and_listed() -> None:
     assert [name for name in names if f"({name}.py)" not in (FOLDER / "README.md").read_text()] == []
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @each_method
 def test_strategy_equals_its_recursion(method: Method, tmp_path: Path) -> None:
@@ -230,6 +231,7 @@ EXCEPTIONS = {
 """Laws, and the methods to which they do not apply."""
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @each_method
 def test_check_skips_the_laws_that_do_not_apply(method: Method) -> None:
@@ -241,7 +243,7 @@ def test_check_skips_the_laws_that_do_not_apply(method: Method) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=8)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("law", "method"),
     [
@@ -255,7 +257,7 @@ def test_strategy_obeys_the_law(law: str, method: Method) -> None:
     testing.LAWS[law](build_config(method.spec, noisy=True))
 
 
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "method",

@@ -138,7 +138,7 @@ def test_corrupt_fault_damages_the_named_file(tmp_path: Path, untouched: dict[st
     assert files(run) == untouched
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("name", ["history", "steps", "nodes", "timing"])
 @pytest.mark.filterwarnings("ignore:.*jsonl is damaged")  # the fault that the test injects

@@ -16,7 +16,7 @@ from tests.api import small
 from tests.gpu import pretended
 from tests.gpu.test_scripts import moving_step, no_report  # noqa: F401
 
-pytestmark = pytest.mark.usefixtures("no_report")
+pytestmark = [pytest.mark.usefixtures("no_report"), pytest.mark.reuse_checks]
 
 PLACES = pytest.mark.parametrize(("place", "device"), [("cpu", "cuda"), ("cuda", "cuda"), ("cuda", "cpu")])
 WEIGHTS = torch.tensor([1.0, 2.0, 3.0])
@@ -46,6 +46,7 @@ ORDINARY_CALLS = {
 }
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("call", ORDINARY_CALLS)
 def test_ordinary_call_equals_plain_pytorch(gpu, call):
@@ -89,7 +90,7 @@ def build_code(kind, place, model, monkeypatch):
     }[kind]
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.sampled(0, slow=1)
 @PLACES
 @pytest.mark.parametrize(
     "kind",

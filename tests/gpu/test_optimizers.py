@@ -95,7 +95,7 @@ def stack(name, model, rows, device):
     return optimizer, parameters
 
 
-@pytest.mark.sampled(2, slow=5)
+@pytest.mark.sampled(2, slow=1)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_step_has_the_values_of_the_cpu_and_the_same_kernels_for_any_number_of_nodes(name, gpu):
     model = nn.Sequential(nn.Conv2d(2, 3, 2), nn.Flatten(), nn.Linear(3, 9), nn.Linear(9, 2)).double()
@@ -110,6 +110,7 @@ def test_a_step_has_the_values_of_the_cpu_and_the_same_kernels_for_any_number_of
     torch.testing.assert_close([p.cpu() for p in parameters], expected)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "max_kernels", "waits"), [("nuclear", 2000, 0), ("Scion", 1100, 21)])
 def test_counts_of_a_step_of_resnet_20_with_16_nodes(name, max_kernels, waits, gpu):

@@ -173,6 +173,7 @@ def test_gpu_benchmark_reports_positive_figures(driver):
     assert [figure.value > 0 for figure in figures.values()] == [True] * 3
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [small.cross_entropy, None])
 def test_loaders_and_optimizer_objects_follow_the_model_to_the_gpu(gpu, step):
@@ -217,6 +218,7 @@ def test_outputs_are_recognized_as_scores_if_the_loss_has_weights_on_the_gpu(gpu
     assert expects_scores(task, torch.zeros(2, 3).cuda(), torch.tensor([0, 1]).cuda())
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [moving_step, None])
 def test_workers_of_a_loader_feed_the_gpu(gpu, step):

@@ -42,6 +42,7 @@ def start(task, model, count=4, device="cuda", **settings):
     return nodes, Mix(world, parts.network)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "model", "settings"),

@@ -78,6 +78,7 @@ def test_every_rank_gets_the_results_and_a_finished_call_is_not_repeated(
         assert (tmp_path / f"disk{host}" / "workflow").exists() == (host == 0)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("change", "named"),
     [
@@ -97,6 +98,7 @@ def test_rank_0_names_the_rank_and_the_part_that_differs(
     assert not (tmp_path / "disk0" / "workflow").exists()
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(("fault", "message"), [("kill", "rank 2 is gone"), ("raise", "RuntimeError: injected fault")])
 def test_rank_0_names_a_failed_rank_that_is_not_its_neighbor(
     fault: str, message: str, hosts: Hosts, tmp_path: Path
@@ -115,6 +117,7 @@ def test_rank_0_names_a_failed_rank_that_is_not_its_neighbor(
         assert not any(f"rank {rank} is gone" in output for rank in (0, 1, 3)), output
 
 
+@pytest.mark.reuse_checks
 def test_restarted_job_resumes_from_the_disk_of_rank_0(hosts: Hosts, tmp_path: Path) -> None:
     faults = [{"fault": "kill", "rank": 2, "step": 17}]
     write_on_disks(tmp_path, "c.json", [config(trainer=QUIET, faults=faults)] * HOSTS)

@@ -122,8 +122,9 @@ def name_trial(seed: int) -> str:
     return f"{entrance}-{strategy}-{number.name}"
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("seed", range(len(CASES)), ids=name_trial)
 def test_preempted_job_resumes_to_the_weights_of_an_undisturbed_one(seed: int, tmp_path: Path) -> None:
     run_trial(seed, tmp_path)

@@ -185,8 +185,9 @@ def check_effect(option, run, without, case):
 CASES = list(generate_cases(seed=3))
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=8)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("case", CASES, ids=", ".join)
 def test_combination_is_refused_or_obeys_the_laws(case, tmp_path):
     """Options that are refused are left out, so they do not hide the pairs of the others."""

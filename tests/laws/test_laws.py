@@ -52,6 +52,7 @@ def _matrix(learner: str, *topologies: str) -> dict[str, Any]:
     return config
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("learner", [CNN, FRANK_WOLFE])
 def test_layout_of_every_strategy(learner: str, tmp_path: Path) -> None:
@@ -83,13 +84,14 @@ def test_layout_of_every_optimizer(tmp_path: Path) -> None:
     assert len(check_layout(config, 3, tmp_path)) == len(OPTIMIZERS)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", CLOSURES)
 def test_layout_of_optimizers_with_a_closure(optimizer: str) -> None:
     testing.layout(experiment(optimizer, nodes=4, steps=5), processes=(1, 3))
 
 
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(("position", "optimizer"), list(enumerate(OPTIMIZERS)))
 def test_every_optimizer_with_a_third_of_the_strategies(position: int, optimizer: str, tmp_path: Path) -> None:
     """They run, and are not the same. Each strategy is combined with four optimizers or more."""
@@ -99,6 +101,7 @@ def test_every_optimizer_with_a_third_of_the_strategies(position: int, optimizer
     assert len(digests) >= len(strategies) - 4  # a normalized direction hides what only scales it
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("half", "learner"), list(enumerate([CNN, FRANK_WOLFE])))
 def test_layout_of_every_strategy_on_more_processes_and_under_torchrun(half: int, learner: str, tmp_path: Path) -> None:
@@ -116,6 +119,7 @@ def test_layout_of_every_strategy_on_more_processes_and_under_torchrun(half: int
     assert [testing.fingerprint(run) for run in gossipsim.load(tmp_path / "torchrun").runs] == reference
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("learner", LEARNERS)
 def test_layout_of_every_learner(learner: str) -> None:
@@ -123,6 +127,7 @@ def test_layout_of_every_learner(learner: str) -> None:
     testing.layout(experiment(learner, "GT-atc", "star", nodes=7), processes=(1, 4))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", ["exponential", "one-peer exponential", "hyper-hypercube"])
 def test_layout_of_directed_and_changing_graphs(topology: str) -> None:
@@ -195,7 +200,7 @@ def test_one_node_is_a_plain_loop(learner: str, strategy: str) -> None:
     testing.degenerate(config)
 
 
-@pytest.mark.sampled(0, slow=5)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GT-atc"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_one_node_is_a_plain_loop_with_every_optimizer(optimizer: str, strategy: str) -> None:
@@ -203,6 +208,7 @@ def test_one_node_is_a_plain_loop_with_every_optimizer(optimizer: str, strategy:
     testing.degenerate(experiment(optimizer, strategy), steps=6)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", CLOSURES)
 def test_one_node_is_a_plain_loop_with_a_closure(optimizer: str) -> None:

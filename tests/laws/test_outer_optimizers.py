@@ -20,6 +20,7 @@ def _outside(optimizer: Any, learner: str = CNN, **params: Any) -> dict[str, Any
     return experiment(learner, nodes=4) | {"strategy": strategy}
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("over", ["server", "graph"])
 def test_laws_hold_with_muon_as_outer_optimizer(over: str) -> None:

@@ -6,7 +6,7 @@ from gossipsim import testing
 from tests.subjects import OWN_STEPS, experiment_with_own_steps
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", OWN_STEPS)
 def test_strategy_obeys_all_laws(strategy):

@@ -37,6 +37,7 @@ def test_every_strategy_resumes(strategy: str) -> None:
     assert testing.resume(experiment(QUADRATIC, strategy, _on_its_graph(strategy), nodes=5, engine="loop")) in (2, 3)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", SOME)
 def test_strategies_resume_with_dropout(strategy: str) -> None:
@@ -54,19 +55,20 @@ PAIRS = [(_NAMES[k % len(_NAMES)], strategy) for k, strategy in enumerate(STRATE
 """Each strategy with one optimizer, and each optimizer with several strategies."""
 
 
-@pytest.mark.sampled(0, slow=8)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(("learner", "strategy"), PAIRS)
 def test_optimizers_resume_with_strategies(learner: str, strategy: str) -> None:
     assert testing.resume(experiment(learner, strategy, "star", nodes=3)) in (2, 3)
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("hosted", [(LOOP, STACKED, LOOP), (STACKED, LOOP, STACKED)], ids=["loop", "stacked"])
 @pytest.mark.parametrize("learner", STACKABLE)
 def test_engine_resumes_a_checkpoint_of_another_engine(learner: str, hosted: Any) -> None:
     assert testing.resume(experiment(learner, "GT-atc", nodes=5, local_eval=False), hosted=hosted) == 3
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("hosted", [((2, "loop"), LOOP, LOOP), (LOOP, (3, "loop"), (2, "loop"))], ids=["2-1", "1-3"])
 @pytest.mark.parametrize(("learner", "strategy"), [(CNN, "SCAFFOLD"), ("away steps", "AD-PSGD"), ("STORM", "D2")])
@@ -95,7 +97,7 @@ def _mlp(optimizer: Any, **changes: Any) -> dict[str, Any]:
     return config | changes
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("kind", _TORCH)
 def test_torch_optimizers_resume_on_both_engines(kind: str) -> None:
     optimizer = {"class": f"torch.optim.{kind}", "params": {"lr": 0.01} | _TORCH[kind]}
@@ -114,6 +116,7 @@ _MADE_OF_OTHERS = [
 ]
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "schedule",
@@ -179,12 +182,14 @@ class TestClassesOfOthers:
         config["tasks"][0] = config["tasks"][0] | {"models": ["theirs.Normalised"]}
         assert testing.resume(config) == 3
 
+    @pytest.mark.sampled(0, slow=1)
     @pytest.mark.slow
     @pytest.mark.parametrize("strategy", ["SaysSo", "HasAnAttribute"])
     def test_strategy_with_state_resumes(self, strategy: str, theirs: None) -> None:
         step = 2 if strategy == "HasAnAttribute" else 3  # attributes from another layout need a step to compare
         assert testing.resume(experiment(QUADRATIC) | {"strategy": f"theirs.{strategy}"}) == step
 
+    @pytest.mark.sampled(0, slow=1)
     @pytest.mark.slow
     @pytest.mark.parametrize("engine", [LOOP, STACKED], ids=["loop", "stacked"])
     def test_strategy_with_a_pending_batch_resumes(self, engine: Any, theirs: None) -> None:

@@ -205,6 +205,7 @@ def _config(subject: str, optimizer: str = "momentum", **trainer: Any) -> dict[s
     return helpers.config(task, model, chosen, name="brought", trainer=params)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("subject", SUBJECTS)
 def test_user_models_obey_the_layout_law(subject: str) -> None:
@@ -235,6 +236,7 @@ def test_branches_with_optimizers_that_evaluate_again() -> None:
         testing.degenerate(config)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("subject", SUBJECTS)
 def test_user_models_resume(subject: str) -> None:

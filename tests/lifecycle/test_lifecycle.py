@@ -66,6 +66,7 @@ def test_script_with_own_parts():
     follow_script((HERE / "own_parts.py").read_text())
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("text", [TRAIN, MINIMIZE], ids=["readme", "minimize"])
 def test_short_script(text):
@@ -80,6 +81,7 @@ def test_example_script(name, request, monkeypatch):
     follow_script((SCRIPTS / f"{name}.py").read_text())
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_own_parts_continue_with_their_state(processes, capsys):

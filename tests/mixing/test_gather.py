@@ -216,6 +216,7 @@ def exchange_everything(world):
     return torch.cat(results, dim=1).numpy().tobytes().hex(), counters
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("ranks", "transport"), [(2, "shared"), (3, "gloo"), (5, "gloo"), (6, "shared")])
 def test_exchanges_have_the_same_bits_on_any_number_of_processes(ranks, transport, monkeypatch):

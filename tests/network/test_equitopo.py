@@ -141,6 +141,7 @@ def test_measured_contraction_per_round(make):
     assert np.mean(squares) <= topology.expected_slem**2 + 4 * error
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("make", DYNAMIC)
 def test_dynamic_graphs_have_one_peer_and_reproducible_rounds(make):

@@ -51,7 +51,7 @@ class TestWeights:
     def test_published_figure_of_the_best_constant(self):
         assert slem(BestConstant(), small_example()) == pytest.approx(0.7119, abs=5e-5)
 
-    @pytest.mark.sampled(0, slow=14)
+    @pytest.mark.sampled(0)
     @pytest.mark.slow
     @pytest.mark.parametrize("weights", [FDLA(), FMMC()])
     @pytest.mark.parametrize("name", GRAPHS)

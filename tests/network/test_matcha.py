@@ -97,6 +97,7 @@ def test_probabilities_maximize_lambda_2(name, budget):
     assert bound * (1 - 2e-4) <= reached <= bound * (1 + 2e-6)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("graph", ["ring", "torus", "path", "small_world", "random_regular"])
 def test_large_graphs_are_solved_on_subspaces(graph, monkeypatch):

@@ -56,6 +56,7 @@ def test_expected_contraction_of_matchings(n):
     assert RandomMatching(n).expected_slem == pytest.approx(np.sqrt(squared), abs=1e-14)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [4, 5, 16])
 def test_measured_contraction_of_matchings(n):

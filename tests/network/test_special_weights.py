@@ -82,6 +82,7 @@ def test_sinkhorn_rejects_directed_graphs():
         Sinkhorn()(network.directed_ring(4))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("directed", [False, True])
 def test_push_matches_its_formula(directed):

@@ -86,7 +86,7 @@ def width_and_height(png):
     return int.from_bytes(content[16:20], "big"), int.from_bytes(content[20:24], "big")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, expensive=["arguments3-True", "arguments9-True"])
 @pytest.mark.parametrize(
     ("arguments", "wide"),
     [

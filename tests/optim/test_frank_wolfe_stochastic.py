@@ -349,6 +349,7 @@ def test_resuming_gives_the_same_bits(name, dtype):
     assert optimizer.fw_gap == resumed.fw_gap
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "tol"), [(torch.float64, 1e-12), (torch.float32, 1e-6)])
 @pytest.mark.parametrize("name", MAKERS)

@@ -65,6 +65,7 @@ def line(xs, ys):
     return slope.item(), (1 - (y - slope * x).square().sum() / y.square().sum()).item()
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize(("kind", "where"), CASES)
@@ -99,7 +100,7 @@ def test_variants_converge_with_other_closed_loop_rules(variant, rule, kind, whe
     assert problem.ball.contains(problem.x.detach(), tol=1e-14)
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(4, expensive=["box-inside-away", "box-face-vanilla"])
 @pytest.mark.parametrize("variant", ["vanilla", *ACTIVE])
 @pytest.mark.parametrize(("kind", "where"), CASES)
 def test_lazy_variants_need_fewer_oracle_calls(variant, kind, where):
@@ -143,7 +144,7 @@ def test_the_gap_bounds_the_suboptimality(variant, lazy):
         before = error
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize("rule", ["2/(t+2)", 0.3], ids=repr)
 def test_open_loop_steps_stay_feasible(variant, rule):
@@ -158,7 +159,7 @@ def test_open_loop_steps_stay_feasible(variant, rule):
         assert error < 0.01
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("variant", "kind", "dtype", "steps"),
@@ -219,7 +220,7 @@ def test_external_change_of_x_resets_the_active_set(variant):
     assert abs(problem.run(200)[-1]) < 1e-13
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("variant", ["vanilla", *ACTIVE])
 def test_a_product_of_sets_is_one_polytope(variant):
     """Two simplices of different shapes: the same iterates as with explicit vertices of the product."""

@@ -252,6 +252,7 @@ def test_step_runs_the_closure_and_skips_missing_gradients():
     assert unused not in optimizer.state
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("tracked", "end"), [(False, 0.0), (True, 1.0)])
 def test_local_steps_then_averages_end_at_the_median_and_tracked_ones_at_the_mean(tracked, end):

@@ -142,6 +142,7 @@ def test_late_rows_are_sent_once(parts: Parts) -> None:
     assert mix.traffic.bytes_sent == mix.traffic.messages * D * 8
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @on_every_graph
 def test_delays_do_not_move_the_fixed_point(parts: Parts) -> None:
@@ -209,6 +210,7 @@ def _ad_psgd(events: Iterator[tuple[int, int]], lr: float = ETA) -> tuple[Array,
     return X, stale
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @on_every_graph
 def test_ad_psgd_trajectory(parts: Parts) -> None:
@@ -219,6 +221,7 @@ def test_ad_psgd_trajectory(parts: Parts) -> None:
     assert (nodes.step, nodes.gradient_evals) == (101, 101 * N)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @on_every_graph
 def test_ad_psgd_trajectory_by_the_clock(parts: Parts) -> None:
@@ -238,6 +241,7 @@ class _PerNode:
         return self.seconds
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @on_every_graph
 def test_events_that_do_not_wait_for_each_other_commute(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -259,6 +263,7 @@ def test_an_event_is_two_messages(parts: Parts) -> None:
     assert mix.traffic.bytes_sent == mix.traffic.messages * D * 8
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @on_every_graph
 def test_averaging_in_pairs_keeps_the_mean(parts: Parts) -> None:

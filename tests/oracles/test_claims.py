@@ -67,7 +67,7 @@ def test_many_local_steps_have_a_limit() -> None:
     assert stability_limit(claims.characteristic, [1.0, 0.5, -0.3]) == pytest.approx(2)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, expensive=["atc-ring", "DmSGD-ring", "GT-momentum-star"])
 @pytest.mark.parametrize("graph", ["ring", "star"])
 @pytest.mark.parametrize("method", MEASURED)
 def test_strategies_converge_below_the_step_limit_and_diverge_above(method: str, graph: str) -> None:

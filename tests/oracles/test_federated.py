@@ -56,6 +56,7 @@ def test_trajectories_with_absent_nodes_match_their_recursions(method: str, step
     assert np.abs(X - recursion(steps, absences, "ring")).max() <= 1e-10
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "links"),
@@ -165,6 +166,7 @@ def test_federated_traffic_matches_the_expected_counts(
     assert last["bytes_sent"] == messages * rows * D * 8
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("probability", [0.3, 0.9])
 def test_expected_traffic_of_random_participation(probability: float) -> None:
@@ -222,6 +224,7 @@ def test_random_participation_waits_only_for_awake_neighbors(tmp_path: Path) -> 
     assert last["sim_time"] == pytest.approx(time.max(), abs=1e-12)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["FedAvg, 4 steps of a half", "SCAFFOLD of a half", "DiLoCo"])
 def test_the_server_is_the_same_on_every_process(method: str) -> None:

@@ -92,6 +92,7 @@ def train(model, data, strategy, optimizer=MOMENTUM_SGD, **settings):
     return gs.train(model, gs.per_node(data), strategy=strategy, optimizer=optimizer, **settings)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "plain", "rows"),
@@ -131,6 +132,7 @@ class Anchored(torch.optim.SGD):
         super().step()
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [partial(torch.optim.Adagrad, lr=LR, initial_accumulator_value=0.1), Anchored])
 def test_reset_restores_the_state_that_a_constructor_creates(optimizer):
@@ -139,6 +141,7 @@ def test_reset_restores_the_state_that_a_constructor_creates(optimizer):
     torch.testing.assert_close(results.model().state_dict(), run_plain_loop(model, data, optimizer))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["loop", "stacked", "fast"])
 def test_momentum_has_no_effect_if_it_is_reset_after_every_step(engine):

@@ -161,6 +161,7 @@ VARIANTS = [{"class": "GradientTracking", "params": {"variant": v}} for v in ("d
 TRACKED = [*VARIANTS, {"class": "GradientTracking", "params": {"momentum": 0.5}}]
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", TRACKED, ids=str)
 def test_the_mean_of_y_is_that_of_the_gradients(problem: str, strategy: dict[str, Any]) -> None:
@@ -191,7 +192,7 @@ ONE_SIDED = {"drop": 0.2, "symmetric": False, "renormalise": "sender", "absences
 """Those who are there are strongly connected, so that each has weight left."""
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("strategy", "links", "network"),
     [
@@ -212,6 +213,7 @@ def test_exact_methods_find_the_optimum_once_all_are_back(
     np.testing.assert_allclose(nodes.X.numpy(), np.tile(OPTIMUM, (N, 1)), rtol=0, atol=1e-9)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
@@ -251,7 +253,7 @@ M = L + D * 8 / BANDWIDTH
 TIMED = {"compute": C, "latency": L, "bandwidth": BANDWIDTH}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("strategy", "expected"),
     [

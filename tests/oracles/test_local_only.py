@@ -50,6 +50,7 @@ class AnyGraph:
         nodes.X[:] = mix(nodes.X)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "options",

@@ -256,7 +256,7 @@ def test_d_sgd_stops_at_its_biased_fixed_point(method: str, graph: str, tmp_path
 EXACT = ["diging", "semi", "atc", "all-reduce", "EXTRA", "exact diffusion", "D2", "GT-momentum", "Push-DIGing"]
 
 
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.sampled(0)
 @pytest.mark.parametrize("graph", ["ring", "star"])
 @pytest.mark.parametrize("variant", EXACT)
 def test_exact_methods_reach_the_optimum(variant: str, graph: str, tmp_path: Path) -> None:

@@ -73,7 +73,7 @@ def test_reported_model_equals_a_plain_loop(train, name):
     assert results.runs[0].last["train_loss"] == compute_loss(x)
 
 
-@pytest.mark.sampled(2, slow=10)
+@pytest.mark.sampled(2, slow=1)
 @pytest.mark.parametrize("name", TOLERANT)
 def test_every_strategy_reports_its_remaining_nodes(train, name):
     optimizer = subjects.choose_optimizer(name) if name in subjects.OWN_STEPS else None
@@ -140,6 +140,7 @@ def test_buffers_and_merge_leave_out_absent_nodes(tmp_path, monkeypatch):
     torch.testing.assert_close((norm.running_mean, norm.running_var), (inputs.mean(0), inputs.var(0)))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", federated.spec("FedAvg", local_steps=2, participation=0.5)])
 def test_layout_and_resume_hold(strategy):

@@ -108,6 +108,7 @@ def test_label_flip_equals_training_on_flipped_labels(strategy: str) -> None:
     assert np.array_equal(testing.trajectory(poisoned, 3), testing.trajectory(configure(flipped), 3))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "network", [{"compression": TOP_2}, {"links": spec("gossipsim.network.Links", latency=1.0)}], ids=["TopK", "dense"]

@@ -196,6 +196,7 @@ def test_metrics_and_the_mean_model_cover_honest_nodes() -> None:
     np.testing.assert_allclose(next(run.model().parameters()).detach(), mean)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "experiment",

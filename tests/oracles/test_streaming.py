@@ -79,7 +79,7 @@ def play(folder: Path, steps: int, links: dict[str, Any] | None = None, **params
     return run
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(5, expensive=["in turn-62", "delayed-62"])
 @pytest.mark.parametrize("steps", [9, 62])
 @pytest.mark.parametrize(
     ("params", "expected"),
@@ -147,6 +147,7 @@ def test_messages_travel_during_the_delay(over: str, latency: float, delay: int,
         assert last["sim_time"] == pytest.approx(5 * (4 + waits))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("after", [4, 5, 6, 7])
 def test_a_run_that_is_cut_off_within_a_delay_resumes_to_the_same_bytes(after: int) -> None:

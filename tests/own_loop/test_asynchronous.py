@@ -206,7 +206,8 @@ def test_bytes_sent_are_those_that_the_kernel_counts() -> None:
     assert 1 <= sum(written) / reported[0] < 1.02  # headers
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     "strategy", STRATEGIES[::-1], ids=["semi", "diging", "tracking", "dpsgd", "local steps", "default"]
 )
@@ -314,7 +315,7 @@ except gs.world.PeerLost as error:
 """
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("signal_number", "steps"),

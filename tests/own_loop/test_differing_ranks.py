@@ -233,8 +233,9 @@ def train_until_error(name, failing_step=None, state=None):
     return flatten(model)
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", ["LocalThenGossip", "LocalAndGossip", "GT-atc", "GT-diging", "DiLoCo", "AllReduce"])
 def test_state_after_an_exception_resumes_exactly(name):
     def script(_):

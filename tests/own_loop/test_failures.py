@@ -246,7 +246,7 @@ def test_unsuitable_strategy_refuses(name: str) -> None:
         Node(0, STRATEGIES[name])
 
 
-@pytest.mark.sampled(0, slow=4)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", SURVIVORS)
 def test_strategy_survives_a_kill(job: Job, name: str) -> None:
     """The optimum moves by 1.4, and is far from 0, so a state that starts again from 0 would show as a jump."""
@@ -272,7 +272,7 @@ def test_strategy_survives_a_kill(job: Job, name: str) -> None:
         assert outputs[0]["x"] == outputs[1]["x"] == outputs[2]["x"]
 
 
-@pytest.mark.sampled(0, slow=4)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("number", "place", "count"),
     [(STOP, "step", 1), (KILL, "mean", 1), (STOP, "mean", 3), (KILL, "end", 3), (KILL, "close", 1), (STOP, "close", 2)],
@@ -304,6 +304,7 @@ def test_survivors_finish_after_a_failure_anywhere(job: Job, number: int, place:
         np.testing.assert_allclose(output["x"], optimum, atol=1e-4)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("number", "place"), [(KILL, "connect_gloo"), (STOP, "GroupTransport")])
 def test_second_failure_during_a_regroup(job: Job, number: int, place: str) -> None:
@@ -359,6 +360,7 @@ def _train_until_rank_returns(job: Job, node: Node) -> dict[str, Any]:
     return node.finish()
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "is_noticed"), [("environment", True), ("separate store", False), ("init_process_group", True)]
@@ -413,6 +415,7 @@ def test_joiner_has_exactly_a_neighbors_row_while_the_others_wait(job: Job) -> N
     assert rows[2] != rows[0]
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["frozen", "hung"])
 def test_rank_that_wakes_up_joins_again(job: Job, fault: str) -> None:
@@ -464,7 +467,8 @@ def test_file_store_and_a_restart_after_the_end(job: Job) -> None:
     assert "the other ranks have finished" in job.finish(2, code=1)[0]["error"]
 
 
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("number", [KILL, STOP], ids=["kill", "stop"])
 @pytest.mark.parametrize("next_failure", [None, "later", "at once"])
 def test_training_continues_without_the_store_until_a_rank_fails(job: Job, number: int, next_failure: Any) -> None:

@@ -130,6 +130,7 @@ def test_same_settings_keep_the_earlier_records(workflow: Path, capsys: pytest.C
     assert line.endswith("workflow/script/exp_0002")
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_resuming_drops_later_records(workflow: Path) -> None:
     store_run(workflow, {1: 4.0, 2: 3.0, 3: 9.0, 4: 9.0})
@@ -160,6 +161,7 @@ def test_resuming_without_a_match_says_so(workflow: Path, capsys: pytest.Capture
     assert "resumes from step 2" in capsys.readouterr().err
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork")
 def test_killed_run_is_drawn_and_resumed(workflow: Path) -> None:

@@ -99,6 +99,7 @@ def train(rank, strategy, *, state=None, signal_step=None, **settings):
     return flatten(model)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",

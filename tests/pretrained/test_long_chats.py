@@ -56,7 +56,7 @@ def measure_work(turn: str, answers: int, max_length: int | None) -> tuple[int, 
     return messages, characters
 
 
-@pytest.mark.sampled(1, slow=3)
+@pytest.mark.sampled(1, expensive=["last thought", "moving system message"])
 @pytest.mark.parametrize("name", [name for name in TURNS if name != "numbered"])
 def test_work_is_linear_and_tokenizing_stops_at_the_cut(name: str) -> None:
     short, long = (measure_work(TURNS[name], answers, None) for answers in (20, 80))
@@ -72,6 +72,7 @@ def list_warnings(turn: str, last_sample: dict[str, Any]) -> str:
     return " ".join(fit(build_gpt(vocab_size=len(tokenizer)), samples, tokenizer).assumptions)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "tools", "expected"),

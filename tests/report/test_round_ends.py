@@ -112,6 +112,7 @@ def test_records_give_the_length_of_the_rounds_of_an_object(tmp_path):
     assert list_marked_steps(gs.load(results.directory).runs[0]) == [3, 6, 9, 14]
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_a_released_run_that_was_resumed_gets_the_marks_of_its_first_part(tmp_path):
     results = load_as_released(train(tmp_path, strategy("FedAvg", local_steps=4), steps=14, eval_every=3))
@@ -211,6 +212,7 @@ def test_curves_with_all_rounds_or_enough_evaluations_get_no_advice(length, step
     assert advise_on_axis([make_fedavg_cell(length, 1, steps=steps, eval_every=eval_every)], "round") == []
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", [strategy("FedAvg", local_steps=5), strategy("Scaffnew", probability=0.3)])
 def test_runs_that_were_started_with_targets_get_no_advice(tmp_path, method):

@@ -54,6 +54,8 @@ def list_seeds(results):
     return [[run.seed for run in cell.runs] for cell in results.cells]
 
 
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, pytest.param({"shuffle": False}, marks=pytest.mark.slow)])
 def test_seeds_with_equal_samples_and_code_join(options):
@@ -64,7 +66,7 @@ def test_seeds_with_equal_samples_and_code_join(options):
     assert (list_seeds(results), results.swept) == ([[0, 1]], [])
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("first", "second"),
     [({}, {"shift": 1.0}), ({}, {"weight": 1}), ({}, {"scale": 2.0}), ({"shuffle": False}, {"shuffle": True})],

@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -60,10 +61,9 @@ def held(directory: Path, *, shared: bool = False) -> Iterator[Any]:
 
 def test_lock_error_names_the_holder_and_start_time(tmp_path: Path) -> None:
     with held(tmp_path) as process:
-        began = time.monotonic()
-        with pytest.raises(ExperimentLocked) as refusal, lock_experiment(tmp_path):
+        with mock.patch("time.sleep") as sleep, pytest.raises(ExperimentLocked) as refusal, lock_experiment(tmp_path):
             pass
-        assert time.monotonic() - began < 0.5
+        sleep.assert_not_called()
         (holder,) = read_lock_holders(tmp_path)
         assert holder.process.pid == process.pid
         who = f"pid {process.pid} on {platform.node()}, since {holder.since}"

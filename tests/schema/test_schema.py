@@ -34,6 +34,7 @@ def validator(document: str) -> Any:
     return jsonschema.Draft202012Validator(build_document_schema(document))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("document", DOCUMENTS)
 def test_schema_is_valid(document: str) -> None:

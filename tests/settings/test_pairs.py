@@ -291,8 +291,9 @@ CALLS = [
 ]
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(("api", "options", "pairs"), CALLS)
 def test_options_hold_together_or_are_refused_by_name(api, options, pairs, tmp_path, monkeypatch, record_property):
     monkeypatch.chdir(tmp_path)

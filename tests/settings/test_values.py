@@ -182,6 +182,7 @@ class Averaging(Strategy):
         nodes.X[:] = mix.through_server(nodes.X, mix.present)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("personal", [None, ["head.*"]])
 def test_through_server_treats_buffers_as_fedavg_does(personal):
@@ -241,6 +242,8 @@ def interrupt_and_resume(monkeypatch, keeps_rows, processes):
     return whole, minimize(strategy=Fading(keeps_rows), processes=processes[1], **settings)
 
 
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("keeps_rows", "processes"), [(True, (1, 1)), (False, (2, 1)), (False, (1, 2))])
 def test_attributes_and_used_operations_survive_a_resume(keeps_rows, processes, monkeypatch):
@@ -253,6 +256,8 @@ def test_attributes_and_used_operations_survive_a_resume(keeps_rows, processes, 
         assert "another number of processes has saved Fading.strength" in warning
 
 
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [(2, 2), (1, 2)])
 def test_attributes_of_the_hosted_nodes_give_the_same_result_in_any_layout(processes, monkeypatch):

@@ -82,6 +82,7 @@ def store():
     return read_code("exp")
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("form", [lambda cls: cls(), lambda cls: cls, partial, lambda _: "anchor.method.Damped"])
 def test_modules_are_stored_however_a_part_is_passed(method, form):
@@ -194,6 +195,7 @@ def test_co_author_gets_a_line_that_loads_the_model(method):
     assert torch.equal(gs.load(results.directory).model().weight, expected)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("argv", [["/lib/ipykernel_launcher.py", "-f", "kernel.json"], ["-c"], [""]])
 def test_interactive_call_has_no_command(monkeypatch, argv):

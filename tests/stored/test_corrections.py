@@ -223,6 +223,7 @@ def test_corrections_of_step_sizes_affect_only_changed_runs(strategy: Any, param
     assert list_corrections(plan(config).runs[0]) == expected
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(("layer", "is_affected"), [(nn.BatchNorm1d(2), True), (nn.Tanh(), False)])
 @pytest.mark.slow
 def test_through_server_affects_only_models_with_buffers(layer: nn.Module, is_affected: bool) -> None:
@@ -243,6 +244,7 @@ class Repeating:
         nodes.apply(sum(nodes.grad() for _ in range(self.gradients)))
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("gradients", "layer", "is_affected"),
     [(2, nn.Dropout(), True), (2, nn.BatchNorm1d(2), True), (2, nn.Tanh(), False), (1, nn.Dropout(), False)],
@@ -310,6 +312,7 @@ class SharesColumns:
         mix(nodes.X[:, : self.width])
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(("width", "is_affected"), [(9, True), (18, False), (1, False)])
 @pytest.mark.slow
 def test_any_width_affects_only_messages_that_were_not_compressed(width: int, is_affected: bool) -> None:

@@ -105,7 +105,7 @@ def bits(results):
     return [run.summary["params_sha256"] for run in results.runs]
 
 
-@pytest.mark.sampled(1, cover=["place", "part,form", "entrance"])
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(("place", "part", "form", "entrance"), [case for case in CROSSED if is_possible(*case)])
 def test_result_follows_an_edit_and_is_reused_without_one(place, part, form, entrance, capsys):
     expression, edit, reason = PLACES[place]
@@ -331,6 +331,7 @@ def collate(samples):
 """
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_file_that_only_a_worker_reads_is_an_input(method):

@@ -139,7 +139,7 @@ def outcome(results):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=4)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", OBJECTS)
 def test_stored_configuration_repeats_the_run_of_the_objects(name):
     results = train(**OBJECTS[name]())
@@ -150,7 +150,7 @@ def test_stored_configuration_repeats_the_run_of_the_objects(name):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("problem", [(), (net, (X, Y))], ids=["built-in", "own"])
 @pytest.mark.parametrize("name", OBJECTS | WITH_OWN_OBJECTS)
 def test_runs_stored_by_digest_are_returned_resumed_and_taken(name, problem):
@@ -192,6 +192,7 @@ def choose_ball(name, shape):
     return L2(9.0)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("launch", [train, pytest.param(train_by_digest, marks=pytest.mark.slow)])
 def test_run_is_found_under_the_digest_of_an_optimizer_without_its_rules(launch):

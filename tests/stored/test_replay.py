@@ -63,6 +63,7 @@ def note_step(run):
         print(run.step, file=calls)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("forks", [True, False])
 def test_replay_leaves_no_trace(forks, capsys, monkeypatch):
@@ -92,6 +93,7 @@ def test_command_sets_refuted_seeds_aside():
     assert len(list(results.directory.glob("set_aside/**/summary.json"))) == 2
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "platform", "is_reused"), [("little", "other", True), ("much", "other", False), ("little", None, False)]
@@ -104,6 +106,7 @@ def test_only_another_platform_has_a_tolerance(change, platform, is_reused):
     assert (train().directory == first.directory) == is_reused
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["no state", "expensive"])
 def test_other_checks_decide_without_a_replay(obstacle, monkeypatch):
@@ -121,6 +124,7 @@ class Shrinking:
         run.nodes.X.mul_(0.9)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("forks", "trainings"), [(True, 1), (False, 2)])
 def test_state_that_cannot_be_replayed_is_not_kept(forks, trainings, monkeypatch, capsys):

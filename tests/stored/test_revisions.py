@@ -115,6 +115,7 @@ def test_current_runs_are_not_searched_for_corrections(monkeypatch: pytest.Monke
     assert list_seeds_by_cell(run(make_config(seeds=(1,)), exp_id=1)) == [[0, 1]]
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "listed"), [("GradientTracking", []), ("DeFW", ["first_gradient"])])
 def test_correct_run_of_the_oldest_revision_is_reused_and_shares_its_cell(strategy: str, listed: list[str]) -> None:
@@ -217,6 +218,7 @@ class Scaled:
         mix.update(nodes.X)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "setting", [{"personal": ["2.*"]}, {"overrides": {"trainer.params.optimizer_state": "mixed"}}], ids=str

@@ -72,6 +72,7 @@ def make_folder(root, kinds, *, flips=False, allow_empty=False):
     return datasets.ImageFolder(root, transforms.Compose([transforms.ToTensor(), last]), allow_empty=allow_empty)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("follows_advice", [False, True])
 def test_warning_about_sites_is_stored_and_its_remedy_works(follows_advice):

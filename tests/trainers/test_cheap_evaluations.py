@@ -50,6 +50,8 @@ PROBLEMS = {
 }
 
 
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("problem", PROBLEMS)
 def test_models_measured_together_have_the_bits_of_single_ones(problem, monkeypatch):

@@ -66,6 +66,7 @@ def run_of(
     return run
 
 
+@pytest.mark.sampled(0, expensive=["2-loop", "2-stacked"])
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["loop", "stacked", "closed"])
 @pytest.mark.parametrize("processes", [1, 2])
@@ -105,6 +106,7 @@ FACTORISING = [
 ]
 
 
+@pytest.mark.sampled(0, expensive=["loop-2-FrankWolfe", "loop-2-ProjectedSGD"])
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", FACTORISING, ids=["FrankWolfe", "ProjectedSGD"])
 @pytest.mark.parametrize(("engine", "processes"), [("loop", 1), ("stacked", 1), ("loop", 2)])

@@ -213,6 +213,7 @@ def test_gradients_in_bf16(tmp_path: Path) -> None:
         gossipsim.run(config)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GradientTracking"])
 def test_accumulated_gradient_equals_that_of_the_batch(strategy: str, tmp_path: Path) -> None:
@@ -321,6 +322,7 @@ def test_corrected_direction_excludes_a_closure() -> None:
         gossipsim.run(config)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_an_optimizer_that_rebinds_its_parameters_equals_sgd(processes: int, tmp_path: Path) -> None:

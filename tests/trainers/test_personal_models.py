@@ -39,6 +39,7 @@ def train_in_pytorch(steps, shares_body):
         yield [copy.deepcopy(model).eval() for model in models]
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "processes"), [(PERSONAL, 1), (ALONE, 1), pytest.param(PERSONAL, 2, marks=pytest.mark.slow)]

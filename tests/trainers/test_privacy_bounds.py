@@ -258,6 +258,7 @@ class TwoGradients:
 BUDGET = {"steps": 50, "batch_size": 2, "until": {"epsilon": 4.7}}
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "steps", "gradients"),
@@ -275,6 +276,7 @@ def test_budget_is_used_but_never_exceeded(strategy: Any, steps: int, gradients:
     assert compute_opacus_epsilon(gradients) <= run.last["epsilon"] <= min(4.7, compute_opacus_epsilon(gradients + 1))
 
 
+@pytest.mark.reuse_checks
 @pytest.mark.slow
 def test_budget_obeys_the_layout_and_resume_laws() -> None:
     document = configure(trainer=BUDGET | {"steps": 16, "eval_every": 2})

@@ -23,6 +23,7 @@ def fingerprints(config: dict[str, Any], processes: int, workflow: Path) -> list
     return [testing.fingerprint(run) for run in results.runs]
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("learner", [FRANK_WOLFE, CNN])
 def test_surplus_ranks_do_not_change_results_of_any_strategy(learner: str, tmp_path: Path) -> None:
@@ -36,6 +37,7 @@ def test_surplus_ranks_do_not_change_results_of_any_strategy(learner: str, tmp_p
     assert fingerprints(config, 3, tmp_path / "3") == fingerprints(config, 1, tmp_path / "1")
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_run_resumes_with_surplus_ranks(nodes: int) -> None:

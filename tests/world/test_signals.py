@@ -26,7 +26,7 @@ def without_fork_server(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("multiprocessing.forkserver._forkserver._forkserver_pid", None)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_loader_workers_survive_signals_to_their_group_but_not_terminate(method: str) -> None:
     def check() -> None:

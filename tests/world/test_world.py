@@ -115,6 +115,7 @@ def test_scatter_and_gather_are_inverse() -> None:
     assert on_ranks(2, work) == [[True, _digest(X)], [True, None]]
 
 
+@pytest.mark.sampled(0, expensive=["shared-8", "gloo-8"])
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("processes", [2, 3, 8])
@@ -141,6 +142,7 @@ def test_exchange_returns_the_requested_rows(processes: int) -> None:
     assert all(exchanged == 0 for _, exchanged in found[hosting:])
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("graph", [ring(6), star(6), exponential(6)], ids=["ring", "star", "exponential"])
 def test_with_one_process_per_node_the_counted_bytes_are_the_real_ones(graph: Any) -> None:
