@@ -1,12 +1,57 @@
 """From the specs of a run to the components that its trainer gets.
 
-probe        builds the `run_objects` (`data`, `model_factory`, the algorithm), and returns the `facts` about them
-checks       errors and `warnings`: functions of the run and these facts
-preflight    the probe, the checks and further `trials` for all runs of a plan, before anything is written
-build        the frozen components of one run, with its `node_config`, `optimum` and `summary`, after `trimming`
-dry_run      nodes and rounds outside of a run
-rehearsal    the traffic and the simulated time of a run without training, for its `budget` and its `forecast`
-cache        what the runs of an experiment share
+Checking a plan
+    preflight         checks all runs before anything is written
+    probe             builds the objects of a run, and tries them
+    run_objects       these objects
+    facts             what the probe has found
+    checks            errors
+    warnings          warnings
+    compatibility     settings that exclude each other
+    figure_errors     errors in `figures` and `within`
+    cache             what the runs of an experiment share
+
+Trials of single settings
+    trials            those that need the model and its samples
+    optimizer_trials  what the user's optimizer does
+    inspection        the modes and the loss of the user's model
+    privacy           private runs
+    schedules         learning-rate schedules
+    devices           the device for trials
+    emulation         types that the processor emulates
+
+Data
+    data              loads the task, and splits its samples
+    task_loading      the same on the ranks of a torchrun job
+    trimming          keeps the shards of one rank
+    clients           the names of the nodes
+    node_names        aligns data, graph and links by them
+
+Models
+    model_factory     the model, the optimizer and the scheduler of a node
+    model_source      calls the user's class or function
+    models            builds and tries a model
+    node_weights      initial weights that differ
+    trained           the trained model of a stored run
+
+Building a run
+    build             its frozen components
+    node_config       the settings of its nodes
+    optimum           the optimum of its problem
+    summary           its description
+    parts             its components under their released names
+
+Rounds outside of a run
+    dry_run           with real gradients
+    rehearsal         without gradients, for traffic and simulated time
+    budget            turns a budget into steps
+    forecast          the rounds and bytes for `gossipsim plan`
+    link_notes        what links charge
+    shared_draws      what all seeds have in common
+
+Reuse
+    inputs            the record of a run's inputs
+    fingerprints      the fingerprints of the user's code
 """
 
 from gossipsim.builder.build import build_components

@@ -1,4 +1,37 @@
-"""Data: embedded digits, partitions among the nodes, augmentation, and the order of batches."""
+"""Data: embedded digits, partitions among the nodes, augmentation, and the order of batches.
+
+Partitions
+    partition      their interface, and the random one
+    skews          by label and by size
+    groups         by writer, user or domain
+    assigned       by a column or a file
+    owner_files    reads such files
+    feature_shift  other inputs on each node
+    cliques        those of one paper's experiment
+
+Batches
+    batches        their order
+    augment        their augmentation
+    sources        batches from data sets and DataLoaders
+
+Reading the user's data
+    forms          the forms that it can have
+    samples        reads samples
+    in_memory      converts them to two tensors
+    holding        keeps them as they are
+    untouched      the state before the first read
+    progress       shows how much has been read
+
+What the rest of the package reads
+    problem        the adapter for any task
+    splits         the training and held-out sets
+    columns        inputs that are not one tensor
+    sparse         sparse tables
+    stand_ins      the samples of other ranks
+
+Embedded data
+    digits         the handwritten digits
+"""
 
 from gossipsim.data.assigned import ByColumn, FromFile
 from gossipsim.data.augment import Cutout, Mixup, RandomCrop, RandomFlip, RandomShift

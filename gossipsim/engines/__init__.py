@@ -1,12 +1,38 @@
 """Engines evaluate the gradients and take the optimizer steps of the nodes that a process hosts.
 
-base         the interface of all engines
-selection    asks the engines in the order of preference; each has a plan for a run, or one of the `refusals`
-support      the features that each engine declares; `features` derives those of a run
-supervisor   continues in the loop if something unsupported appears during the run
-reading      the batches of the nodes; `read_ahead` has the workers of DataLoaders
-loop         one node after the other, for every model and optimizer
-stacked      many nodes in one forward and backward pass
-closed       linear models in closed form
-fast         neural networks in machine code
+The interface
+    base             what every engine does
+    node             the model, the optimizer and the streams of a node
+    layout           the place of parameters in a row
+    queries          losses and derivatives for strategies
+    optimizer_state  optimizer state for checkpoints
+
+The plain PyTorch step
+    loop             one node after the other, for every model and optimizer
+    accumulation     micro-batches
+    reading          the batches of the nodes
+    read_ahead       the workers of DataLoaders
+    functions        one function per node
+    private_loop     the gradients of DP-SGD
+    privacy          its settings and its accountant
+    rehearsal        no gradients, for rehearsals
+
+Shortcuts
+    stacked/         many nodes in one forward and backward pass
+    closed/          linear models in closed form
+    fast/            neural networks in machine code
+
+The choice of an engine
+    features         the features of a run
+    support          those that each engine supports
+    plans            the candidates
+    refusals         why one declines
+    trials           compares it with PyTorch
+    selection        asks them in order
+    supervisor       continues in the loop if something unsupported appears
+    batch_shapes     batches that compiled code cannot take
+
+Divergence
+    finiteness       notes it
+    blow_up          exceptions on a model that has blown up
 """

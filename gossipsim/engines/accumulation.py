@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from gossipsim.data.columns import is_read_on_demand
 from gossipsim.data.problem import Problem
 from gossipsim.engines.layout import restore_buffers
 from gossipsim.utils.torch_private import pytree
@@ -45,7 +46,11 @@ def is_mean_over_samples(task: Any, targets: Any) -> bool:
         return True
     built_in = type(task).loss_fn.__module__.partition(".")[0] == "gossipsim"
     built_in = built_in and Problem(task).own_loss is None
-    return built_in and (targets.is_floating_point() or not bool((targets < 0).any()))
+    if not built_in or targets.is_floating_point():
+        return built_in
+    if is_read_on_demand(targets):  # too many to read; the next tokens of a text are never negative
+        return Problem(task).derive_metrics is not None
+    return not bool((targets < 0).any())
 
 
 def accumulate_micro_batches(

@@ -96,7 +96,11 @@ def name_cost_column(cost: str, metric: str, value: float) -> str:
 
 
 def find_target(column: str, targets: Targets) -> tuple[str, float] | None:
-    """The metric and the value of the target whose cost has this name."""
+    """The metric and the value of the target whose cost has this name.
+
+    >>> [find_target(name, {"val_loss": [1, 0.5]}) for name in ("rounds_to_val_loss_0.5", "rounds_to_val_loss_2")]
+    [('val_loss', 0.5), None]
+    """
     for metric, values in targets.items():
         for value in values:
             if column in target_columns({metric: [value]}):

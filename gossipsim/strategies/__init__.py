@@ -1,4 +1,71 @@
-"""Decentralized algorithms, one idea per file, written with `grad`, `apply`, `mix`, `lmo` and `prox`."""
+"""Decentralized algorithms, one idea per file, written with `grad`, `apply`, `mix`, `lmo` and `prox`.
+
+The interface
+    strategy              claims and rounds
+    local_steps           the local steps of a round
+    round_lengths         their numbers before a run
+    stability             rates and stable step sizes
+    named                 published names of special cases
+
+Gossip
+    local_then_gossip     a step, then an exchange
+    gossip_then_local     the other order
+    local_and_gossip      both at the same point
+    multi_gossip          several exchanges per round
+    ceca                  exact averaging with one peer per round
+    relay_sgd             relays through a tree
+    teleportation         few active nodes
+    push_sum              directed graphs
+
+Momentum
+    dmsgd                 of the local gradient
+    qg_dsgdm              of the update after gossip
+    decentlam             of a gradient with the consensus error
+
+Exact methods
+    gradient_tracking     tracks the mean gradient
+    k_gt                  the same with local steps
+    push_diging           the same on directed graphs
+    extra                 corrects gossip by the last step
+    pg_extra              the same with a regularizer
+    exact_diffusion       corrects it before the exchange
+    d2                    the same with faster mixing
+    nids                  steps that do not depend on the graph
+    opapc                 with acceleration
+    lt_admm               local steps for a splitting method
+
+Servers and all-reduce
+    all_reduce            the centralized baseline
+    local_only            the baseline without communication
+    fedavg                local steps, then the mean
+    fedprox               the same with a proximal term
+    scaffold              the same with control variates
+    scaffnew              random exchanges
+    diloco                an outer optimizer
+    streaming_diloco      the same in fragments
+    outer                 outer optimizers
+    server_buffers        the buffers of a server's model
+
+Compression
+    choco                 compressed gossip
+    motef                 compressed tracking
+    error_feedback        the estimates that both keep
+    power_sgd             a low-rank all-reduce
+    uplink                messages to a server
+
+Linear minimization oracles
+    dstofw                for finite sums
+    fedfw                 with a server
+    open_loop             their step sizes
+    atoms                 short messages for vertices
+
+Delays, absences and attacks
+    ad_psgd               asynchronous pairs
+    stale_gossip          delayed messages
+    random_participation  nodes that skip rounds
+    robust_gossip         robust statistics of the neighbors
+    clipped_gossip        bounds the pull of each neighbor
+"""
 
 from typing import TYPE_CHECKING
 

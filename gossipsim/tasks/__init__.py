@@ -1,4 +1,64 @@
-"""Tasks: data, loss and metrics, and the optimum if it is known."""
+"""Tasks: data, loss and metrics, and the optimum if it is known.
+
+The interface
+    task               the interface of tasks
+    reductions         how the loss of a set follows from its parts
+    metrics            metric objects
+    stacked_metrics    the metrics of several models at once
+    outputs            logits and shapes for losses
+
+Convex problems, with their optimum
+    quadratic          quadratics
+    averaging          average consensus
+    logistic           logistic regression
+    lasso              the constrained lasso
+    matrix_completion  matrix completion
+    table              a linear model on the user's table
+    functions          one function per node
+    least_squares      least squares and its minimum
+    objectives         losses of linear models
+    linear_problem     their mean over the nodes
+    linear_optimum     its minimum
+    closed_form        their gradients without autograd
+
+Images
+    classification     the base class, and the digits
+    images             downloaded sets
+    vision             MNIST and its relatives
+    photographs        CIFAR and SVHN
+    femnist            characters with their writers
+    dumbbell           the batches of one paper's experiment
+
+Language models from scratch
+    text               next-token prediction
+    corpora            files and folders of texts
+    token_files        files of tokens
+    shakespeare        Tiny Shakespeare
+    markov_text        Markov chains with a known entropy
+
+The user's own data
+    dataset            its task
+    sets               its training and held-out sets
+    set_reading        reads them
+    set_checks         two traps of torchvision
+    node_files         one file per node
+    loaders            tasks with DataLoaders
+    targets            labels as users write them
+    batches            batches of any structure
+    signatures         what a model's forward takes
+    conventions        how to call the loss and the metrics
+    fitting            adapts the task to a model
+    model_loss         models that compute their own loss
+
+Texts for pretrained models
+    tokenizers         loads a tokenizer
+    special_tokens     start, end and padding
+    text_samples       reads samples
+    text_entries       finds their entries
+    text_labels        classes, numbers or completions
+    chats              chat templates
+    text_batches       tokenizes a batch
+"""
 
 from gossipsim.tasks.averaging import AveragingTask
 from gossipsim.tasks.classification import Classification, DigitsSupervisedTask

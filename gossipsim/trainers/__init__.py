@@ -1,4 +1,61 @@
-"""The training loop and its evaluations."""
+"""The training loop and its evaluations.
+
+A run
+    interface           the interface of trainers
+    supervised          the built-in trainer
+    options             what a run reads from it
+    budget              a length as a cost
+    components          its inputs
+    active_run          builds what the loop needs
+    loop                the training loop
+    polls               news that all ranks must learn together
+    divergence          whether and where it has diverged
+
+Callbacks
+    callbacks           their interface
+    run_callbacks       those of one run, in order
+    early_stopping      patience, tolerances and the best model
+    merging             the final average
+
+Evaluations
+    evaluation          the fields of a record
+    evaluation_plan     its settings
+    reported_model      the model that is measured
+    presence            the same while nodes are offline
+    buffers             its averaged buffers
+    train_objective     the training loss and the gaps
+    held_out            validation and test metrics
+    metrics             one model on one set
+    outputs             joins the outputs of batches
+    batch_objective     the objective, for tasks that load batches
+    batch_metrics       the metrics, for those tasks
+    evaluation_batches  loads their batches
+
+Further measurements
+    consensus           the distances between the nodes
+    drift               the directions of local updates
+    model_metrics       sparsity, rank and pruning
+    adapter_error       the error of averaging low-rank factors
+    radius_advice       warns about small feasible sets
+    real_traffic        the bytes that processes really send
+
+Records
+    record_schedule     when they are due
+    record_writer       measures them
+    recorder            writes their files
+    round_ends          evaluations within a round
+    background_records  measures while training continues
+    monitoring_plan     which settings need the averaged model
+    timing              timing.jsonl
+    result_writer       parameters.npz and summary.json
+    node_arrays         the arrays with an entry per node
+
+Checkpoints
+    checkpointing       when to save and to stop
+    checkpoints         their files
+    part_states         the states of the user's objects
+    resume_check        checks a resume that may lack state
+"""
 
 from gossipsim.trainers.callbacks import Callback, Training
 from gossipsim.trainers.supervised import SupervisedTrainer

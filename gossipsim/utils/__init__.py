@@ -1,1 +1,41 @@
-"""Small modules that all layers use: random streams, state trees, write errors, processes, and aliases."""
+"""Small modules that all layers use: random streams, state trees, write errors, processes, and aliases.
+
+Reproducible numbers
+    streams         random streams by seed, node and purpose
+    svd             equal bits for equal matrices
+    equal_work      reuses a result for equal input
+
+State
+    trees           a state as text and bytes
+    omissions       values that cannot be saved
+    stacked_state   optimizer state of stacked parameters
+    sharing         copies of a model that share its weights
+    containers      groups and dotted paths
+
+Messages
+    spelling        options as each entrance spells them
+    installing      how to install an optional package
+    write_errors    errors of writing files
+    waiting         what takes long
+    text_table      tables for the terminal
+
+The process
+    limits          its cores and memory
+    allocator       freed memory
+    garbage         the garbage collector
+    launchers       whether it is one of several
+    processes       whether another one is alive
+    progress        when it has last advanced
+    debugger        pdb during a call
+
+Imports
+    aliases         deprecated names
+    lazy_exports    packages that import on demand
+    hooks           calls from lower to higher packages
+    user_code       what counts as the user's code
+    imported_texts  the text of a module at its import
+
+PyTorch
+    torch_private   its private APIs, with fallbacks
+    meta_shapes     tensors without values
+"""

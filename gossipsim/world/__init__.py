@@ -1,4 +1,51 @@
-"""Which rows this process hosts, and the only way to bring a row from elsewhere."""
+"""Which rows this process hosts, and the only way to bring a row from elsewhere.
+
+Rows and their hosts
+    world                which process hosts which rows, and their exchanges
+    columns              long rows in blocks
+    collectives          sums from single messages
+    pieces               large transfers to and from rank 0
+    hosting              which nodes' data a process loads
+
+Transports
+    transport            their interface
+    shared_memory        on one machine
+    group_transport      over gloo and NCCL
+    receive_ahead        receives that are posted early
+    gloo_waits           waits for gloo
+    mailbox              messages that nobody waits for
+
+Starting ranks
+    launcher             local ranks
+    forks                the one place that forks
+    rendezvous           how ranks connect
+    job_store            the store of a torchrun job
+    process_group        joins a process group
+    processes            threads and memory of a process
+    memory               its share of the job's memory
+
+Stopping and failing
+    stopping             stops after a common round
+    stop_vote            stops ranks that have their own pace
+    timeout              when a job is stuck
+    failure              describes a failure
+    loader_workers       keeps DataLoaders alive after a signal
+
+The ranks of the user's own loop
+    team                 their connection
+    elastic_team         continues without failed ranks
+    trace                records what depends on timing
+    in_memory            ranks as threads
+
+GPUs
+    gpus                 their number and settings
+    rank_devices         the device of each rank
+    attention            reproducible attention
+
+Trying other people's code
+    isolation            calls it in a fork
+    communication_trial  finds out whether it communicates
+"""
 
 from gossipsim.utils.aliases import forward_names
 from gossipsim.utils.allocator import release_freed_memory

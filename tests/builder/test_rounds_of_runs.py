@@ -159,5 +159,5 @@ def test_one_node_gets_no_exchange_warning() -> None:
 def test_evaluations_slower_than_training_warn(steps: int, every: int, said: int) -> None:
     trainer = {"steps": steps, "batch_size": 1, "eval_every": every}
     told = _warnings(helpers.config(helpers.DIGITS, "gossipsim.models.LogisticRegression", trainer=trainer))
-    remedy = "an eval_every of 1000 makes 20"
+    remedy = '"auto" for about 20 of them'
     assert [remedy in text for text in told] == [True] * said

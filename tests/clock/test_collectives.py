@@ -8,6 +8,7 @@ from gossipsim.builder.link_notes import list_link_notes
 from gossipsim.builder.probe import probe
 from gossipsim.config import plan
 from tests.helpers import FULL_BATCHES, SGD, config, spec
+from tests.trainers.runs import fit
 
 ROW, RATE, LATENCY, COMPUTE = 40, 100, 0.5, 2
 LINKS = {"network.links": spec("Links", uplink=RATE, latency=LATENCY, compute=COMPUTE)}
@@ -88,3 +89,9 @@ def test_job_on_several_machines_names_expensive_monitoring(local_steps, monitor
         monkeypatch.setenv(name, value)
     expected = "1.2 kB between ranks, and the algorithm 640 bytes"  # 5 means of 6 rows, 2 exchanges of 8
     assert [expected in note for note in list_link_notes(objects, facts)] == [True] * is_named
+
+
+def test_diloco_is_charged_for_its_collective(tmp_path):
+    """A ring all-reduce of four nodes sends six rows, and a server eight."""
+    run = fit(tmp_path, {"steps": 2}, strategy=spec("DiLoCo", local_steps=2, collective="ring"))
+    assert run.history[-1]["bytes_sent"] == 6 * ROW

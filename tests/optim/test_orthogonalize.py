@@ -194,3 +194,22 @@ def test_orthogonalize_rejects_invalid_arguments(arguments, message):
 def test_orthogonalize_requires_a_matrix():
     with pytest.raises(ValueError, match=r"requires a matrix .* shape \(4, 2, 3, 3\)"):
         orthogonalize(torch.zeros(4, 2, 3, 3))
+
+
+@pytest.mark.parametrize("shape", [(16, 100), (100, 16), (20, 24)])
+@pytest.mark.parametrize("decades", [0, 4, 8])
+@pytest.mark.parametrize("steps", [1, 3, 5])
+def test_gram_agrees_with_newton_schulz_on_ill_conditioned_matrices(shape, decades, steps) -> None:
+    U, _, Vh = torch.linalg.svd(torch.randn(shape, generator=torch.Generator().manual_seed(0)), full_matrices=False)
+    G = U * torch.logspace(0, -decades, min(shape)) @ Vh
+    expected = orthogonalize(G.double(), "newton_schulz", steps=steps)
+    assert (orthogonalize(G, "gram", steps=steps) - expected).norm() <= 1e-3 * expected.norm()
+
+
+def test_gram_refuses_what_is_unstable() -> None:
+    G = torch.ones(2, 8)
+    with pytest.raises(ValueError, match="unstable beyond 5 steps"):
+        orthogonalize(G, "gram", steps=6)
+    with pytest.raises(ValueError, match="float32 and float64"):
+        orthogonalize(G, "gram", dtype=torch.bfloat16)
+    assert torch.equal(orthogonalize(G.bfloat16(), "gram"), orthogonalize(G, "gram").bfloat16())

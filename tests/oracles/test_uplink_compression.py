@@ -36,7 +36,7 @@ def all_reduce(feedback):
     return x
 
 
-def federated(feedback, share=1.0, momentum=0.0, lr=1.0, corrects=False):
+def federated(feedback, share=1.0, momentum=0.0, lr=1.0, corrects=False, decay=1.0):
     """FedAvg; DiLoCo with an outer `lr` and `momentum`; SCAFFOLD if it `corrects`."""
     x, m, errors, c_i = np.full(D, START), np.zeros(D), np.zeros((N, D)), np.zeros((N, D))
     for t in range(ROUNDS):
@@ -45,6 +45,7 @@ def federated(feedback, share=1.0, momentum=0.0, lr=1.0, corrects=False):
             gradients.append(gradient(X))
             X = X - ETA * (gradients[-1] - c_i + c_i.mean(0))
         c_i[S] += corrects * top_k(np.mean(gradients, axis=0) - c_i)[S]
+        errors[S] *= decay
         outer_gradient = -send(X - x, errors, S, feedback)
         m = momentum * m + outer_gradient
         x = x - lr * (outer_gradient + momentum * m)
@@ -95,3 +96,15 @@ def test_compressed_uplink_obeys_the_laws(case):
 def test_error_feedback_without_compression_warns(tmp_path):
     with pytest.warns(gossipsim.ExperimentWarning, match="error_feedback: has no effect without network.compression"):
         play(tmp_path, spec("FedAvg", error_feedback=True), 2)
+
+
+def test_only_the_errors_of_senders_decay(tmp_path):
+    strategy = spec("DiLoCo", **LOCAL, participation=0.6, error_feedback=True, error_decay=0.5)
+    run = play(tmp_path, strategy, ROUNDS * LOCAL_STEPS, compression=TOP_K)
+    assert np.abs(run.parameters() - federated(True, 0.6, momentum=0.9, lr=0.7, decay=0.5)).max() <= 1e-10
+
+
+def test_error_decay_needs_error_feedback_and_its_default_changes_no_attribute():
+    with pytest.raises(ValueError, match="error_decay needs error_feedback"):
+        gossipsim.strategies.DiLoCo(error_decay=0.9)
+    assert "error_decay" not in vars(gossipsim.strategies.DiLoCo(error_feedback=True, error_decay=1))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import multiprocessing
 import os
 import random
 import re
@@ -213,6 +214,13 @@ def test_bytes_sent_are_those_that_the_kernel_counts() -> None:
 )
 def test_tracking_reaches_the_optimum_despite_a_straggler_and_a_resume(strategy) -> None:
     """Plain gossip ends near the mean of the targets weighted by the ranks' steps."""
+    fast_steps = multiprocessing.get_context("fork").Semaphore(0)
+
+    def straggle():
+        """Waits for five further steps of the others. They take none at the end, so the wait has a limit."""
+        while fast_steps.acquire(block=False):
+            pass
+        all(fast_steps.acquire(timeout=0.5) for _ in range(5))
 
     def script(rank):
         warnings.simplefilter("ignore")
@@ -226,7 +234,11 @@ def test_tracking_reaches_the_optimum_despite_a_straggler_and_a_resume(strategy)
                 assert torch.equal(model.x, read_entries(state)["row"])
                 assert gossip.bytes_sent == sent
             while gossip.wants_gradient():
-                _step(model, optimizer, float(rank), 0.015 * (rank == 0))
+                if rank == 0:
+                    straggle()
+                _step(model, optimizer, float(rank))
+                if rank != 0:
+                    fast_steps.release()
             torch.save(gossip.state_dict(), file)
             sent = gossip.bytes_sent
             gossip.close(mean=True)

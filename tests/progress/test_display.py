@@ -268,7 +268,8 @@ def test_format_column_aligns_decimals(statistics: list[tuple[float | None, floa
 @pytest.mark.slow
 def test_quickstart_output_fits_100_columns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    outcome = CliRunner().invoke(app, ["run", "quickstart", "--processes", "1", "--no-plots"])
+    short = ["--set", "trainer.params.epochs=1", "--seeds", "0:2"]
+    outcome = CliRunner().invoke(app, ["run", "quickstart", "--processes", "1", "--no-plots", *short])
     lines = outcome.stdout.splitlines()
     assert outcome.exit_code == 0
     assert [line for line in lines if len(line) > 100] == []

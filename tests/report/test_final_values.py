@@ -81,7 +81,9 @@ def test_swept_numbers_are_sorted_and_a_counter_keeps_its_name() -> None:
     runs = [replace(run, swept={"a.step": 16 if "gossip" in run.labels["cell"] else 4}) for run in runs]
     results = Results(Path(), runs, swept=["a.step"])
     axes = results.plot("test_accuracy", x="a.step", ax=Figure().subplots())
-    assert read_dots(axes)[0] == ("4", VALUES["SGD", "tracking"])
+    (line,) = (line for line in axes.lines if line.get_label() == "SGD")
+    assert list(line.get_xdata()) == [4, 16]
+    assert line.get_ydata()[0] == pytest.approx(np.mean(VALUES["SGD", "tracking"]))
     assert list(results.plot("test_accuracy", x="step", ax=Figure().subplots()).lines[0].get_xdata()) == [0, 9]
 
 

@@ -164,6 +164,6 @@ def test_a_short_run_has_no_vertical_line() -> None:
 
 def test_limits_leave_out_what_a_log_axis_cannot_show() -> None:
     cheap = accuracy(0.1, 0.95, 0.96)
-    axes = draw_accuracy(cheap, "bytes_sent", others=[replace(cheap, x=100 * cheap.x)], start=True)
+    axes = draw_accuracy(cheap, "bytes_sent", others=[replace(cheap, x=100 * cheap.x)])
     assert axes.get_xscale() == "log"
     assert axes.get_ylim() == pytest.approx((0.9495, 0.9605))

@@ -70,11 +70,11 @@ def test_a_legend_lists_only_what_is_drawn(tmp_path: Path, monkeypatch: pytest.M
         fake_experiment.write_lines(path, records)
     listed: list[set[str]] = []
 
-    def spy(cells: list[Cell], *arguments: Any, guide: str) -> Any:
+    def spy(cells: list[Cell], *arguments: Any, **options: Any) -> Any:
         listed.append({cell.labels["optimizer"] for cell in cells})
-        return frames.build_frame(cells, *arguments, guide=guide)
+        return frames.build_frame(cells, *arguments, **options)
 
-    monkeypatch.setattr(figures, "build_frame", spy)
+    monkeypatch.setattr("gossipsim.report.figures.chart.build_frame", spy)
     drawn = [path.name for path in report.plots(folder)]
     assert "fw_gap.png" in drawn
     assert set(map(len, listed)) == {1, 2}  # frames for the gap, and frames with both

@@ -5,6 +5,7 @@ import re
 import warnings
 from dataclasses import replace
 
+import numpy as np
 import pytest
 from typer.testing import CliRunner
 
@@ -162,9 +163,10 @@ def test_own_test_data_leads_only_if_it_is_asked_for():
         assert results.best() is results.runs[1]
 
 
+NO_EDGES = {"nodes": 4, "topology": "ring", "weights": f"{__name__}.keep_own_model"}
 STRATEGIES = {str(each["class"] if isinstance(each, dict) else each): each for each in list_builtin_strategies()}
 BASELINES = {path.rpartition(".")[2]: {"strategy": each} for path, each in STRATEGIES.items()}
-BASELINES |= {"one node": {"nodes": 1}, "no edges": {"topology": "networkx.empty_graph"}}
+BASELINES |= {"one node": {"nodes": 1}, "no edges": {"network": NO_EDGES}}
 BASELINES["RelaySGD"]["topology"] = "networkx.path_graph"
 for name in ("DeFW", "DstoFW", "FedFW"):
     BASELINES[name]["optimizer"] = spec("FrankWolfe", constraint=spec("L2", radius=5))
@@ -181,6 +183,10 @@ def skewed(tmp_path_factory):
         return gs.run(whole | {"partition": spec("Dirichlet", alpha=0.1), "workflow": str(folder / name)}, processes=1)
 
     return train, [train(name, strategy=name).directory for name in ("LocalThenGossip", "GradientTracking", "DGD")]
+
+
+def keep_own_model(graph):
+    return np.eye(len(graph))
 
 
 def rank_first_cells(directories):

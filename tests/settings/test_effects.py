@@ -144,6 +144,7 @@ CHANGES = {
         "privacy": [{"privacy": {"noise_multiplier": 1.0}}],
         "byzantine": [{"byzantine": {"nodes": [1, 2], "attack": "sign_flip"}}],
         "eval_samples": [{"eval_samples": 8}],
+        "last_eval_samples": [{"last_eval_samples": 8}],
         "patience": [{"patience": 1}],
         "watch": [{"watch": "val_accuracy"}],
         "keep_best": [{"keep_best": True}],
@@ -174,7 +175,7 @@ NEUTRAL = {
     **dict.fromkeys(("on_error", "name", "new", "track"), "it decides what is done with runs"),
     **dict.fromkeys(("input", "target", "tokenizer", "max_length"), "it reads data, before any strategy"),
     "seeds": "a method without random draws has one result",
-    **dict.fromkeys(("targets", "figures"), "they are read from the records afterwards"),
+    **dict.fromkeys(("targets", "figures", "within"), "they are read from the records afterwards"),
     "selection": "it decides which runs there are",
     "schedule_every": "it is part of the schedule",
 }

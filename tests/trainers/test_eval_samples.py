@@ -86,3 +86,26 @@ def test_resumed_run_remembers_its_last_estimate():
 def test_correction_affects_only_constrained_runs_with_subsets(optimizer, samples, is_affected):
     (run,) = plan(config(optimizer=optimizer, trainer=FULL_BATCHES | {"eval_samples": samples}, **PROBLEM)).runs
     assert ("constrained_subsets" in list_corrections(run, since=2)) == is_affected
+
+
+def test_last_eval_samples_bounds_only_the_last_evaluation(tmp_path):
+    trainer = {"steps": 2, "eval_every": 1}
+    (subset,) = build_run(trainer | {"eval_samples": 20}, optimizer=SGD, **PROBLEM).evaluator.objective._shards
+    whole = fit(tmp_path / "whole", trainer, optimizer=PROJECTED, **PROBLEM)
+    small = fit(tmp_path / "small", trainer | {"eval_samples": 20, "steps": 3}, optimizer=PROJECTED, **PROBLEM)
+    run = fit(tmp_path / "last", trainer | {"last_eval_samples": 20}, optimizer=PROJECTED, **PROBLEM)
+    last = run.history[-1]
+    assert run.history[:-1] == whole.history[:-1]
+    assert (last["train_loss"], last["fw_gap"]) == pytest.approx(measure_by_hand(run.arrays["params"], subset))
+    assert last["test_loss"] == small.history[2]["test_loss"] != whole.history[-1]["test_loss"]
+
+
+def test_gradient_passes_through_the_loss_once_for_all_batches(tmp_path, monkeypatch):
+    calls = []
+    grad = torch.autograd.grad
+    monkeypatch.setattr(torch.autograd, "grad", lambda *given, **options: calls.append(1) or grad(*given, **options))
+    run = build_run({"eval_batch_size": 100}, optimizer=PROJECTED, **PROBLEM)
+    calls.clear()
+    loss, _ = run.evaluator.objective.train_loss(run.nodes.X[0], gradient=True)
+    assert len(calls) == 1
+    assert loss == pytest.approx(measure_by_hand(run.nodes.X, slice(None))[0])

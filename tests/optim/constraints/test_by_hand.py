@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
 import pytest
 import torch
 
@@ -28,6 +29,7 @@ from gossipsim.optim.constraints import (
     Spectraplex,
     UnitSimplex,
 )
+from gossipsim.optim.constraints.birkhoff import _line_search
 from gossipsim.optim.constraints.projection import clip_to_sum
 
 
@@ -230,3 +232,10 @@ def test_birkhoff_projection_finds_entries_close_to_zero():
     noise = torch.rand(12, 12, generator=generator, dtype=torch.float64)
     x = point - noise**4 * (point == 0) + noise[0] + noise[:, :1]
     torch.testing.assert_close(Birkhoff().project(x), point, rtol=0, atol=1e-12)
+
+
+def test_line_search_of_the_birkhoff_projection_descends_on_the_dual():
+    """For a = 0 and u = v = t, the dual is 18 t^2 - 6 t. It is below its start only for t < 1/3."""
+    zero, step = np.zeros(3), np.full(3, 1.6)
+    u, v = _line_search(np.zeros((3, 3)), (zero, zero), (step, step))
+    assert np.concatenate([u, v]) == pytest.approx(np.full(6, 0.2))

@@ -1,0 +1,146 @@
+"""The manual's recipe from nanoGPT, and the messages for the conventions that differ."""
+
+import copy
+import subprocess
+import sys
+import warnings
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import gossipsim as gs
+from gossipsim.builder.preflight import preflight
+from gossipsim.config import plan
+from gossipsim.optim.constraints.stacks import collect_guesses
+from gossipsim.results import Results, Run
+from tests import warm
+from tests.docs.blocks import blocks
+from tests.docs.conftest import ROOT
+from tests.helpers import config, spec
+
+SMALL_GPT = partial(gs.models.GPT, width=16, layers=1, heads=2)
+
+
+@pytest.fixture(autouse=True)
+def _work_in_temporary_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write_tokens(name="train.bin", count=801):
+    (np.arange(count) ** 2 % 13).astype(np.uint16).tofile(name)
+
+
+@pytest.mark.slow
+def test_recipe_learns_and_has_the_same_bits_under_torchrun():
+    page = list(blocks(ROOT / "docs/data.md"))
+    position = [block.title for block in page].index("recipe.py")
+    exec(page[position - 1].text, {})
+    Path("recipe.py").write_text(page[position].text)
+    names = {}
+    with warnings.catch_warnings(action="error", category=gs.ExperimentWarning):
+        exec(page[position].text, names)
+    results = names["results"]
+    assert all(run.last["val_loss"] < run.history[0]["val_loss"] - 0.5 for run in results.runs)
+    assert {max(line.get_xdata()) for line in results.plot().lines} == {2 * 30 * 16 * 32}
+
+    Path("workflow").rename("alone")
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "recipe.py"]
+    warm.run(command, check=True, timeout=600, stdout=subprocess.DEVNULL)
+    (folder,) = Path("workflow").glob("*/exp_*")
+    for ours, theirs in zip(results.runs, gs.load(folder).runs, strict=True):
+        assert (ours.summary["params_sha256"], ours.history) == (theirs.summary["params_sha256"], theirs.history)
+
+
+@pytest.mark.slow
+def test_accumulated_steps_on_mapped_shards_equal_a_plain_loop(monkeypatch):
+    monkeypatch.setattr("gossipsim.tasks.text.MAX_HELD_TOKENS", 10)
+    for name in ("train_0.bin", "train_1.bin"):
+        write_tokens(name, 33)
+    model = SMALL_GPT((8,), 13).double()
+    options = {"nodes": 1, "steps": 3, "batch_size": 8, "eval_every": None, "optimizer": gs.optim.Muon}
+    overrides = {"trainer.params.accumulate": 2, "trainer.params.dtype": "float64"}
+    results = gs.train(model, gs.tasks.TextTask("train_*.bin", context=8, test=0), overrides=overrides, **options)
+
+    plain = copy.deepcopy(model)
+    optimizer = gs.optim.Muon.for_model(plain)
+    tokens = torch.arange(33) ** 2 % 13
+    for _ in range(3):  # both shards have the same four sequences
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(plain(tokens[:-1].view(4, 8)).flatten(0, 1), tokens[1:]).backward()
+        optimizer.step()
+    torch.testing.assert_close(list(results.model().parameters()), list(plain.parameters()), rtol=0, atol=1e-7)
+    assert results.runs[0].value("tokens_seen") == 3 * 64
+
+
+def test_tokens_are_a_cost_of_texts_only():
+    def build_results(task):
+        history = [{"step": k, "sample_gradients": 10 * k, "val_loss": 3 - k} for k in range(3)]
+        labels = {"task": "T", "model": "M", "optimizer": "SGD", "cell": "default"}
+        run = Run(Path(), "", 0, labels, {}, "complete", spec={"task": spec(task, context=8)}, history=history)
+        return Results(Path(), [run], targets={"val_loss": [2]})
+
+    text, other = build_results("gossipsim.tasks.TextTask"), build_results("gossipsim.tasks.MarkovTextTask")
+    assert [record["tokens_seen"] for record in text.runs[0].history_with_costs] == [0, 80, 160]
+    assert text.table()[0]["tokens_to_val_loss_2"] == 80
+    assert "160" in text.to_markdown(metrics=["tokens_seen"])
+    assert not [column for column in other.columns if "tokens" in column]
+    with pytest.raises(ValueError, match="no run has recorded 'tokens_seen'"):
+        other.to_markdown(metrics=["tokens_seen"])
+
+
+@pytest.mark.parametrize(
+    ("model", "options", "warns"),
+    [
+        (partial(SMALL_GPT, (8,), 13), {}, True),
+        (partial(SMALL_GPT, (8,), 13), {"lr": 2**-8}, False),
+        (partial(SMALL_GPT, (8,), 13), {"radius": 2.0}, False),
+        (partial(SMALL_GPT, (8,), 13), {"recipe": "mlp"}, False),
+        (lambda: nn.TransformerEncoderLayer(8, 2, 8), {}, True),
+        (lambda: nn.Sequential(nn.Embedding(13, 4), nn.Flatten(), nn.Linear(32, 13)), {}, False),
+    ],
+    ids=["GPT", "rate", "radius", "recipe", "torch's layer", "one embedding"],
+)
+def test_scion_names_the_rate_of_a_transformer(model, options, warns):
+    with collect_guesses() as messages:
+        gs.optim.Scion.for_model(model(), **options)
+    assert any("lr=2**-12" in message for message in messages) == warns
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["Muon", "Scion", "UnconstrainedScion", "SGD", "Adam", "AdamW"])
+def test_defaults_lower_the_loss_or_warn(name):
+    """The other built-in optimizers need a set or a regularizer, so they have no defaults."""
+    write_tokens()
+    text = gs.tasks.TextTask("train.bin", context=8)
+    digits = gs.tasks.DigitsSupervisedTask
+    for model, task in [(gs.models.MLP, digits), (gs.models.CNN, digits), (SMALL_GPT, text)]:
+        with warnings.catch_warnings(record=True, action="always") as caught:
+            (run,) = gs.train(model, task, optimizer=name, nodes=1, steps=30, eval_every=None).runs
+        if "Scion" in name and model is SMALL_GPT:
+            assert any("2**-12" in str(warning.message) for warning in caught)
+        else:
+            assert run.last["train_loss"] < run.history[0]["train_loss"]
+
+
+@pytest.mark.parametrize(
+    ("trainer", "message"),
+    [
+        ({"batch_size": 2, "accumulate": 4}, "accumulate divides a batch"),
+        ({"ema": 0.9, "watch": "ema_val_loss", "keep_best": True}, "the plain weights"),
+        ({"batch_size": 1}, "last_eval_samples"),
+        ({"batch_size": 1, "accumulate": 1, "last_eval_samples": 5}, None),
+    ],
+    ids=["accumulate", "ema", "last evaluation", "bounded"],
+)
+def test_conventions_get_a_warning_before_training(trainer, message, monkeypatch):
+    monkeypatch.setattr("gossipsim.trainers.record_schedule.SLOW_EVALUATION_SAMPLES", 400)
+    write_tokens()
+    task = spec("gossipsim.tasks.TextTask", path="train.bin", context=8, val=0.1)
+    model = spec("gossipsim.models.GPT", width=16, layers=1, heads=2)
+    planned = plan(config(task, model, nodes=1, trainer={"steps": 1} | trainer))
+    texts = [issue.message for issue in preflight(planned).warnings]
+    assert sum(message in text for text in texts) == 1 if message else not texts

@@ -1,0 +1,78 @@
+"""Several files of tokens are one corpus."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from gossipsim.data import ByGroup
+from gossipsim.data.columns import OnDemand
+from gossipsim.tasks import TextTask, text
+
+SHARDS = ["train_0.bin", "train_1.bin", "train_2.bin"]
+
+
+@pytest.fixture(autouse=True)
+def _shards(tmp_path, monkeypatch):
+    """File k has the 30 tokens from 100 k on."""
+    monkeypatch.chdir(tmp_path)
+    for k, name in enumerate([*SHARDS, "val.bin"]):
+        np.arange(100 * k, 100 * k + 30, dtype=np.uint16).tofile(name)
+
+
+@pytest.mark.parametrize("path", ["train_*.bin", SHARDS, ["train_0.bin", "train_[12].bin"]], ids=str)
+@pytest.mark.parametrize("is_large", [False, True])
+def test_no_sequence_crosses_two_files(path, is_large, monkeypatch):
+    if is_large:
+        monkeypatch.setattr(text, "MAX_HELD_TOKENS", 10)
+    task = TextTask(path, val=["val.bin"], test=0, context=8)
+    inputs, targets = task.train.tensors
+    expected = torch.tensor([100 * k + start for k in range(3) for start in (0, 8, 16)])[:, None] + torch.arange(8)
+    assert isinstance(inputs, OnDemand) == is_large
+    assert [[part.tolist() for part in task.train[k]] for k in range(9)] == [
+        [row.tolist(), (row + 1).tolist()] for row in expected
+    ]
+    assert (task.num_classes, len(task.val), len(targets), task.test, task.assumptions) == (330, 3, 9, None, ())
+    shards = ByGroup()(torch.zeros(9), 3, torch.Generator(), task.groups)
+    assert sorted(shard.tolist() for shard in shards) == [[0, 1, 2], [3, 4, 5], [6, 7, 8]]
+
+
+def test_existing_path_is_no_pattern():
+    Path("val.bin").rename("train_[0].bin")
+    assert TextTask("train_[0].bin", context=8, test=0).train[0][0][0] == 300
+
+
+def test_inputs_follow_the_matches_of_a_pattern():
+    before = TextTask.inputs("train_*.bin", tokens="bytes")
+    Path("val.bin").rename("train_3.bin")
+    assert list(before) == SHARDS
+    assert list(TextTask.inputs("train_*.bin", tokens="bytes")) == [*SHARDS, "train_3.bin"]
+
+
+@pytest.mark.parametrize(
+    ("path", "message"),
+    [
+        ("none_*.bin", "no file matches"),
+        ([], "is empty"),
+        (["train_0.bin", "train_*.bin"], "named twice"),
+        (["train_0.bin", "notes.txt"], "only .bin and .npy files"),
+        ("tokens", r'no text in it.* the pattern "tokens/\*train\*.bin"'),
+    ],
+    ids=["no match", "empty", "twice", "text", "folder"],
+)
+def test_wrong_sources_are_named(path, message):
+    Path("tokens").mkdir()
+    np.arange(30, dtype=np.uint16).tofile("tokens/train.bin")
+    with pytest.raises(ValueError, match=message):
+        TextTask(path, context=8)
+
+
+def test_conventions_of_nanogpt_get_a_message():
+    (note,) = TextTask("train_0.bin", val="val.bin", context=2).assumptions
+    assert "test=0" in note
+    (note,) = TextTask("*.bin", val="val.bin", test=0, context=2).assumptions
+    assert note.startswith("val.bin is in both path and val")
+    Path("readme.md").write_text("The tokens of our corpus. " * 10)
+    (note,) = TextTask(".", context=2).assumptions
+    assert '"*train*.bin"' in note
