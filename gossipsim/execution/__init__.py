@@ -2,57 +2,57 @@
 
 Start with :mod:`~gossipsim.execution.launch`. This file imports no executor, so `report` and `watch` need no torch.
 
-    From a command to its results
-        launch            the five steps
-        planning          plan and check
-        stage             decide, execute and report
-        study             the stages of tuning
-        options           the options of a run
-        python_calls      what calls from Python share
-        legacy_flags      the flags of the legacy runner
+From a command to its results
+    launch            the five steps
+    planning          plan and check
+    stage             decide, execute and report
+    study             the stages of tuning
+    options           the options of a run
+    python_calls      what calls from Python share
+    legacy_flags      the flags of the legacy runner
 
-    Directories
-        experiment        the runs of one configuration
-        run_entry         one run in its directory
-        environment       env.json
-        code_folder       the user's code
+Directories
+    experiment        the runs of one configuration
+    run_entry         one run in its directory
+    environment       env.json
+    code_folder       the user's code
 
-    Deciding what to train
-        decisions         keep, copy, resume, extend or train
-        preparation       acts on these decisions
-        evidence          what a call has observed about its runs
-        replay            repeats a part of a stored run
-        reuse             finds results in other experiments
-        newest            chooses among them
-        copies            copies one
-        continuation      extends a shorter run
-        changes           says why a run is trained again
+Deciding what to train
+    decisions         keep, copy, resume, extend or train
+    preparation       acts on these decisions
+    evidence          what a call has observed about its runs
+    replay            repeats a part of a stored run
+    reuse             finds results in other experiments
+    newest            chooses among them
+    copies            copies one
+    continuation      extends a shorter run
+    changes           says why a run is trained again
 
-    Executors
-        executor          what all of them share
-        layout            divides the cores
-        local             this machine
-        work_ahead        starts the next stage on idle cores
-        torchrun          the ranks of a torchrun job
-        torchrun_job      what rank 0 decides for them
-        slurm             Slurm jobs
-        rank_errors       exceptions of forked ranks
-        faults            injected faults
+Executors
+    executor          what all of them share
+    layout            divides the cores
+    local             this machine
+    work_ahead        starts the next stage on idle cores
+    torchrun          the ranks of a torchrun job
+    torchrun_job      what rank 0 decides for them
+    slurm             Slurm jobs
+    rank_errors       exceptions of forked ranks
+    faults            injected faults
 
-    Output
-        header            the lines above the progress
-        display           progress bars
-        progress/         the state behind them
-        trackers          TensorBoard and its relatives
-        summary           the final table
-        drawing           draws the report
-        warning_reporter  each warning once
-        convergence       runs that have not converged
-        terminal          exit codes, and output that cannot be written
+Output
+    header            the lines above the progress
+    display           progress bars
+    progress/         the state behind them
+    trackers          TensorBoard and its relatives
+    summary           the final table
+    drawing           draws the report
+    warning_reporter  each warning once
+    convergence       runs that have not converged
+    terminal          exit codes, and output that cannot be written
 
-    `gossipsim plan`
-        preview           lists runs and their costs
-        estimates         measures memory and seconds
+`gossipsim plan`
+    preview           lists runs and their costs
+    estimates         measures memory and seconds
 """
 
 from gossipsim.utils.aliases import forward_names

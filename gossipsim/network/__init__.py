@@ -2,42 +2,42 @@
 
 Every strategy imports this package, so the readers of files are imported only where a file is read.
 
-    A network
-        network       a topology with its mixing matrices
-        weights       mixing matrices
-        fastest       the fastest ones for a graph
-        spectrum      their eigenvalues
-        mixing_speed  rounds until consensus
-        survivors     the network without failed nodes
+A network
+    network       a topology with its mixing matrices
+    weights       mixing matrices
+    fastest       the fastest ones for a graph
+    spectrum      their eigenvalues
+    mixing_speed  rounds until consensus
+    survivors     the network without failed nodes
 
-    Static graphs
-        topologies    the usual ones
-        families      trees, bottlenecks and random graphs
-        equitopo      circulant graphs with random hops
-        generators    calls a graph's generator
-        forms         graphs from matrices and lists
-        graph_files/  graphs from files
+Static graphs
+    topologies    the usual ones
+    families      trees, bottlenecks and random graphs
+    equitopo      circulant graphs with random hops
+    generators    calls a graph's generator
+    forms         graphs from matrices and lists
+    graph_files/  graphs from files
 
-    Graphs that change
-        pairwise      random pairs
-        matcha        random matchings
-        periodic      exact means after one period
-        ceca          one peer per round
-        schedule      phases of a run
+Graphs that change
+    pairwise      random pairs
+    matcha        random matchings
+    periodic      exact means after one period
+    ceca          one peer per round
+    schedule      phases of a run
 
-    Links and simulated time
-        links         drops, absences and speeds
-        durations     models of times and bandwidths
-        clock         when each node finishes
-        server_site   where a server stands
-        speeds        speeds in words
+Links and simulated time
+    links         drops, absences and speeds
+    durations     models of times and bandwidths
+    clock         when each node finishes
+    server_site   where a server stands
+    speeds        speeds in words
 
-    Named sites
-        site_labels   compares their labels
-        renumbered    gives them other numbers
+Named sites
+    site_labels   compares their labels
+    renumbered    gives them other numbers
 
-    Byzantine nodes
-        attacks       what they send
+Byzantine nodes
+    attacks       what they send
 """
 
 from collections.abc import Callable

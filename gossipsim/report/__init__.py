@@ -2,36 +2,36 @@
 
 Nothing that trains is imported here, and matplotlib only once something is drawn.
 
-    The headline
-        opening            the question with which a report opens
-        standings          the sentences about one condition
-        across_conditions  the sentence about all conditions
-        effects            the effect of each setting
-        tuning             the protocol of the tuning
+The headline
+    opening            the question with which a report opens
+    standings          the sentences about one condition
+    across_conditions  the sentence about all conditions
+    effects            the effect of each setting
+    tuning             the protocol of the tuning
 
-    Tables
-        metrics            which metrics are shown
-        tables             cells by metrics
-        costs              costs of targets, and real traffic
-        requested          the tables that users ask for
-        typesetting        LaTeX, Markdown and CSV
+Tables
+    metrics            which metrics are shown
+    tables             cells by metrics
+    costs              costs of targets, and real traffic
+    requested          the tables that users ask for
+    typesetting        LaTeX, Markdown and CSV
 
-    What figures and interactive curves share
-        curves             the curve of a cell
-        scales             scales and limits
-        facets             panels
-        style              colors, dashes and markers
-        references         baselines that lack a swept setting
-        composition        swept values as text
-        labels             the parts that labels share
-        graphs             the geometry of a graph
+What figures and interactive curves share
+    curves             the curve of a cell
+    scales             scales and limits
+    facets             panels
+    style              colors, dashes and markers
+    references         baselines that lack a swept setting
+    composition        swept values as text
+    labels             the parts that labels share
+    graphs             the geometry of a graph
 
-    Outputs
-        figures/           plots with matplotlib
-        worker             a process that helps to draw them
-        page/              the HTML report
-        citations/         what to cite
-        provenance         the command, the key and the version
+Outputs
+    figures/           plots with matplotlib
+    worker             a process that helps to draw them
+    page/              the HTML report
+    citations/         what to cite
+    provenance         the command, the key and the version
 """
 
 from collections.abc import Callable

@@ -4,62 +4,62 @@ A workflow contains experiments ``exp_0001, exp_0002, ...``. An experiment conta
 ``runs/<task>/<model>/<optimizer>/<cell>/seed_<s>/``, and the tables made from them. This package works on files only:
 it does not import torch, and trains nothing.
 
-    Reading
-        reading             an experiment as `Results`
-        cells               runs, and the cells of their seeds
-        recorded_run        what metrics read of a run
-        coordinates         the settings of a cell
-        labels              their labels
-        cell_names          short names of cells
-        matching            selects runs by their settings
-        networks            the network that a run has used
+Reading
+    reading             an experiment as `Results`
+    cells               runs, and the cells of their seeds
+    recorded_run        what metrics read of a run
+    coordinates         the settings of a cell
+    labels              their labels
+    cell_names          short names of cells
+    matching            selects runs by their settings
+    networks            the network that a run has used
 
-    One number per run
-        metrics             names, labels and directions
-        run_metrics         reads any metric of a run
-        targets             the cost of a target
-        convergence         the verdict of `gs.minimize`
-        arrival             when an error has reached rounding
-        statistics          means, intervals and tests over seeds
+One number per run
+    metrics             names, labels and directions
+    run_metrics         reads any metric of a run
+    targets             the cost of a target
+    convergence         the verdict of `gs.minimize`
+    arrival             when an error has reached rounding
+    statistics          means, intervals and tests over seeds
 
-    The verdict on a sweep
-        lead                the metric that ranks
-        rivals              the cells that compete
-        contest             their ranking and its doubts
-        races               the ranking by the cost of one accuracy
-        selection           the winners of tuning
-        frontier            quality over a cost
-        baselines           each method against a baseline
-        comparison          two experiments, cell by cell
+The verdict on a sweep
+    lead                the metric that ranks
+    rivals              the cells that compete
+    contest             their ranking and its doubts
+    races               the ranking by the cost of one accuracy
+    selection           the winners of tuning
+    frontier            quality over a cost
+    baselines           each method against a baseline
+    comparison          two experiments, cell by cell
 
-    Caveats
-        caveats             those of every view
-        differences         what else differs between two cells
-        budgets             budgets that were not spent
-        short_rounds        a shorter last round
-        within_round        evaluations within a round
-        running_statistics  averaged statistics of BatchNorm
-        setbacks            runs that end worse than they began
-        versions            other versions of libraries
-        run_warnings        merges the warnings of runs
+Caveats
+    caveats             those of every view
+    differences         what else differs between two cells
+    budgets             budgets that were not spent
+    short_rounds        a shorter last round
+    within_round        evaluations within a round
+    running_statistics  averaged statistics of BatchNorm
+    setbacks            runs that end worse than they began
+    versions            other versions of libraries
+    run_warnings        merges the warnings of runs
 
-    Tables
-        tables              results.csv and its relatives
-        columns             columns for the terminal
-        long_format         one row per number
+Tables
+    tables              results.csv and its relatives
+    columns             columns for the terminal
+    long_format         one row per number
 
-    Files
-        files               names, paths and atomic writes
-        run_record          run.json
-        states              the states of a run
-        lock                one launcher per experiment
-        existing            the runs that an experiment already has
-        derived             removes outdated tables and plots
+Files
+    files               names, paths and atomic writes
+    run_record          run.json
+    states              the states of a run
+    lock                one launcher per experiment
+    existing            the runs that an experiment already has
+    derived             removes outdated tables and plots
 
-    Sharing
-        sharing             copies of a study
-        archive             a study in one file
-        private_paths       hides the paths of a machine
+Sharing
+    sharing             copies of a study
+    archive             a study in one file
+    private_paths       hides the paths of a machine
 """
 
 from gossipsim.results.cells import Cell, Run, get_metric_value, list_recorded_metrics

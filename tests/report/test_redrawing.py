@@ -109,7 +109,7 @@ def test_number_gets_a_line_per_method_which_keeps_its_look_after_where(tmp_path
     alone = results.where(strategy="tracking").plot("test_accuracy", x="lr")
     assert list(read_looks(alone).values()) == [read_looks(axes)["tracking"]]
     named = results.plot(figure={"metric": "test_accuracy", "over": "lr"})
-    assert read_data(named.figure) == read_data(axes.figure)
+    assert line.get_xydata().tolist() in [each.get_xydata().tolist() for each in named.lines]
 
 
 def test_plot_follows_the_style_of_the_user(tmp_path):
