@@ -26,12 +26,12 @@ from gossipsim.own_loop.engine import UserStep
 from gossipsim.own_loop.rounds import UNRESUMABLE, Rounds
 from gossipsim.own_loop.settings import Setup
 from gossipsim.own_loop.transfers import (
-    UntrainedState,
     copy_model,
     copy_optimizer,
     hide_optimizer_state,
     load_optimizer,
 )
+from gossipsim.own_loop.untrained import UntrainedState
 from gossipsim.utils.spelling import spell_call
 from gossipsim.utils.trees import Tree
 from gossipsim.world import PeerLost, World

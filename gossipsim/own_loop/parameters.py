@@ -109,8 +109,8 @@ class UserParameters:
 
     # The stand-ins
 
-    def set_apart(self, positions: Collection[int]) -> None:
-        """Separates parameters from the row, with their present values."""
+    def exclude_from_gossip(self, positions: Collection[int]) -> None:
+        """Keeps the present values of some parameters on this node: exchanges no longer write to them."""
         for index in positions:
             p = self.trainable[index]
             if self.windows[index] is p:

@@ -84,7 +84,8 @@ class RunRecords:
         self._recorder = Recorder(self.directory, patience=0.0)
         self._recorder.rewind(resumed_from or 0)
         timing = read_jsonl(self.directory / "timing.jsonl")
-        self._started = time.monotonic() - (timing[-1]["train_seconds"] if timing else 0.0)
+        seconds_before_resume = timing[-1]["train_seconds"] if timing else 0.0
+        self._started = time.monotonic() - seconds_before_resume
         write_json(self.directory / "summary.json", self._description, durable=False)  # all that a killed run will have
 
     def append(self, record: dict[str, Any]) -> None:
@@ -200,11 +201,13 @@ def _begin_run(plan: Plan, workflow: Path, resumed_from: int | None) -> tuple[Ex
     (run,) = plan.runs
     stored = {directory: read_stored_runs(directory) for directory in reversed(find_experiments(workflow))}
     earlier = None if resumed_from is None else _find_resumed_run(run, stored)
+    # The records of a run with another length, or of one that another job still writes, are copied instead.
     in_place = earlier is not None and earlier.key == run.key and not _is_running_elsewhere(earlier)
     if earlier is not None and in_place:
         directory, reason = run_to_experiment(earlier.directory), ""
     else:
         directory, reason = _choose_experiment(run, workflow, stored)
+
     experiment = Experiment(plan, directory, _NoEvidence())
     experiment.write_description(_guess_command())
     (entry,) = experiment.entries
@@ -214,8 +217,9 @@ def _begin_run(plan: Plan, workflow: Path, resumed_from: int | None) -> tuple[Ex
     with wrap_write_errors(entry.directory):
         (entry.directory / MANIFEST).unlink(missing_ok=True)
         if earlier is not None and not in_place:
-            for name in filter(lambda name: (earlier.directory / name).exists(), RECORD_FILES):
-                shutil.copyfile(earlier.directory / name, entry.directory / name)
+            _copy_records(earlier.directory, entry.directory)
+
+    # The user is told if the records are not where the script's last ones have gone.
     if resumed_from and earlier is None:
         reason = f"no stored run has the settings of the one that resumes from step {resumed_from}"
     elif not reason and directory != find_experiments(workflow)[-1]:
@@ -223,6 +227,12 @@ def _begin_run(plan: Plan, workflow: Path, resumed_from: int | None) -> tuple[Ex
     if reason:
         print_error(f"gossipsim: {reason}; the new records go to {Path(plan.workflow) / directory.name}")
     return experiment, entry
+
+
+def _copy_records(source: Path, target: Path) -> None:
+    for name in RECORD_FILES:
+        if (source / name).exists():
+            shutil.copyfile(source / name, target / name)
 
 
 def _choose_experiment(run: RunSpec, workflow: Path, stored: StoredExperiments) -> tuple[Path, str]:
@@ -247,7 +257,8 @@ def _find_resumed_run(run: RunSpec, stored: StoredExperiments) -> StoredRun | No
         for other in reversed(runs)
         if other.status != "missing" and other.deciding | {"trainer": None} in settings
     ]
-    return min(matches, key=lambda other: other.key != run.key, default=None)
+    identical = [other for other in matches if other.key == run.key]
+    return next(iter(identical or matches), None)
 
 
 def _guess_command() -> list[str]:

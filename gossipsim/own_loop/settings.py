@@ -113,7 +113,7 @@ def build_setup(parameters: UserParameters, optimizers: list[Any], settings: Set
     optimizer = join_optimizers(optimizers)
     optimized = set(map(id, list_parameters(optimizer)))
     left_out = {index for index in parameters.unused if id(parameters.trainable[index]) not in optimized}
-    parameters.set_apart(left_out)
+    parameters.exclude_from_gossip(left_out)
     parameters.unused -= left_out  # a gradient does not train them
     settings = settings._replace(seed=int(settings.seed), max_age=int(settings.max_age))
     try:
