@@ -40,7 +40,7 @@ HeadName = Literal["classification", "token_classification", "causal_lm", "maske
 
 _ORIGIN_ATTRIBUTE = "_pretrained_origin"
 
-_open_models: WeakKeyDictionary[nn.Module, tuple[dict[str, Any], object]] = WeakKeyDictionary()
+_awaiting_task: WeakKeyDictionary[nn.Module, tuple[dict[str, Any], object]] = WeakKeyDictionary()
 """The models that were built without `num_classes`, with their arguments and their state at that time."""
 
 
@@ -94,41 +94,48 @@ class Pretrained(nn.Module):
         labels_per: LabelsPer = "sample",
     ) -> Any:
         arguments = {key: value for key, value in locals().items() if key != "cls"}
-        if freeze_a and lora is None:
-            raise ValueError(f"freeze_a has no effect without adapters; add {spell_entry('lora', {'r': 8})}")
-        if freeze_base and lora is not None:
-            raise ValueError("freeze_base has no effect with lora, which freezes the base; remove it")
-        if trust_remote_code and get_allowed_prefixes():
-            raise ValueError(
-                f"trust_remote_code runs code outside of what {spell_option('allow')} names; remove one of them"
-            )
+        _check_options(lora, freeze_a=freeze_a, freeze_base=freeze_base, trust_remote_code=trust_remote_code)
         source = find_source(str(name), revision)
         if _is_timm_model(source):
-            model, head, trained = _build_timm_model(source, head, num_classes, config, input_shape)
-            defaults: dict[str, Any] = {"target_modules": list_adaptable_layers(model, trained)}
+            model, head, head_modules = _build_timm_model(source, head, num_classes, config, input_shape)
+            lora_defaults: dict[str, Any] = {"target_modules": list_adaptable_layers(model, head_modules)}
         else:
             request = ModelRequest(source, json.dumps(config or {}, sort_keys=True), trust_remote_code)
             head = head or choose_head(request, num_classes, labels_per)
-            model, trained, task_type = build_transformers_model(request, head, num_classes)
-            defaults = {"task_type": task_type}
+            model, head_modules, task_type = build_transformers_model(request, head, num_classes)
+            lora_defaults = {"task_type": task_type}
         vars(model)[_ORIGIN_ATTRIBUTE] = Origin(source.name, source.revision, head)
         if lora is not None:
-            model = _add_adapters(model, defaults | lora, trained, source.revision)
+            model = _add_adapters(model, lora_defaults | lora, head_modules, source.revision)
             if freeze_a:
                 freeze_random_factors(model)
         elif freeze_base:
-            _freeze_base(model, trained, num_classes)
+            _freeze_base(model, head_modules, num_classes)
         _start_training(model)
         if num_classes is None:
-            _open_models[model] = copy.deepcopy(arguments | {"name": str(name)}), _read_state(model)
+            _awaiting_task[model] = copy.deepcopy(arguments | {"name": str(name)}), _read_state(model)
         return model
+
+
+def _check_options(lora: object, *, freeze_a: bool, freeze_base: bool, trust_remote_code: bool) -> None:
+    if freeze_a and lora is None:
+        raise ValueError(f"freeze_a has no effect without adapters; add {spell_entry('lora', {'r': 8})}")
+    if freeze_base and lora is not None:
+        raise ValueError("freeze_base has no effect with lora, which freezes the base; remove it")
+    if trust_remote_code and get_allowed_prefixes():
+        raise ValueError(
+            f"trust_remote_code runs code outside of what {spell_option('allow')} names; remove one of them"
+        )
 
 
 def defer_to_task(model: object) -> Any:
-    """An unchanged :class:`Pretrained` without `num_classes` as its class and arguments; other values as they are."""
-    if not isinstance(model, nn.Module) or model not in _open_models:
+    """Turns `Pretrained(name)` back into a function, so that the task can give it its number of classes.
+
+    A model that the user has changed since, and any other value, stays as it is.
+    """
+    if not isinstance(model, nn.Module) or model not in _awaiting_task:
         return model
-    arguments, state = _open_models[model]
+    arguments, state = _awaiting_task[model]
     if state != _read_state(model):
         return model
     parameters = inspect.signature(Pretrained).parameters
@@ -136,7 +143,10 @@ def defer_to_task(model: object) -> Any:
 
 
 def _read_state(model: nn.Module) -> object:
-    """Changes with a model. Shared weights move to a new address when they are written."""
+    """A value that differs after the user has written a weight, frozen one, or changed a module or the configuration.
+
+    Shared weights move to a new address when they are written.
+    """
     tensors = [
         (get_storage_address(t), get_version(t), t.requires_grad) for t in (*model.parameters(), *model.buffers())
     ]
@@ -164,12 +174,14 @@ def _freeze_base(model: nn.Module, head_modules: Sequence[str], num_classes: int
         model.get_submodule(path).requires_grad_(True)
 
 
-def _add_adapters(model: nn.Module, options: Mapping[str, Any], trained: Sequence[str], revision: str | None) -> Any:
+def _add_adapters(
+    model: nn.Module, options: Mapping[str, Any], head_modules: Sequence[str], revision: str | None
+) -> Any:
     peft = import_optional("peft")
     known = [field.name for field in dataclasses.fields(peft.LoraConfig)]
     if unknown := [key for key in options if key not in known]:
         raise ValueError(f"lora has no option {unknown[0]!r}{did_you_mean(unknown[0], known)}; see peft.LoraConfig")
-    saved = list(dict.fromkeys([*trained, *(options.get("modules_to_save") or ())]))
+    saved = list(dict.fromkeys([*head_modules, *(options.get("modules_to_save") or ())]))
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "fan_in_fan_out is set")  # peft corrects its own default for GPT-2
         config = peft.LoraConfig(**{**options, "modules_to_save": saved or None})

@@ -58,16 +58,14 @@ def merge_nodes(nodes: Nodes, mix: Mix, inputs: Values, shards: Sequence[torch.T
     nodes.X[:] = mean
     if not any(map(is_batch_norm, nodes.template.modules())):
         return
-    names = list_batch_norms(initial := nodes.recipe.initial_model(0, nodes.world.device))
+    initial = nodes.recipe.initial_model(0, nodes.world.device)
+    names = list_batch_norms(initial)
     if not names.updated:
         return
+
     members = [node for node in range(mix.nodes) if present is None or present[node]]
-    samples = torch.cat([shards[node] for node in members])
+    samples = _draw_samples(torch.cat([shards[node] for node in members]), nodes.recipe.seed)
     model = EvaluationModel(nodes)
-    subset = samples[
-        torch.randperm(len(samples), generator=generator(nodes.recipe.seed, None, "merge"))[:MAX_NORM_SAMPLES]
-    ]
-    batches = subset.to(inputs.device).tensor_split(math.ceil(len(subset) / NORM_BATCH_SIZE))
     model.move_to(mean)
     model.load_mean_buffers(present, members[0])
     norms = {name: model.module.get_submodule(name) for name in names.updated}
@@ -75,20 +73,33 @@ def merge_nodes(nodes: Nodes, mix: Mix, inputs: Values, shards: Sequence[torch.T
         model.module.train()
         for name in names.frozen:
             model.module.get_submodule(name).train(initial.get_submodule(name).training)
-        if Problem(nodes.task).loads_batches:
-            task = Problem(nodes.task).bind_task(model.module)
-            loaded = task.batches.split(subset, None, nodes.recipe.batch_size)
-            indices = [batch for batch in loaded if len(batch) > 1] or loaded
-            forward = partial(_run_batch, task, model.module)
-            model.attempt(partial(_recompute_statistics, list(norms.values()), forward, indices), None)
-        else:
-            selected = (inputs.index_select(0, part) for part in batches)
-            model.attempt(partial(_recompute_statistics, list(norms.values()), model.module, selected), None)
+        forward, batches = _prepare_passes(nodes, model.module, inputs, samples)
+        model.attempt(partial(_recompute_statistics, list(norms.values()), forward, batches), None)
         model.module.eval()
+
     for buffers in nodes.engine.buffers():
         for prefix, norm in norms.items():
             for name, value in norm.named_buffers(prefix):
                 buffers[name].copy_(value)
+
+
+def _draw_samples(pooled: torch.Tensor, seed: int) -> torch.Tensor:
+    order = torch.randperm(len(pooled), generator=generator(seed, None, "merge"))
+    return pooled[order[:MAX_NORM_SAMPLES]]
+
+
+def _prepare_passes(
+    nodes: Nodes, model: nn.Module, inputs: Values, samples: torch.Tensor
+) -> tuple[Callable[[Any], object], Iterable[Any]]:
+    """The function that runs the model on a batch, and the batches of these samples."""
+    problem = Problem(nodes.task)
+    if not problem.loads_batches:
+        parts = samples.to(inputs.device).tensor_split(math.ceil(len(samples) / NORM_BATCH_SIZE))
+        return model, (inputs.index_select(0, part) for part in parts)
+    task = problem.bind_task(model)
+    batches = task.batches.split(samples, None, nodes.recipe.batch_size)
+    with_variance = [batch for batch in batches if len(batch) > 1]  # BatchNorm refuses a single value
+    return partial(_run_batch, task, model), with_variance or batches
 
 
 class BatchNorms(NamedTuple):

@@ -1,4 +1,7 @@
-"""Finds out whether other people's code communicates through torch.distributed, without letting it send anything."""
+"""Finds out whether the user's code calls torch.distributed, as an optimizer with its own all-reduce does.
+
+The first call raises, so nothing is sent, and no other rank has to take part.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,9 @@ class Communicates(BaseException):
     """The code has begun an operation of a process group. Its own `except Exception` must not hide that."""
 
 
-class _Alarm:
+class _RaiseOnOperation:
+    """An observer of process groups that ends the code at its first operation."""
+
     def notice_operation(self, name: str, group: dist.ProcessGroup, arguments: object) -> NoReturn:
         raise Communicates(name)
 
@@ -26,17 +31,18 @@ class _Alarm:
 def intercept_communication() -> Iterator[None]:
     """A context in which any operation of a process group raises :class:`Communicates`.
 
-    Under torchrun, a run has a default group. Code that first asks for one therefore finds a stand-in here.
+    Such code often communicates only `if dist.is_initialized()`. Under torchrun, that is true in the run, but not yet
+    before it. So the context pretends that the code is on rank 0 of the job.
     """
-    alarm = _Alarm()
+    observer = _RaiseOnOperation()
     size = int(os.environ.get("WORLD_SIZE", "1"))
     with ExitStack() as stack:
         if size > 1 and not dist.is_initialized():
             stack.enter_context(mock.patch.object(dist, "is_initialized", return_value=True))
             stack.enter_context(mock.patch.object(dist, "get_rank", return_value=0))
             stack.enter_context(mock.patch.object(dist, "get_world_size", return_value=size))
-        add_observer(alarm)
-        stack.callback(remove_observer, alarm)
+        add_observer(observer)
+        stack.callback(remove_observer, observer)
         yield
 
 

@@ -36,6 +36,9 @@ NOTICE_SECONDS = 20
 MAX_IDLE_SECONDS = 5.0
 """Time for which a fork may sleep in one read of :func:`try_fork`. It is well above the latency of a remote server."""
 
+_BUSY_STATES = ("R", "D")
+"""The states of a process that computes, or waits for a disk."""
+
 _shares_fork = ContextVar("shares_fork", default=False)
 
 
@@ -91,11 +94,9 @@ def try_fork(reads: Sequence[Callable[[], object]]) -> str | None:
         child.start()
         try:
             for _ in reads:
-                idle_seconds = 0.0
-                while not (ready := wait([alarm, receiver, child.sentinel], CHECK_SECONDS)):
-                    idle_seconds += CHECK_SECONDS * (read_process_state(child.pid or 0) not in ("R", "D"))
-                    if idle_seconds >= MAX_IDLE_SECONDS:
-                        return "waits for threads that a forked process does not have"
+                ready = _wait_unless_idle([alarm, receiver, child.sentinel], child.pid or 0)
+                if not ready:
+                    return "waits for threads that a forked process does not have"
                 if alarm in ready:
                     return "uses a connection that forked processes would share"
                 if not receiver.poll():
@@ -107,6 +108,17 @@ def try_fork(reads: Sequence[Callable[[], object]]) -> str | None:
     return None
 
 
+def _wait_unless_idle(sources: Sequence[Connection | int], pid: int) -> Sequence[object]:
+    """The sources that are ready; none if the process has slept for too long."""
+    idle_seconds = 0.0
+    while idle_seconds < MAX_IDLE_SECONDS:
+        if ready := wait(sources, CHECK_SECONDS):
+            return ready
+        if read_process_state(pid) not in _BUSY_STATES:
+            idle_seconds += CHECK_SECONDS
+    return []
+
+
 def _is_connection(descriptor: int) -> bool:
     with suppress(OSError):  # it was that of the listing
         return descriptor > 2 and stat.S_IFMT(os.fstat(descriptor).st_mode) in (stat.S_IFSOCK, stat.S_IFIFO)
@@ -114,6 +126,7 @@ def _is_connection(descriptor: int) -> bool:
 
 
 def _fails_here(functions: Sequence[Callable[[], object]]) -> bool:
+    """Whether they also fail without a fork. The run then shows the user that error."""
     with suppress(Exception):
         for function in functions:
             function()
@@ -122,6 +135,7 @@ def _fails_here(functions: Sequence[Callable[[], object]]) -> bool:
 
 
 def _call_until_failure(functions: Sequence[Callable[[], T]]) -> list[T | None]:
+    """The results of one fork. They end with None at the first function that kills it or hangs."""
     receiver, sender = Pipe(duplex=False)
 
     def run_child() -> None:
@@ -161,6 +175,7 @@ def _wait_for_result(receiver: Connection, child: int) -> bool:
 
 
 def _run_child(functions: Sequence[Callable[[], T]], sender: Connection) -> NoReturn:
+    """Sends the result of each function. The user sees none of their output, and their breakpoints do not stop."""
     try:
         with open(os.devnull, "r+") as devnull:
             for descriptor in (0, 1, 2):

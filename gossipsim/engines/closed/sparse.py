@@ -47,17 +47,24 @@ def sparse(
     non_finite: Integers,
     outputs: Floats,
 ) -> None:
-    """Linear models with any number of outputs; see :func:`~gossipsim.engines.closed.dense.single`.
+    """The loss of each node's linear model on its batch, and on request its gradient and a step.
+
+    Machine code takes only numbers and flat arrays. The other arguments are those of
+    :func:`~gossipsim.engines.closed.dense.single`.
 
     Args:
-        indptr: Position of each sample's first entry.
+        indptr: Sample j has the entries from indptr[j] to indptr[j + 1] - 1.
         indices: Columns of the entries.
-        entries: Values of the entries. Sample j has those from begins[j] to begins[j + 1] - 1.
+        entries: Values of the entries.
     """
-    non_finite[0], chunk_size = 0, max(CHUNK_OUTPUTS // classes, 1)
+    non_finite[0] = 0
+    chunk_size = max(CHUNK_OUTPUTS // classes, 1)
+    size = classes * (columns + intercept)
     for i in range(nodes):
-        x, g, first, last = i * stride, i * out_stride, starts[i], starts[i + 1]
-        weight, total, size = scale / (last - first), 0.0, classes * (columns + intercept)
+        x, g = i * stride, i * out_stride  # where the node's parameters and its gradient begin
+        first, last = starts[i], starts[i + 1]  # its batch in `samples`
+        weight = scale / (last - first)
+        total = 0.0
         begin_gradient(size if gradient else 0, l2, rows, x, out, g)
         for s in range(first, last, chunk_size):
             count = min(chunk_size, last - s)
@@ -92,7 +99,8 @@ def _compute_outputs(
 ) -> None:
     """The outputs of the model for one sample."""
     for c in range(classes):
-        w, z = x + c * columns, rows[x + classes * columns + c] if intercept else 0.0
+        w = x + c * columns
+        z = rows[x + classes * columns + c] if intercept else 0.0
         for k in range(indptr[sample], indptr[sample + 1]):
             z += entries[k] * rows[w + indices[k]]
         outputs[q * classes + c] = z
