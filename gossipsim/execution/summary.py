@@ -24,12 +24,6 @@ from gossipsim.results.metrics import format_label
 from gossipsim.utils.text_table import Column, is_shown
 
 
-def print_summary(console: Console, results: Results) -> None:
-    """Prints the table, failures, and the path of the report."""
-    print_results_table(console, results)
-    print_outcome(console, results)
-
-
 def print_results_table(console: Console, results: Results) -> None:
     """Prints the final values, as mean and standard deviation over seeds, and the notes on them."""
     reported = results.winners if results.winners.runs else results

@@ -24,11 +24,11 @@ from gossipsim.execution.header import Header
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.progress import Estimate, Line, Overall, Pace, UnderWay, Work, render_progress
 from gossipsim.execution.run_entry import RunEntry
-from gossipsim.execution.summary import print_summary
 from gossipsim.results import load, mean_table
 from gossipsim.results.columns import format_column
 from gossipsim.results.coordinates import Coordinates
 from tests.helpers import config
+from tests.progress.summary import print_summary
 from tests.results import fake_experiment
 
 

@@ -7,7 +7,6 @@ from rich.console import Console
 
 import gossipsim as gs
 from gossipsim.execution.progress import format_main_metric
-from gossipsim.execution.summary import print_summary
 from gossipsim.report.composition import Composition
 from gossipsim.report.curves import build_curve
 from gossipsim.report.facets import list_settings
@@ -17,6 +16,7 @@ from gossipsim.report.page.headline import build_headline
 from gossipsim.report.style import Styles
 from gossipsim.results.lead import Lead, choose_lead
 from tests.helpers import spec
+from tests.progress.summary import print_summary
 from tests.results import fake_experiment
 from tests.results.in_memory import make_results, make_run
 
