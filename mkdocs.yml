@@ -116,6 +116,7 @@ nav:
           - reference/python/integrations.md
           - reference/python/laws.md
           - reference/python/types.md
+          - reference/python/rules.md
       - algorithms.md
       - reference/parts.md
       - reference/configuration.md
