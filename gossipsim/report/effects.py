@@ -64,7 +64,7 @@ class Gap:
     def format_size(self) -> str:
         """Such as "4.2 points" or "a factor of 1,200"."""
         if self.factor is not None:
-            return f"a factor of {self._format(self.factor)}"
+            return f"a factor of {self.format_amount()}"
         text = self._format(self.size)
         if self.in_points:
             text += " point" if text == "1" else " points"
@@ -72,6 +72,8 @@ class Gap:
 
     def format_amount(self) -> str:
         """The number in :meth:`format_size`."""
+        if self.factor is not None and 1 < self.factor < 1.005:  # three digits would print it as 1
+            return f"{1 + float(f'{self.factor - 1:.1g}'):.15g}"
         return self._format(self.factor or self.size)
 
     def _format(self, value: float) -> str:

@@ -39,7 +39,6 @@ CLOSE_ERROR_FRACTION = 0.5
 NEGLIGIBLE_ERROR = 1e-12
 """An error spans decades, so it is close within a factor of two, or if both are at the level of rounding."""
 
-_MIN_ERROR_FACTOR = 1.05  # a smaller factor would be printed as 1
 _STALLED_CHANGE = 0.1  # at the slowest usual rate, 1/sqrt(k), an error falls by 29% in the second half
 
 
@@ -177,8 +176,8 @@ class Standing:
             return None
         gap = measure_gap("", self.ranking.best, self.rival, {}, metric)
         better, worse = (cell.statistics(metric)[0] or 0.0 for cell in (self.ranking.best, self.rival))
-        is_large_error = self.ranking.measures_error and worse >= _MIN_ERROR_FACTOR * better
-        if gap is not None and better > 0 and (is_cost(metric) or is_large_error):
+        is_larger_error = self.ranking.measures_error and worse > better
+        if gap is not None and better > 0 and (is_cost(metric) or is_larger_error):
             return replace(gap, ratio=worse / better)
         return gap
 

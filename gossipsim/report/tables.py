@@ -395,11 +395,11 @@ def build_paper_table(cells: Sequence[Cell], lead: Lead) -> Table:
 
 
 def choose_grid_metric(cells: Sequence[Cell], lead: Lead) -> str | None:
-    """The metric of a paper's grid: the one that decides the headline, or its cost if that ranks in all conditions."""
+    """The metric of a paper's grid: the one that decides the headline, or its cost if that separates cells everywhere."""
     if not lead.scores:
         return None
     rankings = Contest(cells, lead.scores[0]).rankings.values()
-    if lead.races and all(ranking.race for ranking in rankings):
+    if lead.races and all(sum(map(ranking.has_arrived, ranking.ranked)) > 1 for ranking in rankings):
         return lead.races[0].cost
     return lead.scores[0]
 

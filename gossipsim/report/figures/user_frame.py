@@ -71,7 +71,11 @@ def _create_axes(chart: Chart, titles: Sequence[str], columns: int) -> dict[str,
     if chart.title:
         figure.suptitle(chart.title)
     title_size = mpl.rcParams["axes.titlesize"] if is_customized("axes.titlesize") else "medium"
-    letters = figure.get_figwidth() / columns / (_LETTER_WIDTH * _measure_font(title_size))
+    letters = (
+        (figure.get_figwidth() - _MARGIN * _measure_font("medium"))
+        / columns
+        / (_LETTER_WIDTH * _measure_font(title_size))
+    )
     short_titles = fit_names(titles, min(_MAX_TITLE_LENGTH, max(8, int(letters))))
     panels: dict[str, Axes] = {}
     for index, title in enumerate(titles):
