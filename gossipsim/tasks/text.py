@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 from collections.abc import Iterator, Mapping, Sequence, Sized
 from pathlib import Path
 from typing import Any, Literal
@@ -35,6 +36,7 @@ from gossipsim.tasks.token_files import (
     list_files,
     map_shards,
     names_shards,
+    refer_to_file,
 )
 from gossipsim.tasks.tokenizers import hash_tokenizer_files, load_tokenizer, tokenize_serially
 from gossipsim.utils.installing import format_install_hint
@@ -120,6 +122,7 @@ class TextTask(LanguageModeling):
         num_tokens: int | None = None,
         nodes: int | None = None,
     ) -> None:
+        path, test, val = map(_spell_path, (path, test, val))
         is_per_node = is_per_node_path(path)
         hosting = get_hosting(nodes) if is_per_node else Hosting(1)
         if notes := tuple(_list_assumptions(path, val, test)):
@@ -167,12 +170,17 @@ class TextTask(LanguageModeling):
     ) -> dict[str, str]:
         """The SHA-256 of shards, of the texts of folders or of the help topics, and of a tokenizer in a folder."""
         digests: dict[str, str] = {}
+        path, test, val = map(_spell_path, (path, test, val))
         for source in (path, *(value for value in (test, val) if isinstance(value, str | Sequence))):
             if source is not None and (names_shards(source) or not isinstance(source, str)):
                 digests |= hash_files(list_files(source))
             elif (source is None or Path(resolve_spelling(source)).is_dir()) and (digest := hash_texts(source)):
                 digests[source or HELP_TOPICS] = digest
         return digests if tokens in ("bytes", "characters") else digests | hash_tokenizer_files(tokens)
+
+
+def _spell_path(value: Any) -> Any:
+    return os.fspath(value) if isinstance(value, os.PathLike) else value
 
 
 def _hash_source(source: str) -> str | None:
@@ -235,6 +243,12 @@ class _Pieces:
         self._context = context
         self._part_index = np.repeat(np.arange(len(selection)), [len(starts) for _, starts in selection])
         self.groups = Groups(torch.from_numpy(self._part_index), tuple(name for name, _ in selection))
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Copies and checksums of a large corpus name its files, instead of reading them into memory."""
+        if sum(map(len, self._parts)) <= MAX_HELD_TOKENS:
+            return vars(self)
+        return vars(self) | {"_parts": list(map(refer_to_file, self._parts))}
 
     @property
     def is_mapped(self) -> bool:

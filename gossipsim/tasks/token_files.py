@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import glob
 import hashlib
+import mmap
 import os
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from gossipsim.config.runs import hash_files
+from gossipsim.config.runs import hash_file, hash_files
 from gossipsim.files.paths import FileError, resolve_spelling
 
 Tokens = NDArray[Any]
@@ -77,6 +79,26 @@ def map_shards(source: Source) -> dict[str, Tokens]:
     return dict(zip(names if len(set(names)) == len(names) else paths, map(_map_token_file, paths), strict=True))
 
 
+def refer_to_file(tokens: Tokens) -> object:
+    """For the tokens of a whole mapped file, a stand-in whose copies map it again; other tokens as they are."""
+    if isinstance(tokens, np.memmap) and isinstance(tokens.base, mmap.mmap):
+        return _FileReference(str(tokens.filename))
+    return tokens
+
+
+@dataclass(frozen=True)
+class _FileReference:
+    path: str
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _map_again, (self.path, hash_file(self.path))
+
+
+def _map_again(path: str, sha256: str | None) -> Tokens:
+    """The digest makes keys and checksums depend on the content."""
+    return _map_token_file(path)
+
+
 def find_shared_file(first: Source, second: Source) -> str | None:
     """A file that both name."""
     of_first = {os.path.realpath(resolve_spelling(path)) for path in list_files(first)}
@@ -87,12 +109,20 @@ def advise_on_skipped_tokens(path: str | None) -> str | None:
     """For a folder with files of tokens, the pattern that reads them."""
     if path is None or not (folder := Path(resolve_spelling(path))).is_dir():
         return None
-    files = sorted(file for suffix in SUFFIXES for file in folder.rglob(f"*{suffix}"))
+    files = sorted(file for suffix in SUFFIXES for file in folder.rglob(f"*{suffix}") if _is_readable(file))
     if not files:
         return None
     example = next((file for file in files if "train" in file.name), files[0])
     pattern = example.with_name(("*train*" if "train" in example.name else "*") + example.suffix)
     return f'a folder is read as texts, so {example.name} is skipped; for its tokens, pass the pattern "{pattern}"'
+
+
+def _is_readable(file: Path) -> bool:
+    try:
+        _map_token_file(str(file))
+    except (OSError, ValueError, EOFError):
+        return False
+    return True
 
 
 def _map_token_file(path: str) -> Tokens:

@@ -1,5 +1,6 @@
 """Several files of tokens are one corpus."""
 
+import copy
 from pathlib import Path
 
 import numpy as np
@@ -76,3 +77,23 @@ def test_conventions_of_nanogpt_get_a_message():
     Path("readme.md").write_text("The tokens of our corpus. " * 10)
     (note,) = TextTask(".", context=2).assumptions
     assert '"*train*.bin"' in note
+
+
+def test_paths_may_be_objects():
+    Path("text.txt").write_text("Nodes on a ring average with their neighbors. " * 4)
+    assert len(TextTask(Path("text.txt"), context=8, test=0).train) == 22
+    assert len(TextTask(list(map(Path, SHARDS)), val="val.bin", context=8, test=0).train) == 9
+
+
+def test_copies_of_a_large_corpus_map_its_files_again(monkeypatch):
+    monkeypatch.setattr(text, "MAX_HELD_TOKENS", 10)
+    pieces = copy.deepcopy(TextTask("train_*.bin", context=8, test=0)).train.samples.data
+    assert [Path(part.filename).name for part in pieces._parts] == SHARDS
+    assert pieces[3][0].tolist() == list(range(100, 108))
+
+
+def test_other_arrays_in_a_folder_of_texts_get_no_message():
+    Path("texts").mkdir()
+    Path("texts/a.txt").write_text("Nodes on a ring. " * 10)
+    np.save("texts/embeddings.npy", np.eye(3))
+    assert TextTask("texts", context=2).assumptions == ()
