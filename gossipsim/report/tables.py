@@ -395,7 +395,7 @@ def build_paper_table(cells: Sequence[Cell], lead: Lead) -> Table:
 
 
 def choose_grid_metric(cells: Sequence[Cell], lead: Lead) -> str | None:
-    """The metric of a paper's grid: the one that decides the headline, or its cost if that separates cells everywhere."""
+    """The metric of a paper's grid: that of the headline, or its cost if that separates cells everywhere."""
     if not lead.scores:
         return None
     rankings = Contest(cells, lead.scores[0]).rankings.values()

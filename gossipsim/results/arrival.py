@@ -2,7 +2,7 @@
 
 A run has arrived at the first evaluation at which an error is at the level of rounding, and its nodes agree to
 rounding. It has also arrived when `tol` or `until` ends it. Later drift does not undo that, but divergence does. Nodes
-that never communicate do not arrive.
+that never communicate do not arrive, and neither does a run at a local minimum above the known optimum.
 
 All levels are relative to the first evaluation, so they do not depend on the units of f and x.
 """
@@ -39,6 +39,9 @@ _RESOLVED_SHARE = 1e-10
 """A loss that resolves this share of the first error hides no bias that matters. Otherwise, the distance must confirm
 an arrival. It is not always asked, since it stays large if there are several solutions."""
 
+_OPTIMUM_TOLERANCE = 1e-6
+"""An optimum that is given or computed may be wrong by this share of the first error."""
+
 
 class Accuracy(NamedTuple):
     """A value of an error."""
@@ -52,6 +55,8 @@ def find_arrival(run: RecordedRun) -> Record | None:
     errors = [name for name in ("suboptimality", "distance", *MEASURES) if name in run.last]
     if run.status != "complete" or not errors or is_isolated(run):
         return None
+    if _is_at_local_minimum(run):
+        return None
     _, *records = select_round_ends(run.history) or [{}]
     for record in records:
         for error in errors:
@@ -61,6 +66,16 @@ def find_arrival(run: RecordedRun) -> Record | None:
                 if not has_left or is_at_rounding(run, error, run.last):
                     return record
     return records[-1] if records and _has_met_stopping_rule(run, records[-1]) else None
+
+
+def _is_at_local_minimum(run: RecordedRun) -> bool:
+    """Whether its gradient vanishes, although it is far from the known optimum."""
+    is_stationary = any(is_at_rounding(run, measure, run.last) for measure in MEASURES)
+    if not is_stationary:
+        return False
+    gap = run.last.get("suboptimality", 0.0)
+    is_large = gap > _OPTIMUM_TOLERANCE * _read_first(run, "suboptimality")
+    return is_large and not is_at_rounding(run, "suboptimality", run.last)
 
 
 def is_at_rounding(run: RecordedRun, error: str, record: Record) -> bool:

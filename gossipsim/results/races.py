@@ -11,7 +11,7 @@ from gossipsim.results.frontier import choose_cost, read_cost
 from gossipsim.results.metrics import COST_COUNTERS, is_error, select_round_ends
 from gossipsim.results.rivals import get_contest_mode
 from gossipsim.results.targets import find_target, is_reached, name_cost_column, read_metric
-from gossipsim.utils.containers import group_by
+from gossipsim.utils.containers import get_nested, group_by
 
 
 @dataclass(frozen=True)
@@ -60,13 +60,14 @@ class Race:
 def choose_race(cells: Sequence[Cell], metric: str) -> Race | None:
     """The race of the cells of one task and model by a metric. None unless that is an error, and a cell has arrived.
 
-    Its accuracy is the user's first target for an error, if all arrived runs reach that.
+    Its accuracy is the user's first target for an error, if all arrived runs reach that. Cells with different values of
+    `tol` or `until` have no race, since the loosest one would set the accuracy.
     """
     resolved = get_metric(cells, metric)
     if resolved.source not in ("last", "best") or not is_error(resolved.field):
         return None
     runs = [run for cell in cells for run in cell.complete if run.arrival]
-    if not runs:
+    if not runs or len({_read_stopping_rule(cell.runs[0]) for cell in cells} - {None}) > 1:
         return None
     unit = choose_cost_unit(cells)
     column = choose_target(cells)
@@ -78,6 +79,11 @@ def choose_race(cells: Sequence[Cell], metric: str) -> Race | None:
     else:
         return None
     return race if any(race.read_cost(cell) is not None for cell in cells) else None
+
+
+def _read_stopping_rule(run: Run) -> str | None:
+    rule = [get_nested(run.spec, f"trainer.params.{name}") for name in ("tol", "until")]
+    return repr(rule) if any(rule) else None
 
 
 def list_races(cells: Sequence[Cell], metric: str) -> list[Race]:

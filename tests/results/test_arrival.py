@@ -238,3 +238,25 @@ def test_study_that_an_earlier_rule_has_decided_selects_again_and_says_why(tmp_p
     with pytest.warns(gs.ExperimentWarning, match=r"lr=0.3\) replaces the stored winner .* level of rounding"):
         again = gs.run(study, processes=1)
     assert again.selections[0].chosen.params == gs.load(again.directory).selections[0].chosen.params == {"lr": 0.3}
+
+
+@pytest.mark.slow
+def test_local_minimum_is_no_arrival(tmp_path, monkeypatch):
+    def double_well(x):
+        return ((x * x - 1) ** 2 + 0.3 * x).sum()
+
+    monkeypatch.chdir(tmp_path)
+    x0, optimum = torch.tensor([[1.8], [-1.0355787140888542]], dtype=torch.float64)
+    results = gs.minimize([double_well] * 2, x0, optimum=optimum, steps=120, lr=gs.sweep(0.08, 0.16))
+    local, best = results.runs
+    assert local.last["suboptimality"] == pytest.approx(0.6, abs=0.01)
+    assert local.arrival is None
+    assert results.best("suboptimality") is best
+
+
+@pytest.mark.slow
+def test_loose_tolerance_does_not_win_by_stopping_early(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    x0 = torch.ones(2, dtype=torch.float64)
+    results = gs.minimize([lambda x: x @ x / 2] * 2, x0, optimum=0 * x0, steps=99, lr=0.5, tol=gs.sweep(0.1, 1e-9))
+    assert results.best("suboptimality") is results.runs[1]
