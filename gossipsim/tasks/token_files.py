@@ -81,7 +81,8 @@ def map_shards(source: Source) -> dict[str, Tokens]:
 
 def refer_to_file(tokens: Tokens) -> object:
     """For the tokens of a whole mapped file, a stand-in whose copies map it again; other tokens as they are."""
-    if isinstance(tokens, np.memmap) and isinstance(tokens.base, mmap.mmap):
+    base: object = tokens.base  # a part of a file has an array there
+    if isinstance(tokens, np.memmap) and isinstance(base, mmap.mmap):
         return _FileReference(str(tokens.filename))
     return tokens
 
