@@ -9,6 +9,7 @@ from gossipsim.compat.corrections import list_corrections
 from gossipsim.config import plan
 from gossipsim.nodes.personal import select_personal
 from gossipsim.optim.roles import assign_roles
+from tests import warm
 from tests.helpers import DIGITS, config
 
 
@@ -44,6 +45,11 @@ def test_compiled_model_has_the_roles_and_takes_the_names_of_the_plain_one(build
 
 @pytest.mark.slow
 def test_only_compiled_models_need_the_correction():
-    for model, expected in {"compile_whole": ["compiled_roles"], "HeadFirst": []}.items():
-        (run,) = plan(config(DIGITS, f"{__name__}.{model}", "gossipsim.optim.Muon")).runs
-        assert list_corrections(run, since=7) == expected
+    """In a fork: a process that has run compiled code cannot fork the ranks of later tests."""
+
+    def check():
+        for model, expected in {"compile_whole": ["compiled_roles"], "HeadFirst": []}.items():
+            (run,) = plan(config(DIGITS, f"{__name__}.{model}", "gossipsim.optim.Muon")).runs
+            assert list_corrections(run, since=7) == expected
+
+    warm.elsewhere(check, seconds=300)
