@@ -82,6 +82,7 @@ def test_other_seeds_are_marked_until_they_are_declared_equal(first, second):
 
 
 @pytest.mark.slow
+@pytest.mark.reuse_checks
 def test_equal_data_is_no_setting_of_two_methods():
     results = gs.load(train(0), train(1, topology="star"))
     assert results.swept == ["network.topology"]
