@@ -357,7 +357,7 @@ def describe_conditions(cells: Sequence[Cell]) -> str:
     """The line beside the first table of a report: what its comparisons hold fixed."""
     if conditions := name_conditions(cells):
         return f"Cells are compared only if they have the same {join_words(conditions)}."
-    return "All cells are compared, and no swept setting is held fixed."
+    return "Every cell is compared with all others, and no swept setting is held fixed."
 
 
 def build_report_table(cells: Sequence[Cell], lead: Lead | None = None, *, with_seconds: bool = True) -> Table:

@@ -32,6 +32,7 @@ from gossipsim.report.figures.settings import scale_line, scale_marker
 from gossipsim.report.scales import spans_decades
 from gossipsim.report.style import MARKERS
 from gossipsim.results import COUNTERS, Cell
+from gossipsim.results.metrics import is_error
 
 Numbers = NDArray[np.float64]
 
@@ -132,7 +133,7 @@ def draw_panels(
     logarithmic = is_power_law or is_log_spaced(run for cell in cells for run in cell.plotted)
     for axes, lines in panels.items():
         scale_horizontally(axes, curves, x, logarithmic=logarithmic)
-        lowest = scale_vertically(axes, curves, metric, cells, bands=bands, start=False)
+        lowest = scale_vertically(axes, curves, metric, cells, bands=bands, start=is_error(metric))
         _draw_curves(axes, lines, bands=bands, lowest=lowest, marked=marked)
 
 
