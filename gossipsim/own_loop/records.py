@@ -219,7 +219,7 @@ def _begin_run(plan: Plan, workflow: Path, resumed_from: int | None) -> tuple[Ex
         if earlier is not None and not in_place:
             _copy_records(earlier.directory, entry.directory)
 
-    # The user is told if the records are not where the script's last ones have gone.
+    # Tell the user if the records go to an unexpected experiment.
     if resumed_from and earlier is None:
         reason = f"no stored run has the settings of the one that resumes from step {resumed_from}"
     elif not reason and directory != find_experiments(workflow)[-1]:

@@ -139,10 +139,10 @@ class Table:
 
     def drop_metric(self, metric: str) -> Table:
         """The same table of cells without the column of a metric."""
-        kept = [index for index, name in enumerate(self.metrics) if name != metric]
-        rows = [replace(row, numbers=[row.numbers[index] for index in kept]) for row in self.rows]
-        columns = [self.columns[index] for index in kept]
-        return replace(self, columns=columns, metrics=[self.metrics[index] for index in kept], rows=rows)
+        remaining_columns = [index for index, name in enumerate(self.metrics) if name != metric]
+        rows = [replace(row, numbers=[row.numbers[index] for index in remaining_columns]) for row in self.rows]
+        columns = [self.columns[index] for index in remaining_columns]
+        return replace(self, columns=columns, metrics=[self.metrics[index] for index in remaining_columns], rows=rows)
 
     def transpose(self) -> Table:
         """The same table of one metric, with its columns as rows."""

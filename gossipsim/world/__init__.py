@@ -13,7 +13,7 @@ Transports
     group_transport      over gloo and NCCL
     receive_ahead        receives that are posted early
     gloo_waits           waits for gloo
-    mailbox              messages that nobody waits for
+    mailbox              nonblocking messages
 
 Starting ranks
     launcher             local ranks

@@ -192,8 +192,8 @@ def _draw_metrics(
     plotted = [cell for cell in cells if cell.plotted]
     facets = choose_facets(plotted, styles, parts).share_baselines(plotted)
     groups, not_shown = limit_lines(group_lines(plotted, AxisPositions.for_curves(plotted), facets))
-    shown = {id(cell) for group in groups for _, cell in group.members}
-    visible = [cell for cell in plotted if id(cell) in shown]
+    visible_ids = {id(cell) for group in groups for _, cell in group.members}
+    visible = [cell for cell in plotted if id(cell) in visible_ids]
     frames: dict[tuple[object, ...], Frame] = {}  # by their cells: not every cell has every metric
     for section, metric, x, records in figures:
         curves = build_curves(visible, metric, x, records)

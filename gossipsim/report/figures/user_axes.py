@@ -77,7 +77,10 @@ class _Request:
         names = {grid.shorten(path): path for path in grid.paths}
         names |= dict(zip(shorten_paths(list(settings)), settings, strict=True))
         paths = []
-        for name in [self.panels] if isinstance(self.panels, str) else self.panels:
+        requested = self.panels
+        if isinstance(requested, str):
+            requested = [requested]
+        for name in requested:
             path = names.get(name, name)
             if path not in (*COMPONENTS, *names.values()):
                 choices = f"choose one of {', '.join(names)}" if names else "this experiment has a single cell"
@@ -164,23 +167,25 @@ def _consists_of(label: str, names: Collection[str]) -> bool:
 
 
 def _chart_metric(results: Results, metric: str, request: _Request) -> Chart:
-    shown = select_shown(results, candidates=request.candidates)
+    plotted_results = select_shown(results, candidates=request.candidates)
     x = request.x
-    if request.candidates and any(x in run.tuned_values for run in shown.runs):
-        shown = sweep_candidates(results, x)
-        shown = replace(shown, swept=[*shown.swept, x])
+    if request.candidates and any(x in run.tuned_values for run in plotted_results.runs):
+        plotted_results = sweep_candidates(results, x)
+        plotted_results = replace(plotted_results, swept=[*plotted_results.swept, x])
     if request.records not in ("history", "steps"):
         raise ValueError(f'records must be "history" or "steps", got {request.records!r}')
-    path = list_axis_settings(shown.paths, shown.metrics).get(x)
-    looks = _choose_looks(shown, request)
+    path = list_axis_settings(plotted_results.paths, plotted_results.metrics).get(x)
+    looks = _choose_looks(plotted_results, request)
     if request.records == "steps":
-        if path is not None or request.final or metric not in list_step_metrics(shown.cells):
-            raise ValueError(f'records="steps" has only curves, of {", ".join(list_step_metrics(shown.cells))}')
-        return _chart_curves(shown.cells, metric, "step" if x == "epoch" else x, request, *looks)
+        if path is not None or request.final or metric not in list_step_metrics(plotted_results.cells):
+            raise ValueError(
+                f'records="steps" has only curves, of {", ".join(list_step_metrics(plotted_results.cells))}'
+            )
+        return _chart_curves(plotted_results.cells, metric, "step" if x == "epoch" else x, request, *looks)
 
-    resolved = find_metric(metric, shown.runs)
+    resolved = find_metric(metric, plotted_results.runs)
     if path is None and resolved.has_curve and not request.final:
-        return _chart_curves(shown.cells, resolved.name, _resolve_axis(shown, x), request, *looks)
+        return _chart_curves(plotted_results.cells, resolved.name, _resolve_axis(plotted_results, x), request, *looks)
     if request.color_by is not None:
         raise ValueError("colors needs curves; final values have a color per method, which a dict of labels changes")
     if request.best_so_far and path is not None:
@@ -188,15 +193,15 @@ def _chart_metric(results: Results, metric: str, request: _Request) -> Chart:
     if request.best_so_far:
         raise ValueError("best_so_far needs curves; final=True shows final values")
     if path is None:
-        return _chart_costs(shown, resolved.name, _resolve_axis(shown, x), request, *looks)
+        return _chart_costs(plotted_results, resolved.name, _resolve_axis(plotted_results, x), request, *looks)
     if path in GRAPH_PROPERTIES:
-        cells = select_drawable_cells(shown.cells, resolved.name, path)
+        cells = select_drawable_cells(plotted_results.cells, resolved.name, path)
         if not cells:
             raise ValueError(f"no complete run has both a final value of {resolved.name} and a graph")
         return chart_property(cells, request.choose_panels(cells, *looks, without=[TOPOLOGY]), resolved.name, path)
     is_tuning = any(x in run.tuned_values for run in results.runs) and request.candidates
     chart = chart_final_values(
-        shown.cells,
+        plotted_results.cells,
         path,
         *looks,
         resolved.name,
@@ -259,18 +264,18 @@ def _chart_report_figure(results: Results, request: _Request) -> Chart:
     """One of `figures`, or else the first figure of the report."""
     if replace(request, colors=None, figure=None) != _Request(None) or request.color_by is not None:
         raise ValueError("without a metric, plot draws a figure of the report, and takes only ax and a dict of colors")
-    shown = select_shown(results)
+    plotted_results = select_shown(results)
     figure = _find_figure(results, request.figure)
     if figure is None:
-        lead = choose_lead(shown.cells, figures=results.figures)
-        opening = choose_opening(shown.cells, lead, results.figures)
+        lead = choose_lead(plotted_results.cells, figures=results.figures)
+        opening = choose_opening(plotted_results.cells, lead, results.figures)
         figure = opening.figure
     if figure is not None:
         chart = chart_custom_figure(results, figure, *_choose_looks(results, request))
-    elif len(set(map(get_task_and_model, shown.cells))) > 1:
+    elif len(set(map(get_task_and_model, plotted_results.cells))) > 1:
         raise ValueError("each task and model has its own first figure; select one with where(task=..., model=...)")
     else:
-        charts = _iter_first_charts(shown, opening, lead, *_choose_looks(shown, request))
+        charts = _iter_first_charts(plotted_results, opening, lead, *_choose_looks(plotted_results, request))
         chart = next(filter(None, charts), None)
     if chart is None:
         raise ValueError("no complete run has the values of this figure; give a metric")
@@ -282,7 +287,7 @@ def _find_figure(results: Results, figure: str | Mapping[str, Any] | None) -> Fi
         return None
     if isinstance(figure, Mapping):
         return resolve_figure(Figure.model_validate({"name": "figure", **figure}), results.paths)
-    by_name = {each.name: each for each in results.figures}
+    by_name = {entry.name: entry for entry in results.figures}
     if figure not in by_name:
         raise ValueError(
             f"figure: there is no {figure!r}{did_you_mean(figure, by_name)}; see `figures` of the experiment"
@@ -303,7 +308,10 @@ def _iter_first_charts(
         yield chart_spectral_gap(cells, styles, parts, opening.metric)
     if opening.kind != "curves":
         grid = build_grid(cells)
-        for path in (opening.over, TOPOLOGY if compares_topologies(cells) else "optimizer", *results.swept):
+        method_axis = "optimizer"
+        if compares_topologies(cells):
+            method_axis = TOPOLOGY
+        for path in (opening.over, method_axis, *results.swept):
             if grid.count([path]) > 1:
                 yield chart_final_values(cells, path, styles, parts, opening.metric)
     if opening.metric:

@@ -112,17 +112,17 @@ def _add_standings(headline: Headline, opening: Opening, contest: Contest, lead:
     if not standings:
         return replace(headline, finding=f"The first figure shows the {label}." if opening.figure else "")
     first = standings[0]
-    compared = [each for each in standings if each.ranking.has_direction and not each.is_on_one_node]
+    compared = [standing for standing in standings if standing.ranking.has_direction and not standing.is_on_one_node]
     remarks = list(first.list_details())
     if len(compared) > 1:
         graphs = build_grid(opening.cells).shorten(TOPOLOGY)
         finding = describe_standings(compared, are_graphs=name_conditions(opening.cells) == [graphs])
-        conditions = [(each.condition, each.describe()) for each in standings[:_MAX_CONDITIONS]]
+        conditions = [(standing.condition, standing.describe()) for standing in standings[:_MAX_CONDITIONS]]
         conditions[0] = first.condition, " ".join([first.describe(), *remarks])
         remarks = []
     else:
         finding = f"With {first.condition}, {first.describe()}" if first.condition else first.describe()
-        conditions = [(each.condition, each.describe()) for each in standings[1:_MAX_CONDITIONS]]
+        conditions = [(standing.condition, standing.describe()) for standing in standings[1:_MAX_CONDITIONS]]
     subject = f"Values are the {label}."
     if target := find_target(opening.metric, opening.cells[0].runs[0].targets):
         metric, value = target
