@@ -32,7 +32,7 @@ LENGTHS = (14, 22)
 """Both runs have a record in the background, so the cost of the first one is not part of their difference."""
 
 MESSAGE_OVERHEAD = 600
-"""Bytes per reported message: gloo's header and its two notifications, each in a TCP packet with an acknowledgment."""
+"""Bytes per message: gloo's header and its two notifications, each in a TCP packet with an acknowledgment."""
 
 COMPRESSORS = {
     "Identity": spec("gossipsim.compression.Identity"),
@@ -210,9 +210,13 @@ def check_rounds(name: str, rounds: Rounds) -> None:
         return
     total = kernel.sum()
     print(f"{name}: {total} bytes for {bytes_sent} in {messages} messages, {total / bytes_sent:.3f}")
+    claims = Parts(run).claims
+    if claims.collective == "ring":
+        assert total >= bytes_sent
+        messages *= HOSTS  # they count whole rows, but each row travels as one slice per host
     assert total <= 1.1 * bytes_sent + MESSAGE_OVERHEAD * messages
     assert total > 0.2 * bytes_sent  # a server is hosted by the ranks, so some of its messages stay on a host
-    if Parts(run).claims.over == "graph":
+    if claims.over == "graph":
         assert total >= bytes_sent
         distances = np.abs(np.subtract.outer(range(HOSTS), range(HOSTS)))
         are_strangers = np.isin(distances, STRANGERS.get(name.split(maxsplit=1)[0], [2]))

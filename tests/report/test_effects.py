@@ -113,6 +113,8 @@ def test_tables_have_methods_in_rows_and_star_only_clear_winners(tmp_path: Path)
 @pytest.mark.parametrize(("graphs", "columns"), [(5, "lccccc"), (8, "lcccc")])
 def test_latex_columns_that_exceed_a_page_continue_below(tmp_path: Path, graphs: int, columns: str) -> None:
     build_headline(tmp_path, {(f"g{k}", name): (0.5, 0.52, 0.54) for k in range(graphs) for name in "ab"})
-    text = (tmp_path / "tables/digits/M.tex").read_text()
+    text = (tmp_path / "tables/digits/M/test_accuracy.tex").read_text()
     assert rf"\begin{{tabular}}{{{columns}}}" in text
     assert text.count(r"\pm") == 2 * graphs
+    default = (tmp_path / "tables/digits/M.tex").read_text()  # it has the graphs in its rows if need be
+    assert (default.count(r"\toprule"), default.count(r"\pm")) == (1, 2 * graphs)
