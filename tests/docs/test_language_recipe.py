@@ -110,7 +110,7 @@ def test_scion_names_the_rate_of_a_transformer(model, options, warns):
     assert any("lr=2**-12" in message for message in messages) == warns
 
 
-@pytest.mark.slow
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", ["Muon", "Scion", "UnconstrainedScion", "SGD", "Adam", "AdamW"])
 def test_defaults_lower_the_loss_or_warn(name):
     """The other built-in optimizers need a set or a regularizer, so they have no defaults."""

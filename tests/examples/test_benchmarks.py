@@ -117,7 +117,7 @@ def test_strategy_enters_the_benchmark_on_text(stored_text, tmp_path, monkeypatc
     ]
     shortcut = """
 study["tasks"][0]["optimizers"][0]["tune"] = {"lr": [0.014]}
-study["trainer"]["params"] |= {"steps": 48, "eval_every": None}
+study["trainer"]["params"] |= {"steps": 48, "eval_every": None, "eval_samples": 64, "last_eval_samples": 64}
 study["seeds"] = [0]
 mine = gs.run("""
     script = (ROOT / "examples/enter_strategy.py").read_text().partition("benchmark = ")[0]

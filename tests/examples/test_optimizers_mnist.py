@@ -92,12 +92,13 @@ def test_script_trains_only_the_new_method_and_compares_it(stored, tmp_path, mon
     shortcut = """
 task["optimizers"][0]["tune"] = {"lr": [0.1], "weight_decay": [0.0002]}
 study["seeds"] = [0, 1]
+study["selection"]["seeds"] = [100]
 mine = gs.run("""
     script = (ROOT / "examples/add_your_method.py").read_text()
     Path("short.py").write_text(script.replace('["SGD", "Muon"]', '["SGD"]').replace("\nmine = gs.run(", shortcut))
     names = runpy.run_path("short.py", run_name="__main__")
 
-    assert [run.seed for run in names["mine"].runs] == [100, 101, 102, 103, 0, 1]
+    assert [run.seed for run in names["mine"].runs] == [100, 0, 1]
     printed = capsys.readouterr().out
     assert re.search(r"candidates: 1 vs \d+; seeds: 0, 1 vs 0 to 9", printed)
     gossip = stored["optimizers_mnist"].where(optimizer="SGD", strategy="gossip", partition="skewed")

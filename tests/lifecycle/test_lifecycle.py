@@ -30,12 +30,10 @@ def _work_in_temporary_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def start_script(*edits, exit_code=0, **variables):
+def start_script(*edits, exit_code=0):
     environment = {name: value for name, value in os.environ.items() if "_THREAD" not in name}
     command = [sys.executable, "edited.py", "script.py", json.dumps(edits)]
-    outcome = subprocess.run(
-        command, env=environment | variables, capture_output=True, text=True, timeout=600, check=False
-    )
+    outcome = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=600, check=False)
     assert outcome.returncode == exit_code, outcome.stdout + outcome.stderr
     return " ".join(outcome.stdout.split()), json.loads(Path("digests.json").read_text())
 
@@ -47,18 +45,16 @@ def follow_script(text):
     _, (two_seeds, longer, undisturbed) = start_script(*fresh_edits)
     first = [run for run in two_seeds if run[0] == 0]
 
-    assert start_script(FIRST)[1] == [first]
+    killed = KILLED | {"jobs": 1, "faults": "kill:node=0,step=4"}
+    assert start_script(FIRST, killed, exit_code=-signal.SIGKILL)[1] == [first]
 
-    output, results = start_script(FIRST, MORE_SEEDS, LONGER)
-    assert f"reusing {len(first)} of {len(first)} runs" in output
-    assert f"reusing {len(first)} of {len(two_seeds)} runs" in output
-    assert ("evaluates the shorter runs at other steps" if "gs.minimize" in text else "resuming from step") in output
-    assert results == [first, two_seeds, longer]
-
-    start_script(KILLED | {"jobs": 1}, exit_code=-signal.SIGKILL, GOSSIPSIM_FAULTS="kill:node=0,step=4")
-    output, results = start_script(KILLED)
-    assert "resuming from step 3" in output
-    assert results == [undisturbed]
+    output, results = start_script(FIRST, MORE_SEEDS, LONGER, KILLED)
+    _, repeated, with_seed, extended, resumed = output.split("EDIT")
+    assert f"reusing {len(first)} of {len(first)} runs" in repeated
+    assert f"reusing {len(first)} of {len(two_seeds)} runs" in with_seed
+    assert ("evaluates the shorter runs at other steps" if "gs.minimize" in text else "resuming from step") in extended
+    assert "resuming from step 3" in resumed
+    assert results == [first, two_seeds, longer, undisturbed]
 
 
 @pytest.mark.slow
