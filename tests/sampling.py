@@ -122,7 +122,8 @@ def _divide_cases(name: str, cases: Sequence[Case]) -> list[Case]:
         return others
     # With the name in the hash, the expensive parts of different tests do not always meet in the same commit.
     part = _hash(f"{os.environ[ROTATION]} {name}") % math.ceil(len(others) / size)
-    chosen = set(islice(_order_cases(others, uses), part * size, (part + 1) * size))
+    ordered = _order_cases(others, uses) if size > 1 else others  # the order takes quadratic time
+    chosen = set(islice(ordered, part * size, (part + 1) * size))
     return [case for case in others if case not in chosen]
 
 

@@ -9,7 +9,7 @@ import re
 import subprocess
 import sys
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cache
 from importlib import import_module
@@ -101,22 +101,44 @@ def _find_module(name: str) -> str:
     return name
 
 
-def _run_in_new_interpreter(code: str) -> list[str]:
-    """The list of module names that the code prints as JSON."""
-    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    names: list[str] = json.loads(done.stdout.splitlines()[-1])
-    return [name for name in names if name in MODULES]
+FORKING_INTERPRETER = """
+import json, os, sys
+import torch
+
+for line in sys.stdin:
+    if os.fork() == 0:
+        exec(json.loads(line), {})
+        sys.stdout.flush()
+        os._exit(0)
+    print("exit status", os.wait()[1], flush=True)
+"""
+
+
+@pytest.fixture(scope="module")
+def list_modules() -> Iterator[Callable[[str], list[str]]]:
+    """Runs code where only torch is imported, and returns the modules of the package that it prints as JSON."""
+
+    def run(code: str) -> list[str]:
+        print(json.dumps(code), file=interpreter.stdin, flush=True)
+        lines = []
+        while not (line := next(interpreter.stdout)).startswith("exit status"):
+            lines.append(line)
+        assert line == "exit status 0\n"
+        return [name for name in json.loads(lines[-1]) if name in MODULES]
+
+    command = [sys.executable, "-c", FORKING_INTERPRETER]
+    with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as interpreter:
+        yield run
 
 
 @pytest.mark.slow
-def test_short_name_finds_a_strategy_that_is_not_imported_yet() -> None:
+def test_short_name_finds_a_strategy_that_is_not_imported_yet(list_modules) -> None:
     code = (
         "from gossipsim.spec.short_names import expand_short_name\n"
         "assert expand_short_name('strategy', 'NIDS') == 'gossipsim.strategies.NIDS'\n"
         "print([])"
     )
-    assert _run_in_new_interpreter(code) == []
+    assert list_modules(code) == []
 
 
 @pytest.mark.slow
@@ -125,20 +147,20 @@ def test_imports_keep_the_layer_contracts() -> None:
 
 
 @pytest.mark.slow
-def test_kernel_loads_nothing_beyond_its_fence() -> None:
+def test_kernel_loads_nothing_beyond_its_fence(list_modules) -> None:
     """The contract sees neither the `__init__` of packages, nor whether the imports that it ignores are lazy."""
     # The package of the training loop exports the whole trainer, so the loop's file is run without it.
     loop = "gossipsim.trainers.loop"
     sources = [name for name in KERNEL["source_modules"] if name != loop]
     imported = ", ".join([*sources, "gossipsim.strategies.d2"])
     code = f"import json, runpy, sys, {imported}; runpy.run_path({str(MODULES[loop])!r})"
-    loaded = _run_in_new_interpreter(f"{code}; print(json.dumps(list(sys.modules)))")
+    loaded = list_modules(f"{code}; print(json.dumps(list(sys.modules)))")
     assert set(sources) <= set(loaded)
     assert [name for name in KERNEL["forbidden_modules"] if name in loaded] == []
 
 
 @pytest.mark.slow
-def test_forked_ranks_inherit_what_the_kernel_imports_on_first_use() -> None:
+def test_forked_ranks_inherit_what_the_kernel_imports_on_first_use(list_modules) -> None:
     """Otherwise every rank would import it again."""
     code = """
 import json, os, sys, tempfile, traceback
@@ -158,7 +180,7 @@ with tempfile.TemporaryDirectory() as folder:
 print(json.dumps(at_fork[0]))
 """
     lazy = ["engines.selection", "nodes.oracles", "strategies.atoms", "strategies.d2", "native.row_sums"]
-    assert {f"gossipsim.{name}" for name in lazy} <= set(_run_in_new_interpreter(code))
+    assert {f"gossipsim.{name}" for name in lazy} <= set(list_modules(code))
 
 
 @pytest.mark.parametrize("package", ["gossipsim.algorithm", "gossipsim.strategies"])
