@@ -28,7 +28,7 @@ from gossipsim.spec import build, build_callable
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.loaders import adapt_loader_task
 from gossipsim.tasks.task import Optimum, Task
-from gossipsim.trainers.components import Samples
+from gossipsim.trainers.components import SampleSets
 from gossipsim.utils.streams import generator
 from gossipsim.world.hosting import Hosting
 
@@ -252,7 +252,7 @@ class RunData:
         with config_errors_at("partition"):
             return transform_inputs(self.partition, inputs, self.shards, generator(self.seed, None, "feature shift"))
 
-    def read_samples(self, dtype: torch.dtype, flipping: Byzantine | None = None) -> Samples:
+    def read_samples(self, dtype: torch.dtype, flipping: Byzantine | None = None) -> SampleSets:
         """The tensors of all sets. The attackers among `flipping` train on flipped labels."""
         splits = Problem(self.task).splits
         held_out = {name: (split.inputs, split.labels) for name, split in splits.items() if name != "train" and split}
@@ -261,7 +261,7 @@ class RunData:
         rows = self.hosting.rows
         if rows is not None and type(inputs) is torch.Tensor and inputs.is_floating_point() and inputs.dtype != dtype:
             inputs = pad_rows(inputs[rows].to(dtype), rows.start, len(inputs))  # converting stand-ins allocates them
-        return Samples((inputs, targets), held_out)
+        return SampleSets((inputs, targets), held_out)
 
     def _flip_labels(self, byzantine: Byzantine) -> torch.Tensor:
         targets = self.task.train.tensors[1]

@@ -17,7 +17,7 @@ from gossipsim.builder.facts import Facts
 from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.run_objects import RunObjects, read_samples
 from gossipsim.nodes import NodeConfig, Nodes, OutOfSteps
-from gossipsim.trainers.components import Samples
+from gossipsim.trainers.components import SampleSets
 from gossipsim.world import SingleProcessTransport, World
 
 TRIAL_SAMPLES = 8
@@ -44,7 +44,7 @@ def build_trial_config(objects: RunObjects, facts: Facts) -> NodeConfig:
 
 def build_nodes(
     objects: RunObjects, config: NodeConfig, ids: Sequence[int], device: torch.device | str
-) -> tuple[Nodes, Samples]:
+) -> tuple[Nodes, SampleSets]:
     """Nodes with the shards and random streams of these nodes of the run, and the samples on their device."""
     world = World(len(ids), SingleProcessTransport(str(device)))
     samples = read_samples(objects).to(world.device, config.dtype)

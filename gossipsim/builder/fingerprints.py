@@ -55,7 +55,7 @@ from gossipsim.spec import format_error_line
 from gossipsim.spec.user_frames import format_user_frames, join_frames
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.outputs import get_logits
-from gossipsim.trainers.components import Samples
+from gossipsim.trainers.components import SampleSets
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.evaluation_plan import EvaluationPlan
 from gossipsim.trainers.metrics import MetricValues
@@ -431,7 +431,7 @@ def _tries_strategy(objects: RunObjects, facts: Facts) -> bool:
     return is_from_script and can_try_all_nodes(objects, facts)
 
 
-def _evaluate_trial_samples(nodes: Nodes, shards: list[Tensor], samples: Samples) -> MetricValues | None:
+def _evaluate_trial_samples(nodes: Nodes, shards: list[Tensor], samples: SampleSets) -> MetricValues | None:
     """The task's metrics of node 0 on a few held-out samples; None if they need more."""
     train, held_out = samples
     subsets = {name: (inputs[:TRIAL_SAMPLES], targets[:TRIAL_SAMPLES]) for name, (inputs, targets) in held_out.items()}

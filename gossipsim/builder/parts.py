@@ -22,7 +22,7 @@ from gossipsim.config import RunSpec
 from gossipsim.config.build_errors import config_errors_at
 from gossipsim.nodes import NodeConfig
 from gossipsim.strategies import claims_of
-from gossipsim.trainers.components import Components, Samples, get_schedule_unit
+from gossipsim.trainers.components import Components, SampleSets, get_schedule_unit
 from gossipsim.utils.aliases import warn_deprecated
 
 _ALGORITHM = ("strategy", "network", "links", "compressor", "byzantine")
@@ -116,7 +116,7 @@ class Parts:
         """How the nodes are built and trained."""
         return build_node_config(self.objects, self.facts)
 
-    def tensors(self, device: torch.device, dtype: torch.dtype) -> Samples:
+    def tensors(self, device: torch.device, dtype: torch.dtype) -> SampleSets:
         """(inputs, targets) of the training set, and of the held-out sets by name."""
         return read_samples(self.objects).to(device, dtype)
 

@@ -14,7 +14,7 @@ from gossipsim.builder.node_names import Alignment
 from gossipsim.config import RunSpec
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.budget import Budget
-from gossipsim.trainers.components import Samples
+from gossipsim.trainers.components import SampleSets
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class RunObjects:
     stored_run: RunSpec
 
 
-def read_samples(objects: RunObjects) -> Samples:
+def read_samples(objects: RunObjects) -> SampleSets:
     """The tensors that the nodes train and evaluate on."""
     flipping = objects.algorithm.byzantine if objects.algorithm.flips_labels else None
     return objects.data.read_samples(objects.models.dtype, flipping)

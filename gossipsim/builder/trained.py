@@ -27,7 +27,7 @@ from gossipsim.builder.probe import build_trainer
 from gossipsim.caller import undo_import_effects, warn_caller
 from gossipsim.config import ConfigError, Origins, RunSpec
 from gossipsim.config.build_errors import locate_errors
-from gossipsim.config.json_source import Source
+from gossipsim.config.json_source import JsonSource
 from gossipsim.config.origins import Anchor
 from gossipsim.config.runs import SECTIONS, hash_file
 from gossipsim.engines.layout import have_same_values, restore_buffers
@@ -231,7 +231,7 @@ def _check_unchanged(run: Run, initial: object) -> None:
 
 
 def _find_origins(run: Run) -> Origins:
-    return Origins({(): Anchor(Source(str(run.directory / RUN_RECORD), run.spec))})
+    return Origins({(): Anchor(JsonSource(str(run.directory / RUN_RECORD), run.spec))})
 
 
 def _rebuild_recipe(run: Run, without: tuple[str, ...]) -> tuple[NodeConfig, Any]:

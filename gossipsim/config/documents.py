@@ -13,7 +13,7 @@ from pydantic import TypeAdapter
 
 from gossipsim.config.expansion import Component, TaskGroup
 from gossipsim.config.faults import FAULTS_VARIABLE, Fault, parse_faults
-from gossipsim.config.json_source import Source, parse_json, read_json, to_json
+from gossipsim.config.json_source import JsonSource, parse_json, read_json, to_json
 from gossipsim.config.models import MODELS_ADAPTER, OPTIMIZERS_ADAPTER, SPEC_ADAPTER, Figure, find_shape_errors
 from gossipsim.config.origins import DICT_SOURCE, Anchor, ConfigError, ErrorCollector, Origins
 from gossipsim.config.shipped import find_experiment_file, is_name, list_builtin_experiments, suggest_experiments
@@ -63,15 +63,15 @@ def load_document(config: str | os.PathLike[str] | Mapping[str, Any], errors: Er
     return Document(source.value, source.value, Origins({(): Anchor(source)}), folder, file)
 
 
-def _dict_to_source(config: Mapping[str, Any]) -> Source:
+def _dict_to_source(config: Mapping[str, Any]) -> JsonSource:
     problems: list[tuple[Path, str]] = []
-    source = Source(DICT_SOURCE, to_json(config, (), problems))
+    source = JsonSource(DICT_SOURCE, to_json(config, (), problems))
     source.problems = [(None, path, message) for path, message in problems]
     source.broken = {path for path, _ in problems}
     return source
 
 
-def _read_experiment_file(path: str) -> Source:
+def _read_experiment_file(path: str) -> JsonSource:
     if "\0" in path:
         raise ConfigError([f"{describe_value(path)}: no such file"])
     if os.path.isdir(path):
@@ -120,13 +120,13 @@ def _read_task_directory(path: str, anchor: Anchor, errors: ErrorCollector) -> T
     return TaskGroup(tasks, _list_parts("model", models), _list_parts("optimizer", optimizers))
 
 
-def _list_parts(kind: str, source: Source | None) -> list[Component]:
+def _list_parts(kind: str, source: JsonSource | None) -> list[Component]:
     if source is None:
         return []
     return [Component.as_listed(kind, spec, Anchor(source, (i,))) for i, spec in _enumerate_list(source.value)]
 
 
-def _read_task_file(path: str, adapter: TypeAdapter[Any], anchor: Anchor, errors: ErrorCollector) -> Source | None:
+def _read_task_file(path: str, adapter: TypeAdapter[Any], anchor: Anchor, errors: ErrorCollector) -> JsonSource | None:
     if not os.path.isfile(path):
         folder, name = os.path.split(path)
         errors.add(anchor, f"no {name} in {format_path(folder)}{suggest_path(path)}")
@@ -159,10 +159,10 @@ def _enumerate_list(value: object) -> Iterable[tuple[int, Any]]:
 FAULTS_ADAPTER: TypeAdapter[Any] = TypeAdapter(list[Fault])
 
 
-def read_environment_faults(errors: ErrorCollector) -> Source:
+def read_environment_faults(errors: ErrorCollector) -> JsonSource:
     """The faults in GOSSIPSIM_FAULTS, as JSON or in the short form."""
     text = os.environ.get(FAULTS_VARIABLE, "").strip()
-    source = Source(f"environment variable {FAULTS_VARIABLE}", [])
+    source = JsonSource(f"environment variable {FAULTS_VARIABLE}", [])
     if text.startswith(("[", "{")):
         parsed = parse_json(text, source.label)
         source.value = parsed.value if isinstance(parsed.value, list) else [parsed.value]
@@ -178,7 +178,9 @@ def read_environment_faults(errors: ErrorCollector) -> Source:
     return source
 
 
-def collect_faults(document: Document, environment: Source, nodes: int, errors: ErrorCollector) -> tuple[Fault, ...]:
+def collect_faults(
+    document: Document, environment: JsonSource, nodes: int, errors: ErrorCollector
+) -> tuple[Fault, ...]:
     """The faults of the document and of the environment, whose shapes have been checked.
 
     Args:

@@ -44,7 +44,7 @@ _NON_FINITE_WORDS = ("NaN", "nan", "Infinity", "-Infinity", "inf", "-inf")
 
 
 @dataclass
-class Source:
+class JsonSource:
     """One document: its value, the line of each path, and its syntax errors."""
 
     label: str
@@ -59,14 +59,14 @@ class _UnreadableError(Exception):
     """Parsing cannot continue. The error is already recorded."""
 
 
-def parse_json(text: str, label: str) -> Source:
+def parse_json(text: str, label: str) -> JsonSource:
     """Reads a JSON text.
 
     >>> source = parse_json('{"lr": 1,\\n "lr": 2}', "a.json")
     >>> source.value, source.problems
     ({'lr': 1}, [(2, ('lr',), 'duplicate key; the first is on line 1')])
     """
-    parser = _JsonParser(text, Source(label))
+    parser = _JsonParser(text, JsonSource(label))
     try:
         parser.read_document()
     except _UnreadableError:
@@ -75,7 +75,7 @@ def parse_json(text: str, label: str) -> Source:
 
 
 class _JsonParser:
-    def __init__(self, text: str, source: Source) -> None:
+    def __init__(self, text: str, source: JsonSource) -> None:
         self.text = text
         self.source = source
         self.newlines = [match.start() for match in re.finditer("\n", text)]
@@ -246,9 +246,9 @@ class _JsonParser:
         return self.record_fatal(position, path, f"not valid JSON: expected {expected}, got {excerpt!r}{hint}")
 
 
-def read_json(path: str | PathLike[str], label: str) -> Source:
+def read_json(path: str | PathLike[str], label: str) -> JsonSource:
     """Reads a JSON file. Errors are recorded in the source, not raised."""
-    source = Source(label, readable=False)
+    source = JsonSource(label, readable=False)
     try:
         with open(fspath(path), "rb") as file:
             content = file.read(MAX_BYTES + 1)

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from gossipsim.config.json_source import Source
+from gossipsim.config.json_source import JsonSource
 from gossipsim.spec import Path, format_dotted_path, make_printable
 from gossipsim.spec.text import Mismatch
 from gossipsim.spec.user_frames import TracedMessage, join_frames
@@ -111,7 +111,7 @@ class ConfigError(Exception):
 class Anchor:
     """A place in a source. Messages omit paths inside a `is_atomic` one, such as a value from the command line."""
 
-    source: Source
+    source: JsonSource
     path: Path = ()
     is_atomic: bool = False
 
@@ -221,7 +221,7 @@ class ErrorCollector:
         for path, message in problems:
             self.add(origins.anchor((*prefix, *path)), message)
 
-    def add_source(self, source: Source) -> None:
+    def add_source(self, source: JsonSource) -> None:
         """Adds the syntax errors of a source."""
         for line, path, message in source.problems:
             self._issues.append(Issue(path, message, Origin(source.label, line, path)))

@@ -32,7 +32,7 @@ from gossipsim.config.expansion import (
 )
 from gossipsim.config.faults import Fault
 from gossipsim.config.graphs import convert_at_path, count_nodes, derive_topology, list_node_counts
-from gossipsim.config.json_source import Source, to_json
+from gossipsim.config.json_source import JsonSource, to_json
 from gossipsim.config.models import (
     COMPONENT_ADAPTERS,
     EXPERIMENT_ADAPTER,
@@ -402,7 +402,7 @@ class _Planner(_SectionPlanner):
         for path, raw in sorted(overrides.items(), key=lambda item: str(item[0]).count(".")):
             problems: list[tuple[Path, str]] = []
             value = to_json(convert_at_path(raw, split_document_path(str(path))), (), problems)
-            anchor = Anchor(Source(labels[path], value), is_atomic=True)
+            anchor = Anchor(JsonSource(labels[path], value), is_atomic=True)
             error = find_path_problem(str(path), _OTHER_KEYS)
             for _, message in problems:
                 self.errors.add(anchor, message)

@@ -17,7 +17,7 @@ from torch import nn
 from gossipsim.models.lora import freeze_random_factors
 from gossipsim.models.pretrained_files import (
     MAX_LOADED_MODELS,
-    Source,
+    ModelFiles,
     explain_load_errors,
     find_source,
     import_optional,
@@ -191,7 +191,7 @@ def _add_adapters(
 # timm
 
 
-def _is_timm_model(source: Source) -> bool:
+def _is_timm_model(source: ModelFiles) -> bool:
     try:
         config = json.loads(source.config_file.read_bytes())
     except ValueError as error:
@@ -200,7 +200,7 @@ def _is_timm_model(source: Source) -> bool:
 
 
 @lru_cache(MAX_LOADED_MODELS)
-def _load_timm_model(source: Source, channels: int | None) -> Any:
+def _load_timm_model(source: ModelFiles, channels: int | None) -> Any:
     """A model of timm with its published classifier. timm adapts the first layer to the number of input channels."""
     path = f"local-dir:{source.name}" if source.revision is None else f"hf-hub:{source.name}@{source.revision}"
     with seeded(0, None, "pretrained"):
@@ -210,7 +210,7 @@ def _load_timm_model(source: Source, channels: int | None) -> Any:
 
 
 def _build_timm_model(
-    source: Source, head: HeadName | None, classes: int | None, config: object, input_shape: Sequence[int] | None
+    source: ModelFiles, head: HeadName | None, classes: int | None, config: object, input_shape: Sequence[int] | None
 ) -> tuple[nn.Module, HeadName, list[str]]:
     """The model, its head, and the modules of that head."""
     if head not in (None, "classification", "none"):

@@ -21,7 +21,7 @@ MAX_LOADED_MODELS = 2
 """Loaded models that a process keeps. The models that are built from them share their memory."""
 
 
-class Source(NamedTuple):
+class ModelFiles(NamedTuple):
     """The files of a pretrained model.
 
     Attributes:
@@ -52,7 +52,7 @@ def import_optional(package: str) -> Any:
         ) from error
 
 
-def find_source(name: str, revision: str | None) -> Source:
+def find_source(name: str, revision: str | None) -> ModelFiles:
     """The folder with this path, or else the model of the Hub with this name.
 
     Raises:
@@ -64,7 +64,7 @@ def find_source(name: str, revision: str | None) -> Source:
             raise ValueError(f"revision has no effect on the folder {name!r}; remove it")
         files = ((file.name, file.stat()) for file in sorted(config_file.parent.iterdir()) if file.is_file())
         stamps = tuple((file, status.st_size, status.st_mtime_ns) for file, status in files)
-        return Source(str(config_file.parent), None, config_file, stamps)
+        return ModelFiles(str(config_file.parent), None, config_file, stamps)
     path = resolve_spelling(name)
     if os.path.exists(path):
         raise ValueError(f"name {name!r} has no {CONFIG_FILE}; give a folder that save_pretrained has written")
@@ -74,7 +74,7 @@ def find_source(name: str, revision: str | None) -> Source:
 
 
 @cache  # all models of a process have the same commit, even if the branch moves
-def _find_on_hub(name: str, revision: str | None) -> Source:
+def _find_on_hub(name: str, revision: str | None) -> ModelFiles:
     hub = import_optional("huggingface_hub")
     try:
         config_file = Path(hub.hf_hub_download(name, CONFIG_FILE, revision=revision))
@@ -85,7 +85,7 @@ def _find_on_hub(name: str, revision: str | None) -> Source:
             f"({_explain_failure(error)}); "
             'check the connection and the name, which has the form "distilbert/distilgpt2" or "timm/resnet18.a1_in1k"'
         ) from error
-    return Source(name, config_file.parent.name, config_file)
+    return ModelFiles(name, config_file.parent.name, config_file)
 
 
 def _explain_failure(error: BaseException) -> str:
@@ -98,7 +98,7 @@ def _explain_failure(error: BaseException) -> str:
 
 
 @contextmanager
-def explain_load_errors(source: Source) -> Iterator[None]:
+def explain_load_errors(source: ModelFiles) -> Iterator[None]:
     try:
         yield
     except MemoryError:

@@ -11,7 +11,7 @@ from typing import Any, Literal, NamedTuple
 
 from torch import nn
 
-from gossipsim.models.pretrained_files import MAX_LOADED_MODELS, Source, explain_load_errors, import_optional
+from gossipsim.models.pretrained_files import MAX_LOADED_MODELS, ModelFiles, explain_load_errors, import_optional
 from gossipsim.spec import did_you_mean
 from gossipsim.utils.sharing import copy_sharing
 from gossipsim.utils.streams import seeded
@@ -69,7 +69,7 @@ class Loaded(NamedTuple):
 class ModelRequest(NamedTuple):
     """What decides the loaded weights, besides the head. `changes` of the configuration are JSON."""
 
-    source: Source
+    source: ModelFiles
     changes: str
     trust_remote_code: bool
 
@@ -112,7 +112,7 @@ def _find_head(head: str, config: Any) -> tuple[Head | None, str | None]:
     return None, None
 
 
-def _find_loader(source: Source, config: Any, head: str | None) -> tuple[Any, str | None]:
+def _find_loader(source: ModelFiles, config: Any, head: str | None) -> tuple[Any, str | None]:
     """The class that loads a head, and its task in peft. `head` is a key of :data:`HEADS`, "none" or None: as saved."""
     transformers = import_optional("transformers")
     if head not in HEADS:
@@ -152,7 +152,7 @@ def _load_transformers_model(request: ModelRequest, head: str | None, classes: i
     return Loaded(model, _list_new_modules(model, missing), peft_task)
 
 
-def _warn_missing_base(source: Source, model: Any, missing: set[str]) -> None:
+def _warn_missing_base(source: ModelFiles, model: Any, missing: set[str]) -> None:
     """Replaces the report of transformers, which also lists every new head."""
     prefix = "" if model.base_model is model else f"{model.base_model_prefix}."
     if names := sorted(name for name in missing if name.startswith(prefix) and "pooler." not in name):

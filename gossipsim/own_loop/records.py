@@ -21,7 +21,7 @@ from gossipsim.api.arguments import get_script_name
 from gossipsim.caller import preserve_process
 from gossipsim.compat.keys import list_digest_forms
 from gossipsim.config import Origins, Plan, RunSpec
-from gossipsim.config.json_source import Source
+from gossipsim.config.json_source import JsonSource
 from gossipsim.config.origins import DICT_SOURCE, Anchor
 from gossipsim.config.runs import finalize_spec, hash_input_files
 from gossipsim.execution.evidence import Evidence
@@ -163,7 +163,7 @@ def _describe_as_plan(setup: Setup, parameters: int) -> Plan:
         seed=algorithm.seed,
         cell={},
         labels={kind: spec["name"] for kind, spec in parts.items()} | {"cell": "default"},
-        origins=Origins({(): Anchor(Source(DICT_SOURCE, document))}),
+        origins=Origins({(): Anchor(JsonSource(DICT_SOURCE, document))}),
         files=files,
         code=code.digests,
     )

@@ -27,7 +27,7 @@ from gossipsim.tasks.corpora import HELP_TOPICS, hash_texts, read_texts
 from gossipsim.tasks.node_files import check_held_out, is_per_node_path, list_node_paths
 from gossipsim.tasks.outputs import get_logits
 from gossipsim.tasks.token_files import (
-    Source,
+    CorpusPaths,
     Tokens,
     advise_on_skipped_tokens,
     find_shared_file,
@@ -166,7 +166,7 @@ class TextTask(LanguageModeling):
 
     @staticmethod
     def inputs(
-        path: Source | None = None, test: object = None, val: object = None, tokens: object = None, **_: object
+        path: CorpusPaths | None = None, test: object = None, val: object = None, tokens: object = None, **_: object
     ) -> dict[str, str]:
         """The SHA-256 of shards, of the texts of folders or of the help topics, and of a tokenizer in a folder."""
         digests: dict[str, str] = {}
@@ -187,7 +187,9 @@ def _hash_source(source: str) -> str | None:
     return hash_shards(source) if names_shards(source) else hash_file(source) or hash_texts(source)
 
 
-def _list_assumptions(path: Source | None, val: float | Source, test: float | Source | None) -> Iterator[str]:
+def _list_assumptions(
+    path: CorpusPaths | None, val: float | CorpusPaths, test: float | CorpusPaths | None
+) -> Iterator[str]:
     """What a user who comes from nanoGPT would not expect."""
     if isinstance(val, str | Sequence) and test is None and not is_per_node_path(path):
         yield "a tenth of the training text is the test set, although val is a file; set test=0 to train on all of it"
@@ -275,7 +277,7 @@ def _build_dataset(texts: Sequence[Any], context: int) -> TensorDataset | None:
 
 def _load_tokens(
     paths: Sequence[Any],
-    held_out: Sequence[Source],
+    held_out: Sequence[CorpusPaths],
     tokens: str,
     groups: str | None,
     num_tokens: int | None,

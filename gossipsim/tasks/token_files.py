@@ -18,20 +18,20 @@ from gossipsim.config.runs import hash_file, hash_files
 from gossipsim.files.paths import FileError, resolve_spelling
 
 Tokens = NDArray[Any]
-Source = str | Sequence[str]
+CorpusPaths = str | Sequence[str]
 """A path, a pattern such as ``train_*.bin``, or a list of them."""
 
 SUFFIXES = (".bin", ".npy")
 
 
-def names_shards(source: Source | None) -> bool:
+def names_shards(source: CorpusPaths | None) -> bool:
     """Whether it is a list or a pattern. A path that exists is not a pattern."""
     if not isinstance(source, str):
         return source is not None
     return glob.has_magic(source) and not os.path.exists(resolve_spelling(source))
 
 
-def list_files(source: Source) -> list[str]:
+def list_files(source: CorpusPaths) -> list[str]:
     """The paths that it names, with the matches of a pattern in alphabetical order. One without a match stays."""
     if not isinstance(source, str):
         return [path for entry in source for path in list_files(os.fspath(entry))]
@@ -40,7 +40,7 @@ def list_files(source: Source) -> list[str]:
     return sorted(glob.glob(os.path.expanduser(source), recursive=True)) or [source]
 
 
-def has_tokens(source: Source | None) -> bool:
+def has_tokens(source: CorpusPaths | None) -> bool:
     """Whether it names files of tokens, rather than texts.
 
     Raises:
@@ -61,12 +61,12 @@ def has_tokens(source: Source | None) -> bool:
     return not others
 
 
-def hash_shards(source: Source) -> str:
+def hash_shards(source: CorpusPaths) -> str:
     """The SHA-256 of the names and contents of its files."""
     return hashlib.sha256(repr(hash_files(list_files(source))).encode()).hexdigest()
 
 
-def map_shards(source: Source) -> dict[str, Tokens]:
+def map_shards(source: CorpusPaths) -> dict[str, Tokens]:
     """The tokens of each file by its name, or by its path if names repeat.
 
     Raises:
@@ -100,7 +100,7 @@ def _map_again(path: str, sha256: str | None) -> Tokens:
     return _map_token_file(path)
 
 
-def find_shared_file(first: Source, second: Source) -> str | None:
+def find_shared_file(first: CorpusPaths, second: CorpusPaths) -> str | None:
     """A file that both name."""
     of_first = {os.path.realpath(resolve_spelling(path)) for path in list_files(first)}
     return next((path for path in list_files(second) if os.path.realpath(resolve_spelling(path)) in of_first), None)

@@ -16,16 +16,16 @@ from gossipsim.nodes import NodeConfig
 from gossipsim.tasks.task import Optimum, Task
 
 
-class Samples(NamedTuple):
+class SampleSets(NamedTuple):
     """(inputs, targets) of the training set, and of the held-out sets by name."""
 
     train: Pair
     held_out: dict[str, Pair]
 
-    def to(self, device: torch.device, dtype: torch.dtype) -> Samples:
+    def to(self, device: torch.device, dtype: torch.dtype) -> SampleSets:
         """The samples on a device, with floating-point numbers in `dtype`."""
         held_out = {name: cast_samples(tensors, device, dtype) for name, tensors in self.held_out.items()}
-        return Samples(cast_samples(self.train, device, dtype), held_out)
+        return SampleSets(cast_samples(self.train, device, dtype), held_out)
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ class Components:
     trainer: Any
     algorithm: Algorithm
     task: Task
-    samples: Samples
+    samples: SampleSets
     shards: list[torch.Tensor]
     test_shards: list[torch.Tensor] | None
     shifted_test_inputs: torch.Tensor | None

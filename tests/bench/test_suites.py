@@ -17,7 +17,7 @@ from torch.utils.flop_counter import FlopCounterMode
 from gossipsim.builder import Parts
 from gossipsim.cli.bench import exchange, federated, many_nodes, networks, one_node, optimizers, ranks, startup, study
 from gossipsim.cli.bench.jobs import LOGISTIC, MLP, Workers, build_parts, make_images_spec
-from gossipsim.cli.bench.many_nodes import Case, NaiveLoop
+from gossipsim.cli.bench.many_nodes import NaiveLoop, SpeedupCase
 from gossipsim.cli.bench.measuring import Figures
 from gossipsim.nodes import Nodes
 from gossipsim.world import World, single_thread_mode
@@ -39,11 +39,14 @@ def _measure_language_model() -> Figures:
 
 SMALL: dict[str, tuple[Callable[[], Figures], int]] = {
     "one_node": (lambda: one_node.measure_one_node(1, (("logistic", LOGISTIC, 20),)), 2),
-    "many_nodes": (lambda: many_nodes.measure_many_nodes(1, (Case("logistic", LOGISTIC, 5, 20, 8.0),)), 1),
+    "many_nodes": (lambda: many_nodes.measure_many_nodes(1, (SpeedupCase("logistic", LOGISTIC, 5, 20, 8.0),)), 1),
     "engines": (lambda: many_nodes.measure_engines(1, (("logistic", LOGISTIC, 5, 20, ("auto", "stacked")),)), 2),
     "linear_models": (lambda: many_nodes.measure_linear_models(1, steps=80, nodes=5), 5),
     "language": (_measure_language_model, 2),
-    "networks": (lambda: networks.measure_networks(1, [networks.Case("MLP", MLP, (9,), 4, 2, 3, {"fast": 3})]), 1),
+    "networks": (
+        lambda: networks.measure_networks(1, [networks.SpeedupCase("MLP", MLP, (9,), 4, 2, 3, {"fast": 3})]),
+        1,
+    ),
     "thousand_nodes": (lambda: many_nodes.measure_thousand_nodes(1, nodes=6, steps=20), 1),
     "scaling": (lambda: many_nodes.measure_scaling(1, (4, 8), work=160), 1),
     "mixing": (lambda: exchange.measure_mixing(1, ((8, 100),)), 3),

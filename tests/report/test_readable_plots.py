@@ -20,7 +20,7 @@ from gossipsim.report.figures import draw, final_values
 from gossipsim.report.figures.axes import scale_horizontally, scale_vertically
 from gossipsim.report.figures.compose import draw_panels
 from gossipsim.report.figures.frame import build_legend_handles
-from gossipsim.report.figures.lines import Line
+from gossipsim.report.figures.lines import LineData
 from gossipsim.report.figures.names import MAX_NAME_LENGTH, shorten_names
 from gossipsim.report.figures.settings import configure_matplotlib
 from gossipsim.report.style import Style, Styles
@@ -151,7 +151,7 @@ def test_flat_accuracy_is_not_magnified() -> None:
 
 def draw_accuracy(curve: Curve, x: str = "epoch", **options: Any) -> Any:
     axes = Figure().add_subplot()
-    lines = [Line.from_curve("", "", Style("red", "-", "o"), each) for each in (curve, *options.pop("others", ()))]
+    lines = [LineData.from_curve("", "", Style("red", "-", "o"), each) for each in (curve, *options.pop("others", ()))]
     draw_panels({axes: lines}, [], "test_accuracy", x, **options)
     return axes
 

@@ -45,7 +45,7 @@ def _logistic_gradient(x: Any, A: Any, b: Any) -> Any:
 
 
 @dataclass(frozen=True)
-class Job:
+class TrackingJob:
     """Gradient tracking on a ring, in float64.
 
     Attributes:
@@ -148,11 +148,11 @@ class Job:
 _RATES = tuple(0.002 * 1.5**k for k in range(8))
 
 JOBS = {
-    "torch_tracking": Job(1.0, _logistic, rates=(0.1,), classifies=True),
-    "torch_defw": Job(1.1, _squares),
-    "numpy_tracking": Job(2.5, _logistic_numpy, _logistic_gradient, rates=(0.1,), classifies=True),
-    "numpy_defw": Job(5.0, _squares, _squares_gradient),
-    "sweep_minimize": Job(
+    "torch_tracking": TrackingJob(1.0, _logistic, rates=(0.1,), classifies=True),
+    "torch_defw": TrackingJob(1.1, _squares),
+    "numpy_tracking": TrackingJob(2.5, _logistic_numpy, _logistic_gradient, rates=(0.1,), classifies=True),
+    "numpy_defw": TrackingJob(5.0, _squares, _squares_gradient),
+    "sweep_minimize": TrackingJob(
         2.0, _squares, rates=_RATES, nodes=8, samples=128, batch_size=16, steps=50, eval_every=25, seeds=5
     ),
 }

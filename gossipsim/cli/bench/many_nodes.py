@@ -33,7 +33,7 @@ AUTO_ENGINE_GOAL = 0.97
 
 
 @dataclass(frozen=True)
-class Case:
+class SpeedupCase:
     """A model with a number of nodes, and the goal for its speedup over the naive loop."""
 
     name: str
@@ -43,10 +43,10 @@ class Case:
     goal: float
 
 
-CASES = (Case("logistic", LOGISTIC, 256, 80, 8.0), Case("mlp", MLP, 64, 80, 4.0))
+CASES = (SpeedupCase("logistic", LOGISTIC, 256, 80, 8.0), SpeedupCase("mlp", MLP, 64, 80, 4.0))
 
 
-def measure_many_nodes(repeats: int, cases: tuple[Case, ...] = CASES) -> Figures:
+def measure_many_nodes(repeats: int, cases: tuple[SpeedupCase, ...] = CASES) -> Figures:
     """Two processes that share the nodes, compared with one that loops over them and copies state dicts."""
     figures: Figures = {}
     for case in cases:

@@ -19,7 +19,7 @@ STEPS = {"mlp": (10, 1010), "cnn": (10, 510), "big": (4, 64)}
 """Steps of the short and the long run of each model."""
 
 
-class Cost(NamedTuple):
+class RankCost(NamedTuple):
     """CPU seconds per step and rank, and the peak MB of rank 0 and of the median other rank."""
 
     seconds: float
@@ -47,7 +47,7 @@ def measure_ranks(repeats: int, size: int = 4, steps: Mapping[str, tuple[int, in
     return figures
 
 
-def _launch(size: int, side: str, model: str, lengths: tuple[int, int]) -> Cost:
+def _launch(size: int, side: str, model: str, lengths: tuple[int, int]) -> RankCost:
     """Runs one side in new processes, since a peak of memory cannot be reset."""
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc_per_node={size}"]
     command = [*torchrun, rank_script.__file__, side, model, *map(str, lengths)]
@@ -58,4 +58,4 @@ def _launch(size: int, side: str, model: str, lengths: tuple[int, int]) -> Cost:
             raise RuntimeError(f"bench: {size} ranks of {side} failed:\n{job.stderr}")
         by_rank = [json.loads(Path(folder, f"{rank}.json").read_text()) for rank in range(size)]
     seconds, megabytes = zip(*by_rank, strict=True)
-    return Cost(fmean(seconds), megabytes[0], median(megabytes[1:]))
+    return RankCost(fmean(seconds), megabytes[0], median(megabytes[1:]))

@@ -27,7 +27,7 @@ from gossipsim.report.figures.chart import Chart
 from gossipsim.report.figures.final_values import prefers_log_axis, set_numeric_ticks
 from gossipsim.report.figures.frame import MUTED, NEUTRAL
 from gossipsim.report.figures.levels import Level, build_level_handles, draw_levels
-from gossipsim.report.figures.lines import MIN_SAMPLES, Line
+from gossipsim.report.figures.lines import MIN_SAMPLES, LineData
 from gossipsim.report.figures.settings import scale_line, scale_marker
 from gossipsim.report.scales import spans_decades
 from gossipsim.report.style import MARKERS
@@ -73,7 +73,7 @@ class _Scales:
             y = np.log(y)
         return x, y
 
-    def fit(self, line: Line) -> tuple[float, float] | None:
+    def fit(self, line: LineData) -> tuple[float, float] | None:
         """Slope and offset by least squares, on the logarithms for log axes; None with too few points."""
         x, y = self.to_coordinates(line.x, line.mean)
         if len(np.unique(x)) < MIN_SAMPLES:
@@ -91,7 +91,7 @@ class _Scales:
 
 
 def chart_lines(
-    figure: Figure, lines: Sequence[Line], cells: Sequence[Cell], layout: Facets, levels: Sequence[Level] = ()
+    figure: Figure, lines: Sequence[LineData], cells: Sequence[Cell], layout: Facets, levels: Sequence[Level] = ()
 ) -> Chart:
     """The chart of some lines, each in its panel.
 
@@ -124,7 +124,7 @@ def chart_lines(
 
 
 def draw_panels(
-    panels: Mapping[Axes, Sequence[Line]], cells: Sequence[Cell], metric: str, x: str, *, marked: bool = False
+    panels: Mapping[Axes, Sequence[LineData]], cells: Sequence[Cell], metric: str, x: str, *, marked: bool = False
 ) -> None:
     """Draws the curves of each panel, and gives all panels the scales that suit the curves of these cells."""
     curves = [line.curve for lines in panels.values() for line in lines]
@@ -138,7 +138,7 @@ def draw_panels(
 
 
 def _draw_curves(
-    axes: Axes, lines: Sequence[Line], *, bands: bool = True, lowest: float = -np.inf, marked: bool = False
+    axes: Axes, lines: Sequence[LineData], *, bands: bool = True, lowest: float = -np.inf, marked: bool = False
 ) -> None:
     """Draws curves; values below `lowest`, the smallest meaningful one, are drawn at the edge.
 
@@ -178,7 +178,7 @@ def _draw_curves(
             axes.fill_between(line.x, mean - below, mean + above, color=color, alpha=opacity, linewidth=0)
 
 
-def _collect_published(figure: Figure, figure_lines: Sequence[Line]) -> list[_PublishedPoints]:
+def _collect_published(figure: Figure, figure_lines: Sequence[LineData]) -> list[_PublishedPoints]:
     """Published points, in the color of the line with the same name; others get a marker of their own."""
     points = figure.published if isinstance(figure.published, dict) else {}
     lines = {name: line for name in points for line in figure_lines if line.has_name(name)}
@@ -219,7 +219,7 @@ def _scale_axes(axes: Axes, figure: Figure, curves: Sequence[Curve], cells: Sequ
     apply_axis_config(axes, "y", figure.y, np.concatenate([line.mean for line in curves]), logarithmic=scales.log_y)
 
 
-def _draw_line(axes: Axes, line: Line, fit: tuple[float, float] | None, scales: _Scales) -> None:
+def _draw_line(axes: Axes, line: LineData, fit: tuple[float, float] | None, scales: _Scales) -> None:
     """The points of a swept number with their bars, joined unless a fit goes through them; the fit of a curve."""
     line_style: dict[str, Any] = {"color": line.style.color, "linewidth": scale_line(0.9)}
     if line.dotted:
@@ -235,7 +235,7 @@ def _draw_line(axes: Axes, line: Line, fit: tuple[float, float] | None, scales: 
         axes.plot(positions, scales.evaluate_line(positions, *fit), linestyle=dash, alpha=0.8, **line_style)
 
 
-def _draw_reference(axes: Axes, reference: Reference, lines: Sequence[Line], scales: _Scales) -> None:
+def _draw_reference(axes: Axes, reference: Reference, lines: Sequence[LineData], scales: _Scales) -> None:
     """Draws a line of given slope through its point, or through the middle of its line if the panel has that."""
     line = _find_reference_line(reference, lines)
     if isinstance(reference.through, list):
@@ -254,19 +254,19 @@ def _draw_reference(axes: Axes, reference: Reference, lines: Sequence[Line], sca
     )
 
 
-def _find_reference_line(reference: Reference, lines: Sequence[Line]) -> Line | None:
+def _find_reference_line(reference: Reference, lines: Sequence[LineData]) -> LineData | None:
     """The line that a reference goes through."""
     name = reference.through
     return next((line for line in lines if name is None or (isinstance(name, str) and line.has_name(name))), None)
 
 
-def _get_reference_color(reference: Reference, lines: Sequence[Line]) -> str:
+def _get_reference_color(reference: Reference, lines: Sequence[LineData]) -> str:
     line = _find_reference_line(reference, lines) if isinstance(reference.through, str) else None
     return line.style.color if line else MUTED
 
 
 def _iter_legend_handles(
-    figure: Figure, lines: Sequence[Line], published: Sequence[_PublishedPoints], scales: _Scales
+    figure: Figure, lines: Sequence[LineData], published: Sequence[_PublishedPoints], scales: _Scales
 ) -> Iterator[Line2D]:
     """A legend entry for each name; if a line is in several panels, its slopes are listed in their order."""
     for name in dict.fromkeys(line.name for line in lines):

@@ -12,7 +12,7 @@ from gossipsim.report.figures.axes import label_best_so_far
 from gossipsim.report.figures.chart import Chart
 from gossipsim.report.figures.compose import draw_panels
 from gossipsim.report.figures.frame import GUIDE_DASH, MUTED, build_line_handle
-from gossipsim.report.figures.lines import Line
+from gossipsim.report.figures.lines import LineData
 from gossipsim.report.figures.names import fit_names
 from gossipsim.report.figures.settings import scale_line
 from gossipsim.report.figures.theory import GUIDE_LABEL, build_guides, has_guide
@@ -53,7 +53,7 @@ def chart_curves(
     names = _name_lines(cells, facets)
     short_names = fit_names(names)
     looks = _choose_looks(cells, names, facets.styles, color_by)
-    lines: list[Line] = []
+    lines: list[LineData] = []
     drawn = []
     missing = []
     for cell, name, curve in zip(cells, names, curves, strict=True):
@@ -62,7 +62,9 @@ def chart_curves(
             missing.append(f"{full_name} ({_explain_missing_curve(cell, x, metric)})")
             continue
         drawn.append((cell, curve))
-        lines += [Line.from_curve(short_names[name], title, looks[name], curve) for title in facets.list_titles(cell)]
+        lines += [
+            LineData.from_curve(short_names[name], title, looks[name], curve) for title in facets.list_titles(cell)
+        ]
     drawn_cells = [cell for cell, _ in drawn]
     is_guided = metric == "consensus" and x in _GUIDE_AXES and any(has_guide(*pair) for pair in drawn)
 

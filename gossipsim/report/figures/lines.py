@@ -46,7 +46,7 @@ class LineGroup(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Line:
+class LineData:
     """The data of one line; ``spread`` is the standard deviation over the seeds."""
 
     name: str
@@ -59,7 +59,7 @@ class Line:
     """Whether its points are marked one by one: those of a swept number."""
 
     @classmethod
-    def from_curve(cls, name: str, panel: str, style: Style, curve: Curve) -> Line:
+    def from_curve(cls, name: str, panel: str, style: Style, curve: Curve) -> LineData:
         return cls(name, panel, style, curve.x, curve.mean, curve.std, dotted=False)
 
     def has_name(self, name: str) -> bool:
@@ -205,7 +205,7 @@ def _place_cells(
     return chosen
 
 
-def build_curve_lines(groups: Sequence[LineGroup], figure: Figure) -> list[Line]:
+def build_curve_lines(groups: Sequence[LineGroup], figure: Figure) -> list[LineData]:
     """The curve of each group's cell, if it has recorded the metric."""
     lines = []
     for name, panel, style, ((_, cell), *_) in groups:
@@ -214,11 +214,11 @@ def build_curve_lines(groups: Sequence[LineGroup], figure: Figure) -> list[Line]
         )
         line = build() or build(records="steps")
         if line is not None and line.advances:
-            lines.append(Line.from_curve(name, panel, style, line))
+            lines.append(LineData.from_curve(name, panel, style, line))
     return lines
 
 
-def build_sweep_lines(groups: Sequence[LineGroup], measure: Callable[[Run], float | None]) -> list[Line]:
+def build_sweep_lines(groups: Sequence[LineGroup], measure: Callable[[Run], float | None]) -> list[LineData]:
     """A line over a swept number for each group, without cells in which a seed has no value."""
     lines = []
     for name, panel, style, members in groups:
@@ -227,7 +227,7 @@ def build_sweep_lines(groups: Sequence[LineGroup], measure: Callable[[Run], floa
         if points:
             means = np.array([summary.mean for _, summary in points])
             stds = np.array([summary.std or 0.0 for _, summary in points])
-            lines.append(Line(name, panel, style, np.array([x for x, _ in points]), means, stds, dotted=True))
+            lines.append(LineData(name, panel, style, np.array([x for x, _ in points]), means, stds, dotted=True))
     return lines
 
 
@@ -260,7 +260,7 @@ def format_axis_notes(cells: Sequence[Cell], x: str) -> list[str]:
     return notes + [f"Note: {advice}." for advice in advise_on_axis(cells, x)]
 
 
-def format_notes(figure: Figure, lines: Sequence[Line], cells: Sequence[Cell], left_out: int) -> list[str]:
+def format_notes(figure: Figure, lines: Sequence[LineData], cells: Sequence[Cell], left_out: int) -> list[str]:
     """The caption of a figure: number of seeds and meaning of the bars.
 
     Args:
