@@ -22,7 +22,7 @@ from gossipsim.utils.streams import seeded
 TOLERANCE = 0.02
 """Relative error of a gradient that counts as a mistake. Wrong signs and factors are far above it."""
 
-PROBES = 3
+TRIAL_POINTS = 3
 """Random points at which a gradient must be wrong, since one can be near a kink."""
 
 
@@ -77,9 +77,9 @@ def _list_references(function: FunctionType) -> list[int]:
 
 def _check_gradients(problem: Problem) -> Iterator[str]:
     for node in range(problem.nodes):
-        probes = (_compare_slopes(problem, node) for _ in range(PROBES))
-        ratios = cast(list[float], list(takewhile(lambda ratio: ratio is not None, probes)))
-        if len(ratios) == PROBES and not _is_noisy(problem, node):
+        trials = (_compare_slopes(problem, node) for _ in range(TRIAL_POINTS))
+        ratios = cast(list[float], list(takewhile(lambda ratio: ratio is not None, trials)))
+        if len(ratios) == TRIAL_POINTS and not _is_noisy(problem, node):
             is_factor = max(ratios) - min(ratios) <= TOLERANCE * abs(ratios[0])
             finding = f"is {ratios[0]:.3g} times" if is_factor else "differs from"
             yield (

@@ -20,26 +20,26 @@ from gossipsim.nodes import NodeConfig, Nodes, OutOfSteps
 from gossipsim.trainers.components import SampleSets
 from gossipsim.world import SingleProcessTransport, World
 
-TRIAL_SAMPLES = 8
-"""Samples per batch in a trial, which only has to show what the code does."""
+DRY_RUN_SAMPLES = 8
+"""Samples per batch in a dry run, which only has to show what the code does."""
 
-MAX_TRIAL_NODES = 256
-MAX_TRIAL_ENTRIES = 1 << 24
-"""A trial has all nodes up to this number of nodes, and of parameters on all nodes. It then takes about a second."""
+MAX_DRY_RUN_NODES = 256
+MAX_DRY_RUN_ENTRIES = 1 << 24
+"""A dry run has all nodes up to this number of nodes, and of parameters on all nodes. It then takes about a second."""
 
 
 def can_try_all_nodes(objects: RunObjects, facts: Facts) -> bool:
-    """Whether a run is small enough for a trial of its strategy."""
+    """Whether a run is small enough for a dry run of its strategy."""
     nodes = objects.algorithm.nodes
-    return nodes <= MAX_TRIAL_NODES and nodes * facts.optimizer.parameters <= MAX_TRIAL_ENTRIES
+    return nodes <= MAX_DRY_RUN_NODES and nodes * facts.optimizer.parameters <= MAX_DRY_RUN_ENTRIES
 
 
-def build_trial_config(objects: RunObjects, facts: Facts) -> NodeConfig:
+def build_dry_run_config(objects: RunObjects, facts: Facts) -> NodeConfig:
     """The configuration of nodes that start fast: no engine is selected or compiled, and batches are small."""
     config = replace(build_node_config(objects, facts), engine="loop")
     if config.plain_loop or config.has_loaders:  # the user's code may rely on the batch size of these
         return config
-    return replace(config, batch_size=min(config.batch_size or TRIAL_SAMPLES, TRIAL_SAMPLES))
+    return replace(config, batch_size=min(config.batch_size or DRY_RUN_SAMPLES, DRY_RUN_SAMPLES))
 
 
 def build_nodes(

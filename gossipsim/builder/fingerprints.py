@@ -28,7 +28,13 @@ from torch.utils.data import DataLoader
 
 from gossipsim.builder.cache import cache_key, cached, select_specs
 from gossipsim.builder.clients import list_node_names
-from gossipsim.builder.dry_run import TRIAL_SAMPLES, build_nodes, build_trial_config, can_try_all_nodes, run_first_steps
+from gossipsim.builder.dry_run import (
+    DRY_RUN_SAMPLES,
+    build_dry_run_config,
+    build_nodes,
+    can_try_all_nodes,
+    run_first_steps,
+)
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inputs import explain_changed_inputs
 from gossipsim.builder.inspection import has_user_code
@@ -222,7 +228,7 @@ def find_model_change(model: nn.Module, input_shape: Any, stored: Fingerprint) -
     for name, digest in digests.items():
         if stored["digests"][name] != digest:
             return name
-    return None if _are_close(_probe_outputs(model, input_shape), stored["outputs"]) else "forward pass"
+    return None if _are_close(_compute_trial_outputs(model, input_shape), stored["outputs"]) else "forward pass"
 
 
 def _are_close(current: Sequence[float], stored: Sequence[float]) -> bool:
@@ -239,7 +245,7 @@ def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> F
             fingerprint = _describe_start(objects, facts, build_node_config(objects, facts))
             if isinstance(objects.trainer, SupervisedTrainer):
                 with deterministic_mode(objects.models.device):
-                    _add_first_steps(fingerprint, objects, choose_start(facts), build_trial_config(objects, facts))
+                    _add_first_steps(fingerprint, objects, choose_start(facts), build_dry_run_config(objects, facts))
         return fingerprint
     except (Exception, SystemExit) as error:
         return {"error": f"{type(error).__name__}: {format_error_line(error)}", "frames": format_user_frames(error)}
@@ -263,7 +269,7 @@ def _describe_start(objects: RunObjects, facts: Facts, node_config: NodeConfig) 
     digests |= _describe_model(model)
     trainable = [p.data for p in model.parameters() if p.requires_grad]
     digests["initial weights"] = _compute_digest(trainable, [*model.buffers()])
-    outputs = _probe_outputs(model, data.task.input_shape) if has_user_code(run.model) else []
+    outputs = _compute_trial_outputs(model, data.task.input_shape) if has_user_code(run.model) else []
     if has_user_code(run.network):
         matrix = objects.algorithm.network.matrix(0)
         digests["mixing matrix"] = _compute_digest(matrix.data, matrix.indices, matrix.indptr)
@@ -396,7 +402,7 @@ def _describe_model(model: nn.Module) -> dict[str, str]:
 
 
 @torch.no_grad()
-def _probe_outputs(model: nn.Module, input_shape: Any) -> list[float]:
+def _compute_trial_outputs(model: nn.Module, input_shape: Any) -> list[float]:
     """Some outputs for random inputs, with random trainable weights; none if the model needs other inputs."""
     buffers = [buffer for buffer in model.buffers() if buffer.is_floating_point() and buffer.layout == torch.strided]
     parameters = [p for p in model.parameters() if p.requires_grad]
@@ -434,7 +440,9 @@ def _tries_strategy(objects: RunObjects, facts: Facts) -> bool:
 def _evaluate_trial_samples(nodes: Nodes, shards: list[Tensor], samples: SampleSets) -> MetricValues | None:
     """The task's metrics of node 0 on a few held-out samples; None if they need more."""
     train, held_out = samples
-    subsets = {name: (inputs[:TRIAL_SAMPLES], targets[:TRIAL_SAMPLES]) for name, (inputs, targets) in held_out.items()}
+    subsets = {
+        name: (inputs[:DRY_RUN_SAMPLES], targets[:DRY_RUN_SAMPLES]) for name, (inputs, targets) in held_out.items()
+    }
     hosted = [shard.to(nodes.world.device) for shard in shards[: len(nodes)]]
     with suppress(Exception):
         evaluator = Evaluator(nodes, EvaluationPlan(hosted, train, subsets, local_eval=False))

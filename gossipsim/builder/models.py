@@ -145,7 +145,7 @@ def pick_trial_samples(task: Any, dtype: torch.dtype, batch_size: int | None, de
         index = task.batches.split(task.batches.starts[k] + source.selected, None, batch_size)[0]
     else:
         spread = torch.arange(0, len(inputs), math.ceil(len(inputs) / 5))
-        index = torch.unique(torch.cat([spread, _pick_probe_indices(targets, targets, torch.arange(len(inputs)))]))
+        index = torch.unique(torch.cat([spread, _pick_trial_indices(targets, targets, torch.arange(len(inputs)))]))
     return cast_samples((inputs[index], targets[index]), device, dtype)
 
 
@@ -173,7 +173,7 @@ def try_model(
     """
     num_outputs, class_dim, is_normalized = None, None, False
     for name, (inputs, targets) in sets.items():
-        samples = _pick_probe_indices(inputs, targets, train_indices if name == "train" else torch.arange(len(inputs)))
+        samples = _pick_trial_indices(inputs, targets, train_indices if name == "train" else torch.arange(len(inputs)))
         output = None
         try:
             with torch.no_grad():
@@ -257,7 +257,7 @@ def find_loss_path(task: object) -> str:
     return "task" if Problem(task).own_loss is None else "task.params.loss"
 
 
-def _pick_probe_indices(inputs: Tensor, targets: Tensor, samples: Tensor) -> Tensor:
+def _pick_trial_indices(inputs: Tensor, targets: Tensor, samples: Tensor) -> Tensor:
     """The first two of `samples`, and those with the smallest and largest integers.
 
     These may be invalid classes for the loss, or invalid tokens for an embedding.

@@ -25,7 +25,7 @@ from gossipsim.engines.private_loop import KeepClassWeights, ModelState, format_
 from gossipsim.trainers.components import cast_samples
 from gossipsim.utils.streams import seeded
 
-PROBE_SAMPLES = 8
+TRIAL_SAMPLES = 8
 """Samples on which the model and the loss are tried."""
 
 
@@ -107,7 +107,7 @@ def warn_batch_loss(objects: RunObjects) -> Iterator[Issue]:
 def _read_batch(objects: RunObjects) -> Batch:
     """Some samples of the nodes that this process has loaded, evenly spaced."""
     samples = torch.cat([objects.data.shards[node] for node in objects.data.loaded_nodes])
-    index = samples[:: max(1, len(samples) // PROBE_SAMPLES)][:PROBE_SAMPLES]
+    index = samples[:: max(1, len(samples) // TRIAL_SAMPLES)][:TRIAL_SAMPLES]
     dtype = objects.models.dtype
     train = cast_samples(objects.data.read_samples(dtype).train, objects.models.device, dtype)
     return Problem(objects.data.task).make_train_split(train).read_batch(index, torch.Generator)

@@ -23,7 +23,7 @@ from gossipsim.algorithm.building import build_network
 from gossipsim.algorithm.feasibility import finish_optimizer
 from gossipsim.algorithm.link_checks import may_have_server
 from gossipsim.builder.data import needs_groups
-from gossipsim.builder.dry_run import build_nodes, build_trial_config, can_try_all_nodes, run_first_steps
+from gossipsim.builder.dry_run import build_dry_run_config, build_nodes, can_try_all_nodes, run_first_steps
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.fingerprints import Fingerprint, try_runs
 from gossipsim.builder.inspection import has_user_code, link_run_objects
@@ -735,7 +735,7 @@ def _subtracts_gradients(run: RunSpec) -> bool:
 def _build_trial_nodes(run: RunSpec, *, needs_all: bool = True) -> Nodes:
     objects, facts = probe(run)
     count = objects.algorithm.nodes if needs_all and can_try_all_nodes(objects, facts) else 1
-    return build_nodes(objects, build_trial_config(objects, facts), range(count), objects.models.device)[0]
+    return build_nodes(objects, build_dry_run_config(objects, facts), range(count), objects.models.device)[0]
 
 
 def _has_effects(nodes: Nodes) -> bool:

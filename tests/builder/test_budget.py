@@ -236,7 +236,7 @@ def test_costs_that_depend_on_the_data_warn(if_large, message):
 
 
 def test_large_run_that_reads_its_rows_is_refused(monkeypatch):
-    monkeypatch.setattr(rehearsal, "MAX_TRIAL_ENTRIES", 19)
+    monkeypatch.setattr(rehearsal, "MAX_DRY_RUN_ENTRIES", 19)
     with pytest.raises(gs.ConfigError, match=r"without the models of all nodes.*set steps instead"):
         count_steps(small(SECOND, strategy=f"{__name__}.Triggered"))
 
