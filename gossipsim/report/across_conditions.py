@@ -29,13 +29,16 @@ def describe_standings(standings: Sequence[Standing], *, are_graphs: bool) -> st
     leads = [standing for standing in standings if standing.has_lead]
     limits = {standing.limit for standing in standings}
     within = f" within {limits.pop()}" if len(limits) == 1 and all(limits) else ""
-    if len({tuple(standing.list_winners()) for standing in standings}) > 1:
+    always_best = set.intersection(*(set(standing.list_winners()) for standing in standings))
+    if not always_best:
         sentence = f"The winner changes{within}: {'; '.join(clauses)}"
     else:
         sentence = f"{'; '.join(clauses)}{within}"
     if not leads or all(standing.ranking.measures_error and standing.has_one_seed for standing in leads):
         return f"{sentence}."
-    separator = ". They lead " if len(groups) > 1 else "; "
+    separator = "; "
+    if len(groups) > 1:
+        separator = f". {always_best.pop()} leads " if len(always_best) == 1 else ". They lead "
     return f"{sentence}{separator}{_describe_significance(leads, places)}."
 
 

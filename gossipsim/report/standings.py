@@ -233,7 +233,7 @@ class Standing:
             return
         best = ranking.best
         if ranking.race is not None and self.gap is not None and self.gap.factor is not None:
-            yield f"That is {self.gap.format_size()}."
+            yield f"The costs differ by {self.gap.format_size()}."
         if self.rival is not None and (self.opening.over == "spectral_gap" or list(self.settings) == [TOPOLOGY]):
             first, second = (cell.statistics("spectral_gap")[0] for cell in (best, self.rival))
             if first is not None and second is not None and first != second:

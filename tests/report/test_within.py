@@ -14,7 +14,7 @@ from gossipsim.cli import app
 from gossipsim.config import Figure
 from gossipsim.report.page.render import _build_sections
 from gossipsim.results.contest import Contest
-from gossipsim.results.lead import choose_lead
+from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.rivals import list_conditions
 from gossipsim.verification.theory import list_builtin_strategies
 from tests.helpers import DIGITS, config, spec
@@ -85,6 +85,20 @@ def test_baseline_without_a_graph_competes_on_each():
         "The winner changes: AllReduce leads GradientTracking on ring, by 5 points; "
         "LocalThenGossip leads GradientTracking on star, by 10 points. They lead significantly on both."
     )
+
+
+def test_tie_is_no_change_of_the_winner():
+    results = make_graphs({"ring": (0.6, 0.7), "star": (0.5, 0.7), "wheel": (0.8, 0.8)}, 0.001, within=[GRAPH])
+    assert read_section(results).headline.finding == (
+        "GradientTracking leads LocalThenGossip on ring and star, by 10 to 20 points; GradientTracking is level with "
+        "LocalThenGossip on wheel. GradientTracking leads significantly on ring and star."
+    )
+
+
+def test_averaged_model_yields_only_to_another_metric_of_the_figure():
+    lead = Lead("local_test_accuracy_mean", averaged="test_accuracy")
+    assert lead.essential == replace(lead, figure=lead.metric).essential == [lead.metric, "test_accuracy"]
+    assert set(replace(lead, figure="consensus").essential) == {lead.metric, "consensus"}
 
 
 @pytest.mark.parametrize(
