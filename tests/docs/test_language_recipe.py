@@ -76,6 +76,33 @@ def test_accumulated_steps_on_mapped_shards_equal_a_plain_loop(monkeypatch):
     assert results.runs[0].value("tokens_seen") == 3 * 64
 
 
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(0, slow=1)
+@pytest.mark.parametrize(
+    "optimizer",
+    [
+        spec("Muon", orthogonalization="gram"),
+        spec("Scion", lr=2**-12, method="gram"),
+        spec("StochasticFrankWolfe", constraint=spec("SpectralBall", radius=5.0, method="gram")),
+    ],
+    ids=["Muon", "Scion", "ball"],
+)
+def test_gram_and_decaying_errors_keep_layout_and_resume(optimizer):
+    write_tokens("train_0.bin")
+    write_tokens("train_1.bin", 401)
+    experiment = config(
+        spec("TextTask", path=str(Path("train_*.bin").absolute()), context=8),
+        spec("GPT", width=16, layers=1, heads=2),
+        optimizer,
+        nodes=3,
+        trainer={"steps": 8, "batch_size": 4, "eval_samples": 8, "last_eval_samples": 16},
+        strategy=spec("DiLoCo", local_steps=2, error_feedback=True, error_decay=0.5),
+    )
+    experiment["network"]["compression"] = spec("TopK", fraction=0.3)
+    gs.testing.layout(experiment, processes=(1, 2))
+    assert gs.testing.resume(experiment) >= 2
+
+
 def test_tokens_are_a_cost_of_texts_only():
     def build_results(task):
         history = [{"step": k, "sample_gradients": 10 * k, "val_loss": 3 - k} for k in range(3)]
