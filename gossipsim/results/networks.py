@@ -24,6 +24,8 @@ def name_graph_replacement(strategy: Mapping[str, Any], claimed: str = "graph") 
 
     >>> name_graph_replacement({"class": "gossipsim.strategies.FedAvg"})
     'server'
+    >>> name_graph_replacement({"class": "gossipsim.strategies.AllReduce", "params": {"collective": "server"}})
+    'server'
     """
     path = str(strategy.get("class", ""))
     if not path.startswith("gossipsim.strategies."):

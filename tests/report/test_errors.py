@@ -6,6 +6,7 @@ from matplotlib.figure import Figure
 from scipy import stats
 
 from gossipsim import ExperimentWarning
+from gossipsim.given import ObjectPath
 from gossipsim.results import compare
 from gossipsim.results.lead import choose_lead
 from gossipsim.results.selection import format_edge_warnings
@@ -68,6 +69,13 @@ def test_sets_with_different_optima_are_ranked_by_the_loss():
 
 def test_sets_with_one_optimum_stay_comparable():
     assert choose_lead(make_balls(1.0, 1.0).cells).metric == ERROR
+
+
+@pytest.mark.parametrize("params", [{}, {"constraint": {"class": "L1"}}])
+def test_own_optimizers_share_a_set_only_if_they_are_given_one(params):
+    specs = [{"optimizer": {"class": ObjectPath(f"gossipsim.given.{name}"), "params": params}} for name in "AB"]
+    runs = [make_run({"fw_gap": 1.0}, spec=spec) for spec in specs]
+    assert runs[0].metric("fw_gap").is_comparable(runs) == bool(params)
 
 
 @pytest.mark.parametrize("has_optimum", [False, True])

@@ -1,11 +1,15 @@
 """Seeds of one study from several machines or jobs: which of them join, and how the others are marked."""
 
+import json
 import warnings
+from dataclasses import replace
 
 import pytest
 import torch
 
 import gossipsim as gs
+from gossipsim.results.existing import INPUTS, join_cells
+from tests.results.in_memory import make_cell, make_run
 
 SCRIPT = """
 from argparse import Namespace
@@ -100,3 +104,15 @@ def test_files_join_by_name_and_contents(tmp_path):
         options = {"nodes": 2, "steps": 2, "engine": "loop", "processes": 1}
         jobs.append(gs.train(model, path, target="y", seeds=[seed], **options).directory)
     assert list_seeds(gs.load(*jobs)) == [[0, 1], [2]]
+
+
+@pytest.mark.parametrize(("digests", "cells"), [("aa", 1), ("ab", 2)])
+def test_seeds_join_only_if_they_have_read_equal_files(digests, cells, tmp_path):
+    jobs = []
+    for seed, digest in enumerate(digests):
+        run = replace(make_run({"loss": 1.0}, seed=seed), directory=tmp_path / str(seed))
+        run.directory.mkdir()
+        (run.directory / INPUTS).write_text(json.dumps({"ranks": [{"values": {}, "reads": {"data.csv": digest}}]}))
+        jobs.append(make_cell(run))
+    runs, _ = join_cells(jobs, [])
+    assert len({run.labels["cell"] for run in runs}) == cells
