@@ -91,7 +91,8 @@ def test_job_on_several_machines_names_expensive_monitoring(local_steps, monitor
     assert [expected in note for note in list_link_notes(objects, facts)] == [True] * is_named
 
 
-def test_diloco_is_charged_for_its_collective(tmp_path):
+@pytest.mark.parametrize(("name", "options"), [("DiLoCo", {}), ("StreamingDiLoCo", {"fragments": 1, "delay": 0})])
+def test_diloco_is_charged_for_its_collective(name, options, tmp_path):
     """A ring all-reduce of four nodes sends six rows, and a server eight."""
-    run = fit(tmp_path, {"steps": 2}, strategy=spec("DiLoCo", local_steps=2, collective="ring"))
+    run = fit(tmp_path, {"steps": 2}, strategy=spec(name, local_steps=2, collective="ring", **options))
     assert run.history[-1]["bytes_sent"] == 6 * ROW
