@@ -38,6 +38,7 @@ from gossipsim.report.tuning import tabulate_winners
 from gossipsim.results import Cell, Results, Summary, safe_name, write_text
 from gossipsim.results.columns import format_bytes
 from gossipsim.results.lead import Lead, choose_lead
+from gossipsim.results.metrics import is_error
 from gossipsim.results.rivals import get_contest_mode
 from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.tables import format_csv
@@ -436,7 +437,8 @@ def _choose_column_formatter(table: Table, metric: str, spread: Spread) -> Calla
         for entry, name in zip(row.numbers, table.metrics, strict=True):
             if entry is not None and name == metric:
                 summaries.append(entry.summary)
-    return _choose_formatter(summaries, spread)
+    # With fixed decimals, the best error would keep one digit or none.
+    return _choose_formatter(summaries, spread, max_ratio=1e2 if is_error(resolve_metric(metric).field) else 1e4)
 
 
 def _format_entries(table: Table, spread: Spread) -> list[list[_NumberText | None]]:
@@ -480,14 +482,16 @@ def _format_bytes(summary: Summary, spread: Spread) -> _NumberText:
     return _NumberText(mean, deviation, unit=unit)
 
 
-def _choose_formatter(summaries: Sequence[Summary], spread: Spread) -> Callable[[Summary], _NumberText]:
+def _choose_formatter(
+    summaries: Sequence[Summary], spread: Spread, max_ratio: float
+) -> Callable[[Summary], _NumberText]:
     """The number format of a column: two digits of the typical spread, or powers of ten if values span decades.
 
     Four digits without a spread.
     """
     finite = [abs(summary.mean) for summary in summaries if math.isfinite(summary.mean) and summary.mean != 0]
     spreads = [value for summary in summaries if (value := getattr(summary, spread)) and math.isfinite(value)]
-    if finite and (not 1e-2 <= statistics.median(finite) < 1e5 or max(finite) > 1e4 * min(finite)):
+    if finite and (not 1e-2 <= statistics.median(finite) < 1e5 or max(finite) > max_ratio * min(finite)):
         return lambda summary: _format_scientific(summary, spread)
     scale = statistics.median(spreads) if spreads else (statistics.median(finite) if finite else 1.0) / 100
     decimals = min(max(1 - math.floor(math.log10(scale)), 0), _MAX_DECIMALS)

@@ -87,3 +87,7 @@ def test_only_the_distance_from_an_optimum_depends_on_the_set(has_optimum):
             record["suboptimality"] = radius
         runs.append(make_run(record, spec={"optimizer": {"params": {"radius": radius}}}))
     assert runs[0].metric("distance").is_comparable(runs) != has_optimum
+
+
+def test_best_error_keeps_its_digits_in_latex():
+    assert r"2.50 \times 10^{-4}" in make_errors(a=[2.5e-4], b=[0.27], c=[2.4]).to_latex()
