@@ -101,9 +101,9 @@ def test_fedavg_names_fedlab_in_every_time() -> None:
 
 def test_ranks_divides_each_cost_by_that_of_the_same_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     costs = {
-        "gossipsim": ranks.Cost(0.002, 330, 300),
-        "ring": ranks.Cost(0.004, 1, 200),
-        "DDP": ranks.Cost(0.001, 1, 1),
+        "gossipsim": ranks.RankCost(0.002, 330, 300),
+        "ring": ranks.RankCost(0.004, 1, 200),
+        "DDP": ranks.RankCost(0.001, 1, 1),
     }
     monkeypatch.setattr(ranks, "_launch", lambda size, side, model, lengths: costs[side])
     figures = ranks.measure_ranks(3, steps={"big": (1, 2)}).values()
