@@ -44,7 +44,7 @@ SMALL: dict[str, tuple[Callable[[], Figures], int]] = {
     "linear_models": (lambda: many_nodes.measure_linear_models(1, steps=80, nodes=5), 5),
     "language": (_measure_language_model, 2),
     "networks": (
-        lambda: networks.measure_networks(1, [networks.SpeedupCase("MLP", MLP, (9,), 4, 2, 3, {"fast": 3})]),
+        lambda: networks.measure_networks(1, [networks.Case("MLP", MLP, (9,), 4, 2, 3, {"fast": 3})]),
         1,
     ),
     "thousand_nodes": (lambda: many_nodes.measure_thousand_nodes(1, nodes=6, steps=20), 1),

@@ -100,7 +100,7 @@ mine = gs.run("""
 
     assert [run.seed for run in names["mine"].runs] == [100, 0, 1]
     printed = capsys.readouterr().out
-    assert re.search(r"candidates: 1 vs \d+; seeds: 0, 1 vs 0 to 9", printed)
+    assert re.search(r"candidates: 1 vs \d+; tuning seeds: 100 vs 100 to 103; seeds: 0, 1 vs 0 to 9", printed)
     gossip = stored["optimizers_mnist"].where(optimizer="SGD", strategy="gossip", partition="skewed")
     for ours, theirs in zip(names["mine"].winners.runs, gossip.winners.runs[:2], strict=True):
         assert ours.summary["class_histogram"] == theirs.summary["class_histogram"]

@@ -274,7 +274,7 @@ def test_quickstart_output_fits_100_columns(tmp_path: Path, monkeypatch: pytest.
     assert outcome.exit_code == 0
     assert [line for line in lines if len(line) > 100] == []
     assert outcome.stdout.count("CNN") == 1
-    assert [line.count("±") for line in lines if re.search(r"\d ± \d", line)] == [3] * 6
+    assert [line.count("±") for line in lines if re.search(r"\d ± \d", line)] == [4] * 6
 
 
 @pytest.mark.parametrize(("stage", "shown"), [("tuning", "val_accuracy 0.8"), ("final", "test_accuracy 0.9")])
