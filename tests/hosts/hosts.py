@@ -210,9 +210,20 @@ def read_sent_bytes() -> list[int]:
     ]
 
 
-def _sum_socket_counters(pattern: str, destination: str) -> int:
-    """The sum of a number that `ss` prints for each TCP connection to the destination."""
-    listing = subprocess.run(["ss", "-tin", "dst", destination], check=True, capture_output=True, text=True).stdout
+def read_delivered_bytes(hosts: int) -> list[int]:
+    """On a rank: the TCP data of gloo that each host has acknowledged.
+
+    Unlike the number of headers and of heartbeats through the store, it does not depend on timing.
+    """
+    store = os.environ["MASTER_PORT"]
+    without_store = f"sport != :{store} and dport != :{store}"
+    return [_sum_socket_counters(r"bytes_acked:(\d+)", f"{SUBNET}.{host + 1}", without_store) for host in range(hosts)]
+
+
+def _sum_socket_counters(pattern: str, destination: str, condition: str = "") -> int:
+    """The sum of a number that `ss` prints for each TCP connection to the destination that meets its condition."""
+    command = ["ss", "-tin", "dst", destination, *condition.split()]
+    listing = subprocess.run(command, check=True, capture_output=True, text=True).stdout
     return sum(map(int, re.findall(pattern, listing, re.MULTILINE)))
 
 

@@ -23,7 +23,7 @@ from gossipsim.results import read_jsonl
 from gossipsim.verification.theory import list_builtin_strategies
 from gossipsim.world import join_torchrun, single_thread_mode
 from tests.helpers import config, spec
-from tests.hosts.hosts import Hosts, obstacle, read_sent_bytes
+from tests.hosts.hosts import Hosts, obstacle, read_delivered_bytes, read_sent_bytes
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(obstacle() is not None, reason=str(obstacle()))]
 
@@ -33,6 +33,9 @@ LENGTHS = (14, 22)
 
 MESSAGE_OVERHEAD = 600
 """Bytes per message: gloo's header and its two notifications, each in a TCP packet with an acknowledgment."""
+
+EMPTY_MESSAGE = 96
+"""Bytes of TCP data that the sender of an empty message writes: gloo's header and one notification."""
 
 COMPRESSORS = {
     "Identity": spec("gossipsim.compression.Identity"),
@@ -146,22 +149,27 @@ def make_config(case: Case, steps: int) -> dict[str, Any]:
     return content
 
 
-def measure_runs(runs: list[RunSpec]) -> list[list[int]]:
-    """On a rank: the bytes that it sends to each host, for each run."""
+def measure_runs(runs: list[RunSpec]) -> list[list[list[int]]]:
+    """On a rank: the bytes that it sends to each host, with and without headers, for each run."""
     with join_torchrun() as job, single_thread_mode():
-        counters = [read_sent_bytes()]
+        counters = [(read_sent_bytes(), read_delivered_bytes(HOSTS))]
         for run in runs:
             Path(run.key).mkdir(exist_ok=True)
             simulate_run(run, Path(run.key), job.transport, lambda message: None)
-            counters.append(read_sent_bytes())
+            counters.append((read_sent_bytes(), read_delivered_bytes(HOSTS)))
     return np.diff(counters, axis=0).tolist()
 
 
 class Rounds(NamedTuple):
-    """The rounds that the longer run adds. `kernel` (hosts, hosts) has the bytes from each host to each."""
+    """The rounds that the longer run adds.
+
+    `kernel` (hosts, hosts) has the bytes from each host to each, and `delivered` has them without the headers of IP
+    and TCP. Acknowledgments make `kernel` vary by about 1 kB, so only `delivered` can show that a link is silent.
+    """
 
     run: RunSpec
     kernel: np.ndarray
+    delivered: np.ndarray
     bytes_sent: int
     messages: int
 
@@ -174,12 +182,12 @@ def measure_cases(names: list[str], folder: Path) -> dict[str, Rounds]:
     with Hosts(HOSTS) as hosts:
         hosts.use_plain_tcp()
         by_host = np.array(hosts.call(partial(measure_runs, list(runs.values())), folder, 400))
-    kernel = dict(zip(runs, by_host.swapaxes(0, 1), strict=True))
+    counters = dict(zip(runs, np.moveaxis(by_host, 0, 2), strict=True))  # each (2, hosts, hosts)
     rounds = {}
     for name, (short, long) in pairs.items():
         before, after = (read_jsonl(folder / run.key / "history.jsonl")[-1] for run in (short, long))
         reported = [after[field] - before[field] for field in ("bytes_sent", "messages")]
-        rounds[name] = Rounds(long, kernel[long.key] - kernel[short.key], *reported)
+        rounds[name] = Rounds(long, *(counters[long.key] - counters[short.key]), *reported)
     return rounds
 
 
@@ -202,11 +210,12 @@ def test_rounds_send_the_reported_bytes_to_neighbors(part: int, tmp_path: Path) 
 
 
 def check_rounds(name: str, rounds: Rounds) -> None:
-    run, kernel, bytes_sent, messages = rounds
+    run, kernel, delivered, bytes_sent, messages = rounds
+    added_rounds = LENGTHS[1] - LENGTHS[0]
+    distances = np.abs(np.subtract.outer(range(HOSTS), range(HOSTS)))
     if name == "LocalOnly":
         assert (bytes_sent, messages) == (0, 0)
-        # Acknowledgments vary by up to 1 kB between two runs. A message in each round would cost twice this limit.
-        assert (kernel + kernel.T).max() < MESSAGE_OVERHEAD * (LENGTHS[1] - LENGTHS[0]) / 2
+        assert delivered[distances > 0].max() < EMPTY_MESSAGE * added_rounds
         return
     total = kernel.sum()
     print(f"{name}: {total} bytes for {bytes_sent} in {messages} messages, {total / bytes_sent:.3f}")
@@ -218,8 +227,8 @@ def check_rounds(name: str, rounds: Rounds) -> None:
     assert total > 0.2 * bytes_sent  # a server is hosted by the ranks, so some of its messages stay on a host
     if claims.over == "graph":
         assert total >= bytes_sent
-        distances = np.abs(np.subtract.outer(range(HOSTS), range(HOSTS)))
         are_strangers = np.isin(distances, STRANGERS.get(name.split(maxsplit=1)[0], [2]))
-        # With masks, all hosts tell each other the sizes of their messages: one small message per pair and exchange.
-        sizes = MESSAGE_OVERHEAD * are_strangers.sum() * 2 * (LENGTHS[1] - LENGTHS[0]) * name.startswith("SendMasks")
-        assert kernel[are_strangers].sum() < 0.01 * total + sizes
+        # With masks, all hosts tell each other the sizes of their messages, in both exchanges of a round. Such a
+        # message and the notification for the one that comes back are smaller than two empty ones.
+        sizes = 4 * EMPTY_MESSAGE if name.startswith("SendMasks") else 0
+        assert (delivered[are_strangers] < (EMPTY_MESSAGE + sizes) * added_rounds).all()
