@@ -2,10 +2,10 @@
 
 With `sampled(3)`, the same three cases are always fast. The slow suite runs:
 
-    sampled(3)                        all other cases
-    sampled(3, cover=["a", "b,c"])    a fixed subset with every value of `a`, and every pair of `b` and `c`
-    sampled(3, slow=1)                one other case, which the commit chooses, so all get their turn over time
-    sampled(3, expensive=["x", "y"])  one of the cases with these IDs, which the commit chooses, and all others
+    sampled(3)                         all other cases
+    sampled(3, cover=["a", "b,c"])     a fixed subset with every value of `a`, and every pair of `b` and `c`
+    sampled(3, slow=1)                 one other case, which the commit chooses, so all get their turn over time
+    sampled(3, expensive=["x", "y*"])  one of the cases whose IDs match, which the commit chooses, and all others
 
 Every test function keeps at least one case, and those of `MAIN_JOB` keep all. The collection fails otherwise.
 `--all-cases` runs everything, and `--part` divides that among machines.
@@ -19,6 +19,7 @@ import os
 import subprocess
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
+from fnmatch import fnmatchcase
 from itertools import islice
 from pathlib import Path
 
@@ -115,7 +116,9 @@ def _divide_cases(name: str, cases: Sequence[Case]) -> list[Case]:
         return [case for case in others if case not in covering]
     size = mark.kwargs.get("slow", len(others))
     if "expensive" in mark.kwargs:
-        others, size = [case for case in others if case.callspec.id in mark.kwargs["expensive"]], 1
+        patterns = mark.kwargs["expensive"]
+        others = [case for case in others if any(fnmatchcase(case.callspec.id, pattern) for pattern in patterns)]
+        size = 1
     if size >= len(others):
         return []
     if size == 0:

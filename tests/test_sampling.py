@@ -58,7 +58,7 @@ def test_cover_has_every_value_and_does_not_rotate(tmp_path: Path) -> None:
 
 
 def test_expensive_cases_take_turns_and_cheap_ones_all_run(tmp_path: Path) -> None:
-    (tmp_path / "test_sweep.py").write_text(SWEEP.replace("slow=6", "expensive=['1-c', '2-c']"))
+    (tmp_path / "test_sweep.py").write_text(SWEEP.replace("slow=6", "expensive=['1-c', '2*c']"))
     choices = {collect(tmp_path, TEST_ROTATION=rotation) for rotation in "0123"}
     assert choices == {frozenset(ALL_CASES - {"1-c"}), frozenset(ALL_CASES - {"2-c"})}
     assert collect(tmp_path, "--all-cases") == ALL_CASES

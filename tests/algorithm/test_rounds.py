@@ -103,7 +103,7 @@ def test_rounds_that_only_initialize_are_not_steps():
     assert (run.summary["rounds"], run.summary["warnings"]) == (7, [])
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.sampled(0, expensive=["closed", "fast"])
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["stacked", *(name for name in COMPILED)])
 def test_gradients_of_an_engine_do_not_count_as_writes(engine):

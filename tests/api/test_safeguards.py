@@ -172,7 +172,6 @@ def test_metrics_fn_that_returns_a_number_is_named():
     assert "metrics_fn must return a dict" in run.error["message"]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("length", "fits"), [(20, True), (2000, False), (10, False)])
 def test_schedule_is_judged_by_its_rates(length, fits):

@@ -130,7 +130,6 @@ def run_file(**options):
 
 
 @pytest.mark.reuse_checks
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("call", [partial(gs.train, net, (X, Y), nodes=2, epochs=2), minimize, run_file])
 def test_tensorboard_has_the_history(call, capsys):

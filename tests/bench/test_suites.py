@@ -63,7 +63,9 @@ def _single_thread() -> Iterator[None]:
         yield
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.sampled(
+    0, expensive=["one_node", "many_nodes", "engines", "linear_models", "language", "exchange", "startup", "many_ranks"]
+)
 @pytest.mark.parametrize("name", SMALL)
 def test_suite_returns_positive_figures(name: str) -> None:
     suite, goals = SMALL[name]
@@ -73,7 +75,6 @@ def test_suite_returns_positive_figures(name: str) -> None:
     assert sum(figure.holds is not None for figure in figures.values()) == goals
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("suite", "count"),

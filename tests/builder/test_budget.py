@@ -93,7 +93,7 @@ def detail(request, monkeypatch):
     return request.param
 
 
-@pytest.mark.sampled(4, slow=20)
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("strategy", subjects.STRATEGIES | subjects.OWN_STEPS)
 def test_rehearsal_has_the_costs_of_training(strategy, detail):
     document = classify(strategy)
@@ -102,7 +102,7 @@ def test_rehearsal_has_the_costs_of_training(strategy, detail):
     check_against_training(document)
 
 
-@pytest.mark.sampled(1, slow=10)
+@pytest.mark.sampled(1, expensive=["random participation", "AD-PSGD", "Teleportation"])
 @pytest.mark.parametrize("strategy", subjects.STRATEGIES | subjects.OWN_STEPS)
 def test_seed_does_not_get_the_costs_of_another(strategy):
     document = classify(strategy) | {"seeds": [0, 1]}

@@ -50,7 +50,6 @@ def test_strategy_keeps_nodes_feasible_or_warns(name):
             testing.feasibility(document)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "document",

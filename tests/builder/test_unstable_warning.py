@@ -25,7 +25,7 @@ def _run(folder: Path, topology: str, weights: str, strategy: str = "D2", sgd: d
     return run
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("topology", "weights", "strategy", "stable"),
     [

@@ -85,7 +85,7 @@ def test_runs_continue_without_stdout(output: Callable[[], None], told: str, pro
     assert Path("wf/exp_0001/results.csv").read_text().count("complete") == 2
 
 
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.sampled(0, expensive=["*-2"])
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("output", [full, left, closed, both_full])

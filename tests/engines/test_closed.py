@@ -128,7 +128,7 @@ def _table(loss: str, kind: str = "Table") -> dict[str, Any]:
     return {"class": f"{__name__}.{kind}", "params": {"loss": loss}}
 
 
-@pytest.mark.sampled(5, slow=3)
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("batch_size", [1, 7, None])
 @pytest.mark.parametrize(
@@ -159,7 +159,7 @@ def test_closed_form_gradients_equal_autograd(problem: tuple[Any, Any], batch_si
     torch.testing.assert_close(closed.losses(), loop.losses(), rtol=tolerance, atol=0)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.sampled(0, expensive=["task1-*"])
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [SGD, MOMENTUM, PROJECTED, "torch.optim.Adam"])
 @pytest.mark.parametrize("task", [NOISY, LOGISTIC])

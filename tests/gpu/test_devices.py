@@ -132,7 +132,7 @@ def test_errors_about_devices_name_the_remedy(gpu):
     assert ".to(x.device)" in run.error["message"]
 
 
-@pytest.mark.sampled(0, slow=2)
+@pytest.mark.sampled(0, slow=1)
 @PLACES
 @pytest.mark.parametrize("start", ["cpu", "cuda"])
 @pytest.mark.parametrize("form", ["closure", "data", "gradient", "prox", "box"])

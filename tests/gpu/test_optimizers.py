@@ -95,7 +95,7 @@ def stack(name, model, rows, device):
     return optimizer, parameters
 
 
-@pytest.mark.sampled(2, slow=1)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_step_has_the_values_of_the_cpu_and_the_same_kernels_for_any_number_of_nodes(name, gpu):
     model = nn.Sequential(nn.Conv2d(2, 3, 2), nn.Flatten(), nn.Linear(3, 9), nn.Linear(9, 2)).double()

@@ -189,7 +189,7 @@ def test_layout_of_independent_starts_and_augmented_data() -> None:
     testing.layout(experiment(init="independent", augment=augment, log={"train_loss": 3, "learning_rate": 1}))
 
 
-@pytest.mark.sampled(1, slow=7)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("learner", "strategy"), _with_learners(QUADRATIC, [name for name in LEARNERS if name != QUADRATIC])
 )
@@ -200,7 +200,7 @@ def test_one_node_is_a_plain_loop(learner: str, strategy: str) -> None:
     testing.degenerate(config)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GT-atc"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_one_node_is_a_plain_loop_with_every_optimizer(optimizer: str, strategy: str) -> None:
@@ -231,13 +231,13 @@ def test_gossip_contracts_as_the_spectrum_predicts(topology: str) -> None:
     testing.contraction(experiment(QUADRATIC, topology=topology, engine="loop"))
 
 
-@pytest.mark.sampled(1, slow=15)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("topology", "strategy"), _in_turn("ring", "star", "one-peer exponential"))
 def test_changes_stay_within_the_light_cone(topology: str, strategy: str) -> None:
     testing.light_cone(experiment(QUADRATIC, strategy, topology, nodes=16, engine="loop"), node=3, rounds=2)
 
 
-@pytest.mark.sampled(1, slow=5)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("learner", "strategy"), _with_learners(QUADRATIC, [CNN]))
 def test_relabelling_nodes_permutes_the_result(learner: str, strategy: str) -> None:
     topology = "star" if strategy in TREES else "Erdos-Renyi"

@@ -44,7 +44,9 @@ def test_strategies_resume_with_dropout(strategy: str) -> None:
     assert testing.resume(experiment(CNN, strategy, _on_its_graph(strategy), nodes=5)) in (2, 3)
 
 
-@pytest.mark.sampled(0, slow=4)
+@pytest.mark.sampled(
+    0, expensive=["FW, nuclear ball by Lanczos", "SFW, nuclear ball, Nesterov", "backtracking, blended pairwise"]
+)
 @pytest.mark.parametrize("learner", LEARNERS | OPTIMIZERS | CLOSURES)
 def test_every_optimizer_resumes(learner: str) -> None:
     assert testing.resume(experiment(learner, nodes=4)) == 3
@@ -61,7 +63,7 @@ def test_optimizers_resume_with_strategies(learner: str, strategy: str) -> None:
     assert testing.resume(experiment(learner, strategy, "star", nodes=3)) in (2, 3)
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("hosted", [(LOOP, STACKED, LOOP), (STACKED, LOOP, STACKED)], ids=["loop", "stacked"])
 @pytest.mark.parametrize("learner", STACKABLE)
 def test_engine_resumes_a_checkpoint_of_another_engine(learner: str, hosted: Any) -> None:

@@ -39,7 +39,6 @@ def claimed_hold(weights, graph):
     return {claim for claim in weights.claims[kind] if not getattr(measured, claim)} == set()
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("weights", WEIGHTS, ids=lambda w: type(w).__name__)
 @settings(max_examples=40, deadline=None)
@@ -58,7 +57,6 @@ def test_claims_on_undirected_graphs(weights, graph):
         np.testing.assert_allclose((W @ X).mean(axis=0), X.mean(axis=0), atol=1e-12)
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("weights", [MetropolisHastings(), Uniform(), MaxDegree(), Lazy()])
 @settings(max_examples=40, deadline=None)

@@ -144,7 +144,7 @@ def test_the_gap_bounds_the_suboptimality(variant, lazy):
         before = error
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("variant", ACTIVE)
 @pytest.mark.parametrize("rule", ["2/(t+2)", 0.3], ids=repr)
 def test_open_loop_steps_stay_feasible(variant, rule):

@@ -46,7 +46,7 @@ def test_federated_trajectories_match_their_recursions(method: str, graph: str, 
     assert np.abs(X - recursion(STEPS, everyone, graph)).max() <= 1e-10
 
 
-@pytest.mark.sampled(1, slow=6)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("steps", [7, 22, 62])
 @pytest.mark.parametrize("method", METHODS)
 def test_trajectories_with_absent_nodes_match_their_recursions(method: str, steps: int, tmp_path: Path) -> None:
@@ -56,7 +56,7 @@ def test_trajectories_with_absent_nodes_match_their_recursions(method: str, step
     assert np.abs(X - recursion(steps, absences, "ring")).max() <= 1e-10
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.sampled(0, expensive=["SCAFFOLD-3-0.8-0.5-away", "Scaffnew-0.3-away", "Scaffnew-0.2-server-away"])
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "links"),

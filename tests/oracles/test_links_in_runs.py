@@ -161,7 +161,6 @@ VARIANTS = [{"class": "GradientTracking", "params": {"variant": v}} for v in ("d
 TRACKED = [*VARIANTS, {"class": "GradientTracking", "params": {"momentum": 0.5}}]
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", TRACKED, ids=str)
 def test_the_mean_of_y_is_that_of_the_gradients(problem: str, strategy: dict[str, Any]) -> None:
@@ -253,7 +252,7 @@ M = L + D * 8 / BANDWIDTH
 TIMED = {"compute": C, "latency": L, "bandwidth": BANDWIDTH}
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("strategy", "expected"),
     [

@@ -208,7 +208,7 @@ def _run(folder: Path, strategy: dict[str, Any], graph: str, steps: int, init: f
     return results
 
 
-@pytest.mark.sampled(len(METHODS), slow=len(METHODS))
+@pytest.mark.sampled(len(METHODS))
 @pytest.mark.parametrize("graph", ["ring", "star", pytest.param("path", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("method", METHODS)
 def test_trajectories_match_the_matrix_recursions(method: str, graph: str, tmp_path: Path) -> None:
@@ -256,7 +256,7 @@ def test_d_sgd_stops_at_its_biased_fixed_point(method: str, graph: str, tmp_path
 EXACT = ["diging", "semi", "atc", "all-reduce", "EXTRA", "exact diffusion", "D2", "GT-momentum", "Push-DIGing"]
 
 
-@pytest.mark.sampled(0)
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", ["ring", "star"])
 @pytest.mark.parametrize("variant", EXACT)
 def test_exact_methods_reach_the_optimum(variant: str, graph: str, tmp_path: Path) -> None:

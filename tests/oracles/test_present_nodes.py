@@ -63,7 +63,7 @@ def find_remaining(round_):
     return np.isin(range(N), REMAINING) | (round_ < 1)
 
 
-@pytest.mark.sampled(3, slow=10)
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", METHODS)
 def test_reported_model_equals_a_plain_loop(train, name):
     strategy, plain = METHODS[name]

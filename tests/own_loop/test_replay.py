@@ -86,7 +86,6 @@ def traced(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.sampled(0, slow=2)
 @pytest.mark.parametrize(
     ("change", "message"),
     [

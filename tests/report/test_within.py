@@ -213,7 +213,7 @@ def rank_first_cells(directories):
     return [cells.index(cell) for cell in ranked], results
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
 @pytest.mark.parametrize("baseline", BASELINES)
 def test_adding_a_baseline_never_reorders_the_other_cells(skewed, baseline):
     train, directories = skewed

@@ -101,7 +101,7 @@ def train(value, model=nn.Linear, local_steps=4, queries=False, **options):
     return run
 
 
-@pytest.mark.sampled(3, slow=1)
+@pytest.mark.sampled(3, expensive=["shared memory-*", "gloo-*"])
 @pytest.mark.parametrize("value", ["nan", "1e12"])
 @pytest.mark.parametrize("part", PARTS)
 def test_exception_on_a_blown_up_model_is_divergence(part, value, processes):
@@ -134,7 +134,7 @@ def strict_square(x):
     return -torch.distributions.Normal(x, 1.0).log_prob(torch.zeros(2)).sum()
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.sampled(0, expensive=["shared memory", "gloo"])
 @pytest.mark.slow
 def test_sweep_continues_after_a_function_refuses_nan(processes):
     rates = gs.sweep(1e9, 0.5)

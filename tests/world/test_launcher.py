@@ -91,7 +91,6 @@ def _stuck(transport: Transport) -> None:
 OTHERS = {"exchange": _meet, "are stuck": _stuck, "have finished": lambda transport: None}
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("then", OTHERS)
@@ -103,7 +102,7 @@ def test_an_exception_names_the_culprit_and_the_node(then: str) -> None:
     assert "in _raise" in (failure.traceback or "")
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.sampled(1)
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("then", OTHERS)
 def test_a_killed_rank_is_the_culprit(then: str) -> None:
@@ -112,7 +111,6 @@ def test_a_killed_rank_is_the_culprit(then: str) -> None:
     assert failure.message == "rank 1 was killed by SIGKILL before the run had finished"
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("then", OTHERS)
 @pytest.mark.parametrize("code", [0, 3])
@@ -152,7 +150,6 @@ def _adds(transport: Transport, emit: Emit, job: Any) -> None:
     emit({"pid": os.getpid(), "total": float(total[0])})
 
 
-@pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.usefixtures("way")
 def test_warm_ranks_do_one_job_after_the_other(fork: Callable[..., Ranks]) -> None:
