@@ -183,7 +183,9 @@ class Standing:
 
     @property
     def has_lead(self) -> bool:
-        """Whether the best cell is ahead of its rival."""
+        """Whether one method is the best, and ahead of its rival."""
+        if len(self.list_winners()) > 1:
+            return False
         return self.gap is not None or (self.rival is not None and self.rival is self._first_behind)
 
     @property

@@ -1,5 +1,6 @@
 """`within` states the question of a sweep, and a baseline does not change its answer."""
 
+import itertools
 import json
 import re
 import warnings
@@ -93,6 +94,15 @@ def test_tie_is_no_change_of_the_winner():
         "GradientTracking leads LocalThenGossip on ring and star, by 10 to 20 points; GradientTracking is level with "
         "LocalThenGossip on wheel. GradientTracking leads significantly on ring and star."
     )
+
+
+def test_ties_under_all_conditions_have_no_leader():
+    accuracies = {("SGD", "ring"): 0.8, ("SGD", "star"): 0.8, ("FW", "ring"): 0.6, ("FW", "star"): 0.7}
+    runs = []
+    for nodes, ((optimizer, graph), accuracy) in itertools.product([8, 16], accuracies.items()):
+        runs += make_seeds("LocalThenGossip", accuracy, 0.001, optimizer, network__topology=graph, network__nodes=nodes)
+    results = make_results(*runs, swept=[GRAPH, "network.nodes"])
+    assert read_section(results).headline.finding == "SGD on ring is level with SGD on star under both conditions."
 
 
 def test_averaged_model_yields_only_to_another_metric_of_the_figure():
