@@ -12,7 +12,7 @@ from gossipsim.report.page.render import _build_sections
 from gossipsim.report.style import Styles
 from gossipsim.report.typesetting import write_paper_tables
 from tests.progress.summary import print_summary
-from tests.report.planted import plant_sweep
+from tests.report.planted import GRAPH, SCALED, plant_sweep
 
 MARKDOWN_MARK = r"\*\*(0\.[3-8]\d*)[^|*]*\*\*(\\\*)?"
 LATEX_MARK = r"bf\{(0\.[3-8]\d*)[^&\n*]*(\*)?"
@@ -46,7 +46,14 @@ def check_tables(sweep, results):
     return expected
 
 
-def check_sentence(sweep, sentence):
+def read_line(cell, point):
+    """The settings that a cell shares with its line, on which `point` is a place, such as "nodes=16" or "torus"."""
+    name, has_name, _ = point.partition("=")
+    axis = name if has_name else GRAPH
+    return {path: value for path, value in cell.settings.items() if not path.endswith(axis) and path != SCALED}
+
+
+def check_sentence(sweep, condition, sentence):
     """Returns the mean of the cell that a sentence calls the best."""
     claim, _, values = sentence.partition(": ")
     number, percent = re.match(r"([\d.]+)(%?)", values).groups()
@@ -55,11 +62,13 @@ def check_sentence(sweep, sentence):
     winners = sweep.list_winners(rivals)
     subject, verb, _ = re.split(" (leads|is level with) ", claim)
     names = [[value for value in cell.settings.values() if isinstance(value, str)] for cell in winners]
-    assert any(all(name in subject for name in own) for own in names), sentence
+    assert any(all(name in f"{condition} {subject}" for name in own) for own in names), sentence
     if len(winners) > 1:
         assert "level with" in sentence or "at its best" in subject, sentence
-    elif "at its best" in claim:  # a claim about two methods, whatever their other cells do
-        is_clear = sweep.is_clear(rivals, lambda a, b: a.settings["optimizer"] != b.settings["optimizer"])
+    elif best := re.search(
+        r"at its best \((.*?)\)", claim
+    ):  # a claim about lines, whatever the winner's other cells do
+        is_clear = sweep.is_clear(rivals, lambda a, b: read_line(a, best[1]) != read_line(b, best[1]))
         assert (verb, ", but " in sentence) == ("leads", not is_clear), sentence
     else:
         assert (verb, ", but " in sentence) == ("leads", not sweep.is_clear(rivals)), sentence
@@ -68,7 +77,7 @@ def check_sentence(sweep, sentence):
 
 def check_summary(finding, sentences):
     """The headline about all conditions agrees with the sentence about each."""
-    leads = [text for text in sentences if " leads " in text]
+    leads = [text for text in sentences if " leads " in text and "level with" not in text]
     sure = [text for text in leads if ", but " not in text]
     assert bool(re.search("significantly (on|under) none", finding)) == (bool(leads) and not sure), finding
     assert bool(re.search("significantly (on|under) (both|all)", finding)) == (len(sure) == len(sentences)), finding
@@ -87,10 +96,10 @@ def check_report(sweep, results, marks):
         best = [entry for metric, entry in entries if metric == sweep.metric and entry and entry.mark == "best"]
         assert {(round(entry.summary.mean, 3), entry.significant) for entry in best} == marks
     headline = section.headline
-    sentences = [re.split(r"(?<=\.) (?=[A-Z])", text)[0] for _, text in headline.conditions] or [headline.finding]
-    means = [check_sentence(sweep, text) for text in sentences]
-    if headline.conditions:
-        check_summary(headline.finding, sentences)
+    sentences = {condition: re.split(r"(?<=\.) (?=[A-Z])", text)[0] for condition, text in headline.conditions}
+    if sentences:
+        check_summary(headline.finding, list(sentences.values()))
+    means = [check_sentence(sweep, *pair) for pair in (sentences or {"": headline.finding}).items()]
     assert sorted(means) == sorted(mean for mean, _ in marks)
     if sweep.figure_axis and sweep.shape != "graphs":
         assert {"SGD", "FW"} <= set(re.findall(r"\w+", headline.finding))
