@@ -65,9 +65,8 @@ def check_sentence(sweep, condition, sentence):
     assert any(all(name in f"{condition} {subject}" for name in own) for own in names), sentence
     if len(winners) > 1:
         assert "level with" in sentence or "at its best" in subject, sentence
-    elif best := re.search(
-        r"at its best \((.*?)\)", claim
-    ):  # a claim about lines, whatever the winner's other cells do
+    elif best := re.search(r"at its best \((.*?)\)", claim):
+        # A claim about lines, whatever the other cells on the winner's line do.
         is_clear = sweep.is_clear(rivals, lambda a, b: read_line(a, best[1]) != read_line(b, best[1]))
         assert (verb, ", but " in sentence) == ("leads", not is_clear), sentence
     else:
