@@ -53,7 +53,7 @@ from gossipsim.builder.model_factory import ModelFactory, build_model_factory, b
 from gossipsim.builder.models import CPU, find_loss_path, pick_trial_samples, try_model
 from gossipsim.builder.node_names import Alignment, align_by_names
 from gossipsim.builder.run_objects import RunObjects, get_budget
-from gossipsim.builder.schedules import ScheduleTrace, simulate_schedule, warn_replaced_rate
+from gossipsim.builder.schedules import ScheduleTrace, has_replaced_rates, simulate_schedule, warn_replaced_rate
 from gossipsim.builder.warnings import MAX_SPECTRUM_NODES
 from gossipsim.config import ConfigError, Issue, RunSpec
 from gossipsim.config.build_errors import BuildErrors, config_error, config_errors_at, locate_errors
@@ -69,6 +69,7 @@ from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes import RowLayout
 from gossipsim.nodes.personal import Personal, select_personal
 from gossipsim.optim.constraints.stacks import collect_guesses
+from gossipsim.optim.scion import DEFAULT_RATE_WARNING
 from gossipsim.spec import build, locate
 from gossipsim.spec.build import Spec
 from gossipsim.spec.formulas import eval_length_formulas, has_formulas, uses_seed
@@ -501,6 +502,8 @@ def _probe_optimizer(run: RunSpec, models: ModelFactory) -> OptimizerFacts:
         path = run.optimizer["class"]
         with config_errors_at("task"):
             facts = inspect_optimizer(optimizer, model, models.task, path if inspect.isclass(locate(path)) else None)
+        if DEFAULT_RATE_WARNING in guesses and has_replaced_rates(optimizer):
+            guesses = [guess for guess in guesses if guess != DEFAULT_RATE_WARNING]
         warnings = (*dict.fromkeys(guesses), *warn_replaced_rate(run.optimizer, optimizer))
         with seeded(0, None, "trial"):
             return replace(facts, warnings=warnings, emulated_type=find_emulated_step_type(optimizer))

@@ -94,6 +94,12 @@ def warn_replaced_rate(spec: Spec, optimizer: Optimizer) -> Iterator[str]:
         yield "adam_lr has no effect, because the schedule sets the rates; give it a list of two, for Muon and for Adam"
 
 
+def has_replaced_rates(optimizer: Optimizer) -> bool:
+    """Whether no group has kept the constructor's rate, as under OneCycleLR. Most schedulers only scale that rate."""
+    given = optimizer.defaults.get("lr")
+    return all(group.get("initial_lr", group.get("lr")) != given for group in optimizer.param_groups)
+
+
 class ScheduleTrace(NamedTuple):
     """The progress of a run in its schedule.
 

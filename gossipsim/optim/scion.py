@@ -53,6 +53,11 @@ from gossipsim.spec.ranges import Momentum, NonNegative
 
 Norm = Literal["Spectral", "SpectralMax", "Sign", "ColNorm", "RowNorm", "Embedding", "BiasRMS"]
 
+DEFAULT_RATE_WARNING = (
+    "Scion's default lr of 2**-8 is too large for the radii of a transformer, so the loss may rise; "
+    "its authors use lr=2**-12, which is 0.000244"
+)
+
 
 def _spectral_gain(shape: Sequence[int]) -> float:
     """sqrt(out/in), divided by the number of positions in a convolution's kernel."""
@@ -194,10 +199,7 @@ def _warn_about_default_rate(model: nn.Module, recipe: str) -> None:
     if recipe == "auto":
         recipe = assign_roles(model, by_call_order=False).architecture
     if recipe == "transformer":
-        report_guess(
-            "Scion's default lr of 2**-8 is too large for the radii of a transformer, so the loss may rise; "
-            "its authors use lr=2**-12, which is 0.000244"
-        )
+        report_guess(DEFAULT_RATE_WARNING)
 
 
 class _Scion(LmoOptimizer):

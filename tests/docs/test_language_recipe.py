@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.optim import lr_scheduler
 
 import gossipsim as gs
 from gossipsim.builder.preflight import preflight
@@ -135,6 +136,22 @@ def test_scion_names_the_rate_of_a_transformer(model, options, warns):
     with collect_guesses() as messages:
         gs.optim.Scion.for_model(model(), **options)
     assert any("lr=2**-12" in message for message in messages) == warns
+
+
+@pytest.mark.parametrize(
+    ("schedule", "warns"),
+    [
+        (partial(lr_scheduler.OneCycleLR, max_lr=2**-12, total_steps=4, cycle_momentum=False), False),
+        (partial(lr_scheduler.LinearLR, start_factor=0.01), True),
+    ],
+    ids=["own rates", "warmup to the default"],
+)
+def test_scion_needs_no_rate_if_a_schedule_sets_it(schedule, warns):
+    write_tokens()
+    task = gs.tasks.TextTask("train.bin", context=8)
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        gs.train(SMALL_GPT, task, optimizer="Scion", schedule=schedule, nodes=1, steps=1, eval_every=None)
+    assert any("2**-12" in str(warning.message) for warning in caught) == warns
 
 
 @pytest.mark.sampled(0, slow=1)
