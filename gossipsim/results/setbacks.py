@@ -41,4 +41,11 @@ def _may_end_worse(run: Run) -> bool:
     is_attacked = bool(get_nested(run.spec, "network.byzantine"))
     starts_outside = (run.history[0].get("feasibility") or 0) > FEASIBILITY_TOLERANCE
     has_own_models = sets_personal(run) or is_isolated(run)
-    return is_candidate or is_attacked or starts_outside or has_own_models or run.own_loop or run.verdict is not None
+    has_verdict = run.verdict is not None
+    return is_candidate or is_attacked or starts_outside or has_own_models or has_verdict or _may_change_loss(run)
+
+
+def _may_change_loss(run: Run) -> bool:
+    """Whether the user's loop or callbacks can change the user's loss during the run, as by annealing a penalty."""
+    has_own_loss = any(get_nested(run.spec, f"task.params.{name}") for name in ("loss", "training_step"))
+    return run.own_loop or (has_own_loss and bool(get_nested(run.spec, "trainer.params.callbacks")))

@@ -8,10 +8,10 @@ from gossipsim.execution.convergence import warn_about_setbacks
 from gossipsim.results import Results, Run
 
 
-def build_run(first, last, name="SGD", trainer=None, network=None, start=None, **fields):
+def build_run(first, last, name="SGD", task=None, trainer=None, network=None, start=None, **fields):
     labels = {"task": "T", "model": "M", "optimizer": name, "cell": "default"}
     history = [{"step": 0, "train_loss": first} | (start or {}), {"step": 9, "train_loss": last}]
-    spec = {"trainer": {"params": trainer or {}}, "network": network or {}}
+    spec = {"task": {"params": task or {}}, "trainer": {"params": trainer or {}}, "network": network or {}}
     return Run(Path(name), name, 0, labels, {}, spec=spec, history=history, **{"status": "complete"} | fields)
 
 
@@ -45,6 +45,14 @@ def test_noise_near_a_good_start_is_no_setback(first, last, is_worse):
 )
 def test_expected_rises_get_no_warning(reason):
     assert not warn_about_setbacks(Results(Path(), [build_run(1, 9, **reason)]))
+
+
+@pytest.mark.parametrize("name", ["loss", "training_step"])
+def test_callback_may_anneal_a_penalty_in_the_loss_of_the_user(name):
+    task, trainer = {name: {"class": "penalized"}}, {"callbacks": [{"class": "Annealing"}]}
+    assert not warn_about_setbacks(Results(Path(), [build_run(1, 9, task=task, trainer=trainer)]))
+    assert warn_about_setbacks(Results(Path(), [build_run(1, 9, task=task)]))
+    assert warn_about_setbacks(Results(Path(), [build_run(1, 9, trainer=trainer)]))
 
 
 def test_only_winners_of_tuning_count():
