@@ -265,7 +265,7 @@ class Table:
         if best:
             parts += self._describe_conditions()
         parts += _describe_seeds(entries, metrics)
-        parts += _describe_races(entries)
+        parts += _describe_races(entries, has_marks=bool(best))
         if labels := dict.fromkeys(metric.label() for metric in metrics if not is_comparable(self.cells, metric.name)):
             parts.append(f"Not comparable across different feasible sets: {', '.join(labels)}.")
         return " ".join(filter(None, [*parts, self.explanation]))
@@ -284,10 +284,12 @@ class Table:
             yield f"Columns: {', '.join(self.column_axes)}."
 
 
-def _describe_races(entries: Sequence[Entry]) -> Iterator[str]:
+def _describe_races(entries: Sequence[Entry], *, has_marks: bool) -> Iterator[str]:
     races = dict.fromkeys(entry.ranking.race for entry in entries if entry.ranking is not None)
     if costs := [format_label(race.cost) for race in races if race is not None]:
         yield f"Cells that have converged rank first, by their {' or '.join(costs)}."
+        if has_marks:
+            yield "So the marked error is that of the cheapest of them, which need not be the smallest."
 
 
 def _describe_seeds(entries: Sequence[Entry], metrics: Sequence[Metric]) -> Iterator[str]:

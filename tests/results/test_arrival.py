@@ -78,6 +78,15 @@ def test_headline_states_speeds_and_tables_agree(seeds):
     assert "sparse" not in table
 
 
+def test_table_explains_a_marked_error_that_is_not_the_smallest():
+    cheap = make_decay("cheap", 0.9, price=1)
+    precise = make_decay("precise", 0.8, price=1000)
+    table = make_results(cheap, precise).to_markdown(metrics=["distance"])
+    assert precise.last["distance"] < cheap.last["distance"]
+    assert re.findall(r"^\| (\w+) \| \*\*", table, re.MULTILINE) == ["cheap"]
+    assert "the marked error is that of the cheapest" in table
+
+
 def test_views_print_no_negative_error():
     results = make_results(make_decay("a", 0.8, steps=410), make_decay("b", 0.7, steps=410))
     assert results.runs[0].last["suboptimality"] < 0
