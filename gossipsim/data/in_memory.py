@@ -93,9 +93,7 @@ def _read_scaled(inputs: Values, rows: list[int]) -> Tensor:
     return cast(Tensor, inputs[rows]).float() / 255
 
 
-def to_tensor_dataset(
-    data: Any, names: Names = (None, None), entries: Sequence[str] = (), *, on_demand: bool = False
-) -> Any:
+def to_tensor_dataset(data: Any, names: Names = (None, None), entries: Sequence[str] = ()) -> Any:
     """Returns a TensorDataset itself, and the samples of any other data set as a TensorDataset.
 
     Subsets and concatenations of TensorDatasets select rows of the tensors. Any other data set is read, with the same
@@ -105,7 +103,6 @@ def to_tensor_dataset(
     Args:
         names: names of the input and the target, if samples are dicts.
         entries: names of further entries of the samples; the inputs are then :class:`Entries`.
-        on_demand: whether to read batch by batch even if the samples fit into memory.
 
     Raises:
         ValueError: if the data set has no two tensors, or no length.
@@ -116,7 +113,7 @@ def to_tensor_dataset(
     """
     if (tensors := _extract_tensors(data)) is None:
         samples = Samples(data, names, entries)
-        columns = _load_columns(samples, on_demand=on_demand)
+        columns = _load_columns(samples)
         classes = np.unique(columns[1]).tolist() if isinstance(columns[1], np.ndarray) else ()
         return Held(samples.to_pair(columns, classes), samples, classes)
     if (count := len(tensors)) != 2:
@@ -144,18 +141,18 @@ def _extract_tensors(data: Any) -> Sequence[Tensor] | None:
     return None
 
 
-def _load_columns(samples: Samples, *, on_demand: bool) -> Sequence[Any]:
+def _load_columns(samples: Samples) -> Sequence[Any]:
     """(inputs, targets, further entries ...) of all samples, in memory or read on demand."""
     with seeded(0, None, "data set"):
         first = samples.read([0])
     sizes = [column.nbytes * len(samples) for column in first]
-    large = [on_demand or not fits_into_memory(size) for size in sizes]
+    large = [not fits_into_memory(size) for size in sizes]
     if not any(large):
         try:
             return _read_all_samples(samples)
         except _AllocationFailed:
             large = [True] * len(sizes)
-    samples.exceeds_budget = not on_demand and max(sizes) <= MAX_MEMORY_SHARE * get_machine_memory()
+    samples.exceeds_budget = max(sizes) <= MAX_MEMORY_SHARE * get_machine_memory()
     has_vector_targets = isinstance(first[1], Tensor) and first[1].numel() > 1
     targets = _make_lazy_column(samples, first, 1) if large[1] and has_vector_targets else samples.targets()
     if targets is None:  # one per sample is always held: partitions look at them

@@ -39,6 +39,17 @@ def test_no_sequence_crosses_two_files(path, is_large, monkeypatch):
     assert sorted(shard.tolist() for shard in shards) == [[0, 1, 2], [3, 4, 5], [6, 7, 8]]
 
 
+@pytest.mark.parametrize("path", ["train_*.bin", "train_{node}.bin"])
+def test_batches_of_mapped_files_keep_their_order_and_read_no_single_samples(path, monkeypatch):
+    monkeypatch.setattr(text, "MAX_HELD_TOKENS", 10)
+    task = TextTask(path, test=0, context=8, **({"nodes": 3} if "{" in path else {}))
+    monkeypatch.delattr(text._Pieces, "__getitem__")
+    inputs, targets = task.train.tensors
+    expected = torch.tensor([216, 0, 108, 216, 16, 200])[:, None] + torch.arange(8)
+    assert torch.equal(inputs[[8, 0, 4, 8, 2, 6]], expected)
+    assert torch.equal(targets[[8, 0, 4, 8, 2, 6]], expected + 1)
+
+
 def test_existing_path_is_no_pattern():
     Path("val.bin").rename("train_[0].bin")
     assert TextTask("train_[0].bin", context=8, test=0).train[0][0][0] == 300
