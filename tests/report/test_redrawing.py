@@ -1,6 +1,7 @@
 """`results.plot` draws the figures of the report, in the user's style. The default LaTeX table has one header."""
 
 import sys
+from dataclasses import replace
 
 import matplotlib as mpl
 import numpy as np
@@ -110,6 +111,16 @@ def test_number_gets_a_line_per_method_which_keeps_its_look_after_where(tmp_path
     assert list(read_looks(alone).values()) == [read_looks(axes)["tracking"]]
     named = results.plot(figure={"metric": "test_accuracy", "over": "lr"})
     assert line.get_xydata().tolist() in [each.get_xydata().tolist() for each in named.lines]
+
+
+@pytest.mark.parametrize("values", [(0.1, 9.0), (0.1, 0.2, 9.0)], ids=str)
+def test_named_setting_has_a_panel_for_a_value_that_diverges(values, tmp_path):
+    results = build_sweep(tmp_path, values=values)
+    runs = [replace(run, status="diverged") if run.swept[LR] == 9 else run for run in results.runs]
+    panels = replace(results, runs=runs).plot("test_accuracy", x="step", panels="lr").figure.axes
+    assert [(axes.get_title(), len(axes.lines)) for axes in panels] == [
+        (f"lr={value}", 0 if value == 9 else 2) for value in values
+    ]
 
 
 def test_plot_follows_the_style_of_the_user(tmp_path):

@@ -220,7 +220,10 @@ def _chart_curves(
     if request.best_so_far and all(cell.mode(metric) is None for cell in cells):
         raise ValueError(f"best_so_far: {format_unknown_mode(metric)}")
     plotted = [cell for cell in cells if cell.plotted] or cells
-    facets = request.choose_panels(plotted, styles, parts).share_baselines(plotted)
+    # A setting that the user names has a panel for each value, even if all its runs have diverged.
+    has_named_panels = not isinstance(request.panels, bool)
+    in_panels = cells if has_named_panels else plotted
+    facets = request.choose_panels(in_panels, styles, parts).share_baselines(in_panels)
     curves = build_curves(cells, metric, x, request.records, best_so_far=request.best_so_far)
     chart = chart_curves(cells, curves, facets, metric, x, best_so_far=request.best_so_far, color_by=request.color_by)
     advice = advise_on_axis(cells, x)
@@ -231,7 +234,7 @@ def _chart_curves(
         warnings.warn(text, ExperimentWarning, stacklevel=5)
     if any(explain_missing_axis(cell, x) for cell in cells) and chart.notes:
         warnings.warn(f"not drawn over {x}: {'; '.join(chart.notes)}", stacklevel=5)
-    return chart
+    return replace(chart, cells=cells) if has_named_panels else chart
 
 
 def _chart_costs(results: Results, metric: str, x: str, request: _Request, styles: Styles, parts: Composition) -> Chart:
