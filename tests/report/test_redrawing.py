@@ -8,11 +8,16 @@ import numpy as np
 import pytest
 from matplotlib import pyplot
 from matplotlib.colors import to_hex
+from matplotlib.text import Text
 
+from gossipsim.report.composition import Composition
+from gossipsim.report.figures.chart import render_chart
 from gossipsim.report.figures.draw import _draw_setup, open_drawings
+from gossipsim.report.figures.final_values import chart_final_values
 from gossipsim.report.figures.settings import save_plot
 from gossipsim.report.opening import choose_opening
 from gossipsim.report.page.render import _find_plot
+from gossipsim.report.style import Styles
 from gossipsim.report.typesetting import write_paper_tables
 from gossipsim.results import Results, Run
 from gossipsim.results.lead import choose_lead
@@ -121,6 +126,16 @@ def test_named_setting_has_a_panel_for_a_value_that_diverges(values, tmp_path):
     assert [(axes.get_title(), len(axes.lines)) for axes in panels] == [
         (f"lr={value}", 0 if value == 9 else 2) for value in values
     ]
+
+
+def test_wrapped_names_take_the_place_of_the_label_only_in_the_report(tmp_path):
+    results = build_sweep(tmp_path, "partition", [f"{word} partition, with a name that is long" for word in "ABC"])
+    axes = results.plot("test_accuracy", x="partition")
+    assert "\n" in axes.get_xticklabels()[0].get_text()
+    assert axes.get_xlabel() == "partition"
+    looks = Styles.from_cells(results.cells), Composition.from_cells(results.cells)
+    figure = render_chart(chart_final_values(results.cells, "partition", *looks, "test_accuracy"))
+    assert "partition" not in [text.get_text() for text in figure.findobj(Text)]
 
 
 def test_plot_follows_the_style_of_the_user(tmp_path):

@@ -28,6 +28,7 @@ class Chart:
         has_curves: Whether its lines are curves, which leave room for a legend among them.
         explains_styles: Whether a legend with little room may explain colors, dashes and markers instead of each line.
         guide: The entry of the dotted line of theory, if it has one.
+        needs_x_label: False if the names along the horizontal axis can do without its label.
         panel_width, width: The inches that a panel needs, and those that the user has chosen for the figure.
         title, note: Texts above and below the figure.
     """
@@ -41,6 +42,7 @@ class Chart:
     has_curves: bool = False
     explains_styles: bool = False
     guide: str = ""
+    needs_x_label: bool = True
     panel_width: float | None = None
     width: float | None = None
     title: str = ""
@@ -81,8 +83,15 @@ def render_chart(chart: Chart, frame: Frame | None = None) -> Figure:
         for artist in [*axes.lines, *axes.collections, *axes.texts]:
             artist.remove()
     chart.draw(frame.panels)
+    if not chart.needs_x_label and any(map(_has_wrapped_names, frame.panels.values())):
+        for axes in frame.panels.values():
+            axes.set_xlabel("")  # a frame has fixed margins, so further lines of names need this room
     frame.label()
     return frame.figure
+
+
+def _has_wrapped_names(axes: Axes) -> bool:
+    return any("\n" in label.get_text() for label in axes.get_xticklabels())
 
 
 def format_call(*arguments: object, **options: object) -> str:

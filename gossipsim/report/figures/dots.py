@@ -8,6 +8,7 @@ import itertools
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import matplotlib as mpl
@@ -185,21 +186,14 @@ def describe_strips(strips: Sequence[Strip]) -> str:
 
 def chart_strips(figure: Figure, strips: Sequence[Strip], facets: Facets, levels: Sequence[Level] = ()) -> Chart:
     """The chart of some strips, at least one of which has a value."""
-
-    def draw(panels: Mapping[str, Axes]) -> None:
-        _draw_strips(panels, strips, figure, levels)
-        labels = [label.get_text() for axes in panels.values() for label in axes.get_xticklabels()]
-        if any("\n" in label for label in labels) and not figure.x.label:
-            for axes in panels.values():
-                axes.set_xlabel("")  # further lines need its room
-
     return Chart(
         [strip.cell for strip in strips],
         facets,
-        draw,
+        partial(_draw_strips, strips=strips, figure=figure, levels=levels),
         build_handles(strips),
         build_level_handles(levels),
         notes=[describe_strips(strips)],
+        needs_x_label=bool(figure.x.label),
         panel_width=estimate_panel_width(strips),
         width=figure.width,
         title=figure.title or "",
