@@ -11,8 +11,10 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -187,6 +189,29 @@ def list_parts(values: Values) -> list[Values]:
 def is_read_on_demand(values: Values) -> bool:
     """Whether selecting samples reads them from their data set."""
     return any(isinstance(part, OnDemand) for part in list_parts(values))
+
+
+def join_on_demand(parts: Sequence[Tensor | OnDemand]) -> OnDemand:
+    """Concatenates samples without reading them.
+
+    >>> unread = OnDemand(lambda indices: 10 + torch.tensor(indices), (3,), torch.int64, torch.device("cpu"))
+    >>> join_on_demand([torch.tensor([5, 6]), unread])[[4, 0, 2]]
+    tensor([12,  5, 10])
+    """
+    shape = (sum(map(len, parts)), *parts[0].shape[1:])
+    dtype = reduce(torch.promote_types, [part.dtype for part in parts])
+    return OnDemand(partial(_read_joined, tuple(parts), dtype), shape, dtype, parts[0].device)
+
+
+def _read_joined(parts: Sequence[Tensor | OnDemand], dtype: torch.dtype, indices: list[int]) -> Tensor:
+    firsts = np.cumsum([0, *map(len, parts)])
+    owners = np.searchsorted(firsts, indices, side="right") - 1
+    own_indices = np.array(indices) - firsts[owners]
+    samples = torch.empty(len(indices), *parts[0].shape[1:], dtype=dtype, device=parts[0].device)
+    for owner in np.unique(owners):
+        rows = np.flatnonzero(owners == owner)
+        samples[rows] = parts[owner][own_indices[rows].tolist()].to(dtype)
+    return samples
 
 
 def copy_batch_to(values: Tensor, device: torch.device, dtype: torch.dtype | None) -> Tensor:

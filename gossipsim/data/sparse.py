@@ -17,7 +17,7 @@ from scipy.sparse import csr_array, vstack
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
-from gossipsim.data.columns import Entries, Values
+from gossipsim.data.columns import Entries, OnDemand, Values, join_on_demand
 from gossipsim.utils.spelling import spell_setting
 from gossipsim.utils.torch_private import disable_subclass_dispatch
 
@@ -108,7 +108,9 @@ def build_dataset(inputs: Values, targets: Values) -> TensorDataset:
 
 
 def join_rows(parts: Sequence[Tensor]) -> Tensor:
-    """Concatenates dense or sparse rows."""
+    """Concatenates dense or sparse rows, or rows that are read on demand."""
+    if any(isinstance(part, OnDemand) for part in parts):
+        return cast(Tensor, join_on_demand(parts))
     if not any(isinstance(part, SparseRows) for part in parts):
         return torch.cat(list(parts))
     matrices = [part.matrix if isinstance(part, SparseRows) else csr_array(part.numpy()) for part in parts]

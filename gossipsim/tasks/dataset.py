@@ -21,10 +21,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import Dataset
 
-from gossipsim.data.columns import Entries
+from gossipsim.data.columns import Entries, OnDemand
 from gossipsim.data.in_memory import Held
 from gossipsim.data.problem import ROLES, Problem
-from gossipsim.data.samples import Randomness, Samples
+from gossipsim.data.samples import READ_BATCH_SIZE, Randomness, Samples
 from gossipsim.data.sources import Collate, Source, Sources
 from gossipsim.data.untouched import release_datasets
 from gossipsim.files.labels import MAX_SURE_CLASSES
@@ -420,12 +420,19 @@ class DatasetTask:
         if self.texts is not None:
             return self.texts.num_outputs
         targets = [data.tensors[1] for data in (self.train, self.val, self.test) if data is not None]
-        count = 1 + max(int(values.max()) for values in targets) if self.classifies else targets[0][0].numel()
+        count = 1 + max(map(_find_largest_label, targets)) if self.classifies else targets[0][0].numel()
         if self.batches is not None:  # the labels may be identifiers
             return count if 0 < count <= max(MAX_SURE_CLASSES, len(self.train)) else 1
         if count < 1:
             raise ValueError(f"all targets are negative; classes are numbered from 0, and {IGNORE_INDEX} is ignored")
         return count
+
+
+def _find_largest_label(targets: Tensor | OnDemand) -> int:
+    if isinstance(targets, Tensor):
+        return int(targets.max())
+    starts = range(0, len(targets), READ_BATCH_SIZE)
+    return max(int(targets[start : start + READ_BATCH_SIZE].max()) for start in starts)
 
 
 def _check_arguments(

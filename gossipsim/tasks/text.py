@@ -13,13 +13,12 @@ from typing import Any, Literal
 import numpy as np
 import torch
 from numpy.lib.stride_tricks import sliding_window_view
-from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 from torch.utils.data import ConcatDataset, TensorDataset
 
 from gossipsim.config.runs import hash_file, hash_files
-from gossipsim.data.columns import OnDemand
+from gossipsim.data.columns import OnDemand, join_on_demand
 from gossipsim.data.groups import Groups
 from gossipsim.data.in_memory import Held, to_tensor_dataset
 from gossipsim.data.samples import Samples
@@ -269,14 +268,14 @@ class _Pieces:
         piece = torch.from_numpy(part[start : start + self._context + 1].astype(np.int64))
         return piece[:-1], piece[1:]
 
-    def read(self, indices: NDArray[np.int64], offset: int) -> Tokens:
+    def read(self, indices: list[int], offset: int) -> Tensor:
         """Several sequences at once, (len(indices), context): their tokens, or with an offset of 1 the next ones."""
         sequences = np.empty((len(indices), self._context), np.int64)
         parts, starts = self._part_index[indices], self._starts[indices] + offset
         for part in np.unique(parts):
             rows = parts == part
             sequences[rows] = sliding_window_view(self._parts[part], self._context)[starts[rows]]
-        return sequences
+        return torch.from_numpy(sequences)
 
 
 def _build_dataset(texts: Sequence[Any], context: int) -> TensorDataset | None:
@@ -285,24 +284,17 @@ def _build_dataset(texts: Sequence[Any], context: int) -> TensorDataset | None:
         return None
     joined = texts[0] if len(texts) == 1 else ConcatDataset(texts)
     if count * context > MAX_HELD_TOKENS and all(text.is_mapped for text in texts):
-        read = partial(_read_sequences, texts, context)
-        inputs = OnDemand(partial(read, offset=0), (count, context), torch.int64, torch.device("cpu"))
-        targets = OnDemand(partial(read, offset=1), (count, context), torch.int64, torch.device("cpu"))
+        inputs, targets = (_map_column(texts, context, offset) for offset in (0, 1))
         return Held((inputs, targets), Samples(joined))
     dataset: TensorDataset = to_tensor_dataset(joined)
     return dataset
 
 
-def _read_sequences(texts: Sequence[_Pieces], context: int, indices: list[int], offset: int) -> Tensor:
-    """:meth:`_Pieces.read` for texts that are numbered as one data set."""
-    firsts = np.cumsum([0, *map(len, texts)])
-    owners = np.searchsorted(firsts, indices, side="right") - 1
-    own_indices = np.array(indices) - firsts[owners]
-    sequences = np.empty((len(indices), context), np.int64)
-    for owner in np.unique(owners):
-        rows = owners == owner
-        sequences[rows] = texts[owner].read(own_indices[rows], offset)
-    return torch.from_numpy(sequences)
+def _map_column(texts: Sequence[_Pieces], context: int, offset: int) -> OnDemand:
+    """The tokens of the sequences of several texts, or with an offset of 1 the next ones."""
+    cpu = torch.device("cpu")
+    columns = [OnDemand(partial(text.read, offset=offset), (len(text), context), torch.int64, cpu) for text in texts]
+    return columns[0] if len(columns) == 1 else join_on_demand(columns)
 
 
 def _load_tokens(

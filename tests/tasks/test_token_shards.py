@@ -6,10 +6,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from torch.utils.data import ConcatDataset
 
 from gossipsim.data import ByGroup
 from gossipsim.data.columns import OnDemand
-from gossipsim.tasks import TextTask, text
+from gossipsim.tasks import DatasetTask, TextTask, text
 
 SHARDS = ["train_0.bin", "train_1.bin", "train_2.bin"]
 
@@ -48,6 +49,16 @@ def test_batches_of_mapped_files_keep_their_order_and_read_no_single_samples(pat
     expected = torch.tensor([216, 0, 108, 216, 16, 200])[:, None] + torch.arange(8)
     assert torch.equal(inputs[[8, 0, 4, 8, 2, 6]], expected)
     assert torch.equal(targets[[8, 0, 4, 8, 2, 6]], expected + 1)
+
+
+def test_mapped_sets_can_be_joined_into_another_task(monkeypatch):
+    monkeypatch.setattr(text, "MAX_HELD_TOKENS", 30)
+    large, small = TextTask("train_[12].bin", test=0, context=8), TextTask("train_0.bin", test=0, context=8)
+    task = DatasetTask(ConcatDataset([large.train, small.train]), test=small.train)
+    inputs, targets = task.train.tensors
+    assert isinstance(inputs, OnDemand)
+    assert (inputs[[8, 0, 5]][:, 0].tolist(), targets[6].tolist()) == ([16, 100, 216], list(range(1, 9)))
+    assert task.num_classes == 225
 
 
 def test_existing_path_is_no_pattern():
