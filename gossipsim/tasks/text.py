@@ -47,7 +47,10 @@ from gossipsim.utils.installing import format_install_hint
 from gossipsim.world.hosting import Hosting, get_hosting
 
 MAX_HELD_TOKENS = 1 << 24
-"""Sets from files of tokens are read batch by batch above this size. In memory, a token takes 16 bytes instead of 2."""
+"""Size above which the sets of a task with shards are read batch by batch. In memory, a token takes 16 bytes, not 2.
+
+Without shards, a set is held if it fits into memory, like any other. Its tensors then enter keys and fingerprints.
+"""
 
 
 def compute_perplexity(loss: float) -> float:
@@ -155,7 +158,8 @@ class TextTask(LanguageModeling):
 
         training_texts = corpora[: len(paths)]
         held_out_texts = dict(zip(files, corpora[len(paths) :], strict=True))
-        pieces = _split_texts(training_texts, held_out_texts, context, test, val)
+        kind = _ShardPieces if any(map(names_shards, [*paths, *files.values()])) else _Pieces
+        pieces = _split_texts(training_texts, held_out_texts, context, test, val, kind)
         self.train, self.val, self.test = (_build_dataset(texts, context) for texts in pieces.values())
         self.groups = None if is_per_node else pieces["train"][0].groups
         self.test_groups = None if is_per_node else pieces["test"][0].groups
@@ -214,19 +218,26 @@ def _cut_into_parts(corpus: dict[str, Tokens], count: int) -> dict[str, Tokens]:
 
 
 def _split_texts(
-    training: Sequence[dict[str, Tokens]], held_out: dict[str, dict[str, Tokens]], context: int, test: float, val: float
+    training: Sequence[dict[str, Tokens]],
+    held_out: dict[str, dict[str, Tokens]],
+    context: int,
+    test: float,
+    val: float,
+    kind: type[_Pieces],
 ) -> dict[str, list[_Pieces]]:
     """The sequences of each role: a share of each training text, or the whole text that `held_out` has for it."""
-    splits = [_split_sequences(text, context, test, val) for text in training]
+    splits = [_split_sequences(text, context, test, val, kind) for text in training]
     pieces = {role: [split[role] for split in splits] for role in ("train", "val", "test")}
     for role, text in held_out.items():
-        pieces[role] = [_split_sequences(text, context, test=0, val=0)["train"]]
+        pieces[role] = [_split_sequences(text, context, test=0, val=0, kind=kind)["train"]]
     if not all(map(len, pieces["train"])):
         raise ValueError("test and val leave no text for training; reduce them")
     return pieces
 
 
-def _split_sequences(parts: dict[str, Tokens], context: int, test: float, val: float) -> dict[str, _Pieces]:
+def _split_sequences(
+    parts: dict[str, Tokens], context: int, test: float, val: float, kind: type[_Pieces]
+) -> dict[str, _Pieces]:
     """The sequences of a text by role. The last ones of each part are held out."""
     # A sequence also needs the token after it.
     starts_by_part = {name: np.arange(0, len(part) - context, context, dtype=np.int64) for name, part in parts.items()}
@@ -237,7 +248,7 @@ def _split_sequences(parts: dict[str, Tokens], context: int, test: float, val: f
         ends = [len(starts) - round(share * len(starts)) for share in (test + val, test)]
         for role, selection in zip(roles, np.split(starts, ends), strict=True):
             roles[role].append((name, selection))
-    return {role: _Pieces(parts, selection, context) for role, selection in roles.items()}
+    return {role: kind(parts, selection, context) for role, selection in roles.items()}
 
 
 class _Pieces:
@@ -250,16 +261,6 @@ class _Pieces:
         self._part_index = np.repeat(np.arange(len(selection)), [len(starts) for _, starts in selection])
         self.groups = Groups(torch.from_numpy(self._part_index), tuple(name for name, _ in selection))
 
-    def __getstate__(self) -> dict[str, Any]:
-        """Copies and checksums of a large corpus name its files, instead of reading them into memory."""
-        if sum(map(len, self._parts)) <= MAX_HELD_TOKENS:
-            return vars(self)
-        return vars(self) | {"_parts": list(map(refer_to_file, self._parts))}
-
-    @property
-    def is_mapped(self) -> bool:
-        return all(isinstance(part, np.memmap) for part in self._parts)
-
     def __len__(self) -> int:
         return len(self._starts)
 
@@ -267,6 +268,16 @@ class _Pieces:
         part, start = self._parts[self._part_index[index]], self._starts[index]
         piece = torch.from_numpy(part[start : start + self._context + 1].astype(np.int64))
         return piece[:-1], piece[1:]
+
+
+class _ShardPieces(_Pieces):
+    """The sequences of a task with shards. They can stay in their files."""
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Copies and checksums of a large corpus name its files, instead of reading them into memory."""
+        if sum(map(len, self._parts)) <= MAX_HELD_TOKENS:
+            return vars(self)
+        return vars(self) | {"_parts": list(map(refer_to_file, self._parts))}
 
     def read(self, indices: list[int], offset: int) -> Tensor:
         """Several sequences at once, (len(indices), context): their tokens, or with an offset of 1 the next ones."""
@@ -283,14 +294,14 @@ def _build_dataset(texts: Sequence[Any], context: int) -> TensorDataset | None:
     if not (count := sum(map(len, texts))):
         return None
     joined = texts[0] if len(texts) == 1 else ConcatDataset(texts)
-    if count * context > MAX_HELD_TOKENS and all(text.is_mapped for text in texts):
+    if isinstance(texts[0], _ShardPieces) and count * context > MAX_HELD_TOKENS:
         inputs, targets = (_map_column(texts, context, offset) for offset in (0, 1))
         return Held((inputs, targets), Samples(joined))
     dataset: TensorDataset = to_tensor_dataset(joined)
     return dataset
 
 
-def _map_column(texts: Sequence[_Pieces], context: int, offset: int) -> OnDemand:
+def _map_column(texts: Sequence[_ShardPieces], context: int, offset: int) -> OnDemand:
     """The tokens of the sequences of several texts, or with an offset of 1 the next ones."""
     cpu = torch.device("cpu")
     columns = [OnDemand(partial(text.read, offset=offset), (len(text), context), torch.int64, cpu) for text in texts]

@@ -10,6 +10,7 @@ from torch.utils.data import ConcatDataset
 
 from gossipsim.data import ByGroup
 from gossipsim.data.columns import OnDemand
+from gossipsim.introspection.identity import identify_object
 from gossipsim.tasks import DatasetTask, TextTask, text
 
 SHARDS = ["train_0.bin", "train_1.bin", "train_2.bin"]
@@ -40,7 +41,7 @@ def test_no_sequence_crosses_two_files(path, is_large, monkeypatch):
     assert sorted(shard.tolist() for shard in shards) == [[0, 1, 2], [3, 4, 5], [6, 7, 8]]
 
 
-@pytest.mark.parametrize("path", ["train_*.bin", "train_{node}.bin"])
+@pytest.mark.parametrize("path", ["train_*.bin", "train_{node}*.bin"])
 def test_batches_of_mapped_files_keep_their_order_and_read_no_single_samples(path, monkeypatch):
     monkeypatch.setattr(text, "MAX_HELD_TOKENS", 10)
     task = TextTask(path, test=0, context=8, **({"nodes": 3} if "{" in path else {}))
@@ -59,6 +60,17 @@ def test_mapped_sets_can_be_joined_into_another_task(monkeypatch):
     assert isinstance(inputs, OnDemand)
     assert (inputs[[8, 0, 5]][:, 0].tolist(), targets[6].tolist()) == ([16, 100, 216], list(range(1, 9)))
     assert task.num_classes == 225
+
+
+def test_only_shards_are_read_on_demand_although_they_fit_into_memory(monkeypatch):
+    def identify():
+        task = TextTask("train_0.bin", val="val.bin", test=0, context=8)
+        return identify_object(task.__key_state__()).digest, type(task.train.tensors[0])
+
+    digest, _ = identify()
+    monkeypatch.setattr(text, "MAX_HELD_TOKENS", 10)
+    assert identify() == (digest, torch.Tensor)
+    assert isinstance(TextTask(["train_0.bin"], val="val.bin", test=0, context=8).val.tensors[0], OnDemand)
 
 
 def test_existing_path_is_no_pattern():
