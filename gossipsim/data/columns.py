@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial, reduce
-from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, cast
 
 import numpy as np
 import torch
@@ -102,8 +102,8 @@ class OnDemand(Column):
         self.read = read
 
     def __getitem__(self, key: Key) -> Tensor:
-        if isinstance(key, int):
-            return self[[key]][0]
+        if isinstance(key, int) or getattr(key, "ndim", None) == 0:  # samplers also give scalars of numpy and torch
+            return self[[int(cast(int, key))]][0]
         if isinstance(key, slice):
             indices = list(range(len(self))[key])
         else:

@@ -73,6 +73,13 @@ def test_only_shards_are_read_on_demand_although_they_fit_into_memory(monkeypatc
     assert isinstance(TextTask(["train_0.bin"], val="val.bin", test=0, context=8).val.tensors[0], OnDemand)
 
 
+@pytest.mark.parametrize("scalar", [np.int64, torch.tensor])
+def test_mapped_sets_take_scalar_indices(scalar, monkeypatch):
+    monkeypatch.setattr(text, "MAX_HELD_TOKENS", 10)
+    train = TextTask("train_*.bin", test=0, context=8).train
+    assert [train[scalar(index)][0].tolist() for index in (0, -1)] == [list(range(8)), list(range(216, 224))]
+
+
 def test_existing_path_is_no_pattern():
     Path("val.bin").rename("train_[0].bin")
     assert TextTask("train_[0].bin", context=8, test=0).train[0][0][0] == 300
