@@ -47,5 +47,8 @@ def _may_end_worse(run: Run) -> bool:
 
 def _may_change_loss(run: Run) -> bool:
     """Whether the user's loop or callbacks can change the user's loss during the run, as by annealing a penalty."""
-    has_own_loss = any(get_nested(run.spec, f"task.params.{name}") for name in ("loss", "training_step"))
+    has_own_task = not str(get_nested(run.spec, "task.class")).startswith("gossipsim.tasks.")
+    has_own_loss = has_own_task or any(
+        get_nested(run.spec, f"task.params.{name}") for name in ("loss", "training_step")
+    )
     return run.own_loop or (has_own_loss and bool(get_nested(run.spec, "trainer.params.callbacks")))

@@ -11,7 +11,11 @@ from gossipsim.results import Results, Run
 def build_run(first, last, name="SGD", task=None, trainer=None, network=None, start=None, **fields):
     labels = {"task": "T", "model": "M", "optimizer": name, "cell": "default"}
     history = [{"step": 0, "train_loss": first} | (start or {}), {"step": 9, "train_loss": last}]
-    spec = {"task": {"params": task or {}}, "trainer": {"params": trainer or {}}, "network": network or {}}
+    spec = {
+        "task": {"class": "gossipsim.tasks.DatasetTask"} | (task or {}),
+        "trainer": {"params": trainer or {}},
+        "network": network or {},
+    }
     return Run(Path(name), name, 0, labels, {}, spec=spec, history=history, **{"status": "complete"} | fields)
 
 
@@ -47,9 +51,13 @@ def test_expected_rises_get_no_warning(reason):
     assert not warn_about_setbacks(Results(Path(), [build_run(1, 9, **reason)]))
 
 
-@pytest.mark.parametrize("name", ["loss", "training_step"])
-def test_callback_may_anneal_a_penalty_in_the_loss_of_the_user(name):
-    task, trainer = {name: {"class": "penalized"}}, {"callbacks": [{"class": "Annealing"}]}
+@pytest.mark.parametrize(
+    "task",
+    [{"params": {"loss": "penalized"}}, {"params": {"training_step": "penalized"}}, {"class": "my_parts.Penalized"}],
+    ids=str,
+)
+def test_callback_may_anneal_a_penalty_in_the_loss_of_the_user(task):
+    trainer = {"callbacks": [{"class": "Annealing"}]}
     assert not warn_about_setbacks(Results(Path(), [build_run(1, 9, task=task, trainer=trainer)]))
     assert warn_about_setbacks(Results(Path(), [build_run(1, 9, task=task)]))
     assert warn_about_setbacks(Results(Path(), [build_run(1, 9, trainer=trainer)]))
