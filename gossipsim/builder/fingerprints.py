@@ -55,6 +55,7 @@ from gossipsim.introspection.identity import Identity, identify_object
 from gossipsim.introspection.references import find_reachable, read_closure, read_globals
 from gossipsim.introspection.values import UNKNOWN, describe_object
 from gossipsim.nodes import NodeConfig, Nodes
+from gossipsim.optim.roles import record_assignments
 from gossipsim.results.existing import is_own_seed, read_run_directories, read_stored_run
 from gossipsim.results.files import INPUTS, find_experiments
 from gossipsim.spec import format_error_line
@@ -77,7 +78,7 @@ from gossipsim.world.isolation import call_isolated
 Fingerprint = dict[str, Any]
 """The "digests", the "objects", "platform" and "witness", and the numbers "loss" and "outputs"; or an "error".
 
-Without code of the user it has only the digest of a chat template. In run.json it may also list "corrections"."""
+Without code of the user it has only the digest of a chat template. It may also list "corrections" of the run."""
 
 STRUCTURE, FROZEN = "module structure", "frozen weights"
 TEMPLATE = "chat template"
@@ -244,8 +245,10 @@ def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> F
             objects, facts = probe(run)
             fingerprint = _describe_start(objects, facts, build_node_config(objects, facts))
             if isinstance(objects.trainer, SupervisedTrainer):
-                with deterministic_mode(objects.models.device):
+                with deterministic_mode(objects.models.device), record_assignments() as assignments:
                     _add_first_steps(fingerprint, objects, choose_start(facts), build_dry_run_config(objects, facts))
+                if any(assignment.needs_compiled_call_order() for assignment in assignments):
+                    fingerprint["corrections"] = ["compiled_roles"]  # no setting shows it to `gs.load`
         return fingerprint
     except (Exception, SystemExit) as error:
         return {"error": f"{type(error).__name__}: {format_error_line(error)}", "frames": format_user_frames(error)}

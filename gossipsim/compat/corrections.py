@@ -26,7 +26,7 @@ from gossipsim.config import Origins, RunSpec
 from gossipsim.config.runs import SECTIONS
 from gossipsim.results import RESULT_STATES
 from gossipsim.results.cells import Run, read_local_nodes
-from gossipsim.results.existing import StoredRun, read_stored_runs
+from gossipsim.results.existing import StoredRun, read_stored_run, read_stored_runs
 from gossipsim.spec.build import iter_specs
 
 
@@ -60,6 +60,7 @@ class Correction:
         faulty_since: The first revision that has the fault.
         changes_values: False if it only adds missing metrics. Runs with and without it may then be averaged.
         changes_training: False if it only corrects measurements. The manual then calls the final parameters valid.
+        is_listed: Whether the fingerprint of every new run that it affects lists it. Joins then need no condition.
     """
 
     name: str
@@ -70,6 +71,7 @@ class Correction:
     faulty_since: int = 0
     changes_values: bool = True
     changes_training: bool = True
+    is_listed: bool = False
 
     def is_missing_in(self, revision: int) -> bool:
         """Whether the code of a revision has the fault."""
@@ -467,6 +469,7 @@ CORRECTIONS = (
         text="torch.compile changes no role of Muon and Scion",
         condition=lambda run: _is_foreign(run.spec.model) and not run.spec.optimizer["class"].startswith("torch."),
         detector="has_compiled_roles",
+        is_listed=True,
     ),
 )
 
@@ -578,13 +581,19 @@ def list_corrections(run: RunSpec, since: int = 0) -> list[str]:
     return [correction.name for correction in CORRECTIONS if correction.revision > since and correction.affects(run)]
 
 
-def may_lack_correction(run: Run, revision: int) -> bool:
-    """Whether a correction up to `revision` may affect a stored run. Loading must not run code, so no detector does."""
+def may_lack_correction(run: Run, newer: Run) -> bool:
+    """Whether a stored run may lack a correction that affects a newer one with its settings.
+
+    Loading must not run code, so no detector does.
+    """
     sections: dict[str, Any] = {name: run.spec[name] for name in SECTIONS}
     sections["metrics"] = {name: {} for name in run.last if name == "radius_share"}  # the spec of a run has no metrics
     settings = Settings(RunSpec(**sections, cell=run.swept, labels=run.labels, origins=Origins({})))
-    missing = [row for row in CORRECTIONS if row.is_missing_in(run.revision) and row.revision <= revision]
-    return any(row.changes_values and row.condition(settings) for row in missing)
+    missing = [row for row in CORRECTIONS if row.is_missing_in(run.revision) and row.revision <= newer.revision]
+    stored = read_stored_run(newer.directory)
+    listed = stored.corrections if stored else []
+    affecting = [row for row in missing if (row.name in listed if row.is_listed else row.condition(settings))]
+    return any(row.changes_values for row in affecting)
 
 
 def list_missing(names: Collection[str], stored: StoredRun) -> tuple[str, ...]:

@@ -80,7 +80,6 @@ from gossipsim.trainers.metrics import MAX_OUTPUT_BYTES
 from gossipsim.trainers.model_metrics import find_weight_balls
 from gossipsim.trainers.record_schedule import LOG_SPACED
 from gossipsim.utils.streams import seeded
-from gossipsim.utils.torch_private import unwrap_compiled
 from gossipsim.world import single_thread_mode
 from gossipsim.world.gpus import count_gpus
 from gossipsim.world.isolation import call_isolated
@@ -95,11 +94,7 @@ def has_other_roles(run: RunSpec) -> bool:
 
 def has_compiled_roles(run: RunSpec) -> bool:
     """Whether the optimizer depends on the call order of a model with compiled modules."""
-    for _, model, choose in _list_assignments(run):
-        is_compiled = any(unwrap_compiled(module) is not module for module in model.modules())
-        if is_compiled and choose(assign_roles(model, by_call_order=False)) != choose(assign_roles(model)):
-            return True
-    return False
+    return any(assignment.needs_compiled_call_order() for assignment in _list_assignments(run))
 
 
 def _list_assignments(run: RunSpec) -> list[Assignment]:

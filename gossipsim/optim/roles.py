@@ -206,6 +206,12 @@ class Assignment(NamedTuple):
     model: nn.Module
     choose: Callable[[Roles], list[Any]]
 
+    def needs_compiled_call_order(self) -> bool:
+        """Whether the model has compiled modules, and the settings differ from those by its order of definition."""
+        if all(unwrap_compiled(module) is module for module in self.model.modules()):
+            return False
+        return self.choose(assign_roles(self.model, by_call_order=False)) != self.choose(assign_roles(self.model))
+
 
 _assignments: ContextVar[list[Assignment] | None] = ContextVar("assignments", default=None)
 

@@ -652,8 +652,10 @@ def _can_merge(runs: Sequence[Run], *, assume_equal: bool) -> bool:
     outcomes = {(run.seed, run.summary.get("params_sha256")) for run in finished}
     if len(outcomes) > len({run.seed for run in finished}):
         return False
-    newest = max((run.revision for run in finished), default=0)
-    return not any(get_hook("may_lack_correction")(run, newest) for run in finished if run.revision < newest)
+    if not finished:
+        return True
+    newest = max(finished, key=lambda run: run.revision)
+    return not any(get_hook("may_lack_correction")(run, newest) for run in finished if run.revision < newest.revision)
 
 
 def _read_input_digests(run: Run) -> dict[str, str]:
