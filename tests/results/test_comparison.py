@@ -49,6 +49,18 @@ def test_an_experiment_equals_its_copy(pair: tuple[Path, Path]) -> None:
     assert "configuration" not in text
 
 
+def test_isolated_nodes_are_compared_by_their_own_models(pair: tuple[Path, Path]) -> None:
+    def add_to_last_records(cell: str, values: dict[str, float]) -> None:
+        for path in (path for folder in pair for path in folder.glob(f"runs/*/M/*/{cell}/*/history.jsonl")):
+            records = [json.loads(line) for line in path.read_text().splitlines()]
+            fake_experiment.write_lines(path, [*records[:-1], records[-1] | values])
+
+    add_to_last_records("*", {"local_test_accuracy_mean": 0.25, "own_test_accuracy_mean": 0.75})
+    assert call(*pair)[1].startswith("test_accuracy")
+    add_to_last_records("star", {"personal_spread": 1.0})
+    assert call(*pair)[1].startswith("local_test_accuracy_mean")
+
+
 def test_compare_reports_one_label_for_two_methods(pair: tuple[Path, Path]) -> None:
     for folder, name in zip(pair, ("a.First", "a.Second"), strict=True):
         for path in folder.glob("runs/*/M/SGD/ring/*/run.json"):
