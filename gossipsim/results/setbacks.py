@@ -42,7 +42,13 @@ def _may_end_worse(run: Run) -> bool:
     starts_outside = (run.history[0].get("feasibility") or 0) > FEASIBILITY_TOLERANCE
     has_own_models = sets_personal(run) or is_isolated(run)
     has_verdict = run.verdict is not None
-    return is_candidate or is_attacked or starts_outside or has_own_models or has_verdict or _may_change_loss(run)
+    has_other_goal = _may_change_loss(run) or _optimizes_other_loss(run)
+    return is_candidate or is_attacked or starts_outside or has_own_models or has_verdict or has_other_goal
+
+
+def _optimizes_other_loss(run: Run) -> bool:
+    """Whether its steps do not aim at a lower `train_loss`. Evaluations do not smooth the labels."""
+    return any(get_nested(run.spec, path) for path in ("trainer.params.label_smoothing", "optimizer.params.maximize"))
 
 
 def _may_change_loss(run: Run) -> bool:

@@ -8,7 +8,7 @@ from gossipsim.execution.convergence import warn_about_setbacks
 from gossipsim.results import Results, Run
 
 
-def build_run(first, last, name="SGD", task=None, trainer=None, network=None, start=None, **fields):
+def build_run(first, last, name="SGD", task=None, trainer=None, network=None, optimizer=None, start=None, **fields):
     labels = {"task": "T", "model": "M", "optimizer": name, "cell": "default"}
     history = [{"step": 0, "train_loss": first} | (start or {}), {"step": 9, "train_loss": last}]
     spec = {
@@ -16,6 +16,7 @@ def build_run(first, last, name="SGD", task=None, trainer=None, network=None, st
         "trainer": {"params": trainer or {}},
         "network": network or {},
     }
+    spec["optimizer"] = {"params": optimizer or {}}
     return Run(Path(name), name, 0, labels, {}, spec=spec, history=history, **{"status": "complete"} | fields)
 
 
@@ -41,6 +42,8 @@ def test_noise_near_a_good_start_is_no_setback(first, last, is_worse):
         {"status": "diverged"},
         {"network": {"byzantine": {"count": 1}}},
         {"trainer": {"personal": ["head.*"]}},
+        {"trainer": {"label_smoothing": 0.3}},
+        {"optimizer": {"maximize": True}},
         {"start": {"personal_spread": 0.0}},
         {"start": {"feasibility": 3.0}},
         {"summary": {"verdict": "worse than its start"}},
