@@ -42,6 +42,7 @@ from gossipsim.given import find_object_paths
 from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.objects.groups import reset_objects
 from gossipsim.results import read_json, read_jsonl, run_to_experiment
+from gossipsim.results.cells import OWN_LOOP_TRAINER
 from gossipsim.results.existing import StoredRun, read_stored_run
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.active_run import ActiveRun
@@ -107,7 +108,7 @@ class Replays:
         """Why a stored run of any seed and length cannot stand for a current one; None if no replay refutes it."""
         is_edited = stored.source != digest_source()
         is_built_in = not has_user_code(run.deciding)
-        if stored.source is None or (is_built_in and not is_edited):
+        if stored.source is None or (is_built_in and not is_edited) or run.trainer["class"] == OWN_LOOP_TRAINER:
             return None
         if os.path.realpath(stored.directory) in self.verdicts:
             return None

@@ -228,3 +228,13 @@ def test_result_commands_show_what_was_logged(workflow: Path) -> None:
     assert all(f">{name}</option>" in page for name in ("top1", "loss", "spike", "epoch"))
     assert not any(text in page for text in ("<dt>partition", "train time", "bitwise identical results"))
     assert [len(line.get_xdata()) for line in gs.load(workflow).plot("top1").lines] == [2, 2]
+
+
+@pytest.mark.reuse_checks
+def test_records_of_another_version_resume_without_a_warning(workflow: Path, recwarn: pytest.WarningsRecorder) -> None:
+    store_run(workflow, {1: 0.9, 2: 0.8})
+    (path,) = workflow.rglob("run.json")
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"source": "another version"}))
+    store_run(workflow, {3: 0.7}, resumed_from=2)
+    assert [record["step"] for record in gs.load(workflow).runs[0].history] == [1, 2, 3]
+    assert not [str(warning.message) for warning in recwarn if "deprecated" in str(warning.message)]
