@@ -52,6 +52,7 @@ from gossipsim.trainers.recorder import Recorder
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.launchers import is_under_torchrun
 from gossipsim.utils.spelling import spell_option
+from gossipsim.utils.torch_private import defer_compiler
 from gossipsim.utils.user_code import PACKAGE_FOLDER
 from gossipsim.world import SingleProcessTransport, World, deterministic_mode, resolve_device, single_thread_mode
 from gossipsim.world.gpus import can_fork
@@ -317,7 +318,7 @@ def _judge(run: RunSpec, stored: StoredRun, agrees: Callable[[ActiveRun, Path], 
         except (Exception, SystemExit):  # user code can raise anything
             return False
 
-    with TemporaryDirectory(prefix="gossipsim-replay-") as folder:
+    with TemporaryDirectory(prefix="gossipsim-replay-") as folder, defer_compiler():  # or each fork would import it
         (outcome,) = call_isolated([partial(try_run, Path(folder))], may_fork=not run.fork_problem)
     if outcome is None:
         return NO_OUTCOME

@@ -1,6 +1,7 @@
 """The last round of a stored run is repeated before it is reused."""
 
 import shutil
+from contextlib import contextmanager
 from functools import wraps
 from pathlib import Path
 
@@ -155,6 +156,23 @@ def test_start_of_a_built_in_run_is_repeated_after_an_edit(edit, monkeypatch, ca
         monkeypatch.setattr(gs.models.Vector, "__init__", construct_elsewhere)
     assert bits(gs.run(document)) != bits(first)
     assert "first steps now give other records" in capsys.readouterr().out
+
+
+def test_replays_defer_the_import_of_the_compiler(monkeypatch):
+    """Each fork would import it for its first optimizer, which takes longer than most replays."""
+    edit_record(gs.run(config()), source="before the edit")
+    events = []
+
+    @contextmanager
+    def defer_compiler():
+        events.append("defer")
+        yield
+        events.append("restore")
+
+    monkeypatch.setattr(replay, "defer_compiler", defer_compiler)
+    monkeypatch.setattr(replay, "call_isolated", lambda *_, **__: events.append("replay") or [True])
+    gs.run(config())
+    assert events[:3] == ["defer", "replay", "restore"]
 
 
 def test_run_that_cannot_be_checked_after_an_edit_gets_a_warning(monkeypatch):
