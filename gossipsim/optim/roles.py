@@ -20,12 +20,13 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import fx, nn
 
+from gossipsim.optim.constraints.stacks import report_guess
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.torch_private import strip_compiled, unwrap_compiled
 
@@ -48,12 +49,14 @@ class Roles:
     Attributes:
         matrices: The weights that are not embeddings or vectors, from input to output.
         order: Which order was used, in words.
+        has_compiled_function: Whether a function with `torch.compile` has prevented the trace.
     """
 
     by_parameter: Mapping[nn.Parameter, Role]
     matrices: Sequence[nn.Parameter]
     architecture: Architecture
     order: str
+    has_compiled_function: bool = False
 
 
 def assign_roles(model: nn.Module, *, by_call_order: bool = True) -> Roles:
@@ -65,11 +68,13 @@ def assign_roles(model: nn.Module, *, by_call_order: bool = True) -> Roles:
     named = list_weights(model)
     free = {p: role for name, p in named if len(named) > 1 and (role := _classify_free_parameter(name, p))}
     weights, order = [p for _, p in named if p not in free], "order of definition"
+    has_compiled_function = False
     if len(weights) > 1 and by_call_order:
         try:
             used = _list_used_weights(model, set(free))
         except Exception as error:  # user code can raise anything for symbolic inputs
             order += f", since forward() cannot be traced ({type(error).__name__})"
+            has_compiled_function = "dynamo-optimized" in str(error)  # torch raises a plain RuntimeError
         else:
             if weights[-1] in set(used):
                 weights, order = [*dict.fromkeys([*used, *weights]), used[-1]], "call order"
@@ -78,7 +83,8 @@ def assign_roles(model: nn.Module, *, by_call_order: bool = True) -> Roles:
     has_attention = "embedding" in free.values() or _has_layer(model, nn.MultiheadAttention)
     convolved = sum(module.weight.numel() for module in model.modules() if isinstance(module, _CONVOLUTIONS))
     is_transformer = has_attention and 2 * convolved < sum(p.numel() for p in set(weights))
-    return build_roles(model, weights, free, "transformer" if is_transformer else guess_architecture(model), order)
+    roles = build_roles(model, weights, free, "transformer" if is_transformer else guess_architecture(model), order)
+    return replace(roles, has_compiled_function=has_compiled_function)
 
 
 def list_weights(model: nn.Module) -> list[tuple[str, nn.Parameter]]:
@@ -230,6 +236,12 @@ def record_assignments() -> Iterator[list[Assignment]]:
 def choose_by_role(model: nn.Module, choose: Callable[[Roles], list[Any]], title: Callable[[Roles], str]) -> list[Any]:
     """Returns `choose(roles)`, an optimizer's settings per parameter, and reports to :func:`record_assignments`."""
     roles = assign_roles(model)
+    if roles.has_compiled_function:
+        report_guess(
+            f"{title(roles)}: a compiled function prevents tracing forward(), so the roles of the parameters follow "
+            "the order of definition; check that the input layer is defined first and the output layer last, or apply "
+            "torch.compile to the model instead"
+        )
     if (assignments := _assignments.get()) is not None:
         assignments.append(Assignment(f"{title(roles)}, {_describe_roles(model, roles)}", model, choose))
     return choose(roles)
