@@ -12,7 +12,7 @@ Each optimizer, strategy and topology has one slot in an experiment, which is it
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
@@ -134,6 +134,20 @@ class Styles:
     def restrict(self, cells: Sequence[Cell]) -> Styles:
         """The styles of some of the cells. Their methods and topologies keep their slots."""
         return replace(Styles.from_cells(cells), inherited=self._slots, palette=self.palette, painted=self.painted)
+
+    def avoid_colors(self, taken: Collection[str]) -> Styles:
+        """The styles for axes that already have some colors. A method keeps its color unless that is taken."""
+        taken = {color.lower() for color in taken}
+        own = [color.lower() for color in self.palette]
+        if taken.isdisjoint(own):
+            return self
+        used = {slot for slots in self._slots.values() for slot in slots.values()}
+        kept = {slot: color for slot, color in enumerate(own) if slot in used and color not in taken}
+        spare = [color for color in dict.fromkeys([*own, *map(str.lower, PALETTE)]) if color not in kept.values()]
+        palette = sorted(spare, key=lambda color: color in taken)
+        for slot, color in kept.items():
+            palette.insert(slot, color)
+        return replace(self, palette=palette, inherited=self._slots)
 
     def name_optimizer(self, owner: str) -> Styles:
         """The same styles, with the only optimizer named after the method that has it, in that method's color."""

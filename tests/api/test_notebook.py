@@ -83,9 +83,14 @@ def execute(notebook: Any, directory: Path, monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.slow
 def test_the_notebook_runs_in_a_kernel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     nbformat = pytest.importorskip("nbformat")
-    shown = execute(nbformat.read(ROOT / "examples" / "from_python.ipynb", 4), tmp_path, monkeypatch)
+    monkeypatch.delenv("MPLBACKEND", raising=False)
+    notebook = nbformat.read(ROOT / "examples" / "from_python.ipynb", 4)
+    notebook.cells.append(nbformat.v4.new_code_cell("plt.plot([1, 2, 3]);"))
+    shown = execute(notebook, tmp_path, monkeypatch)
     assert any("GradientTracking" in data.get("text/html", "") for data in shown)
-    assert any("image/png" in data for data in shown)
+    plotting = [cell for cell in notebook.cells if cell.cell_type == "code" and ".plot(" in cell.source]
+    pictures = [sum("image/png" in output.get("data", {}) for output in cell.outputs) for cell in plotting]
+    assert pictures == [1, 1, 1, 1]
 
 
 @pytest.mark.slow

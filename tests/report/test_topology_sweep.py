@@ -69,6 +69,15 @@ def test_final_values_over_a_property(sweep, x, positions):
     ]
 
 
+def test_a_diverged_graph_keeps_its_place(sweep):
+    runs = [
+        replace(run, status="diverged") if run.labels["cell"] == "nodes=8, cycle_graph" else run for run in sweep.runs
+    ]
+    axes = replace(sweep, runs=runs).plot("test_accuracy", x="spectral_gap", ax=Figure().subplots())
+    assert [text.get_text() for text in axes.texts] == ["6/6 diverged"]
+    assert axes.collections[-1].get_offsets()[0][0] == pytest.approx(ring_gap(8))
+
+
 def test_a_random_graph_is_shared_if_all_seeds_have_its_edges(sweep):
     cell = sweep.cells[0]
     runs = [replace(run, summary=run.summary | {"network": {"random": True}}) for run in cell.runs]

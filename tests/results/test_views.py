@@ -87,6 +87,12 @@ def test_plot_draws_the_winners_or_all_candidates(tuned: Results) -> None:
     pyplot.close("all")
 
 
+def test_candidates_get_a_color_each(tuned: Results) -> None:
+    lines = tuned.plot("val_accuracy", x="step", ax=Figure().subplots(), candidates=True, colors="optimizer").lines
+    assert len({line.get_color() for line in lines}) == 6
+    assert len({(line.get_color(), line.get_marker()) for line in lines}) == 12
+
+
 def test_frames_group_by_labels_and_keep_all_candidates(tuned: Results) -> None:
     frame = tuned.to_pandas()
     assert sorted(set(frame["lr"])) == list(RATES)

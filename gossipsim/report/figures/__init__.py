@@ -19,11 +19,13 @@ Marks
     compose           draws them, with fits and references
     dots              a dot per seed
     levels            horizontal lines for baselines
+    remarks           seeds without a value
     theory            the decay of the consensus error
 
 Layout
     frame             panels and legend in the report
     user_frame        the same in the user's style
+    overlay           keeps what is already on the user's axes
     axes              scales, limits and ticks
     names             fits names into their space
     settings          fonts, sizes and files

@@ -107,8 +107,22 @@ def _set_linear_ticks(axes: Axes, means: NDArray[np.float64], low: float, high: 
         axes.yaxis.set_major_formatter(ScalarFormatter(useOffset=False))
     else:
         power = math.floor(math.log10(largest))  # in the label: above the axis it would stand in the title
+        axes.yaxis.set_major_formatter(_FactorFormatter(power, axes.get_ylabel()))
         axes.set_ylabel(f"{axes.get_ylabel()} (1e{power})")
-        axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value / 10.0**power:.3g}"))
+
+
+class _FactorFormatter(FuncFormatter):
+    """Ticks in units of a power of ten, which follows the `label` of the axis."""
+
+    def __init__(self, power: int, label: str) -> None:
+        super().__init__(lambda value, _: f"{value / 10.0**power:.3g}")
+        self.label = label
+
+
+def get_plain_label(axis: Axis) -> str:
+    """The label of an axis, without the factor of its ticks."""
+    formatter = axis.get_major_formatter()
+    return formatter.label if isinstance(formatter, _FactorFormatter) else axis.get_label_text()
 
 
 def compute_bars(axes: Axes, curve: Curve) -> NDArray[np.float64]:

@@ -31,6 +31,7 @@ class Chart:
         needs_x_label: False if the names along the horizontal axis can do without its label.
         panel_width, width: The inches that a panel needs, and those that the user has chosen for the figure.
         title, note: Texts above and below the figure.
+        place_handles: An entry for each name on the horizontal axis, for axes that have other dots, too.
     """
 
     cells: Sequence[Cell]
@@ -47,6 +48,7 @@ class Chart:
     width: float | None = None
     title: str = ""
     note: str = ""
+    place_handles: Sequence[Line2D] = ()
 
     @property
     def caption(self) -> str:

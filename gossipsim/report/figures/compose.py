@@ -25,9 +25,10 @@ from gossipsim.report.figures.axes import (
 )
 from gossipsim.report.figures.chart import Chart
 from gossipsim.report.figures.final_values import prefers_log_axis, set_numeric_ticks
-from gossipsim.report.figures.frame import MUTED, NEUTRAL
+from gossipsim.report.figures.frame import MUTED, NEUTRAL, build_line_handle
 from gossipsim.report.figures.levels import Level, build_level_handles, draw_levels
 from gossipsim.report.figures.lines import MIN_SAMPLES, LineData
+from gossipsim.report.figures.remarks import LostSeeds, mark_lost_seeds
 from gossipsim.report.figures.settings import scale_line, scale_marker
 from gossipsim.report.scales import spans_decades
 from gossipsim.report.style import MARKERS
@@ -91,7 +92,12 @@ class _Scales:
 
 
 def chart_lines(
-    figure: Figure, lines: Sequence[LineData], cells: Sequence[Cell], layout: Facets, levels: Sequence[Level] = ()
+    figure: Figure,
+    lines: Sequence[LineData],
+    cells: Sequence[Cell],
+    layout: Facets,
+    levels: Sequence[Level] = (),
+    lost: Sequence[LostSeeds] = (),
 ) -> Chart:
     """The chart of some lines, each in its panel.
 
@@ -101,11 +107,12 @@ def chart_lines(
     published = _collect_published(figure, lines)
     all_curves = [line.curve for line in lines] + [points.curve for points in published]
     all_curves += [replace(level.curve, x=lines[0].x[-1:]) for level in levels]  # which extend only the vertical axis
-    scales = _choose_scales(figure, all_curves, cells)
+    positions = np.concatenate([*(curve.x for curve in all_curves), [point.x for point in lost]])
+    scales = _choose_scales(figure, all_curves, positions, cells)
 
     def draw(panels: Mapping[str, Axes]) -> None:
         for panel, axes in panels.items():
-            _scale_axes(axes, figure, all_curves, cells, scales)
+            _scale_axes(axes, figure, all_curves, positions, cells, scales)
             panel_lines = [line for line in lines if line.panel == panel]
             _draw_curves(axes, [line for line in panel_lines if not line.dotted])
             for line in panel_lines:
@@ -117,8 +124,12 @@ def chart_lines(
                 if panel in points.panels or not points.panels:
                     axes.plot(points.x, points.y, color=points.color, marker=points.marker, zorder=4, **_RING_STYLE)
         draw_levels(panels, levels)
+        mark_lost_seeds(panels, lost, figure.metric)
 
     handles = list(_iter_legend_handles(figure, lines, published, scales))
+    names = {line.name for line in lines}
+    without_points = {point.name: point.style for point in lost if point.name not in names}
+    handles += [build_line_handle(name, style) for name, style in without_points.items()]
     texts: dict[str, Any] = {"title": figure.title or "", "note": figure.note or ""}
     return Chart(cells, layout, draw, handles, build_level_handles(levels), width=figure.width, **texts)
 
@@ -196,26 +207,28 @@ def _collect_published(figure: Figure, figure_lines: Sequence[LineData]) -> list
     ]
 
 
-def _choose_scales(figure: Figure, curves: Sequence[Curve], cells: Sequence[Cell]) -> _Scales:
+def _choose_scales(figure: Figure, curves: Sequence[Curve], positions: Numbers, cells: Sequence[Cell]) -> _Scales:
     """The scales given in the configuration, else those that suit the values."""
-    numbers = [float(x) for line in curves for x in line.x]
+    numbers = positions.tolist()
     log_x = is_log_spaced(cell.runs[0] for cell in cells) if figure.over in COUNTERS else prefers_log_axis(numbers)
     log_y = spans_decades(curves, figure.metric)
     is_log: dict[str | None, bool] = {"log": True, "linear": False}
     return _Scales(is_log.get(figure.x.scale, log_x), is_log.get(figure.y.scale, log_y))
 
 
-def _scale_axes(axes: Axes, figure: Figure, curves: Sequence[Curve], cells: Sequence[Cell], scales: _Scales) -> None:
+def _scale_axes(
+    axes: Axes, figure: Figure, curves: Sequence[Curve], positions: Numbers, cells: Sequence[Cell], scales: _Scales
+) -> None:
     counted = figure.over in COUNTERS
     if counted:
         scale_horizontally(axes, curves, figure.over)
     else:
-        set_numeric_ticks(axes, sorted({float(x) for line in curves for x in line.x}), logarithmic=scales.log_x)
+        set_numeric_ticks(axes, sorted(set(positions.tolist())), logarithmic=scales.log_x)
         axes.set_xlabel(figure.over.rpartition(".")[2].replace("_", " "))
     scale_vertically(axes, curves, figure.metric, cells, bands=True, start=not counted)
     if figure.best_so_far:
         label_best_so_far(axes)
-    apply_axis_config(axes, "x", figure.x, np.concatenate([line.x for line in curves]), logarithmic=scales.log_x)
+    apply_axis_config(axes, "x", figure.x, positions, logarithmic=scales.log_x)
     apply_axis_config(axes, "y", figure.y, np.concatenate([line.mean for line in curves]), logarithmic=scales.log_y)
 
 

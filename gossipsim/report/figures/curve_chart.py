@@ -1,6 +1,7 @@
 """A metric over a counter: a curve per cell, the mean over its seeds in a band of one standard deviation."""
 
 import itertools
+from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from matplotlib.axes import Axes
@@ -118,11 +119,15 @@ def _color_by_setting(cells: Sequence[Cell], names: Sequence[str], setting: str,
     firsts = [cells[names.index(group[0])] for group in groups]
     colors = list(styles.palette)
     if path in (TOPOLOGY, "optimizer", "strategy"):
-        colors = [styles.identify(cell, path).color for cell in firsts]
+        usual_colors = [styles.identify(cell, path).color for cell in firsts]
+        if len(set(usual_colors)) == len(groups):  # the candidates of a method share its color
+            colors = usual_colors
     looks = {}
+    uses = Counter[str]()  # there may be more values than colors
     for color, group in zip(itertools.cycle(colors), groups):
-        for name, dash, marker in zip(group, itertools.cycle(DASHES), itertools.cycle(MARKERS)):
-            looks[name] = Style(color, dash, marker)
+        for name in group:
+            looks[name] = Style(color, DASHES[uses[color] % len(DASHES)], MARKERS[uses[color] % len(MARKERS)])
+            uses[color] += 1
     return looks
 
 

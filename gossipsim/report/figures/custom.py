@@ -23,6 +23,7 @@ from gossipsim.report.figures.levels import build_levels, describe_levels
 from gossipsim.report.figures.lines import (
     AxisPositions,
     LineGroup,
+    add_lost_cells,
     build_curve_lines,
     build_measure,
     build_sweep_lines,
@@ -31,6 +32,7 @@ from gossipsim.report.figures.lines import (
     group_custom_lines,
     group_lines,
     limit_lines,
+    list_lost_seeds,
     measure_seeds,
     position_cells,
 )
@@ -113,13 +115,14 @@ def chart_figure(
     with_values = cells if counted else [cell for cell in cells if measure_seeds(cell, measure)]
     if not with_values:
         return None
-    positions = AxisPositions.for_curves(with_values) if counted else position_cells(with_values, figure.over, parts)
-    layout = _choose_facets(with_values, figure, axis.styles, axis.parts).share_baselines(with_values)
+    placed = with_values if counted else add_lost_cells(with_values, axis.cells, figure.over)
+    positions = AxisPositions.for_curves(placed) if counted else position_cells(placed, figure.over, parts)
+    layout = _choose_facets(placed, figure, axis.styles, axis.parts).share_baselines(placed)
     not_shown: list[str] = []
     if figure.lines:
-        groups = list(group_custom_lines(with_values, positions, layout, figure))
+        groups = list(group_custom_lines(placed, positions, layout, figure))
     else:
-        groups, not_shown = limit_lines(group_lines(with_values, positions, layout))
+        groups, not_shown = limit_lines(group_lines(placed, positions, layout))
     lines = build_curve_lines(groups, figure) if counted else build_sweep_lines(groups, measure)
     if not lines:
         return None
@@ -128,7 +131,8 @@ def chart_figure(
     notes += not_shown or _warn_of_namesakes(figure, with_values, groups)
     notes += describe_levels(axis.references, measure)
     levels = build_levels(axis.references, layout, measure, figure)
-    return replace(chart_lines(figure, lines, with_values, layout, levels), notes=notes)
+    lost = [] if counted else list_lost_seeds(groups, measure, with_values)
+    return replace(chart_lines(figure, lines, placed, layout, levels, lost), notes=notes)
 
 
 def _chart_over_property(cells: Sequence[Cell], figure: Figure, styles: Styles, parts: Composition) -> Chart | None:

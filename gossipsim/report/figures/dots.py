@@ -4,12 +4,11 @@ One setting forms the horizontal axis, and the others get colors or panels. A ce
 has a hollow mean, and says how many it has lost.
 """
 
-import itertools
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import matplotlib as mpl
 import numpy as np
@@ -17,6 +16,7 @@ from matplotlib.axes import Axes
 from matplotlib.font_manager import FontProperties
 from matplotlib.lines import Line2D
 from matplotlib.markers import CARETDOWN, CARETUP
+from matplotlib.ticker import FixedFormatter
 
 from gossipsim.config import Figure
 from gossipsim.report.composition import Composition
@@ -26,6 +26,7 @@ from gossipsim.report.figures.axes import LABEL_GAP, apply_axis_config, compute_
 from gossipsim.report.figures.chart import Chart
 from gossipsim.report.figures.levels import Level, build_level_handles, draw_levels
 from gossipsim.report.figures.names import fit_names
+from gossipsim.report.figures.remarks import LETTER_WIDTH, Remark, remark_on_lost, write_remarks
 from gossipsim.report.figures.settings import scale_line, scale_marker
 from gossipsim.report.labels import format_range
 from gossipsim.report.metrics import clamp_rounding_error
@@ -34,16 +35,14 @@ from gossipsim.report.style import Style, Styles, make_distinct
 from gossipsim.results import Cell, Run, is_number
 from gossipsim.results.cells import format_tuned_values
 from gossipsim.results.coordinates import TOPOLOGY, Grid
-from gossipsim.results.metrics import is_cost, is_finite
+from gossipsim.results.metrics import is_finite
 from gossipsim.results.rivals import METHODS
 from gossipsim.utils.containers import group_by
 
 _STRIP_WIDTH = 0.14  # inches, for the mean and the dots of a cell
 _MIN_PLACE_WIDTH = 0.5  # inches, for a word below the axis
-_LETTER_WIDTH = 0.0085  # inches per point of the font size
 _MAX_LABEL_LINES = 3
 _WRAPPED_LETTER_WIDTH = 0.022  # inches per letter of a label in three lines, which are not all full
-_REMARK_SIZE = 0.75  # of the font size
 MAX_PLACES = 12
 _OUTLIER_RANGES = 10  # a value this far from the better three quarters would squeeze them into a tenth of the axis
 
@@ -68,6 +67,14 @@ class Strip:
         """Its mean and standard deviation, as a single point."""
         std = np.std(self.values, ddof=1, keepdims=True) if len(self.values) > 1 else None
         return Curve("", "", np.ones(1), np.mean(self.values, keepdims=True), std)
+
+
+class PlaceFormatter(FixedFormatter):
+    """Tick labels with the full names of their places, which a further plot on the same axes must not move."""
+
+    def __init__(self, labels: Mapping[str, str]) -> None:
+        super().__init__(list(labels.values()))
+        self.places = list(labels)
 
 
 def read_place(cell: Cell, path: str, grid: Grid) -> str:
@@ -166,6 +173,10 @@ def build_handles(strips: Sequence[Strip]) -> list[Line2D]:
     styles = {strip.name or "—": strip.style for strip in strips}
     if len(styles) == 1:
         return []
+    return _build_dot_handles(styles)
+
+
+def _build_dot_handles(styles: Mapping[str, Style]) -> list[Line2D]:
     labels = fit_names(styles)
     return [
         Line2D([], [], color=style.color, marker=style.marker, linestyle="", label=labels[name])
@@ -198,6 +209,7 @@ def chart_strips(figure: Figure, strips: Sequence[Strip], facets: Facets, levels
         width=figure.width,
         title=figure.title or "",
         note=figure.note or "",
+        place_handles=_build_dot_handles({strip.place: strip.style for strip in strips}),
     )
 
 
@@ -209,9 +221,11 @@ def _draw_strips(
         for strip in strips
     ]
     names = _list_names_by_place(strips)
-    places = list(names)
+    formatter = next(iter(panels.values())).xaxis.get_major_formatter()
+    earlier_places = formatter.places if isinstance(formatter, PlaceFormatter) else []
+    places = list(dict.fromkeys([*earlier_places, *names]))
     step = 1 / _count_slots(strips)
-    remarks: dict[Axes, list[_Remark]] = {}
+    remarks: dict[Axes, list[Remark]] = {}
     for title, members in group_by(strips, lambda strip: strip.panel).items():
         axes = panels[title]
         _scale_values(axes, strips, figure, levels)
@@ -227,7 +241,7 @@ def _draw_strips(
             _draw_strip(axes, strip, x, step)
             remarks[axes] += _list_remarks(axes, strip, x, figure.metric)
     draw_levels(panels, levels)
-    _write_remarks(remarks)
+    write_remarks(remarks)
 
 
 def _scale_values(axes: Axes, strips: Sequence[Strip], figure: Figure, levels: Sequence[Level]) -> None:
@@ -258,15 +272,16 @@ def _find_outliers(strips: Sequence[Strip], metric: str) -> set[float]:
 def _label_places(axes: Axes, places: Sequence[str]) -> None:
     """Labels that do not fit into one line get several, in a smaller font."""
     axes.set_xlim(-0.5, len(places) - 0.5)
+    axes.set_xticks(range(len(places)))
     axes.grid(visible=False, axis="x")
     room = measure_width(axes) / len(places) - LABEL_GAP
     size = FontProperties(size=mpl.rcParams["xtick.labelsize"]).get_size_in_points()
-    if max(map(len, places)) * size * _LETTER_WIDTH <= room:
-        axes.set_xticks(range(len(places)), places)
+    if max(map(len, places)) * size * LETTER_WIDTH <= room:
+        axes.xaxis.set_major_formatter(PlaceFormatter({place: place for place in places}))
         return
     size *= 0.85
-    letters = max(2, int(room / (size * _LETTER_WIDTH)))
-    axes.set_xticks(range(len(places)), list(fit_names(places, letters, _MAX_LABEL_LINES).values()))
+    letters = max(2, int(room / (size * LETTER_WIDTH)))
+    axes.xaxis.set_major_formatter(PlaceFormatter(fit_names(places, letters, _MAX_LABEL_LINES)))
     axes.tick_params(axis="x", labelsize=size, pad=1.5)
 
 
@@ -300,67 +315,15 @@ def _draw_strip(axes: Axes, strip: Strip, x: float, step: float) -> None:
     )
 
 
-class _Remark(NamedTuple):
-    """A text about the seeds of a strip that have no dot."""
-
-    text: str
-    x: float
-    color: str
-    is_above: bool
-
-
-def _list_remarks(axes: Axes, strip: Strip, x: float, metric: str) -> list[_Remark]:
+def _list_remarks(axes: Axes, strip: Strip, x: float, metric: str) -> list[Remark]:
     """The seeds without a value, and those beyond the axis."""
     low, high = axes.get_ylim()
-    texts = {}
+    color = strip.style.color
+    remarks = []
     if strip.lost:
-        reason = "diverged" if strip.lost == strip.cell.diverged else "missing"
-        misses_target = is_cost(metric) and len(strip.cell.complete) == len(strip.cell.runs)
-        if misses_target:
-            reason = "not reached"
-        texts[f"{strip.lost}/{len(strip.cell.runs)} {reason}"] = misses_target
+        remarks.append(remark_on_lost([strip.cell], strip.lost, metric, x, color))
     if below := [value for value in strip.values if value < low]:
-        texts[f"{format_count(len(below), 'seed')} ≤ {max(below):.3g}"] = False
+        remarks.append(Remark(f"{format_count(len(below), 'seed')} ≤ {max(below):.3g}", x, color, is_above=False))
     if above := [value for value in strip.values if value > high]:
-        texts[f"{format_count(len(above), 'seed')} ≥ {min(above):.3g}"] = True
-    return [_Remark(text, x, strip.style.color, is_above) for text, is_above in texts.items()]
-
-
-def _write_remarks(remarks: Mapping[Axes, Sequence[_Remark]]) -> None:
-    """Extends the vertical axis of all panels by empty rows for the remarks, so that these cover no data."""
-    if not any(remarks.values()):
-        return
-    size = _REMARK_SIZE * mpl.rcParams["font.size"]
-    placed = {axes: _place_remarks(axes, own, size) for axes, own in remarks.items()}
-    row_counts = [
-        max((row + 1 for own in placed.values() for remark, row in own if remark.is_above == side), default=0)
-        for side in (False, True)
-    ]
-    first = next(iter(remarks))
-    row_height = 1.4 * size / 72 * first.figure.dpi / first.bbox.height  # as a fraction of the axis
-    row_height = min(row_height, 0.5 / sum(row_counts))  # the data keep half of it
-    scale = first.yaxis.get_transform()
-    low, high = scale.transform(np.array(first.get_ylim()))
-    extension = row_height * (high - low) / (1 - row_height * sum(row_counts))
-    limits = scale.inverted().transform(np.array([low - extension * row_counts[0], high + extension * row_counts[1]]))
-    for axes, own in placed.items():
-        axes.set_ylim(*limits)
-        for remark, row in own:
-            y = (row + 0.5) * row_height
-            position = remark.x, 1 - y if remark.is_above else y
-            style: dict[str, Any] = {"color": remark.color, "fontsize": size, "ha": "center", "va": "center"}
-            axes.text(*position, remark.text, transform=axes.get_xaxis_transform(), **style)
-
-
-def _place_remarks(axes: Axes, remarks: Sequence[_Remark], size: float) -> list[tuple[_Remark, int]]:
-    """Each remark within the panel, in the first row that has room for it."""
-    left, right = axes.get_xlim()
-    row_ends: dict[tuple[bool, int], float] = {}
-    placed = []
-    for remark in sorted(remarks, key=lambda remark: remark.x):
-        half_width = len(remark.text) * size * _LETTER_WIDTH / measure_width(axes) * (right - left) / 2
-        x = min(max(remark.x, left + half_width), right - half_width)
-        row = next(row for row in itertools.count() if row_ends.get((remark.is_above, row), -np.inf) < x - half_width)
-        row_ends[remark.is_above, row] = x + half_width
-        placed.append((remark._replace(x=x), row))
-    return placed
+        remarks.append(Remark(f"{format_count(len(above), 'seed')} ≥ {min(above):.3g}", x, color, is_above=True))
+    return remarks

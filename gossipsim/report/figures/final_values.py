@@ -2,6 +2,7 @@
 
 Numeric values form a horizontal axis, with a line per optimizer, topology and other swept values (mean, error bars of
 one standard deviation). Other values are placed side by side, as in :mod:`~gossipsim.report.figures.dots`.
+Both state the seeds without a value at their cell.
 Files: ``final_<metric>_vs_<path>``.
 """
 
@@ -43,7 +44,16 @@ from gossipsim.report.figures.dots import (
 )
 from gossipsim.report.figures.frame import build_line_handle
 from gossipsim.report.figures.levels import Level, build_level_handles, build_levels, describe_levels, draw_levels
-from gossipsim.report.figures.lines import LineGroup, format_missing_note, group_lines, limit_lines, position_cells
+from gossipsim.report.figures.lines import (
+    LineGroup,
+    add_lost_cells,
+    format_missing_note,
+    group_lines,
+    limit_lines,
+    list_lost_seeds,
+    position_cells,
+)
+from gossipsim.report.figures.remarks import mark_lost_seeds
 from gossipsim.report.figures.settings import Plot, save_plot, scale_line, scale_marker
 from gossipsim.report.labels import format_range
 from gossipsim.report.provenance import Provenance, format_count
@@ -131,14 +141,15 @@ def chart_final_values(
     """
     measure = partial(Run.value, metric=metric)
     axis = split_references(cells, path, styles, parts)
-    with_values = [cell for cell in axis.cells if cell.values(metric)]
-    if is_cost(metric):  # the seeds that have reached a target are the fastest, so their mean would be too good
-        with_values = [cell for cell in with_values if not cell.is_biased(metric)]
+    with_values = [cell for cell in axis.cells if _has_mean(cell, metric)]
     positions = position_cells(with_values, path, axis.parts)
     without = (path, *axis.parts.find_dependent_paths(path))
     if positions.numeric and len(set(positions.words)) > 1:
-        layout = choose_panels(with_values, axis.styles, axis.parts, without=without).share_baselines(with_values)
-        groups, not_shown = limit_lines(group_lines(with_values, positions, layout))
+        placed = add_lost_cells(with_values, axis.cells, path, metric)
+        layout = choose_panels(placed, axis.styles, axis.parts, without=without).share_baselines(placed)
+        groups, not_shown = limit_lines(group_lines(placed, position_cells(placed, path, axis.parts), layout))
+        if not any(_has_mean(cell, metric) for group in groups for _, cell in group.members):
+            return None
         levels = build_levels(axis.references, layout, measure)
         chart = _chart_series(groups, levels, layout, metric, parts.grid.shorten(path), is_tuning=is_tuning)
         missing = format_missing_note(len(axis.cells) - len(with_values))
@@ -156,17 +167,26 @@ def chart_final_values(
     return replace(chart, notes=[*notes, *describe_levels(axis.references, measure)])
 
 
+def _has_mean(cell: Cell, metric: str) -> bool:
+    if is_cost(metric) and cell.is_biased(metric):
+        return False  # the seeds that have reached a target are the fastest, so their mean would be too good
+    return bool(cell.values(metric))
+
+
 def _chart_series(
     groups: Sequence[LineGroup], levels: Sequence[Level], layout: Facets, metric: str, label: str, *, is_tuning: bool
 ) -> Chart:
     """The chart over a swept number."""
-    lines = build_series(groups, metric)
     cells = [cell for group in groups for _, cell in group.members]
     # Styles do not tell models apart, or the candidates of a method. Such lines only meet in a plot of the user.
     looks = {group.name: group.style for group in groups}
     looks = dict(zip(looks, make_distinct(list(looks.values()), layout.styles.palette), strict=True))
     if len({(group.panel, group.style) for group in groups}) < len(groups):
-        lines = [replace(series, style=looks[series.name]) for series in lines]
+        groups = [group._replace(style=looks[group.name]) for group in groups]
+    lines = build_series(groups, metric)
+    lost = list_lost_seeds(
+        groups, partial(Run.value, metric=metric), [cell for cell in cells if _has_mean(cell, metric)]
+    )
     values = np.sort(np.concatenate([seed_values for series in lines for seed_values in series.seeds]))
     # The seeds count in descending order, since zeros at the start of a curve get no room on a log axis.
     curves = [*(series.curve for series in lines), Curve("", "", values, values[::-1], None)]
@@ -176,7 +196,7 @@ def _chart_series(
         for title, axes in panels.items():
             scale_vertically(axes, curves, metric, cells, bands=True)
             axes.set_xlabel(report_metrics.format_label(label))
-            set_numeric_ticks(axes, sorted({float(value) for series in lines for value in series.values}))
+            set_numeric_ticks(axes, sorted({position for group in groups for position, _ in group.members}))
             if is_tuning and axes.get_xscale() == "log":  # the methods' grids interleave, so they are poor ticks
                 set_log_ticks(axes.xaxis, *axes.get_xlim())
                 thin_ticks(axes)
@@ -185,16 +205,20 @@ def _chart_series(
                     _draw_series(axes, series)
             nest_markers(axes)
         draw_levels(panels, levels)
+        mark_lost_seeds(panels, lost, metric)
 
-    named = {series.name: series.style for series in lines}
+    named = {group.name: group.style for group in groups}
     handles = [build_line_handle(name, style) for name, style in named.items()]
     return Chart(cells, layout, draw, handles, build_level_handles(levels), explains_styles=True)
 
 
 def build_series(groups: Sequence[LineGroup], metric: str) -> list[Series]:
-    """The values of each line, whose cells all have some."""
+    """The values of each line, without the cells that have no mean."""
     lines = []
-    for name, panel, style, members in groups:
+    for name, panel, style, placed in groups:
+        members = [(position, cell) for position, cell in placed if _has_mean(cell, metric)]
+        if not members:
+            continue
         summaries = [summary for _, cell in members if (summary := cell.summary(metric)) is not None]
         clamp = partial(report_metrics.clamp_rounding_error, metric=metric)
         lines.append(

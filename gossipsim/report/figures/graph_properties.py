@@ -5,6 +5,7 @@ joins the graphs that share all other settings.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,11 +24,12 @@ from gossipsim.report.figures.chart import Chart, format_call, render_chart
 from gossipsim.report.figures.final_values import describe_seeds, prefers_log_axis
 from gossipsim.report.figures.frame import MUTED
 from gossipsim.report.figures.names import fit_names
+from gossipsim.report.figures.remarks import LostSeeds, mark_lost_seeds
 from gossipsim.report.figures.settings import Plot, save_plot, scale_line, scale_marker
 from gossipsim.report.provenance import Provenance
 from gossipsim.report.scales import add_margin
 from gossipsim.report.style import DASHES, Styles
-from gossipsim.results import LABELS, Cell, safe_name
+from gossipsim.results import LABELS, Cell, is_finite, safe_name
 from gossipsim.results.cells import label_metric
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.utils.containers import group_by
@@ -60,14 +62,41 @@ def chart_spectral_gap(cells: Sequence[Cell], styles: Styles, parts: Composition
 
 
 def chart_property(cells: Sequence[Cell], facets: Facets, metric: str, x: str) -> Chart:
-    """The chart of cells that have finite values of both."""
+    """The chart of the cells from :func:`select_drawable_cells`."""
+    with_values = [cell for cell in cells if cell.values(metric)]
     draw = partial(_draw_over_property, cells=cells, facets=facets, metric=metric, x=x)
-    return Chart(cells, facets, draw, _build_handles(cells, facets), notes=[describe_seeds(cells, metric)])
+    return Chart(cells, facets, draw, _build_handles(cells, facets), notes=[describe_seeds(with_values, metric)])
 
 
 def select_drawable_cells(cells: Sequence[Cell], metric: str, x: str) -> list[Cell]:
-    """The cells that have finite values of both."""
-    return [cell for cell in cells if _read_seeds(cell, metric, x).size]
+    """The cells that have finite values of both, or a graph and lost seeds; [] if no cell has values."""
+    has_point = {id(cell) for cell in cells if _read_seeds(cell, metric, x).size}
+    if not has_point:
+        return []
+    return [cell for cell in cells if id(cell) in has_point or (cell.is_biased(metric) and _read_positions(cell, x))]
+
+
+def _read_positions(cell: Cell, x: str) -> list[float]:
+    """The property of each seed's graph, even if the seed has diverged."""
+    return [value for run in cell.runs if is_finite(value := run.value(x))]
+
+
+def _list_lost_seeds(cells: Sequence[Cell], facets: Facets, metric: str, x: str) -> list[LostSeeds]:
+    points = []
+    for cell in cells:
+        seeds = _read_seeds(cell, metric, x)
+        lost = len(cell.runs) - len(seeds)
+        if not lost:
+            continue
+        if seeds.size:
+            position, mean = seeds.mean(axis=0)
+        else:
+            position = np.mean(_read_positions(cell, x))
+            mean = None
+        graph = facets.styles.topology(cell.labels["cell"])
+        style = replace(facets.styles.of(cell), marker=facets.styles.mark_topology(graph))
+        points.append(LostSeeds(cell, lost, graph, facets.get_title(cell), style, position, mean))
+    return points
 
 
 def _read_seeds(cell: Cell, metric: str, x: str) -> NDArray[np.float64]:
@@ -91,14 +120,16 @@ def _draw_over_property(panels: Mapping[str, Axes], cells: Sequence[Cell], facet
     curves = [Curve("", "", np.ones_like(all_values), np.sort(all_values), None)]
     for index, members in enumerate(_group_lines(cells, facets).values()):
         for title, line in group_by(members, facets.get_title).items():
-            means = sorted(tuple(seeds[id(cell)].mean(axis=0)) for cell in line)
+            means = sorted(tuple(seeds[id(cell)].mean(axis=0)) for cell in line if seeds[id(cell)].size)
             color = _find_shared_color(members, facets.styles)
             panels[title].plot(*zip(*means, strict=True), color=color, linestyle=_pick_dash(index), lw=scale_line(0.8))
-    centers = [_summarize_seeds(seeds[id(cell)]) for cell in cells]
+    lost = _list_lost_seeds(cells, facets, metric, x)
+    drawn = [cell for cell in cells if seeds[id(cell)].size]
+    centers = [_summarize_seeds(seeds[id(cell)]) for cell in drawn]
     for axes in panels.values():
-        _scale_positions(axes, all_positions, x)
+        _scale_positions(axes, np.append(all_positions, [point.x for point in lost]), x)
         scale_vertically(axes, [*curves, *centers], metric, cells, bands=True)
-    for cell, center in zip(cells, centers, strict=True):
+    for cell, center in zip(drawn, centers, strict=True):
         axes = panels[facets.get_title(cell)]
         color = facets.styles.of(cell).color
         marker = facets.styles.mark_topology(facets.styles.topology(cell.labels["cell"]))
@@ -109,6 +140,7 @@ def _draw_over_property(panels: Mapping[str, Axes], cells: Sequence[Cell], facet
         axes.scatter(positions, values, s=scale_marker(2) ** 2, color=color, linewidths=0, alpha=0.6)
     for axes in panels.values():
         nest_markers(axes)
+    mark_lost_seeds(panels, lost, metric)
 
 
 def _summarize_seeds(points: NDArray[np.float64]) -> Curve:

@@ -20,6 +20,7 @@ from gossipsim.report.composition import Composition
 from gossipsim.report.curves import Curve, build_curve, explain_missing_axis
 from gossipsim.report.facets import MAX_LINES, Facets
 from gossipsim.report.figures.names import shorten_compound_names, shorten_name
+from gossipsim.report.figures.remarks import LostSeeds
 from gossipsim.report.provenance import format_count
 from gossipsim.report.style import Style
 from gossipsim.results import Cell, Run, get_metric_value, is_number, summarize
@@ -229,6 +230,29 @@ def build_sweep_lines(groups: Sequence[LineGroup], measure: Callable[[Run], floa
             stds = np.array([summary.std or 0.0 for _, summary in points])
             lines.append(LineData(name, panel, style, np.array([x for x, _ in points]), means, stds, dotted=True))
     return lines
+
+
+def list_lost_seeds(
+    groups: Sequence[LineGroup], measure: Callable[[Run], float | None], drawn: Sequence[Cell]
+) -> list[LostSeeds]:
+    """The cells of these lines in which seeds have no value. Only the `drawn` cells have a point."""
+    has_point = set(map(id, drawn))
+    points = []
+    for name, panel, style, members in groups:
+        for position, cell in members:
+            values = [value for run in cell.complete if (value := measure(run)) is not None]
+            if lost := len(cell.runs) - len(values):
+                mean = float(np.mean(values)) if id(cell) in has_point else None
+                points.append(LostSeeds(cell, lost, name, panel, style, position, mean))
+    return points
+
+
+def add_lost_cells(drawn: Sequence[Cell], cells: Sequence[Cell], path: str, metric: str | None = None) -> list[Cell]:
+    """The cells with a place on an axis of numbers: the `drawn` ones, and those that have lost seeds."""
+    has_point = set(map(id, drawn))
+    return [
+        cell for cell in cells if id(cell) in has_point or (cell.is_biased(metric) and is_number(cell.swept.get(path)))
+    ]
 
 
 def measure_seeds(cell: Cell, measure: Callable[[Run], float | None]) -> list[float]:

@@ -23,6 +23,7 @@ from gossipsim.report.figures.final_values import chart_final_values
 from gossipsim.report.figures.frontier import chart_costs, chart_trade_off, select_priced_cells
 from gossipsim.report.figures.graph_properties import chart_property, chart_spectral_gap, select_drawable_cells
 from gossipsim.report.figures.opening import chart_opening
+from gossipsim.report.figures.overlay import list_colors
 from gossipsim.report.figures.settings import is_customized
 from gossipsim.report.figures.user_frame import show_chart, use_user_sizes
 from gossipsim.report.metrics import list_step_metrics
@@ -49,7 +50,7 @@ Colors = str | Mapping[str, Any] | None
 
 @dataclass(frozen=True)
 class _Request:
-    """The arguments of :meth:`Results.plot` that choose a chart."""
+    """The arguments of :meth:`Results.plot` that choose a chart, and the colors that `ax` already has."""
 
     metric: str | None
     x: str = "epoch"
@@ -60,6 +61,7 @@ class _Request:
     colors: Colors = None
     records: str = "history"
     figure: str | Mapping[str, Any] | None = None
+    taken_colors: frozenset[str] = frozenset()
 
     @property
     def color_by(self) -> str | None:
@@ -92,7 +94,7 @@ class _Request:
 
 def plot(results: Results, metric: str | None = None, x: str = "epoch", ax: Any = None, **options: Any) -> Axes:
     """Draws a chart, and returns the axes of its first panel; see :meth:`Results.plot`."""
-    request = _Request(metric, x, **options)
+    request = _Request(metric, x, taken_colors=list_colors(ax), **options)
     if ax is not None and request.panels:
         raise ValueError("panels need a figure of their own; give either panels or ax")
     with use_user_sizes():
@@ -102,7 +104,7 @@ def plot(results: Results, metric: str | None = None, x: str = "epoch", ax: Any 
             raise ValueError("figure has a metric of its own; give either a metric or figure")
         else:
             chart = _chart_metric(results, metric, request)
-        return show_chart(chart, ax)
+        return show_chart(chart, ax, results.name)
 
 
 def _choose_looks(results: Results, request: _Request) -> tuple[Styles, Composition]:
@@ -121,7 +123,7 @@ def _choose_looks(results: Results, request: _Request) -> tuple[Styles, Composit
     constant = [path for path in grid.paths if path not in grid.varying and path not in ("strategy", TOPOLOGY)]
     fixed = {path: grid.label(grid.cells[0], path) for path in constant if has_methods or is_condition(path)}
     beside = [cell for cell in whole if all(grid.label(cell.coordinates, path) in ("", fixed[path]) for path in fixed)]
-    return styles.restrict(beside), Composition.from_cells(beside)
+    return styles.restrict(beside).avoid_colors(request.taken_colors), Composition.from_cells(beside)
 
 
 def _find_whole_experiment(results: Results) -> list[Cell]:
@@ -265,7 +267,10 @@ def _resolve_axis(results: Results, x: str) -> str:
 
 def _chart_report_figure(results: Results, request: _Request) -> Chart:
     """One of `figures`, or else the first figure of the report."""
-    if replace(request, colors=None, figure=None) != _Request(None) or request.color_by is not None:
+    if (
+        replace(request, colors=None, figure=None, taken_colors=frozenset()) != _Request(None)
+        or request.color_by is not None
+    ):
         raise ValueError("without a metric, plot draws a figure of the report, and takes only ax and a dict of colors")
     plotted_results = select_shown(results)
     figure = _find_figure(results, request.figure)

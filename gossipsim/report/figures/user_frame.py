@@ -5,14 +5,15 @@ from contextlib import contextmanager
 from typing import Any
 
 import matplotlib as mpl
-from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
+from matplotlib.lines import Line2D
 
 from gossipsim.report.figures.chart import Chart
 from gossipsim.report.figures.frame import build_guide_handle
 from gossipsim.report.figures.names import fit_names
+from gossipsim.report.figures.overlay import LegendEntry, overlay_chart
 from gossipsim.report.figures.settings import FONT_SIZE, LINE_WIDTH, MARKER_SIZE, is_customized
 
 # Inches, for text of 10 points.
@@ -30,26 +31,36 @@ def use_user_sizes() -> Iterator[None]:
     scale = mpl.rcParams["font.size"] / FONT_SIZE
     sizes = {"lines.linewidth": scale * LINE_WIDTH, "lines.markersize": scale * MARKER_SIZE}
     settings: Any = {name: size for name, size in sizes.items() if not is_customized(name)}
-    with mpl.rc_context(settings):
+    # A notebook turns on "interactive" with its first figure. `rc_context` would undo that, and hide all later figures.
+    previous = {name: mpl.rcParams[name] for name in settings}
+    mpl.rcParams.update(settings)
+    try:
         yield
+    finally:
+        mpl.rcParams.update(previous)
 
 
-def show_chart(chart: Chart, ax: Axes | None) -> Axes:
+def show_chart(chart: Chart, ax: Axes | None, experiment: str) -> Axes:
     """Draws a chart on the user's axes or in a new figure, and returns its first panel."""
     titles, columns = chart.facets.arrange(chart.cells)
     if ax is not None and len(titles) > 1:
         raise ValueError(f"this figure has {len(titles)} panels, so it needs a figure of its own; leave out ax")
-    panels = _create_axes(chart, titles, columns) if ax is None else {titles[0]: ax}
-    chart.draw(panels)
-    first = _keep_outer_labels(panels)
     handles = [*chart.handles, *chart.baselines]
     if chart.guide:
         handles.append(build_guide_handle(chart.guide))
-    if chart.has_curves and len(handles) > 1:
-        _add_legend(first, handles, below=len(panels) > 1, handle_length=3.5)  # fits every dash pattern
-    elif handles and not chart.has_curves:  # among dots, its marks would look like data
-        has_lines = any(handle.get_linestyle() != "None" for handle in handles)
-        _add_legend(first, handles, below=ax is None, handle_length=2.0 if has_lines else 1.0)
+    if ax is None:
+        panels = _create_axes(chart, titles, columns)
+        chart.draw(panels)
+        first = _keep_outer_labels(panels)
+        entries = [LegendEntry(handle, str(handle.get_label())) for handle in handles]
+    else:
+        first = ax
+        entries = overlay_chart(chart, ax, titles[0], handles, experiment)
+    if chart.has_curves and len(entries) > 1:
+        _add_legend(first, entries, below=len(titles) > 1, handle_length=3.5)  # fits every dash pattern
+    elif entries and not chart.has_curves:  # among dots, its marks would look like data
+        has_lines = any(isinstance(handle, Line2D) and handle.get_linestyle() != "None" for handle, _ in entries)
+        _add_legend(first, entries, below=ax is None, handle_length=2.0 if has_lines else 1.0)
     return first
 
 
@@ -97,7 +108,7 @@ def _measure_font(size: str | float) -> float:
 def _keep_outer_labels(by_title: Mapping[str, Axes]) -> Axes:
     """Removes labels that the panel to the left or below has too, and returns the first panel."""
     panels = list(by_title.values())
-    if len(panels) == 1:  # it may be the user's
+    if len(panels) == 1:
         return panels[0]
     grid = panels[0].get_gridspec()
     assert grid is not None
@@ -114,16 +125,17 @@ def _keep_outer_labels(by_title: Mapping[str, Axes]) -> Axes:
     return panels[0]
 
 
-def _add_legend(axes: Axes, handles: Sequence[Artist], *, below: bool, handle_length: float) -> None:
+def _add_legend(axes: Axes, entries: Sequence[LegendEntry], *, below: bool, handle_length: float) -> None:
     """One legend: in the axes, or below all panels of their figure."""
-    options: dict[str, Any] = {"handles": handles, "frameon": False, "handlelength": handle_length}
+    handles, labels = zip(*entries, strict=True)
+    options: dict[str, Any] = {"handles": handles, "labels": labels, "frameon": False, "handlelength": handle_length}
     size = mpl.rcParams["legend.fontsize"]
     if not below:
         axes.legend(fontsize=size if is_customized("legend.fontsize") else "small", **options)
         return
     figure = axes.figure
     assert isinstance(figure, Figure)
-    letters = max(len(line) for handle in handles for line in str(handle.get_label()).split("\n"))
+    letters = max(len(line) for label in labels for line in label.split("\n"))
     entry_width = (_HANDLE_WIDTH + _LETTER_WIDTH * letters) * _measure_font(size)
     rows = -(-len(handles) // max(1, int(figure.get_figwidth() / entry_width)))
     if not is_customized("figure.figsize"):  # the margin holds one row

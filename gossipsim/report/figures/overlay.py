@@ -1,0 +1,134 @@
+"""Adds a chart to the user's axes. Their earlier content stays in view and in the legend."""
+
+from collections.abc import Sequence
+from typing import Any, Literal, NamedTuple
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.colors import to_hex
+from matplotlib.lines import Line2D
+from matplotlib.ticker import FixedLocator
+
+from gossipsim.config.models import Axis as AxisConfig
+from gossipsim.report.figures.axes import apply_axis_config, get_plain_label
+from gossipsim.report.figures.chart import Chart
+from gossipsim.report.figures.dots import PlaceFormatter
+from gossipsim.report.scales import add_margin
+
+Side = Literal["x", "y"]
+_SIDES: tuple[Side, ...] = ("x", "y")
+
+
+class LegendEntry(NamedTuple):
+    """An artist or a container of artists, and its text."""
+
+    handle: Any
+    label: str
+
+
+def list_colors(axes: Axes | None) -> frozenset[str]:
+    """The colors of the lines on the axes and in their legend."""
+    if axes is None:
+        return frozenset()
+    artists = [*axes.lines, *(entry.handle for entry in _read_entries(axes))]
+    return frozenset(to_hex(artist.get_color()) for artist in artists if _read_look(artist))
+
+
+def overlay_chart(
+    chart: Chart, axes: Axes, panel: str, handles: Sequence[Line2D], experiment: str
+) -> list[LegendEntry]:
+    """Draws the only panel of a chart, and returns the earlier entries of the legend, followed by its `handles`.
+
+    If names repeat, the new entries also name their metric if that differs, and otherwise their `experiment`.
+    """
+    entries = _read_entries(axes)
+    extents = {side: _read_extent(axes, side) for side in _SIDES}
+    was_log = {"x": axes.get_xscale() == "log", "y": axes.get_yscale() == "log"}
+    taken = {entry.label for entry in entries}
+    if axes.has_data() and isinstance(axes.xaxis.get_major_formatter(), PlaceFormatter) and not chart.handles:
+        handles = [*chart.place_handles, *handles]  # the axis names these dots, but not their experiment
+        taken |= {str(handle.get_label()) for handle in chart.place_handles}
+    earlier_lines = len(axes.lines)
+    earlier_metric = get_plain_label(axes.yaxis)
+    chart.draw({panel: axes})
+    metric = get_plain_label(axes.yaxis)
+    for side, extent in extents.items():
+        _extend_axis(axes, side, extent, was_log=was_log[side])
+
+    # An entry such as "best for its cost" explains both charts.
+    explained = [(label, _read_look(handle)) for handle, label in entries]
+    handles = [handle for handle in handles if (handle.get_label(), _read_look(handle)) not in explained]
+    names = [str(handle.get_label()) for handle in handles]
+    origin = experiment if earlier_metric in ("", metric) else metric
+    suffix = _choose_suffix(names, taken, origin)
+    for line in axes.lines[earlier_lines:]:  # the user may call `legend()` again
+        if line.get_label() in names:
+            line.set_label(f"{line.get_label()}{suffix}")
+    return entries + [LegendEntry(handle, name + suffix) for handle, name in zip(handles, names, strict=True)]
+
+
+def _choose_suffix(names: Sequence[str], taken: set[str], origin: str) -> str:
+    """The first ending with which no name is taken."""
+    suffixes = ["", f" ({origin})"] if origin else [""]
+    suffixes += [f" #{number}" for number in range(len(suffixes) + 1, len(taken) + 4)]
+    return next(suffix for suffix in suffixes if taken.isdisjoint(name + suffix for name in names))
+
+
+def _read_look(handle: Any) -> tuple[str, str] | None:
+    """The color and the pattern of a line; None for other handles, and for the empty handle of a note."""
+    if not isinstance(handle, Line2D) or handle.get_linestyle() == handle.get_marker() == "None":
+        return None
+    return to_hex(handle.get_color()), str(handle.get_linestyle())
+
+
+def _read_entries(axes: Axes) -> list[LegendEntry]:
+    """The entries of the legend, and then the labeled artists that it lacks."""
+    unlisted = list(map(LegendEntry, *axes.get_legend_handles_labels()))
+    legend = axes.get_legend()
+    if legend is None:
+        return unlisted
+    entries = []
+    for handle, text in zip(filter(None, legend.legend_handles), legend.texts, strict=True):
+        # A legend has only copies, and just a part of an error bar. The user may have given it other texts.
+        originals = [entry for entry in unlisted if entry.label == text.get_text()]
+        if look := _read_look(handle):
+            originals += [entry for entry in unlisted if _read_look(entry.handle) == look]
+        if originals:
+            unlisted.remove(originals[0])
+        entries.append(LegendEntry(originals[0].handle if originals else handle, text.get_text()))
+    return entries + unlisted
+
+
+def _read_extent(axes: Axes, side: Side) -> list[float]:
+    """The ends of the visible data along an axis, and their smallest positive value, for a log axis."""
+    axis = axes.xaxis if side == "x" else axes.yaxis
+    ends = axis.get_data_interval()
+    if not axes.has_data() or not np.isfinite(ends).all():  # a horizontal line has no ends along x
+        return []
+    values = np.array([*ends, min(axis.get_minpos(), ends[1])])
+    is_autoscaled = axes.get_autoscalex_on() if side == "x" else axes.get_autoscaley_on()
+    if not is_autoscaled:
+        low, high = sorted(axis.get_view_interval())
+        values = np.clip(values, low, high)
+    return list(values)
+
+
+def _extend_axis(axes: Axes, side: Side, values: Sequence[float], *, was_log: bool) -> None:
+    """Widens an axis until it includes the earlier values. Their log scale stays, if it can show the chart."""
+    axis = axes.xaxis if side == "x" else axes.yaxis
+    if not values or isinstance(axis.get_major_formatter(), PlaceFormatter):
+        return
+    low, high = sorted(axis.get_view_interval())
+    returns_to_log = was_log and axis.get_scale() != "log" and low > 0
+    is_log = returns_to_log or axis.get_scale() == "log"
+    outside = [value for value in values if not low <= value <= high and (value > 0 or not is_log)]
+    if not outside:
+        return
+    ends = np.array([min(low, *outside), max(high, *outside)])
+    limits = np.exp(add_margin(*np.log(ends))) if is_log else np.array(add_margin(*ends))
+    if returns_to_log:  # log ticks are written out, so a factor in the label would be wrong
+        axis.set_label_text(get_plain_label(axis))
+    if returns_to_log or isinstance(axis.get_major_locator(), FixedLocator):  # the ticks suit only the chart
+        apply_axis_config(axes, side, AxisConfig(limits=limits.tolist()), limits, logarithmic=is_log)
+    else:
+        axes.set(**{f"{side}lim": limits})

@@ -1,0 +1,93 @@
+"""`results.plot` keeps matplotlib's state, and what is already on the user's axes."""
+
+import importlib
+from dataclasses import replace
+
+import matplotlib as mpl
+import pytest
+from matplotlib.axes import Axes
+from matplotlib.colors import to_hex
+from matplotlib.figure import Figure
+
+from gossipsim.report.figures import benchmarks
+from tests.report.test_final_values import build_results, read_dots
+from tests.report.test_lost_seeds import METRIC, build_sweep
+
+FIRST = build_results({("SGD", "gossip"): [0.9, 0.92], ("Muon", "gossip"): [0.8, 0.82]})
+
+
+def read_legend(axes: Axes) -> list[str]:
+    return [text.get_text() for text in axes.get_legend().texts]
+
+
+def read_colors(axes: Axes) -> list[str]:
+    return [to_hex(line.get_color()) for line in axes.get_legend_handles_labels()[0]]
+
+
+def test_plot_restores_only_its_own_settings() -> None:
+    axes = Figure().subplots()
+    axes.callbacks.connect("xlim_changed", lambda _: mpl.interactive(True))  # as a notebook does during a plot
+    with mpl.rc_context({"interactive": False}):
+        before = dict(mpl.rcParams.copy())
+        FIRST.plot(METRIC, ax=axes)
+        with pytest.raises(ValueError, match="stratgy"):
+            FIRST.plot(METRIC, x="stratgy")
+        assert dict(mpl.rcParams.copy()) == before | {"interactive": True}
+
+
+def test_benchmarks_choose_no_backend(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mpl, "use", pytest.fail)
+    importlib.reload(benchmarks)
+
+
+def test_own_artists_stay_in_the_legend_and_in_view() -> None:
+    axes = Figure().subplots()
+    axes.axhline(1.5, label="renamed")
+    axes.errorbar([20], [0.5], [0.1], label="measured")
+    axes.legend(axes.get_legend_handles_labels()[0], ["published", "measured"])
+    axes.axvspan(0, 1, label="warmup")
+    FIRST.plot(METRIC, ax=axes)
+    assert read_legend(axes) == ["published", "measured", "warmup", "SGD", "Muon"]
+    assert axes.get_xlim()[1] > 20
+    assert axes.get_ylim()[1] > 1.5
+
+
+def test_further_experiments_get_other_colors_and_names() -> None:
+    axes = FIRST.plot(METRIC, ax=Figure().subplots())
+    for _ in range(2):
+        replace(FIRST, name="wide").plot(METRIC, ax=axes)
+    assert read_legend(axes) == ["SGD", "Muon", "SGD (wide)", "Muon (wide)", "SGD #3", "Muon #3"]
+    assert axes.get_legend_handles_labels()[1] == read_legend(axes)
+    assert len(set(read_colors(axes))) == 6
+
+
+def test_free_and_requested_colors_are_kept() -> None:
+    usual = read_colors(FIRST.plot(METRIC, ax=Figure().subplots()))
+    axes = Figure().subplots()
+    for optimizer in ("SGD", "Muon"):
+        FIRST.where(optimizer=optimizer).plot(METRIC, ax=axes)
+    FIRST.where(optimizer="Muon").plot(METRIC, ax=axes, colors={"Muon": usual[0]})
+    assert read_colors(axes) == [*usual, usual[0]]
+
+
+def test_an_earlier_sweep_stays_in_view() -> None:
+    axes = build_sweep(SGD={0.01: [0.2], 0.1: [0.3], 1e3: [None]}).plot(METRIC, x="rate", ax=Figure().subplots())
+    build_sweep(SGD={1: [0.8], 10: [0.9]}).plot(METRIC, x="rate", ax=axes)
+    assert list(axes.get_xticks()) == pytest.approx([0.01, 0.1, 1, 10, 100, 1000])
+    assert axes.get_ylim()[0] < 0.2
+    assert axes.get_ylim()[1] > 0.9
+
+
+def test_earlier_dots_keep_the_names_of_their_places() -> None:
+    axes = FIRST.plot(METRIC, x="optimizer", ax=Figure().subplots())
+    second = build_results({("Adam", "gossip"): [0.5, 0.6], ("SGD", "gossip"): [0.3, 0.4]})
+    second.plot(METRIC, x="optimizer", ax=axes)
+    assert read_dots(axes) == [("SGD", [0.9, 0.92]), ("Muon", [0.8, 0.82]), ("Adam", [0.5, 0.6]), ("SGD", [0.3, 0.4])]
+    assert read_legend(axes) == ["Adam #2", "SGD #2"]
+
+
+def test_an_earlier_log_axis_stays_and_has_no_factor() -> None:
+    axes = Figure().subplots()
+    axes.semilogy([1, 2], [1e-8, 1])
+    build_sweep(SGD={1: [2e-5], 2: [3e-5]}).plot(METRIC, x="rate", ax=axes)
+    assert (axes.get_yscale(), axes.get_ylabel()) == ("log", "test accuracy")
