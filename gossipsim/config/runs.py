@@ -8,7 +8,7 @@ import json
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import InitVar, dataclass, field
-from functools import cached_property, lru_cache
+from functools import cache, cached_property
 from pathlib import Path as FilePath
 from typing import Any, Literal
 
@@ -271,12 +271,12 @@ def hash_file(path: str) -> str | None:
         return None
     try:
         status = os.stat(file)
-        return _hash_file_cached(file, status.st_ino, status.st_size, status.st_mtime_ns)
+        return _hash_file_cached(os.path.realpath(file), status.st_ino, status.st_size, status.st_mtime_ns)
     except OSError:
         return None
 
 
-@lru_cache(maxsize=1024)
+@cache  # shards are hashed in turn, so a cache with fewer entries than shards would never hit
 def _hash_file_cached(file: str, *_: int) -> str:
     with open(file, "rb") as stream:
         return hashlib.file_digest(stream, "sha256").hexdigest()

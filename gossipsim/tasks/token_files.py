@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import glob
 import hashlib
-import mmap
 import os
+import weakref
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from gossipsim.config.runs import hash_file, hash_files
 from gossipsim.files.paths import FileError, resolve_spelling
+from gossipsim.world.shared_memory import map_file, unmap_memory
 
 Tokens = NDArray[Any]
 CorpusPaths = str | Sequence[str]
@@ -81,8 +82,7 @@ def map_shards(source: CorpusPaths) -> dict[str, Tokens]:
 
 def refer_to_file(tokens: Tokens) -> object:
     """For the tokens of a whole mapped file, a stand-in whose copies map it again; other tokens as they are."""
-    base: object = tokens.base  # a part of a file has an array there
-    if isinstance(tokens, np.memmap) and isinstance(base, mmap.mmap):
+    if isinstance(tokens, np.memmap) and tokens.filename is not None:  # a slice is a plain array
         return _FileReference(str(tokens.filename))
     return tokens
 
@@ -126,19 +126,43 @@ def _is_readable(file: Path) -> bool:
     return True
 
 
+class _MappedFile:
+    """The bytes of a file, read-only, for `numpy.asarray`. They stay mapped while an array uses them.
+
+    A map of numpy keeps its file open, and a corpus can have more shards than a process may open files.
+    """
+
+    def __init__(self, file: Path) -> None:
+        with file.open("rb") as stream:
+            size = os.fstat(stream.fileno()).st_size
+            address = map_file(stream.fileno(), 0, size, writable=False)
+        self.__array_interface__ = {"version": 3, "shape": (size,), "typestr": "|u1", "data": (address, True)}
+        weakref.finalize(self, unmap_memory, address, size).atexit = False  # a thread may still read at exit
+
+
 def _map_token_file(path: str) -> Tokens:
-    """Tokens from a file, memory-mapped."""
+    """Tokens from a file, memory-mapped. The file does not stay open, and their `filename` maps them again."""
     file = Path(resolve_spelling(path))
     if not file.is_file():
         raise FileError(f"{file.absolute()} does not exist")
-    if file.suffix.lower() == ".npy":
-        tokens = np.load(file, mmap_mode="r", allow_pickle=False)
-        if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
-            raise FileError(
-                f"{file} has {tokens.dtype} of shape {tokens.shape}; tokens must be integers in one dimension"
-            )
-        return tokens  # type: ignore[no-any-return]
-    return _map_binary_tokens(file)
+    opened = _open_npy_tokens(file) if _is_npy(file) else _open_binary_tokens(file)
+    content = np.asarray(_MappedFile(file))[opened.offset : opened.offset + opened.nbytes]
+    tokens: np.memmap[Any, Any] = content.view(opened.dtype).view(np.memmap)  # stored keys have this class
+    # They also have the target of a link. But the suffix decides the format, and the target may have another one.
+    target = file.resolve()
+    tokens.filename = str(target if _is_npy(target) == _is_npy(file) else file.absolute())
+    return tokens
+
+
+def _is_npy(file: Path) -> bool:
+    return file.suffix.lower() == ".npy"
+
+
+def _open_npy_tokens(file: Path) -> np.memmap[Any, Any]:
+    tokens: np.memmap[Any, Any] = np.load(file, mmap_mode="r", allow_pickle=False)
+    if tokens.ndim != 1 or tokens.dtype.kind not in "iu":
+        raise FileError(f"{file} has {tokens.dtype} of shape {tokens.shape}; tokens must be integers in one dimension")
+    return tokens
 
 
 _LLM_C_DTYPES = {20240520: "<u2", 20240801: "<u4"}
@@ -151,7 +175,7 @@ _HEADER_WORDS = 256
 """Length of such a file's header in 32-bit integers. The third one is the number of tokens."""
 
 
-def _map_binary_tokens(file: Path) -> Tokens:
+def _open_binary_tokens(file: Path) -> np.memmap[Any, Any]:
     """The tokens in a binary file, with or without the header of llm.c.
 
     Raises:
@@ -161,9 +185,17 @@ def _map_binary_tokens(file: Path) -> Tokens:
     header = np.fromfile(file, dtype="<i4", count=_HEADER_WORDS)
     dtype = _LLM_C_DTYPES.get(int(header[0])) if len(header) == _HEADER_WORDS else None
     if dtype is not None:
-        count, available = int(header[2]), (size - 4 * _HEADER_WORDS) // np.dtype(dtype).itemsize
+        count = int(header[2])
+        width = np.dtype(dtype).itemsize
+        token_bytes = size - 4 * _HEADER_WORDS
+        available = token_bytes // width
         if count > available:
             raise FileError(f"{file} is truncated: its header declares {count} tokens, but {available} follow")
+        if count < available and token_bytes in (4 * count, 8 * count):  # any other surplus may be padding
+            raise FileError(
+                f"{file} has the size of {count} tokens of {8 * token_bytes // count} bits, but its header declares "
+                f"{8 * width} bits; save them as .npy"
+            )
         return np.memmap(file, dtype=dtype, mode="r", offset=4 * _HEADER_WORDS, shape=(count,))
     if size % 2:
         raise FileError(f"{file} has {size} bytes, which is not a multiple of the 2 bytes per token")

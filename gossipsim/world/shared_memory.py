@@ -11,6 +11,7 @@ which bounds the size of the outbox. Direct delivery would wait at least as long
 from __future__ import annotations
 
 import ctypes
+import mmap
 import os
 import sys
 import time
@@ -473,7 +474,7 @@ class Semaphores:
                 return self.take(address)
 
 
-def map_file(file: int, start: int, length: int) -> int:
+def map_file(file: int, start: int, length: int, *, writable: bool = True) -> int:
     """Maps `length` bytes of an open file from `start` on, a multiple of the page size. Returns their address.
 
     Raises:
@@ -482,9 +483,9 @@ def map_file(file: int, start: int, length: int) -> int:
     libc = ctypes.CDLL(None, use_errno=True)
     libc.mmap.restype = ctypes.c_void_p
     libc.mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, *(ctypes.c_int,) * 3, ctypes.c_int64)
-    read_write, shared, failed = 3, 1, ctypes.c_void_p(-1).value
-    address = libc.mmap(None, length, read_write, shared, file, start)
-    if address is None or address == failed:
+    protection = mmap.PROT_READ | mmap.PROT_WRITE if writable else mmap.PROT_READ
+    address = libc.mmap(None, length, protection, mmap.MAP_SHARED, file, start)
+    if address is None or address == ctypes.c_void_p(-1).value:
         raise OSError(ctypes.get_errno(), f"mmap: {os.strerror(ctypes.get_errno())}")
     return int(address)
 

@@ -1,7 +1,10 @@
 """Several files of tokens are one corpus."""
 
 import copy
+import hashlib
+import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -11,7 +14,7 @@ from torch.utils.data import ConcatDataset
 from gossipsim.data import ByGroup
 from gossipsim.data.columns import OnDemand
 from gossipsim.introspection.identity import identify_object
-from gossipsim.tasks import DatasetTask, TextTask, text
+from gossipsim.tasks import DatasetTask, TextTask, text, token_files
 
 SHARDS = ["train_0.bin", "train_1.bin", "train_2.bin"]
 
@@ -138,3 +141,65 @@ def test_other_arrays_in_a_folder_of_texts_get_no_message():
     Path("texts/a.txt").write_text("Nodes on a ring. " * 10)
     np.save("texts/embeddings.npy", np.eye(3))
     assert TextTask("texts", context=2).assumptions == ()
+
+
+def test_task_and_its_copy_keep_no_shard_open(monkeypatch):
+    monkeypatch.setattr(text, "MAX_HELD_TOKENS", 10)
+    np.save("more.npy", np.arange(500, 530, dtype=">i4"))
+    before = len(os.listdir("/dev/fd"))
+    task = TextTask([*SHARDS, "more.npy"], context=8, test=0)
+    copied = copy.deepcopy(task)
+    assert len(os.listdir("/dev/fd")) <= before
+    assert task.train[9][0].tolist() == copied.train[9][0].tolist() == list(range(500, 508))
+
+
+def test_shard_is_read_only_and_mapped_until_its_last_slice_is_freed(monkeypatch):
+    unmap = Mock(wraps=token_files.unmap_memory)
+    monkeypatch.setattr(token_files, "unmap_memory", unmap)
+    part = token_files.map_shards("val.bin")["val.bin"][2:4]
+    assert (unmap.call_count, part.flags.writeable) == (0, False)
+    assert copy.deepcopy(token_files.refer_to_file(part)).tolist() == [302, 303]
+    del part
+    assert unmap.call_count == 1
+
+
+@pytest.mark.slow
+def test_each_of_a_thousand_shards_is_hashed_once(monkeypatch):
+    monkeypatch.setattr(text, "MAX_HELD_TOKENS", 10)
+    for k in range(1030):
+        np.arange(9, dtype=np.uint16).tofile(f"many_{k}.bin")
+    monkeypatch.setattr(hashlib, "file_digest", Mock(wraps=hashlib.file_digest))
+    TextTask.inputs("many_*.bin", tokens="bytes")
+    copy.deepcopy(TextTask("many_*.bin", context=8, test=0))
+    assert hashlib.file_digest.call_count == 1030
+
+
+@pytest.mark.parametrize("link", ["link.npy", "link.bin"])
+@pytest.mark.parametrize("target", ["blob", "blob.npy", "blob.bin"])
+def test_copy_reads_a_linked_shard_in_the_format_of_the_link(link, target, monkeypatch):
+    monkeypatch.setattr(text, "MAX_HELD_TOKENS", 10)
+    np.save("link.npy", np.arange(30, dtype=np.uint32))
+    np.arange(30, dtype=np.uint16).tofile("link.bin")
+    Path(link).symlink_to(Path(link).rename(target))
+    task = TextTask([link], context=8, test=0)
+    monkeypatch.chdir("..")
+    assert copy.deepcopy(copy.deepcopy(task)).train[1][0].tolist() == list(range(8, 16))
+
+
+def write_with_header(magic, dtype, padding=0):
+    header = np.zeros(256, "<i4")
+    header[:3] = magic, 1, 30
+    Path("llm.bin").write_bytes(header.tobytes() + np.arange(30, dtype=dtype).tobytes() + bytes(padding))
+
+
+@pytest.mark.parametrize(("magic", "declared", "bits"), [(20240520, 16, 32), (20240520, 16, 64), (20240801, 32, 64)])
+def test_tokens_wider_than_their_header_are_refused(magic, declared, bits):
+    write_with_header(magic, f"uint{bits}")
+    with pytest.raises(ValueError, match=f"30 tokens of {bits} bits, but its header declares {declared} bits"):
+        TextTask("llm.bin", context=8)
+
+
+@pytest.mark.parametrize("padding", [1, 4, 3012])
+def test_padding_after_the_declared_tokens_is_skipped(padding):
+    write_with_header(20240520, "uint16", padding)
+    assert token_files.map_shards("llm.bin")["llm.bin"].tolist() == list(range(30))
