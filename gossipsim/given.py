@@ -22,7 +22,12 @@ import weakref
 from collections.abc import Callable
 from typing import Any, ParamSpec, TypeVar
 
-from gossipsim.introspection.identity import have_same_identity, identify_object, identify_with_earlier_digest
+from gossipsim.introspection.identity import (
+    ADDED_ATTRIBUTES,
+    have_same_identity,
+    identify_object,
+    identify_with_earlier_digests,
+)
 from gossipsim.spec.build import iter_nested
 from gossipsim.spec.built import AnnotatedPath, BuiltPath, check_unchanged
 from gossipsim.spec.formulas import is_formula, uses_seed
@@ -31,6 +36,9 @@ from gossipsim.utils.hooks import get_hook
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+EARLIER_VERSIONS = range(len(ADDED_ATTRIBUTES))
+"""The indices of `ObjectPath.earlier`, from the newest version to the oldest."""
 
 _DIGEST_DIGITS = 12
 _MAX_ARRAY_SIZE = 4096  # the links of 64 nodes; every run.json repeats the numbers
@@ -43,12 +51,12 @@ class ObjectPath(AnnotatedPath):
     Attributes:
         value: The object.
         factory: The class or function that the path names.
-        earlier: Its path in earlier versions, if that differs; see :mod:`gossipsim.compat.keys`.
+        earlier: Its path before each of the `ADDED_ATTRIBUTES`, if any differs; see :mod:`gossipsim.compat.keys`.
     """
 
     value: Any
     factory: Any
-    earlier: ObjectPath | None = None
+    earlier: tuple[ObjectPath, ...] = ()
 
 
 class PartPath(AnnotatedPath):
@@ -284,7 +292,7 @@ def _register_object(value: Any, name: str, factory: Any) -> dict[str, Any]:
 
     An object that cannot be identified gets a new path each time, so its results are never reused.
     """
-    (digest, unknown), earlier_digest = identify_with_earlier_digest(value)
+    (digest, unknown), earlier_digests = identify_with_earlier_digests(value)
     if unknown:
         # The first and the last object of a long path say enough. Those in between are the insides of a library.
         place = re.sub(r"^([^.]*\.\w+).*\..*\.(\w+)$", r"\1, which holds a \2", unknown[0])
@@ -292,8 +300,8 @@ def _register_object(value: Any, name: str, factory: Any) -> dict[str, Any]:
         job = [os.environ.get(variable) for variable in ("TORCHELASTIC_RUN_ID", "MASTER_PORT")]  # the same on all ranks
         digest = identify_object([digest, job if any(job) else secrets.token_hex()]).digest
     path = _register_path(value, name, factory, digest)
-    if not unknown and earlier_digest != digest:
-        path.earlier = _register_path(value, name, factory, earlier_digest)
+    if not unknown and set(earlier_digests) != {digest}:
+        path.earlier = tuple(_register_path(value, name, factory, earlier) for earlier in earlier_digests)
     return {"class": path, "params": {}, "name": name}
 
 

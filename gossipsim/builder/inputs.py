@@ -16,7 +16,7 @@ from typing import NamedTuple
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.config import RunSpec
 from gossipsim.config.runs import hash_json
-from gossipsim.given import find_object_paths
+from gossipsim.given import EARLIER_VERSIONS, find_object_paths
 from gossipsim.introspection.bytecode import list_operands
 from gossipsim.introspection.outside import describe_name
 from gossipsim.introspection.own_code import iter_class_paths
@@ -125,8 +125,11 @@ class _Call:
         if paths and paths not in self.snapshots:
             self.snapshots[paths] = _Snapshot(paths)
             # A stored run with earlier digests is met only after the checks, which may change the values.
-            earlier = {str(path): str(path.earlier) for path in find_object_paths(run.deciding) if path.earlier}
-            self.snapshots.setdefault(tuple(sorted(earlier.get(path, path) for path in paths)), self.snapshots[paths])
+            renamed = [path for path in find_object_paths(run.deciding) if path.earlier]
+            for version in EARLIER_VERSIONS:
+                earlier = {str(path): str(path.earlier[version]) for path in renamed}
+                earlier_paths = tuple(sorted(earlier.get(path, path) for path in paths))
+                self.snapshots.setdefault(earlier_paths, self.snapshots[paths])
         return self.snapshots.get(paths)
 
     def list_reads(self, snapshot: _Snapshot) -> Reads:

@@ -2,13 +2,15 @@
 
 Format 1 left out the user's own code and most files, and at first also data sets. Later versions named some built-in
 parts, such as a `Links` object, by the digest of the object instead of their params. Up to revision 4, the digest of a
-constrained optimizer did not cover the rules that wait for the parameters' names.
+constrained optimizer did not cover the rules that wait for the parameters' names. Up to version 0.2.0, the digest of a
+trainer did not cover `last_eval_samples`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -25,7 +27,7 @@ from gossipsim.config.runs import (
     strip_names,
 )
 from gossipsim.files.idx import AS_PUBLISHED
-from gossipsim.given import ObjectPath, PartPath
+from gossipsim.given import EARLIER_VERSIONS, ObjectPath, PartPath
 from gossipsim.results.existing import read_run_directories
 from gossipsim.spec.build import iter_specs
 
@@ -48,31 +50,32 @@ def name_by_digest(value: Any) -> Any:
     return {key: name_by_digest(item) for key, item in value.items()}
 
 
-def _use_earlier_paths(value: Any) -> Any:
-    """A copy of specs in which objects have their earlier digests."""
+def _use_earlier_paths(value: Any, version: int) -> Any:
+    """A copy of specs in which objects have their digests of one of the `EARLIER_VERSIONS`."""
     if isinstance(value, list):
-        return [_use_earlier_paths(item) for item in value]
+        return [_use_earlier_paths(item, version) for item in value]
     if isinstance(value, Mapping):
-        return {key: _use_earlier_paths(item) for key, item in value.items()}
-    if isinstance(value, ObjectPath):
-        return value.earlier or value
+        return {key: _use_earlier_paths(item, version) for key, item in value.items()}
+    if isinstance(value, ObjectPath) and value.earlier:
+        return value.earlier[version]
     return value
 
 
 def list_digest_forms(run: RunSpec) -> tuple[RunSpec, ...]:
-    """The same run with the earlier digests of its objects, and then with :func:`name_by_digest`, too.
+    """The same run with each version of its objects' earlier digests, and the oldest with :func:`name_by_digest`, too.
 
-    There are always two forms. One that changes nothing is the run itself.
+    All runs have the same number of forms. One that changes nothing is the run itself.
     """
     if run not in _digest_forms:
         paths = [spec["class"] for spec in iter_specs(run.deciding)]
-        earlier = None  # an entry that holds the run itself would never be freed
+        # An entry that holds the run itself would never be freed.
+        earlier: list[RunSpec | None] = [None] * len(EARLIER_VERSIONS)
         if any(isinstance(path, ObjectPath) and path.earlier for path in paths):
-            earlier = _rename_parts(run, _use_earlier_paths)
+            earlier = [_rename_parts(run, partial(_use_earlier_paths, version=version)) for version in EARLIER_VERSIONS]
         by_digest = None
         if any(isinstance(path, PartPath) for path in paths):
-            by_digest = _rename_parts(earlier or run, name_by_digest)
-        _digest_forms[run] = earlier, by_digest or earlier
+            by_digest = _rename_parts(earlier[-1] or run, name_by_digest)
+        _digest_forms[run] = *earlier, by_digest or earlier[-1]
     return tuple(form or run for form in _digest_forms[run])
 
 

@@ -50,6 +50,9 @@ _HASHED_BY_ATTRIBUTES = {
 }
 """Classes of torch that are identified by their attributes, except these."""
 
+ADDED_ATTRIBUTES = ("last_eval_samples", "_unnamed_rules")
+"""Attributes of trainers and of constrained optimizers that the keys of earlier versions lack, the newest first."""
+
 _RANK_VARIABLES = ("RANK", "LOCAL_RANK", "GROUP_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_PORT")
 """Environment variables that depend on the layout of a job."""
 
@@ -74,13 +77,17 @@ def identify_object(value: object) -> Identity:
     return ObjectHasher(_hash_bytes).identify(value)
 
 
-def identify_with_earlier_digest(value: object) -> tuple[Identity, str]:
-    """The identity of an object, and its digest in the versions whose optimizers did not keep their unnamed rules."""
-    hasher = _RuleHasher(omits_rules=False)
+def identify_with_earlier_digests(value: object) -> tuple[Identity, list[str]]:
+    """The identity of an object, and its digest in the versions before each of the `ADDED_ATTRIBUTES`."""
+    hasher = _EarlierHasher(omitted=())
     identity = hasher.identify(value)
-    if not hasher.has_met_rules:
-        return identity, identity.digest
-    return identity, _RuleHasher(omits_rules=True).identify(value).digest
+    digest = identity.digest
+    earlier_digests = []
+    for count, name in enumerate(ADDED_ATTRIBUTES, start=1):
+        if name in hasher.met:
+            digest = _EarlierHasher(omitted=ADDED_ATTRIBUTES[:count]).identify(value).digest
+        earlier_digests.append(digest)
+    return identity, earlier_digests
 
 
 def have_same_identity(first: object, second: object) -> bool:
@@ -215,19 +222,23 @@ class ObjectHasher:
             return [f"{cls.__module__}.{cls.__qualname__}".encode()]
 
 
-class _RuleHasher(ObjectHasher):
-    """Notes or omits `_unnamed_rules` of constrained optimizers, even within another object such as a scheduler."""
+class _EarlierHasher(ObjectHasher):
+    """Notes the `ADDED_ATTRIBUTES` and omits some, even within another object such as a scheduler."""
 
-    def __init__(self, *, omits_rules: bool) -> None:
+    def __init__(self, omitted: tuple[str, ...]) -> None:
         super().__init__(_hash_bytes)
-        self._omits_rules = omits_rules
-        self.has_met_rules = False
+        self._omitted = omitted
+        self.met: set[str] = set()
 
     def _hash_entries(self, entries: Mapping[Any, Any], path: str) -> Iterable[bytes]:
-        if type(entries) is dict and "_unnamed_rules" in entries:
-            self.has_met_rules = True
-            if self._omits_rules:
-                entries = {name: value for name, value in entries.items() if name != "_unnamed_rules"}
+        for added in ADDED_ATTRIBUTES:
+            if type(entries) is not dict or added not in entries:
+                continue
+            if added == "last_eval_samples" and entries[added] is not None:  # earlier versions read all samples
+                continue
+            self.met.add(added)
+            if added in self._omitted:
+                entries = {name: value for name, value in entries.items() if name != added}
         return super()._hash_entries(entries, path)
 
 

@@ -16,7 +16,7 @@ from gossipsim import given
 from gossipsim.config.json_source import to_json
 from gossipsim.config.runs import finalize_spec
 from gossipsim.config.schema import list_builtin_parts
-from gossipsim.introspection.identity import have_same_identity, identify_object
+from gossipsim.introspection.identity import have_same_identity, identify_object, identify_with_earlier_digests
 from gossipsim.network import Links, LogNormal, PerEdge, PerNode
 from gossipsim.optim.constraints import L1, L2
 from gossipsim.spec import build, locate
@@ -202,4 +202,30 @@ def test_run_is_found_under_the_digest_of_an_optimizer_without_its_rules(launch)
     old = launch(model, (X, Y), optimizer=optimizer, links=Links(drop=0.1))
     vars(optimizer)["_unnamed_rules"] = rules
     found = train(model, (X, Y), optimizer=optimizer, links=Links(drop=0.1))
+    assert (found.directory, found.runs[0].timing) == (old.directory, old.runs[0].timing)
+
+
+def test_trainer_object_has_the_digests_of_its_releases():
+    """Versions 0.3.0 and 0.2.0 have computed them. A new option must not become an attribute unless it is given."""
+    identity, earlier = identify_with_earlier_digests(gs.trainers.SupervisedTrainer(steps=3, device="cpu"))
+    assert (identity.digest[:12], earlier[0][:12]) == ("6a5cbb23298a", "838c9fb41590")
+    identity, earlier = identify_with_earlier_digests(gs.trainers.SupervisedTrainer(steps=3, last_eval_samples=5))
+    assert set(earlier) == {identity.digest}
+
+
+class OwnTrainer(gs.trainers.SupervisedTrainer):
+    pass
+
+
+@pytest.mark.slow
+@pytest.mark.reuse_checks
+def test_run_is_found_under_the_earlier_digest_of_a_trainer_beside_an_optimizer_with_rules():
+    model = net()
+    trainer = OwnTrainer(steps=2, engine="loop")
+    optimizer = gs.optim.StochasticFrankWolfe(model.parameters(), choose_ball)
+    options = {"optimizer": optimizer, "nodes": 2, "overrides": {"trainer": trainer}}
+    del trainer.last_eval_samples
+    old = gs.train(model, (X, Y), **options)
+    trainer.last_eval_samples = None
+    found = gs.train(model, (X, Y), **options)
     assert (found.directory, found.runs[0].timing) == (old.directory, old.runs[0].timing)
