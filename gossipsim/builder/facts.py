@@ -21,11 +21,13 @@ class LoaderFacts:
         is_shared: Whether one loader serves all nodes.
         own_batch_size: That of the first loader.
         batch_sizes: Those that result with the trainer's batch size.
+        sets_batch_size: Whether a loader keeps its batch size, whatever the trainer's is.
     """
 
     is_shared: bool
     own_batch_size: int | None
     batch_sizes: frozenset[int | None]
+    sets_batch_size: bool
     has_batch_sampler: bool
     has_worker_init: bool
 

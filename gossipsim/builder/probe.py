@@ -364,6 +364,7 @@ def _inspect_loaders(order: LoaderOrder, batch_size: int | None) -> LoaderFacts:
         is_shared=order.shared,
         own_batch_size=sources[0].batch_size,
         batch_sizes=frozenset(order.batch_size(source, batch_size) for source in sources),
+        sets_batch_size=any(order.batch_size(source, None) is not None for source in sources),
         has_batch_sampler=sources[0].has_own_batches,
         has_worker_init=any(getattr(source.loader, "worker_init_fn", None) for source in sources),
     )

@@ -119,16 +119,29 @@ def _warn_last_evaluation(trainer: Any, algorithm: Algorithm, facts: Facts) -> I
     yield Issue.at("trainer.params", f"{reason}; {remedy}")
 
 
+def _warn_accumulation(facts: Facts) -> Iterator[Issue]:
+    """More micro-batches than any batch has samples. Other scripts count the batches that make up a step."""
+    loaders = facts.task.loaders
+    sizes = {facts.config.batch_size} if loaders is None else loaders.batch_sizes
+    if None in sizes:
+        return
+    batch_size = max(filter(None, sizes))
+    parts = facts.config.accumulate
+    if parts <= batch_size:
+        return
+    whole_step = spell_entry("trainer.params.batch_size", batch_size * parts)
+    if loaders is not None and loaders.sets_batch_size:
+        whole_step = f"the batch size of each DataLoader to {batch_size * parts}"
+    yield Issue.at(
+        "trainer.params.accumulate",
+        f"accumulate divides a batch, so a step has only {batch_size} samples per node; "
+        f"for {parts} micro-batches of that size, set {whole_step}",
+    )
+
+
 def _warn_conventions(run: RunSpec, facts: Facts) -> Iterator[Issue]:
     """Settings that mean something else in other training scripts."""
-    batch_size, parts = facts.config.batch_size, facts.config.accumulate
-    if batch_size is not None and parts > batch_size and facts.task.loaders is None:
-        whole_step = spell_entry("trainer.params.batch_size", batch_size * parts)
-        yield Issue.at(
-            "trainer.params.accumulate",
-            f"accumulate divides a batch, so a step has only {batch_size} samples per node; "
-            f"for {parts} micro-batches of that size, set {whole_step}",
-        )
+    yield from _warn_accumulation(facts)
     params = run.trainer["params"]
     keeps_best = params.get("patience") if params.get("keep_best") is None else params["keep_best"]
     if keeps_best and facts.watched and facts.watched.startswith("ema_"):

@@ -12,6 +12,7 @@ import pytest
 import torch
 from torch import nn
 from torch.optim import lr_scheduler
+from torch.utils.data import BatchSampler, DataLoader, TensorDataset
 
 import gossipsim as gs
 from gossipsim.builder.preflight import preflight
@@ -188,3 +189,33 @@ def test_conventions_get_a_warning_before_training(trainer, message, monkeypatch
     planned = plan(config(task, model, nodes=1, trainer={"steps": 1} | trainer))
     texts = [issue.message for issue in preflight(planned).warnings]
     assert sum(message in text for text in texts) == 1 if message else not texts
+
+
+@pytest.mark.parametrize(
+    ("form", "trainer", "remedy"),
+    [
+        ("shared", {"accumulate": 8}, "batch_size"),
+        ("shared", {"accumulate": 4}, None),
+        ("shared", {"accumulate": 8, "batch_size": 32}, None),
+        ("per node", {"accumulate": 8, "batch_size": 32}, "each DataLoader"),
+        ("per node", {"accumulate": 4, "batch_size": 2}, None),
+        ("batch sampler", {"accumulate": 8}, "32"),
+    ],
+    ids=str,
+)
+def test_accumulate_is_compared_with_the_batches_of_loaders(form, trainer, remedy):
+    data = TensorDataset(torch.eye(64), torch.arange(64) % 2)
+    loaders = {
+        "shared": DataLoader(data, batch_size=4),
+        "per node": gs.per_node([DataLoader(data, batch_size=size) for size in (2, 4)]),
+        "batch sampler": DataLoader(data, batch_sampler=BatchSampler(range(64), 4, drop_last=False)),
+    }
+    overrides = {f"trainer.params.{name}": value for name, value in trainer.items()}
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        gs.train(gs.models.LogisticRegression, loaders[form], nodes=2, steps=1, engine="loop", overrides=overrides)
+    texts = [str(warning.message) for warning in caught if "accumulate" in str(warning.message)]
+    assert len(texts) == (remedy is not None)
+    for text in texts:
+        assert "only 4 samples" in text
+        assert remedy in text
+        assert "32" in text
