@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict, replace
@@ -32,6 +33,9 @@ Within = Annotated[
         help="Settings in which compared cells must agree; '' lets all compete. Default: the experiment's `within`.",
     ),
 ]
+
+_NUMBER = re.compile(r"((?<!\w)-)?\d+(\.\d+)?(e[-+]?\d+)?")
+"""A number in a label. A hyphen after a word, as in top-1, is not a sign."""
 
 
 def report(
@@ -484,8 +488,8 @@ def _find_runs(directory: Path, selector: str | None) -> tuple[Results, list[Run
         results = load(experiment)
         return results, [next(run for run in results.runs if run.directory.resolve() == directory.resolve())]
     results = load(directory)
-    words = (selector or "").lower().split()
-    matches = [run for run in results.runs if all(word in _describe_run(run) for word in words)]
+    named = _match_descriptions(selector or "", [_describe_run(run) for run in results.runs])
+    matches = [run for run in results.runs if _describe_run(run) in named]
     if not matches:
         known = ", ".join(dict.fromkeys(_describe_run(run) for run in results.runs[:5]))
         raise ValueError(f"--run {selector!r}: no run matches all these words; available: {known}, ...")
@@ -494,3 +498,42 @@ def _find_runs(directory: Path, selector: str | None) -> tuple[Results, list[Run
 
 def _describe_run(run: Run) -> str:
     return " ".join((*run.labels.values(), f"seed_{run.seed}")).lower()
+
+
+def _match_descriptions(selector: str, descriptions: Sequence[str]) -> set[str]:
+    """The descriptions of runs that contain all words of the selector. Whole words take precedence over parts."""
+    words = _normalize_words(selector).split()
+    totals = {}
+    for description in descriptions:
+        scores = [_score_word(word, _normalize_words(description)) for word in words]
+        if all(scores):
+            totals[description] = sum(scores)
+    best = max(totals.values(), default=0)
+    return {description for description, total in totals.items() if total == best}
+
+
+def _normalize_words(text: str) -> str:
+    """The text in lower case, with 1 for 1.0."""
+    return _NUMBER.sub(lambda number: number[0].removesuffix(".0"), text.lower())
+
+
+def _score_word(word: str, text: str) -> int:
+    """How well a word matches: "sgd" scores 3 in "sgd(lr=1)", 2 in "d-sgd", 1 in "powersgd" and 0 in "adam".
+
+    A match cannot begin or end within a number.
+    """
+    within_numbers: set[int] = set()
+    for number in _NUMBER.finditer(text):
+        within_numbers.update(range(number.start() + 1, number.end()))
+    score = 0
+    for match in re.finditer(re.escape(word), text):
+        if within_numbers.intersection(match.span()):
+            continue
+        neighbors = text[: match.start()][-1:] + text[match.end() :][:1]
+        if any(map(str.isalnum, neighbors)):
+            score = max(score, 1)
+        elif "-" in neighbors or "_" in neighbors:
+            score = 2
+        else:
+            return 3
+    return score
