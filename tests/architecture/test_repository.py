@@ -64,6 +64,36 @@ def test_launch_script_is_valid_and_names_existing_files(file: Path) -> None:
         assert (ROOT / config).is_file(), config
     for module in re.findall(r"-m (gossipsim[\w.]*)", text):
         assert importlib.util.find_spec(module), module
+    for source in re.findall(r"[\w/]+\.(?:py|md)\b", text):
+        assert (ROOT / source).is_file() or source == "train.py", source  # the user's script
+
+
+def read_prose(page: Path) -> str:
+    return re.sub(r"^ *```.*?^ *```", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
+
+
+def list_anchors(page: Path) -> list[str]:
+    headings = re.findall(r"^#+ (.*)", read_prose(page), re.MULTILINE)
+    return [re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings]
+
+
+def test_links_of_all_markdown_files_lead_to_existing_files_and_headings() -> None:
+    if not (ROOT / ".git").exists():
+        pytest.skip("needs a clone, to tell its pages from results and installed packages")
+    names = subprocess.check_output(["git", "ls-files", "*.md"], cwd=ROOT, text=True).splitlines()
+    assert "workflow/README.md" in names
+    broken = []
+    for name in names:
+        page = ROOT / name
+        prose = re.sub(r"`[^`\n]*`", "", read_prose(page))
+        for link in re.findall(r'(?:(?<!\\)\]\(|src="|href=")([^\s:")]+)[\s")]', prose):
+            path, _, anchor = link.partition("#")
+            target = page.parent / (path or page.name)
+            # The strict build of the site checks the anchors in docs/, including generated ones.
+            needs_heading = anchor and not name.startswith("docs/")
+            if not target.exists() or (needs_heading and anchor not in list_anchors(target)):
+                broken.append(f"{name}: {link}")
+    assert broken == []
 
 
 def test_project_files_name_no_registry_host() -> None:
