@@ -62,6 +62,7 @@ from gossipsim.data.columns import Pair
 from gossipsim.data.partition import targets_to_classes
 from gossipsim.data.problem import Problem
 from gossipsim.data.sources import LoaderOrder
+from gossipsim.engines.fast.frank_wolfe import warn_edited_step
 from gossipsim.introspection.python_code import is_built_in
 from gossipsim.models.variable import NodeVariable
 from gossipsim.network import Network
@@ -202,7 +203,9 @@ def _try_optimizer(
     adapted = errors.attempt(follow_optimizer, run, models)
     if adapted is None:
         return models, None
-    optimizer = errors.attempt(_probe_optimizer, run, adapted)
+    engine = TrainerConfig.of(trainer).engine
+    may_compile = engine == "fast" or (engine == "auto" and run.network["nodes"] != 1)
+    optimizer = errors.attempt(_probe_optimizer, run, adapted, may_compile)
     if optimizer and isinstance(trainer, SupervisedTrainer) and trainer.personal:
         optimizer = errors.attempt(_add_personal, run, adapted, optimizer, trainer.personal)
     return adapted, optimizer
@@ -495,7 +498,7 @@ def _try_own_loss(
     return tuple(Issue.at(find_loss_path(task), text) for text in warnings)
 
 
-def _probe_optimizer(run: RunSpec, models: ModelFactory) -> OptimizerFacts:
+def _probe_optimizer(run: RunSpec, models: ModelFactory, may_compile: bool) -> OptimizerFacts:
     def build_and_inspect() -> OptimizerFacts:
         with seeded(run.seed, 0, "init"), collect_guesses() as guesses:
             model = models.build_new_model()
@@ -506,10 +509,12 @@ def _probe_optimizer(run: RunSpec, models: ModelFactory) -> OptimizerFacts:
         if DEFAULT_RATE_WARNING in guesses and has_replaced_rates(optimizer):
             guesses = [guess for guess in guesses if guess != DEFAULT_RATE_WARNING]
         warnings = (*dict.fromkeys(guesses), *warn_replaced_rate(run.optimizer, optimizer))
+        if may_compile:
+            warnings += tuple(warn_edited_step(optimizer))
         with seeded(0, None, "trial"):
             return replace(facts, warnings=warnings, emulated_type=find_emulated_step_type(optimizer))
 
-    key = [select_specs(run, "model", "optimizer"), str(models.dtype), str(models.device)]
+    key = [select_specs(run, "model", "optimizer"), str(models.dtype), str(models.device), may_compile]
     return cached("optimizer facts", key, build_and_inspect, lambda _: FACT_BYTES)
 
 

@@ -27,7 +27,8 @@ The choice of an engine
     support          those that each engine supports
     plans            the candidates
     refusals         why one declines
-    trials           compares it with PyTorch
+    edits            whether built-in code still equals its faster copy
+    trials           compares an engine with PyTorch
     selection        asks them in order
     supervisor       continues in the loop if something unsupported appears
     batch_shapes     batches that compiled code cannot take

@@ -10,6 +10,7 @@ from torch import nn
 
 from gossipsim.data.augment import Augmentation
 from gossipsim.data.problem import Problem
+from gossipsim.engines.edits import find_edited_oracle
 from gossipsim.engines.layout import RowLayout, list_trainable_parameters
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.optimizer_state import has_train_eval_modes
@@ -247,6 +248,8 @@ def _find_unshareable_reason(recipe: NodeConfig, optimizer: torch.optim.Optimize
         holds_model = any(isinstance(value, nn.Module | nn.Parameter) for value in code.objects.values())
         if holds_model or code.custom_names & {"params", "state", "add_param_group"}:
             return f"{type(scheduler).__name__} uses the parameters or the optimizer state of a node"
+    if (oracle := find_edited_oracle(optimizer)) is not None:
+        return f"{oracle} was edited, and takes one node at a time"
     return find_stacking_obstacle(optimizer, exact=False)
 
 

@@ -2,6 +2,9 @@
 
 The loop is :meth:`ConstrainedOptimizer.step`. The plain step of Frank-Wolfe is `RuledOptimizer._approach_vertices`, at
 the end of this file.
+
+For `StochasticFrankWolfe`, both have a compiled copy in `engines/fast/frank_wolfe.py`, as have the methods of `Member`.
+The copy is used only while they are unedited.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@
 At the first step m = g. One node: the cited methods. In a network it needs gradient tracking, like
 :class:`~gossipsim.optim.frank_wolfe.FrankWolfe`.
 
+The step has a compiled copy in `engines/fast/frank_wolfe.py`, which is used only while the Python code is unedited.
+`engines/edits.py` lists the copied methods.
+
 Source: Pokutta, Spiegel, Zimmer, Deep Neural Network Training with Frank-Wolfe, 2020, arXiv 2010.07243 (momentum,
 rescaling, as in the authors' PyTorch code); Mokhtari, Hassani, Karbasi, JMLR 21, 2020, arXiv 1804.09554 (1 - beta_t =
 4/(t+8)^(2/3)); Cutkosky and Orabona, NeurIPS 2019, arXiv 1905.10018, and for Frank-Wolfe Zhang, Shen, Mokhtari,
@@ -141,6 +144,7 @@ class StochasticFrankWolfe(RuledOptimizer):
         return float(max(0.0, 1 - 4 / (t + 8) ** (2 / 3)))
 
     def _update(self, block: Block) -> None:
+        # Until this step is edited, the engine "fast" runs its compiled copy in engines/fast/frank_wolfe.py.
         group = block.group
         beta = self._get_beta(group)
         members = [member._replace(g=self._estimate_gradient(member, beta, group)) for member in block.members]

@@ -29,7 +29,7 @@ other loss, `auto` compiles the layers only if a batch takes at least 131,072 mu
 The step of `StochasticFrankWolfe` is compiled for the sets `L1`, `Linf`, `KSparsePolytope` and `Unconstrained`, and for
 `L2` in float32. It needs AVX2 or AVX-512, the estimator `"momentum"`, and `lr` or an `OpenLoop` step size. Either all
 parameter groups or none must have momentum, and no tensor more than 2²⁴ entries. With `clip_grad_norm`, or if nodes
-miss steps, the step runs in PyTorch.
+miss steps, the step runs in PyTorch. It also does after an edit of its Python code (:mod:`~gossipsim.engines.edits`).
 """
 
 from gossipsim.engines.fast.convolutional import ConvolutionalEngine, try_faster_kernels

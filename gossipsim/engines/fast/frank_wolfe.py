@@ -2,13 +2,15 @@
 
 For each parameter, kernels update the momentum, find the vertex, and move toward it. With rescale="gradient", the step
 size needs two norms in between. They remain PyTorch's, since their bits depend on the order of its sums.
+
+:mod:`~gossipsim.engines.edits` lists the methods that this module copies. If one is edited, the step runs in PyTorch.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import NamedTuple
+from typing import NamedTuple, TypeGuard
 
 import numpy as np
 import torch
@@ -16,6 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.optim import Optimizer
 
+from gossipsim.engines.edits import find_edited_oracle, find_edited_step
 from gossipsim.engines.fast import frank_wolfe_kernels as kernels
 from gossipsim.engines.fast.steps import HAS_FUSED_ROUNDING, StateRows
 from gossipsim.engines.fast.tape import GRADIENT, ROW, Call, calls_to_program
@@ -43,12 +46,28 @@ _NON_FINITE = Address("non_finite")
 
 def has_frank_wolfe_kernels(optimizer: Optimizer) -> bool:
     """Whether kernels can take the steps of a stacked optimizer."""
+    return _has_compiled_settings(optimizer) and find_edited_step(optimizer) is None
+
+
+def warn_edited_step(optimizer: Optimizer) -> Iterator[str]:
+    """A message if an edit keeps the kernels from taking the steps of an optimizer."""
+    if not _has_compiled_settings(optimizer):
+        return
+    if method := find_edited_step(optimizer) or find_edited_oracle(optimizer):
+        yield (
+            f"{method} or a function that it calls was edited, so the step runs in PyTorch, without the compiled copy "
+            'in the engine "fast"'
+        )
+
+
+def _has_compiled_settings(optimizer: Optimizer) -> TypeGuard[StochasticFrankWolfe]:
     if type(optimizer) is not StochasticFrankWolfe or not HAS_FUSED_ROUNDING or optimizer._estimator != "momentum":
         return False
     if not all(rule is None or isinstance(rule, OpenLoop) for rule in optimizer._rules):
         return False
     for p, feasible_set in optimizer.constraints():
-        if type(feasible_set) not in VERTEX_KINDS or not 0 < p[0].numel() <= MAX_ENTRIES:
+        row = p[0] if optimizer.stacked else p
+        if type(feasible_set) not in VERTEX_KINDS or not 0 < row.numel() <= MAX_ENTRIES:
             return False
         if type(feasible_set) is L2 and p.dtype != torch.float32:  # no wider type absorbs the order of its sum
             return False

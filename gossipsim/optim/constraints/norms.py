@@ -72,6 +72,7 @@ class L1(VectorSet, ProjectedInFloat64, NormBall):
         return x.abs().sum()
 
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+        # Until this oracle is edited, the engine "fast" runs its compiled copy in engines/fast/frank_wolfe_kernels.py.
         index = find_largest(g)
         largest = g.gather(1, index)
         entry = torch.full_like(largest, self.r).copysign_(-largest)
@@ -100,6 +101,7 @@ class L2(VectorSet, ProjectedInFloat64, NormBall):
         return stable_norm(x)
 
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+        # Until this oracle is edited, the engine "fast" runs its compiled copy in engines/fast/frank_wolfe_kernels.py.
         norms = stable_norm(g, 1)
         if g.is_cpu:  # reading the norms is free here, and saves a pass
             numbers = norms.tolist()
@@ -138,6 +140,7 @@ class Linf(VectorSet, NormBall):
         return x.abs().amax()
 
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+        # Until this oracle is edited, the engine "fast" runs its compiled copy in engines/fast/frank_wolfe_kernels.py.
         return propagate_nan(g.sign().mul_(-self.r), g)
 
     def support(self, g: Tensor) -> Tensor:

@@ -198,6 +198,7 @@ class KSparsePolytope(VectorSet, NormBall):
         return torch.maximum(magnitudes.max(), magnitudes.sum() / self._resolve_k(x.shape))
 
     def _find_vertex(self, g: Tensor, shape: Sequence[int]) -> Tensor:
+        # Until this oracle is edited, the engine "fast" runs its compiled copy in engines/fast/frank_wolfe_kernels.py.
         largest = find_largest(g, self._resolve_k(shape))
         entries = g.gather(-1, largest)
         return torch.zeros_like(g).scatter_(-1, largest, propagate_nan(-self.r * entries.sign(), entries))
