@@ -118,11 +118,20 @@ def find_edited_oracle(optimizer: Optimizer) -> str | None:
 def _find_edited_set(optimizer: ConstrainedOptimizer, table: Digests) -> str | None:
     used = {type(feasible_set) for group in optimizer._sets for feasible_set in group}
     for cls in EXACT_SETS:
-        if cls not in used:
-            continue
-        for base in cls.__mro__:
-            if method := _find_edited_method(cls, table.get(base, {})):
-                return method
+        if cls in used and (method := _find_edit_in_bases(cls, table)):
+            return method
+    return None
+
+
+def is_oracle_edited(cls: type, operation: str) -> bool:
+    """Whether `lmo` or `project` of a built-in set has an edit that its form for many rows would skip."""
+    return _find_edit_in_bases(cls, STACKED_ORACLES if operation == "lmo" else STACKED_PROJECTIONS) is not None
+
+
+def _find_edit_in_bases(cls: type, table: Digests) -> str | None:
+    for base in cls.__mro__:
+        if method := _find_edited_method(cls, table.get(base, {})):
+            return method
     return None
 
 

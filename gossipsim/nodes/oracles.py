@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from gossipsim.data.problem import Problem
 from gossipsim.engines.blow_up import BlowUpGuard
+from gossipsim.engines.edits import is_oracle_edited
 from gossipsim.engines.finiteness import is_finite
 from gossipsim.engines.layout import RowLayout
 from gossipsim.optim.constrained import RuledOptimizer, choose_sets
@@ -39,6 +40,7 @@ class Oracles:
     def __init__(self, task: object, model: nn.Module, optimizer: object, guard: BlowUpGuard | None = None) -> None:
         self._guard = guard or BlowUpGuard()
         self._layout = RowLayout(model)
+        self._takes_rows: dict[tuple[type, str], bool] = {}
         self.step_rule = optimizer.get_step_rule() if isinstance(optimizer, RuledOptimizer) else None
 
         constraint = _read_constraint(task)
@@ -118,7 +120,7 @@ class Oracles:
                 "that has one"
             )
         try:
-            return self._map_rows(G, lambda index, rows: _call_set(self.sets[index], "lmo", rows))
+            return self._map_rows(G, lambda index, rows: self._call_set(self.sets[index], "lmo", rows))
         except Exception as error:
             if not self._guard.excuses(error, is_non_finite=not is_finite([G])):
                 raise
@@ -133,7 +135,7 @@ class Oracles:
 
         def find_nearest(index: int, rows: Tensor) -> Tensor:
             if (regularizer := self.regularizer) is None:
-                return _call_set(self._all_sets[index], "project", rows)
+                return self._call_set(self._all_sets[index], "project", rows)
             sizes = steps[:, self._layout.slices[index].start].tolist()
             return torch.stack([regularizer.prox(x.clone(), step) for x, step in zip(rows, sizes, strict=True)])
 
@@ -146,7 +148,7 @@ class Oracles:
 
     def project(self, row: Tensor) -> Tensor:
         """The nearest feasible point to a row (d,)."""
-        return self._map_rows(row[None], lambda index, rows: _call_set(self._all_sets[index], "project", rows))[0]
+        return self._map_rows(row[None], lambda index, rows: self._call_set(self._all_sets[index], "project", rows))[0]
 
     def compute_gap(self, row: Tensor, gradient: Tensor) -> float:
         """The Frank-Wolfe gap <g, x - lmo(g)>, summed over the constrained parameters; NaN if g is not finite."""
@@ -198,6 +200,25 @@ class Oracles:
             out.copy_(transform(index, rows))
         return result if mask is None else result.masked_fill_(~mask, math.nan)
 
+    def _call_set(self, feasible_set: ConstraintSet | None, operation: str, rows: Tensor) -> Tensor:
+        """`lmo` or `project` for rows (n, *shape). Own and edited sets get each row at an aligned address."""
+        if feasible_set is None:
+            return rows
+        key = type(feasible_set), operation
+        if key not in self._takes_rows:
+            self._takes_rows[key] = _can_take_rows(*key)
+        if self._takes_rows[key]:
+            results: Tensor = getattr(feasible_set, f"{operation}_rows")(rows)
+            return results
+        return torch.stack([getattr(feasible_set, operation)(x.clone()) for x in rows])
+
+
+def _can_take_rows(cls: type, operation: str) -> bool:
+    """Whether a set's operation for many rows has the results of its operation for one."""
+    if cls is OracleSet:  # which copies each row itself
+        return True
+    return cls in EXACT_SETS and not is_oracle_edited(cls, operation)
+
 
 def _retry_by_row(oracle: Callable[..., Tensor], X: Tensor, *arguments: Tensor) -> Tensor:
     """The result of an oracle that has refused X (n, d): NaN for the rows that it also refuses on their own."""
@@ -226,16 +247,6 @@ def _is_whole_space(feasible_set: ConstraintSet | None, shape: torch.Size) -> bo
     if feasible_set is None:
         return True
     return feasible_set.has_lmo and math.isinf(feasible_set.diameter(shape))
-
-
-def _call_set(feasible_set: ConstraintSet | None, operation: str, rows: Tensor) -> Tensor:
-    """`lmo` or `project` for rows (n, *shape). Other sets than the exact ones get each row at an aligned address."""
-    if feasible_set is None:
-        return rows
-    if type(feasible_set) in EXACT_SETS or type(feasible_set) is OracleSet:  # which copies each row itself
-        results: Tensor = getattr(feasible_set, f"{operation}_rows")(rows)
-        return results
-    return torch.stack([getattr(feasible_set, operation)(x.clone()) for x in rows])
 
 
 def _read_constraint(task: object) -> ConstraintSet | None:

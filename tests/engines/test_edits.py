@@ -13,6 +13,7 @@ from gossipsim.engines import edits
 from gossipsim.engines.fast.frank_wolfe import has_frank_wolfe_kernels, warn_edited_step
 from gossipsim.engines.fast.steps import HAS_FUSED_ROUNDING
 from gossipsim.introspection.bytecode import walk_code
+from gossipsim.nodes.oracles import Oracles
 from gossipsim.optim import StochasticFrankWolfe, stochastic_frank_wolfe
 from gossipsim.optim.constraints import L2, Box, Linf, norms
 from gossipsim.optim.constraints.base import VectorSet
@@ -170,3 +171,11 @@ def test_edited_oracle_counts_even_if_its_set_does_not_constrain(monkeypatch):
     optimizer = gs.optim.UnconstrainedScion([torch.zeros(3)], L2(1.0))
     monkeypatch.setattr(VectorSet, "lmo", lambda self, g: -g)
     assert edits.find_edited_oracle(optimizer) == "L2.lmo"
+
+
+def test_strategies_call_a_replaced_oracle(monkeypatch):
+    monkeypatch.setattr(gs.optim.constraints.L1, "lmo", lambda self, g: -2 * g)
+    model = torch.nn.Linear(3, 1, bias=False)
+    optimizer = gs.optim.FrankWolfe(model.parameters(), constraint=gs.optim.constraints.L1(10.0))
+    G = torch.arange(6.0).view(2, 3)
+    assert torch.equal(Oracles(None, model, optimizer).lmo(G), -2 * G)
