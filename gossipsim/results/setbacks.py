@@ -1,5 +1,7 @@
 """Runs that end clearly worse than they began, by the training loss of their first and last evaluations."""
 
+import math
+
 from gossipsim.results.cells import Run
 from gossipsim.results.metrics import is_finite
 from gossipsim.results.recorded_run import is_isolated, sets_personal
@@ -27,7 +29,8 @@ def ends_worse(run: Run) -> bool:
         return False
     params = get_nested(run.spec, "trainer.params") or {}
     has_same_samples = params.get("eval_samples") == params.get("last_eval_samples")
-    return last - first > (MIN_RISE if has_same_samples else MIN_RISE_BETWEEN_SUBSETS) * max(abs(first), 1)
+    rise = last - first - _bound_smoothed_loss(run)
+    return rise > (MIN_RISE if has_same_samples else MIN_RISE_BETWEEN_SUBSETS) * max(abs(first), 1)
 
 
 def format_losses(run: Run) -> str:
@@ -42,13 +45,17 @@ def _may_end_worse(run: Run) -> bool:
     starts_outside = (run.history[0].get("feasibility") or 0) > FEASIBILITY_TOLERANCE
     has_own_models = sets_personal(run) or is_isolated(run)
     has_verdict = run.verdict is not None
-    has_other_goal = _may_change_loss(run) or _optimizes_other_loss(run)
+    has_other_goal = _may_change_loss(run) or bool(get_nested(run.spec, "optimizer.params.maximize"))
     return is_candidate or is_attacked or starts_outside or has_own_models or has_verdict or has_other_goal
 
 
-def _optimizes_other_loss(run: Run) -> bool:
-    """Whether its steps do not aim at a lower `train_loss`. Evaluations do not smooth the labels."""
-    return any(get_nested(run.spec, path) for path in ("trainer.params.label_smoothing", "optimizer.params.maximize"))
+def _bound_smoothed_loss(run: Run) -> float:
+    """The loss that label smoothing can add, since evaluations do not smooth the labels.
+
+    At the optimum of the smoothed loss, each label keeps at least 1 - smoothing of its probability.
+    """
+    smoothing = get_nested(run.spec, "trainer.params.label_smoothing") or 0.0
+    return -math.log1p(-smoothing) if smoothing < 1 else math.inf
 
 
 def _may_change_loss(run: Run) -> bool:

@@ -1,5 +1,6 @@
 """A run that ends clearly worse than it began gets a warning and a caveat. Correct programs get neither."""
 
+import math
 from pathlib import Path
 
 import pytest
@@ -42,7 +43,6 @@ def test_noise_near_a_good_start_is_no_setback(first, last, is_worse):
         {"status": "diverged"},
         {"network": {"byzantine": {"count": 1}}},
         {"trainer": {"personal": ["head.*"]}},
-        {"trainer": {"label_smoothing": 0.3}},
         {"optimizer": {"maximize": True}},
         {"start": {"personal_spread": 0.0}},
         {"start": {"feasibility": 3.0}},
@@ -64,6 +64,14 @@ def test_callback_may_anneal_a_penalty_in_the_loss_of_the_user(task):
     assert not warn_about_setbacks(Results(Path(), [build_run(1, 9, task=task, trainer=trainer)]))
     assert warn_about_setbacks(Results(Path(), [build_run(1, 9, task=task)]))
     assert warn_about_setbacks(Results(Path(), [build_run(1, 9, trainer=trainer)]))
+
+
+@pytest.mark.parametrize("smoothing", [0.1, 0.5, 0.9])
+def test_label_smoothing_explains_its_own_optimum_but_no_blow_up(smoothing):
+    at_optimum = -math.log(1 - smoothing + smoothing / 1000)  # of a model that knows all of 1,000 classes
+    trainer = {"label_smoothing": smoothing}
+    assert not warn_about_setbacks(Results(Path(), [build_run(0.0, at_optimum, trainer=trainer)]))
+    assert warn_about_setbacks(Results(Path(), [build_run(2.4, 43, trainer=trainer)]))
 
 
 def test_only_winners_of_tuning_count():
