@@ -263,7 +263,7 @@ class Evaluator:
         if moved := self.start_moved:
             warnings.append(describe_projection(moved))
         warnings += self._set_warnings
-        if self.plan.optimum is not None and not self.objective.knows_optimum:
+        if self.objective.has_rejected_optimum:
             warnings.append("suboptimality is not recorded: the task's optimum is not in the optimizer's feasible set")
         derives_all = getattr(type(self.task), "metrics_fn", None) is LanguageModeling.metrics_fn
         reduces_all = isinstance(self.task, DatasetTask) and self.task.has_only_reduced_metrics

@@ -162,6 +162,11 @@ class TrainObjective:
         """Whether x* and f* are known for this run."""
         return self._optimum is not None and self._optimum.x is not None
 
+    @property
+    def has_rejected_optimum(self) -> bool:
+        """Whether the task has an optimum that is outside of the optimizer's set."""
+        return self._plan.optimum is not None and self._optimum is None
+
     def _belongs_to_problem(self, optimum: Optimum) -> bool:
         """Whether the task's optimum is also that over the optimizer's set."""
         if optimum.x is None or self._oracles.belong_to_task:
