@@ -7,6 +7,7 @@ from typing import Any
 
 from gossipsim.results import Results, Run
 from gossipsim.results.convergence import get_measure
+from gossipsim.results.negative_errors import CAUSES, ends_negative
 from gossipsim.results.setbacks import ends_worse, format_losses
 
 FUNCTION_TASK = "gossipsim.tasks.FunctionTask"
@@ -40,6 +41,19 @@ def warn_about_setbacks(results: Results) -> list[str]:
         return [f"the run ended worse than its start ({rise}): try a smaller lr"]
     name = ", ".join(filter(None, (runs[0].labels["optimizer"], runs[0].labels["cell"])))
     return [f"{len(runs)} of {len(reported)} runs ended worse than their start ({name}: {rise}): try a smaller lr"]
+
+
+def warn_about_negative_errors(results: Results) -> list[str]:
+    """One line for all runs whose last error is clearly negative, or none."""
+    reported = results.winners.runs
+    # The warning about convergence already explains the gaps of an oracle that maximizes.
+    unexplained = [run for run in reported if not (_needs_warning(run) and _has_mostly_negative_gaps(run))]
+    for error, causes in CAUSES.items():
+        values = [run.last[error] for run in unexplained if run.status == "complete" and ends_negative(run, error)]
+        if values:
+            subject = "the run" if len(reported) == 1 else f"{len(values)} of {len(reported)} runs"
+            return [f"{subject} ended with a negative {error} ({min(values):.3g}): {causes}"]
+    return []
 
 
 def _needs_warning(run: Run) -> bool:

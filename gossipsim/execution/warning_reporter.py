@@ -9,7 +9,7 @@ from rich.console import Console
 
 from gossipsim.caller import warn_caller
 from gossipsim.config import Issue, Plan
-from gossipsim.execution.convergence import warn_about_setbacks, warn_not_converged
+from gossipsim.execution.convergence import warn_about_negative_errors, warn_about_setbacks, warn_not_converged
 from gossipsim.execution.display import print_warnings, warn_undefined_metrics
 from gossipsim.execution.terminal import is_main_process
 from gossipsim.results import Results
@@ -52,7 +52,7 @@ class WarningReporter:
         self.add(
             warn_undefined_metrics(results) + format_edge_warnings(results.selections) + warn_not_converged(results)
         )
-        self.add(warn_about_setbacks(results))
+        self.add(warn_about_setbacks(results) + warn_about_negative_errors(results))
         if "radius_share" in plan.metrics and results.metrics and "radius_share" not in results.metrics:
             self.add(["metrics: no run has recorded radius_share, which needs a norm ball for each constrained weight"])
         self.add(warn_about_missing_winners(results.selections) + warn_about_sparse_evaluations(results.selections))

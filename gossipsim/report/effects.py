@@ -12,9 +12,10 @@ from dataclasses import dataclass, replace
 
 from gossipsim.config.names import shorten_paths
 from gossipsim.report.facets import Setting, add_dependent, group_with_baselines
-from gossipsim.report.metrics import clamp_rounding_error, is_share
+from gossipsim.report.metrics import is_share
 from gossipsim.report.provenance import format_count
 from gossipsim.results import Cell, compare
+from gossipsim.results.cells import clamp_rounding_error
 from gossipsim.results.contest import Ranking, explain_doubt
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.rivals import METHODS, compares_topologies, get_contest_mode
@@ -194,7 +195,7 @@ def _measure_effect(
 
 def measure_gap(context: str, better: Cell, worse: Cell, varied: Mapping[str, Setting], metric: str) -> Gap | None:
     """None if the means are equal up to rounding, or if the seeds that both have do not confirm their order."""
-    means = [clamp_rounding_error(cell.statistics(metric)[0] or 0.0, metric) for cell in (better, worse)]
+    means = [clamp_rounding_error(cell.statistics(metric)[0] or 0.0, metric, cell.complete) for cell in (better, worse)]
     higher, lower = (better, worse) if better.mode(metric) == "max" else (worse, better)
     comparison = compare(higher, lower, metric)
     if comparison is None or comparison.difference <= 0 or math.isclose(*means, rel_tol=ROUNDING):

@@ -5,7 +5,7 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 
 from gossipsim.results import COUNTERS, Cell, is_number, list_recorded_metrics
-from gossipsim.results.cells import get_metric
+from gossipsim.results.cells import clamp_rounding_error, clamp_summary, get_metric, has_negative_error
 from gossipsim.results.columns import format_bytes
 from gossipsim.results.contest import rank_cells
 from gossipsim.results.lead import choose_lead
@@ -16,7 +16,6 @@ from gossipsim.results.metrics import (
     PRIMARY_METRICS,
     RECORDED_COUNTERS,
     Modes,
-    clamp_rounding_error,
     format_label,
     is_never_negative,
     select_logged_metrics,
@@ -24,6 +23,7 @@ from gossipsim.results.metrics import (
     select_primary_metric,
 )
 from gossipsim.results.run_metrics import resolve_metric
+from gossipsim.results.statistics import Summary
 
 __all__ = [
     "MAX_MAIN_METRICS",
@@ -117,7 +117,6 @@ def format_number(value: float | None, metric: str = "") -> str:
         return ""
     if not math.isfinite(value):
         return str(value)
-    value = clamp_rounding_error(value, metric)
     if resolve_metric(metric).unit == "bytes":
         return format_bytes(value)
     if value == int(value) and abs(value) < 1e7:
@@ -139,7 +138,7 @@ def format_mean(cell: Cell, metric: str, among: Sequence[Cell]) -> str:
     field = get_metric(among, metric).field
     if field in COUNTERS:
         return format_cost(mean, field)
-    if mean < 0 and is_never_negative(field):
+    if mean < 0 and is_never_negative(field) and not has_negative_error(cell.complete, metric):
         return "≈ 0"
     return format_number(mean, metric).removesuffix(".")
 
@@ -178,6 +177,14 @@ def format_price(cell: Cell, counter: str) -> str:
     """What a cell has spent, such as "for 69.3 MB" or "in 9.81 s"."""
     preposition = "for" if counter == "bytes_sent" else "in"
     return f"{preposition} {format_cost(cell.statistics(counter)[0] or 0.0, counter)}"
+
+
+def format_summary(summary: Summary | None, metric: str, cell: Cell) -> str:
+    """The mean and the standard deviation of some seeds of a cell; "" without any."""
+    if summary is None:
+        return ""
+    summary = clamp_summary(summary, metric, cell.complete)
+    return format_with_spread(summary.mean, summary.std, metric)
 
 
 def format_with_spread(mean: float | None, std: float | None, metric: str = "") -> str:

@@ -34,6 +34,7 @@ from gossipsim.results.budgets import leaves_budget_unspent
 from gossipsim.results.caveats import list_caveats
 from gossipsim.results.cells import (
     build_grid,
+    clamp_summary,
     format_seeds,
     format_tuned_values,
     get_metric,
@@ -43,7 +44,7 @@ from gossipsim.results.cells import (
 from gossipsim.results.contest import Contest, Ranking
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Grid
 from gossipsim.results.lead import Lead, choose_lead
-from gossipsim.results.metrics import COST_COUNTERS, GRAPH_PROPERTIES, clamp_rounding_error, format_label, is_error
+from gossipsim.results.metrics import COST_COUNTERS, GRAPH_PROPERTIES, format_label, is_error
 from gossipsim.results.races import list_races
 from gossipsim.results.rivals import (
     get_within,
@@ -601,7 +602,7 @@ def build_entry(cell: Cell, ranking: Ranking, *, count: bool = False) -> Entry |
     summary = cell.summary(metric)
     if summary is None:
         return None
-    summary = replace(summary, mean=clamp_rounding_error(summary.mean, metric))
+    summary = clamp_summary(summary, metric, cell.complete)
     resolved = get_metric([cell], metric)
     if resolved.source == "network" or metric == "step":
         if len(set(cell.values(metric).values())) == 1:  # it has a spread only if each seed has its own graph or links

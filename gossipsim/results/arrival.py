@@ -20,11 +20,10 @@ from gossipsim.results.metrics import (
     select_primary_metric,
     select_round_ends,
 )
-from gossipsim.results.recorded_run import RecordedRun, is_isolated
+from gossipsim.results.negative_errors import OPTIMUM_TOLERANCE
+from gossipsim.results.recorded_run import RecordedRun, is_isolated, read_epsilon
 from gossipsim.results.targets import is_reached, read_metric
 from gossipsim.utils.containers import get_nested
-
-_EPSILONS = {"float32": 2.0**-23, "float64": 2.0**-52}
 
 POINT_ROUNDING = 500
 """Rounding error of an iterate or its gradient, in machine epsilons.
@@ -32,15 +31,12 @@ POINT_ROUNDING = 500
 A step below the last digit is lost, which leaves about the condition number. EXTRA also adds up errors in its state.
 """
 
-_FINEST_DISTANCE = math.sqrt(ROUNDING * _EPSILONS["float64"])
+_FINEST_DISTANCE = math.sqrt(ROUNDING * math.ulp(1.0))
 """A loss in float64 separates no closer points, so an optimum is known no better. Relative to the size of x."""
 
 _RESOLVED_SHARE = 1e-10
 """A loss that resolves this share of the first error hides no bias that matters. Otherwise, the distance must confirm
 an arrival. It is not always asked, since it stays large if there are several solutions."""
-
-_OPTIMUM_TOLERANCE = 1e-6
-"""An optimum that is given or computed may be wrong by this share of the first error."""
 
 
 class Accuracy(NamedTuple):
@@ -74,7 +70,7 @@ def _is_at_local_minimum(run: RecordedRun) -> bool:
     if not is_stationary:
         return False
     gap = run.last.get("suboptimality", 0.0)
-    is_large = gap > _OPTIMUM_TOLERANCE * _read_first(run, "suboptimality")
+    is_large = gap > OPTIMUM_TOLERANCE * _read_first(run, "suboptimality")
     return is_large and not is_at_rounding(run, "suboptimality", run.last)
 
 
@@ -90,7 +86,7 @@ def estimate_rounding(run: RecordedRun, error: str, record: Record) -> float:
     first = _read_first(run, field)
     if field != error:
         return estimate_rounding(run, field, record) / first
-    epsilon = _read_epsilon(run)
+    epsilon = read_epsilon(run)
     if error == "suboptimality":  # a difference of two losses
         return ROUNDING * epsilon * max(first, abs(record.get("train_loss") or 0.0))
     if error == "fw_gap":
@@ -98,10 +94,6 @@ def estimate_rounding(run: RecordedRun, error: str, record: Record) -> float:
     if error == MEAN_SQUARE_DISTANCE:
         return (POINT_ROUNDING * epsilon) ** 2 * first
     return POINT_ROUNDING * epsilon * first
-
-
-def _read_epsilon(run: RecordedRun) -> float:
-    return _EPSILONS.get(get_nested(run.spec, "trainer.params.dtype", "float32"), math.nan)
 
 
 def _read_first(run: RecordedRun, error: str) -> float:
@@ -112,7 +104,7 @@ def _read_first(run: RecordedRun, error: str) -> float:
 
 def _has_settled(run: RecordedRun, error: str, record: Record) -> bool:
     """Whether the nodes agree, and the distance shows no bias that the rounding of the loss hides."""
-    tolerance = max(POINT_ROUNDING * _read_epsilon(run), _FINEST_DISTANCE) * _estimate_size(run)
+    tolerance = max(POINT_ROUNDING * read_epsilon(run), _FINEST_DISTANCE) * _estimate_size(run)
     if math.sqrt(record.get("consensus") or 0.0) > tolerance:
         return False
     if error != "suboptimality" or not is_finite(record.get("distance")):
@@ -164,7 +156,7 @@ def _choose_value(runs: Sequence[RecordedRun], error: str) -> Accuracy | None:
     for run in runs:
         if run.arrival is None or not is_finite(value := read_metric(error, run.arrival, run.history[0])):
             continue
-        margin = _read_epsilon(run) ** (-1 / 6)  # a sixth of the digits: 400 in float64, and 14 in float32
+        margin = read_epsilon(run) ** (-1 / 6)  # a sixth of the digits: 400 in float64, and 14 in float32
         bounds.append(max(margin * estimate_rounding(run, error, run.arrival), value))
         starts.append(read_metric(error, run.history[0], run.history[0]))
     if not bounds or not all(bound > 0 for bound in bounds):

@@ -10,7 +10,8 @@ from gossipsim.results.cell_names import name_lines
 from gossipsim.results.cells import Cell, build_grid, divides_test_set, get_metric, get_ranking_mode
 from gossipsim.results.differences import list_disparities
 from gossipsim.results.lead import choose_wide_cost
-from gossipsim.results.metrics import format_label, is_error
+from gossipsim.results.metrics import RELATIVE, format_label, is_error
+from gossipsim.results.negative_errors import CAUSES, ends_negative
 from gossipsim.results.races import choose_race, get_task_and_model
 from gossipsim.results.rivals import group_rivals
 from gossipsim.results.running_statistics import find_fair_metric, read_statistics
@@ -44,7 +45,7 @@ def list_caveats(cells: Sequence[Cell], shown: Collection[str], *, with_disparit
 
 def list_caveats_on_values(cells: Sequence[Cell], shown: Collection[str]) -> list[str]:
     """The caveats that concern single values. They also hold if each cell is compared with its earlier self."""
-    caveats = [_explain_cut_rounds(cells, shown), _explain_setbacks(cells)]
+    caveats = [_explain_cut_rounds(cells, shown), _explain_setbacks(cells), *_explain_negative_errors(cells, shown)]
     if any(divides_test_set(cells, metric) for metric in shown):
         caveats.append("Own test data: the test set was divided by class, in each node's proportions.")
     return list(filter(None, caveats))
@@ -74,6 +75,20 @@ def _explain_setbacks(cells: Sequence[Cell]) -> str:
             seeds = f" in {len(runs)} of {len(cell.runs)} seeds" if len(cell.runs) > 1 else ""
             parts.append(f"{name}{seeds}, with a train loss {format_losses(runs[0])}")
     return f"Worse than the start: {_join_parts(sorted(parts), 'more')}." if parts else ""
+
+
+def _explain_negative_errors(cells: Sequence[Cell], shown: Collection[str]) -> Iterator[str]:
+    fields = {get_metric(cells, metric).measured_field.removeprefix(RELATIVE) for metric in shown}
+    for error, causes in CAUSES.items():
+        if error not in fields:
+            continue
+        parts = []
+        for cell, name in zip(cells, _name_cells(cells), strict=True):
+            if values := [run.last[error] for run in cell.complete if ends_negative(run, error)]:
+                parts.append(f"{name} at {min(values):.2g}")
+        if parts:
+            named = _join_parts(sorted(parts), "more")
+            yield f"A negative {format_label(error)} is not ranked ({named}): {causes}."
 
 
 def _explain_edges(cells: Sequence[Cell]) -> str:

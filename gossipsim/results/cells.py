@@ -33,8 +33,10 @@ from gossipsim.results.metrics import (
     count_local_nodes,
     get_node_prefix,
     is_finite,
+    is_never_negative,
     is_number,
 )
+from gossipsim.results.negative_errors import ends_negative, is_clearly_negative
 from gossipsim.results.networks import name_graph_replacement
 from gossipsim.results.recorded_run import count_tokens
 from gossipsim.results.run_metrics import Metric, resolve_metric
@@ -397,6 +399,29 @@ def get_ranking_mode(cells: Sequence[Cell], metric: str) -> Mode | None:
     return resolved.mode(cells[0].modes)
 
 
+def has_negative_error(runs: Iterable[Run], metric: str) -> bool:
+    """Whether the metric is an error or its cost, and that error is clearly negative in one of the runs."""
+    for run in runs:
+        resolved = run.metric(metric)
+        if ends_negative(run, resolved.measured_field):
+            return True
+        if is_never_negative(resolved.field) and is_clearly_negative(run, resolved.field, resolved.read(run)):
+            return True
+    return False
+
+
+def clamp_rounding_error(value: float, metric: str, runs: Iterable[Run] = ()) -> float:
+    """A value of some runs, as it is ranked and shown: an error that is negative only by rounding counts as zero."""
+    if value < 0 and is_never_negative(resolve_metric(metric).field) and not has_negative_error(runs, metric):
+        return 0.0
+    return value
+
+
+def clamp_summary(summary: Summary, metric: str, runs: Iterable[Run]) -> Summary:
+    """:func:`clamp_rounding_error` for the mean of a summary."""
+    return replace(summary, mean=clamp_rounding_error(summary.mean, metric, runs))
+
+
 def count_seeds(cells: Iterable[Cell], metric: str) -> set[int]:
     """The different numbers of seeds behind the means of these cells."""
     return {len(cell.values(metric)) for cell in cells} - {0}
@@ -404,7 +429,13 @@ def count_seeds(cells: Iterable[Cell], metric: str) -> set[int]:
 
 def format_metric_column(cells: Sequence[Cell], metric: str) -> list[str]:
     """Means and standard deviations for the terminal, with the number of seeds if a complete run has no value."""
-    texts = format_column([cell.statistics(metric) for cell in cells], metric)
+    statistics = []
+    for cell in cells:
+        mean, std = cell.statistics(metric)
+        if mean is not None:
+            mean = clamp_rounding_error(mean, metric, cell.complete)
+        statistics.append((mean, std))
+    texts = format_column(statistics, metric)
     for index, cell in enumerate(cells):
         count = len(cell.values(metric))
         if 0 < count < len(cell.complete):

@@ -4,7 +4,6 @@ import math
 from collections.abc import Sequence
 
 from gossipsim.config.trainer_options import read_cost_budget
-from gossipsim.results.metrics import clamp_rounding_error
 from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.statistics import Comparison
 
@@ -66,7 +65,7 @@ def format_column(statistics: Sequence[tuple[float | None, float | None]], metri
         return ["-" if mean is None else format_bytes(mean, std) for mean, std in statistics]
     if resolve_metric(metric).field == "step":
         return ["-" if mean is None else f"{mean:,.0f}" for mean, _ in statistics]
-    means = [mean and clamp_rounding_error(mean, metric) for mean, _ in statistics]
+    means = [mean for mean, _ in statistics]
     deviations = [std for _, std in statistics]
     mean_format, std_format = _choose_formats(means, deviations)
     mean_texts = _align_points(["-" if mean is None else format(mean, mean_format) for mean in means])

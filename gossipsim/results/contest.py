@@ -11,10 +11,10 @@ from functools import cached_property
 
 from gossipsim.results.budgets import find_budget_counter, leaves_budget_unspent, read_budget
 from gossipsim.results.caveats import list_caveats
-from gossipsim.results.cells import Cell, get_metric, get_ranking_mode
+from gossipsim.results.cells import Cell, clamp_rounding_error, get_metric, get_ranking_mode, has_negative_error
 from gossipsim.results.differences import COST_TOLERANCE
 from gossipsim.results.frontier import choose_cost, read_cost
-from gossipsim.results.metrics import clamp_rounding_error, is_error
+from gossipsim.results.metrics import is_error
 from gossipsim.results.races import Race, choose_race, get_task_and_model
 from gossipsim.results.recorded_run import has_one_node
 from gossipsim.results.rivals import group_rivals
@@ -53,7 +53,7 @@ class Ranking:
         return race
 
     def has_arrived(self, cell: Cell) -> bool:
-        return self.race is not None and self.race.read_cost(cell) is not None
+        return self.race is not None and self.race.read_cost(cell) is not None and not self._is_negative(cell)
 
     def sort(self, cells: Sequence[Cell]) -> list[Cell]:
         """Some of the rivals, best first, including those without a mean. A tie keeps their order."""
@@ -114,14 +114,15 @@ class Ranking:
     @cached_property
     def doubts(self) -> list[tuple[Cell, str]]:
         """The cells with a value that the best one is not shown to beat, each with the reason. The closest is first."""
-        with_lost_seeds = [cell for cell in self.cells if cell.values(self.metric) and cell.is_biased(self.metric)]
-        doubts = [(cell, self._explain_doubt(cell)) for cell in (*self.ranked[1:], *with_lost_seeds)]
+        with_values = [cell for cell in self.cells if cell.values(self.metric)]
+        unranked = [cell for cell in with_values if cell.is_biased(self.metric) or self._is_negative(cell)]
+        doubts = [(cell, self._explain_doubt(cell)) for cell in (*self.ranked[1:], *unranked)]
         return [(cell, reason) for cell, reason in doubts if reason]
 
     @property
     def undecided(self) -> list[Cell]:
         """The cells of the :attr:`doubts` that a test could not separate from the best one."""
-        gaps = [(cell, self._compare_with_best(cell)) for cell, _ in self.doubts]
+        gaps = [(cell, self._compare_with_best(cell)) for cell, _ in self.doubts if not self._is_negative(cell)]
         return [cell for cell, gap in gaps if gap is not None and gap.p is not None]
 
     @cached_property
@@ -129,7 +130,12 @@ class Ranking:
         """Whether the best cell significantly beats each rival. All tests must succeed, so none is corrected."""
         return bool(self.ranked) and self.is_best(self.best) and not self.doubts
 
+    def _is_negative(self, cell: Cell) -> bool:
+        return has_negative_error(cell.complete, self.metric)
+
     def _explain_doubt(self, cell: Cell) -> str:
+        if self._is_negative(cell):
+            return "there is no test with a negative error"
         if self.is_best(cell):
             return "their means are equal"
         if self.race is not None and not self.has_arrived(cell):
@@ -227,15 +233,17 @@ def _list_labels(cell: Cell) -> list[str]:
 
 
 def get_ranking_mean(cell: Cell, metric: str) -> float | None:
-    """The mean that a cell is ranked by; None if the mean is biased."""
+    """The mean that a cell is ranked by; None if the mean is biased, or rests on a clearly negative error."""
     mean, _ = cell.statistics(metric)
     if mean is None or cell.is_biased(metric) or not math.isfinite(mean):
         return None
-    return clamp_rounding_error(mean, metric)
+    if has_negative_error(cell.complete, metric):
+        return None
+    return clamp_rounding_error(mean, metric, cell.complete)
 
 
 def rank_cells(cells: Sequence[Cell], metric: str) -> list[Cell]:
-    """Best mean first, then cells with a biased mean, then those without a value.
+    """Best mean first, then cells with a biased mean or a clearly negative error, then cells without a value.
 
     Keeps the order if the direction of the metric is unknown, or its values cannot be compared.
     """
@@ -248,7 +256,7 @@ def rank_cells(cells: Sequence[Cell], metric: str) -> list[Cell]:
         mean, _ = cell.statistics(metric)
         if mean is None or math.isnan(mean):
             return True, cell.is_biased(), 0.0
-        rank = {"max": -mean, "min": clamp_rounding_error(mean, metric), None: 0.0}[mode]
-        return False, cell.is_biased(metric), rank
+        rank = {"max": -mean, "min": clamp_rounding_error(mean, metric, cell.complete), None: 0.0}[mode]
+        return False, cell.is_biased(metric) or has_negative_error(cell.complete, metric), rank
 
     return sorted(cells, key=sort_key)

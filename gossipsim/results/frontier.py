@@ -6,7 +6,7 @@ In joined results, the first experiment has the baselines. The cells of the othe
 from collections.abc import Sequence
 from pathlib import Path
 
-from gossipsim.results.cells import Cell
+from gossipsim.results.cells import Cell, has_negative_error
 from gossipsim.results.differences import COST_TOLERANCE
 from gossipsim.results.metrics import is_finite
 from gossipsim.results.recorded_run import has_one_node
@@ -31,13 +31,15 @@ def choose_cost(cells: Sequence[Cell]) -> str:
 def list_frontier(cells: Sequence[Cell], metric: str, cost: str) -> list[tuple[float, Cell]]:
     """The cells that are better than all cheaper ones, with their costs in ascending order.
 
-    Cells that have lost seeds do not count. Neither do any if the metric has no direction.
+    Cells that have lost seeds or a negative error do not count. Neither do any if the metric has no direction.
     """
     points = []
     for cell in cells:
         price = read_cost(cell, cost)
         mean, _ = cell.statistics(metric)
         mode = cell.mode(metric)
+        if has_negative_error(cell.complete, metric):
+            continue
         if price is not None and is_finite(mean) and mode is not None and not cell.is_biased(metric):
             points.append((price, -mean if mode == "max" else mean, cell))
     frontier = []

@@ -405,7 +405,7 @@ def prefers_log_scale(recorded: str) -> bool:
 
 
 def is_never_negative(recorded: str) -> bool:
-    """Whether values below zero are rounding errors, which a log axis may leave out."""
+    """Whether a correct value is below zero only by rounding."""
     metric = recorded.removeprefix(RELATIVE)
     return metric in KNOWN_METRICS and KNOWN_METRICS[metric].kind == "error"
 
@@ -418,15 +418,6 @@ def is_error(recorded: str) -> bool:
     """
     known = KNOWN_METRICS.get(recorded.removeprefix(RELATIVE))
     return known is not None and known.kind == "error" and known.is_ranked
-
-
-def clamp_rounding_error(value: float, metric: str) -> float:
-    """The value that is ranked and shown: errors below zero are rounding errors and count as zero.
-
-    >>> clamp_rounding_error(-2e-16, "suboptimality"), clamp_rounding_error(-3.0, "test_loss")
-    (0.0, -3.0)
-    """
-    return max(value, 0.0) if is_never_negative(metric.removeprefix("best_")) else value
 
 
 def select_primary_metric(recorded: Iterable[str], modes: Modes | None = None) -> str | None:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from gossipsim.results.arrival import Accuracy, choose_accuracy
-from gossipsim.results.cells import Cell, Run, get_metric
+from gossipsim.results.cells import Cell, Run, get_metric, has_negative_error
 from gossipsim.results.convergence import Record
 from gossipsim.results.frontier import choose_cost, read_cost
 from gossipsim.results.metrics import COST_COUNTERS, is_error, select_round_ends
@@ -33,6 +33,8 @@ class Race:
     def read_cost(self, cell: Cell) -> float | None:
         """The mean cost of a cell whose seeds have all arrived; None for other cells."""
         if not cell.complete or cell.is_biased(self.cost) or not all(run.arrival for run in cell.complete):
+            return None
+        if has_negative_error(cell.complete, self.cost):
             return None
         return cell.statistics(self.cost)[0]
 
@@ -66,7 +68,8 @@ def choose_race(cells: Sequence[Cell], metric: str) -> Race | None:
     resolved = get_metric(cells, metric)
     if resolved.source not in ("last", "best") or not is_error(resolved.field):
         return None
-    runs = [run for cell in cells for run in cell.complete if run.arrival]
+    measured = [cell for cell in cells if not has_negative_error(cell.complete, metric)]
+    runs = [run for cell in measured for run in cell.complete if run.arrival]
     if not runs or len({_read_stopping_rule(cell.runs[0]) for cell in cells} - {None}) > 1:
         return None
     unit = choose_cost_unit(cells)
@@ -78,7 +81,7 @@ def choose_race(cells: Sequence[Cell], metric: str) -> Race | None:
         race = Race(accuracy, unit)
     else:
         return None
-    return race if any(race.read_cost(cell) is not None for cell in cells) else None
+    return race if any(race.read_cost(cell) is not None for cell in measured) else None
 
 
 def _read_stopping_rule(run: Run) -> str | None:

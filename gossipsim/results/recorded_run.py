@@ -1,5 +1,6 @@
 """What metrics and targets read of a run. :class:`~gossipsim.results.Run` documents the members."""
 
+import math
 import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Protocol
@@ -14,6 +15,8 @@ MAX_AGREED_CONSENSUS = 1e-8
 
 DEFAULT_CONTEXT = 64
 """The context of a `TextTask` whose spec has none."""
+
+_EPSILONS = {"float32": 2.0**-23, "float64": 2.0**-52}
 
 _TEXT_TASK = re.compile(r"gossipsim\.(?:\w+\.)*(?:Text|Shakespeare)Task(?:_\w+)?")
 
@@ -61,6 +64,11 @@ def is_isolated(run: RecordedRun) -> bool:
     if PERSONAL_SPREAD in run.last and not sets_personal(run):
         return True
     return run.graph_replacement == NO_LINKS and not has_one_node(run) and not run.last.get("bytes_sent")
+
+
+def read_epsilon(run: RecordedRun) -> float:
+    """The machine epsilon of its parameters; NaN if it is unknown."""
+    return _EPSILONS.get(get_nested(run.spec, "trainer.params.dtype", "float32"), math.nan)
 
 
 def read_context(run: RecordedRun) -> int | None:

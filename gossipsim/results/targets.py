@@ -21,6 +21,7 @@ from gossipsim.results.metrics import (
     is_number,
     select_round_ends,
 )
+from gossipsim.results.negative_errors import ends_negative
 from gossipsim.results.recorded_run import RecordedRun, find_field
 
 Targets = Mapping[str, Sequence[float]]
@@ -112,7 +113,7 @@ def read_accuracy_cost(run: RecordedRun, column: str) -> float | None:
     """The cost of an accuracy that is not among a run's targets. Only a run that has arrived has one."""
     cost, _, target = column.partition("_to_")
     error, _, value = target.rpartition("_")
-    if not is_error(error) or run.arrival is None:
+    if not is_error(error) or run.arrival is None or ends_negative(run, error):
         return None
     try:
         accuracy = float(value)

@@ -368,12 +368,12 @@ def _print_totals(console: Console, pairs: Sequence[CellPair]) -> None:
 
 
 def _format_row(pair: CellPair, metric: str) -> list[str]:
-    from gossipsim.report.metrics import format_number, format_with_spread
+    from gossipsim.report.metrics import format_number, format_summary
     from gossipsim.results.cells import mark_cut_round
     from gossipsim.results.columns import format_comparison
 
     change = pair.change
-    means = [format_with_spread(summary.mean, summary.std, metric) if summary else "" for summary in (pair.a, pair.b)]
+    means = [format_summary(cell.summary(metric), metric, cell) for cell in pair.cells]
     difference = interval = p = ""
     if change is not None:
         size, interval = format_comparison(change)

@@ -15,9 +15,9 @@ from rich.text import Text
 
 from gossipsim.execution.progress.titles import format_title
 from gossipsim.results import is_finite
-from gossipsim.results.cells import Run, read_local_nodes
+from gossipsim.results.cells import Run, clamp_rounding_error, read_local_nodes
 from gossipsim.results.lead import choose_metric
-from gossipsim.results.metrics import AVERAGED_MODEL, clamp_rounding_error, get_node_prefix
+from gossipsim.results.metrics import AVERAGED_MODEL, get_node_prefix
 
 STATUS_STYLES = {
     "complete": "green",
@@ -179,7 +179,7 @@ def format_main_metric(metrics: Mapping[str, Any], spec: Mapping[str, Any] | Non
     lead = choose_metric([run])
     if lead.metric is None:
         return ""
-    value = clamp_rounding_error(run.value(lead.metric) or 0.0, lead.metric)
+    value = clamp_rounding_error(run.value(lead.metric) or 0.0, lead.metric, [run])
     text = f"{lead.averaged or lead.metric} {value:.4g}"
     count, honest = read_local_nodes(run.spec)
     if get_node_prefix(lead.metric) == "local" and 0 < count < honest:

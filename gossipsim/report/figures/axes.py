@@ -26,7 +26,7 @@ from gossipsim.report.curves import Curve
 from gossipsim.report.figures.settings import TICK_FONT_SIZE
 from gossipsim.report.scales import add_margin, compute_log_limits, prefers_log_cost, trim_untrained_range
 from gossipsim.report.style import MARKERS
-from gossipsim.results.cells import Cell, get_metric, label_metric
+from gossipsim.results.cells import Cell, get_metric, has_negative_error, label_metric
 from gossipsim.results.metrics import COST_AXES
 
 _MIN_INTEGER_RANGE = 3  # range of whole numbers from which they have whole ticks
@@ -57,9 +57,14 @@ def scale_vertically(
         values = np.concatenate([means, *_list_band_edges(curves)])
     axes.set_ylabel(label_metric(metric, cells))
     unit = EngFormatter(unit="B") if get_metric(cells, metric).unit == "bytes" else None
-    if limits := compute_log_limits(means, values, metric, curves):
+    limits = compute_log_limits(means, values, metric, curves)
+    # A log axis cannot show a negative error. It stays only if other cells need it, and its edge then says so.
+    are_negative = [means.min() < 0 and has_negative_error(cell.complete, metric) for cell in cells if cell.complete]
+    if are_negative and all(are_negative):
+        limits = None
+    if limits:
         lowest, highest = limits
-        _set_log_scale(axes, curves, lowest, highest, unit)
+        _set_log_scale(axes, curves, lowest, highest, unit, "≤ 0" if any(are_negative) else "≈ 0")
         return lowest
 
     axes.set_yscale("linear")
@@ -83,7 +88,9 @@ def _list_band_edges(curves: Sequence[Curve]) -> list[NDArray[np.float64]]:
     return edges
 
 
-def _set_log_scale(axes: Axes, curves: Sequence[Curve], low: float, high: float, unit: Formatter | None) -> None:
+def _set_log_scale(
+    axes: Axes, curves: Sequence[Curve], low: float, high: float, unit: Formatter | None, edge_label: str
+) -> None:
     """Makes the vertical axis logarithmic. If a curve falls below `low`, the lower edge stands for zero."""
     axes.set_yscale("log", nonpositive="clip")
     has_noise = any((line.mean[find_start(line, low) :] < low).any() for line in curves)
@@ -93,7 +100,7 @@ def _set_log_scale(axes: Axes, curves: Sequence[Curve], low: float, high: float,
     axes.set_ylim(edge, high)
     set_log_ticks(axes.yaxis, low, high, unit)
     if has_noise:
-        _label_zero_edge(axes.yaxis, get_zero_level(axes))
+        _label_zero_edge(axes.yaxis, get_zero_level(axes), edge_label)
 
 
 def _set_linear_ticks(axes: Axes, means: NDArray[np.float64], low: float, high: float, unit: Formatter | None) -> None:
@@ -153,12 +160,12 @@ def label_best_so_far(axes: Axes) -> None:
     axes.set_ylabel(f"{axes.get_ylabel()}, best so far")
 
 
-def _label_zero_edge(axis: Axis, low: float) -> None:
-    """Labels the edge of a log axis "≈ 0", for values that are zero up to rounding."""
+def _label_zero_edge(axis: Axis, low: float, label: str) -> None:
+    """Labels the edge of a log axis, where the values are drawn that it cannot show."""
     locator, formatter = axis.get_major_locator(), axis.get_major_formatter()
     axis.set_major_locator(FixedLocator([low, *locator()]))
     axis.set_major_formatter(
-        FuncFormatter(lambda value, position: "≈ 0" if value <= low * 1.01 else formatter(value, position))
+        FuncFormatter(lambda value, position: label if value <= low * 1.01 else formatter(value, position))
     )
 
 

@@ -29,11 +29,10 @@ from gossipsim.report.figures.names import fit_names
 from gossipsim.report.figures.remarks import LETTER_WIDTH, Remark, remark_on_lost, write_remarks
 from gossipsim.report.figures.settings import scale_line, scale_marker
 from gossipsim.report.labels import format_range
-from gossipsim.report.metrics import clamp_rounding_error
 from gossipsim.report.provenance import format_count
 from gossipsim.report.style import Style, Styles, make_distinct
 from gossipsim.results import Cell, Run, is_number
-from gossipsim.results.cells import format_tuned_values
+from gossipsim.results.cells import clamp_rounding_error, format_tuned_values
 from gossipsim.results.coordinates import TOPOLOGY, Grid
 from gossipsim.results.metrics import is_finite
 from gossipsim.results.rivals import METHODS
@@ -217,7 +216,9 @@ def _draw_strips(
     panels: Mapping[str, Axes], strips: Sequence[Strip], figure: Figure, levels: Sequence[Level] = ()
 ) -> None:
     strips = [
-        replace(strip, values=[clamp_rounding_error(value, figure.metric) for value in strip.values])
+        replace(
+            strip, values=[clamp_rounding_error(value, figure.metric, strip.cell.complete) for value in strip.values]
+        )
         for strip in strips
     ]
     names = _list_names_by_place(strips)

@@ -60,7 +60,7 @@ from gossipsim.report.provenance import Provenance, format_count
 from gossipsim.report.references import split_references
 from gossipsim.report.style import Style, Styles, make_distinct
 from gossipsim.results import Cell, Run, safe_name
-from gossipsim.results.cells import count_seeds, label_metric
+from gossipsim.results.cells import clamp_rounding_error, count_seeds, label_metric
 from gossipsim.results.metrics import is_cost
 
 _MIN_LOG_RATIO = 7.0  # ratio of the largest to the smallest value from which the small ones need a log axis
@@ -220,7 +220,8 @@ def build_series(groups: Sequence[LineGroup], metric: str) -> list[Series]:
         if not members:
             continue
         summaries = [summary for _, cell in members if (summary := cell.summary(metric)) is not None]
-        clamp = partial(report_metrics.clamp_rounding_error, metric=metric)
+        runs = [run for _, cell in members for run in cell.complete]
+        clamp = partial(clamp_rounding_error, metric=metric, runs=runs)
         lines.append(
             Series(
                 name,

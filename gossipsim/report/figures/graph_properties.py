@@ -30,7 +30,7 @@ from gossipsim.report.provenance import Provenance
 from gossipsim.report.scales import add_margin
 from gossipsim.report.style import DASHES, Styles
 from gossipsim.results import LABELS, Cell, is_finite, safe_name
-from gossipsim.results.cells import label_metric
+from gossipsim.results.cells import clamp_rounding_error, label_metric
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.utils.containers import group_by
 
@@ -105,7 +105,7 @@ def _read_seeds(cell: Cell, metric: str, x: str) -> NDArray[np.float64]:
     values = cell.values(metric)
     points = np.array(
         [
-            (positions[seed], report_metrics.clamp_rounding_error(values[seed], metric))
+            (positions[seed], clamp_rounding_error(values[seed], metric, cell.complete))
             for seed in values
             if seed in positions
         ]

@@ -11,7 +11,14 @@ from gossipsim.report.labels import join_labels, split_shared_labels
 from gossipsim.report.opening import Opening
 from gossipsim.report.standings import list_standings
 from gossipsim.results import Cell
-from gossipsim.results.cells import build_grid, describe_node_sample, get_metric, label_metric
+from gossipsim.results.cells import (
+    build_grid,
+    clamp_rounding_error,
+    clamp_summary,
+    describe_node_sample,
+    get_metric,
+    label_metric,
+)
 from gossipsim.results.contest import Contest, Ranking
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.lead import Lead
@@ -94,9 +101,11 @@ def _describe_best(cells: Sequence[Cell], lead: Lead) -> Headline:
 
     summary = ranked[0].summary(metric)
     assert summary is not None
+    runs = ranked[0].complete
+    summary = clamp_summary(summary, metric, runs)
     value, _, spread = report_metrics.format_with_spread(summary.mean, summary.std, metric).partition(" ± ")
     if summary.ci95 is not None:
-        low = report_metrics.format_number(summary.mean - summary.ci95, metric)
+        low = report_metrics.format_number(clamp_rounding_error(summary.mean - summary.ci95, metric, runs), metric)
         high = report_metrics.format_number(summary.mean + summary.ci95, metric)
         headline = replace(headline, interval=f"{low} to {high}")
     shared, distinct = split_shared_labels([cell.coordinates.keep_labels(("optimizer", "cell")) for cell in cells])

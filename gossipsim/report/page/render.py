@@ -39,8 +39,8 @@ from gossipsim.report.tables import (
     group_by_folder,
 )
 from gossipsim.report.typesetting import ALL_METRICS, TARGET_COSTS
-from gossipsim.results import Results, Summary, read_json
-from gossipsim.results.cells import format_seeds, format_verdicts, label_metric
+from gossipsim.results import Results, Run, read_json
+from gossipsim.results.cells import clamp_rounding_error, format_seeds, format_verdicts, label_metric
 from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.metrics import COST_AXES
@@ -171,10 +171,11 @@ def _load_template() -> Template:
     )
     environment.filters |= {
         "number": report_metrics.format_number,
+        "final": _format_final_value,
         "plural": format_count,
         "label": label_metric,
         "ink": svg.to_css_color,
-        "spread": _format_summary,
+        "spread": report_metrics.format_summary,
         "entry": _format_entry,
         "seeds": format_seeds,
         "verdicts": format_verdicts,
@@ -189,8 +190,11 @@ def _hide_paths_in_text(value: object) -> object:
     return value if value.startswith(("data:image/", "plots/", "tables/")) else hide_paths(value)
 
 
-def _format_summary(summary: Summary | None, metric: str | None) -> str:
-    return report_metrics.format_with_spread(summary.mean, summary.std, metric or "") if summary else ""
+def _format_final_value(run: Run, metric: str) -> str:
+    value = run.value(metric)
+    if value is None:
+        return ""
+    return report_metrics.format_number(clamp_rounding_error(value, metric, [run]), metric)
 
 
 def _format_entry(entry: Entry | None, metric: str) -> str:
@@ -202,7 +206,7 @@ def _format_entry(entry: Entry | None, metric: str) -> str:
     if metric == "sim_time" and (entry.summary.std or 0.0) <= ROUNDING * entry.summary.mean:
         return f"{entry.summary.mean:.4g}"
     return (
-        _format_summary(entry.summary, metric)
+        report_metrics.format_with_spread(entry.summary.mean, entry.summary.std, metric)
         + " †" * entry.within_round
         + (f" ({entry.seeds})" if entry.seeds else "")
     )
