@@ -5,7 +5,7 @@ Statistics are taken over the *complete* seeds of a cell. The others are left ou
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import MISSING, dataclass, field, fields, replace
 from functools import cached_property
 from os import PathLike
 from pathlib import Path
@@ -108,6 +108,13 @@ class Run:
 
     def __post_init__(self) -> None:
         vars(self)["_objects"] = find_object_paths(self.spec)  # keeps them alive for `model()` and `Results.config()`
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Restores a pickled run. Fields that its release did not have get their defaults."""
+        for member in fields(self):
+            if member.default_factory is not MISSING:
+                vars(self)[member.name] = member.default_factory()
+        vars(self).update(state)
 
     @property
     def own_loop(self) -> bool:

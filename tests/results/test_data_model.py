@@ -2,6 +2,7 @@
 
 import csv
 import io
+import pickle
 from dataclasses import replace
 
 import numpy as np
@@ -230,3 +231,11 @@ def test_gap_of_random_matchings_is_their_expected_contraction(tmp_path, monkeyp
     monkeypatch.chdir(tmp_path)
     (run,) = gs.train("Vector", "QuadraticTask", topology="RandomMatching", nodes=4, steps=1, engine="loop").runs
     assert run.value("spectral_gap") == pytest.approx(1 - 3**-0.5)  # E[W] = I/3 + 2J/3, and W is a projection
+
+
+def test_runs_that_were_pickled_without_later_fields_print():
+    results = make_results(make_run({"train_loss": 1.0}), make_run({"train_loss": 2.0}, optimizer="Adam"))
+    expected = repr(results)
+    for run in results.runs:
+        del vars(run)["edges"], vars(run)["within"]
+    assert repr(pickle.loads(pickle.dumps(results))) == expected
