@@ -285,8 +285,9 @@ class Results:
         and warn if too few remain.
 
         If `x` is a swept setting, the plot shows final values: a dot per seed, and the mean with one standard
-        deviation. Over a number, a line joins the means of each method. Over other values, seeds without a value, or
-        far beyond the axis, are stated at their cell. Cells that do not have that setting are horizontal lines.
+        deviation. Over a number, a line joins the means of each method. Seeds without a value are stated at their cell,
+        as in "2/3 diverged". Over other values, so are seeds far beyond the axis. Cells that do not have that setting
+        are horizontal lines.
 
         - A curve uses the evaluations that all seeds have. If their costs differ, or their rounds end at different
           steps, each seed is interpolated linearly instead.
@@ -305,7 +306,8 @@ class Results:
             x: a counter, such as "step", "sample_gradients", "lmo_calls", "projections", "bits" or "seconds";
                 or a swept setting as in :meth:`where`, such as "strategy" or "optimizer"; or a property of the graph,
                 "spectral_gap" or "max_degree".
-            ax: axes on which all lines are drawn, without panels; None creates a figure.
+            ax: axes on which all lines are drawn, without panels; None creates a figure. Earlier lines stay in view and
+                in the legend, and the new ones get other colors and names.
             best_so_far: draw the best value of each seed up to each point.
             panels: a swept setting, such as "strategy", or several, to get a panel per value. True chooses them as the
                 report does.
