@@ -71,8 +71,17 @@ class Conservation:
         Args:
             sent: The rows that are sent, which differ from X if they are compressed.
         """
+        return self._expect(_project_on_signs(X), X, sent)
+
+    def watch_disagreement(self, X: torch.Tensor) -> Callable[[torch.Tensor], None]:
+        """Like :meth:`watch` for X - W X, whose mean is zero."""
+        return self._expect(0.0, X, X)
+
+    def _expect(
+        self, before: torch.Tensor | float, X: torch.Tensor, sent: torch.Tensor
+    ) -> Callable[[torch.Tensor], None]:
         assert self._weights is not None, "the exchange is not due"
-        before, rounding = _project_on_signs(X), torch.finfo(X.dtype).eps
+        rounding = torch.finfo(X.dtype).eps
         norms = torch.linalg.vector_norm(X, dim=1)
         sizes = self._weights * (norms if sent is X else norms + torch.linalg.vector_norm(sent, dim=1))
 

@@ -9,13 +9,10 @@ from itertools import islice
 
 import torch
 
-from gossipsim.mixing.kernel import combine_rows, exchange_in_parts
+from gossipsim.mixing.kernel import Combiner, combine_rows, exchange_in_parts
 from gossipsim.mixing.plan import MixingPlan
 from gossipsim.world import IncomingRows, World
 from gossipsim.world.columns import split_message
-
-Combiner = Callable[[MixingPlan, torch.Tensor, IncomingRows | None, torch.Tensor], None]
-"""The signature of :func:`gossipsim.mixing.kernel.combine_rows`."""
 
 
 @dataclass(slots=True)
@@ -30,6 +27,7 @@ class Exchange:
         watch: Receives the mixed rows, to check that the mean is preserved; or None.
         by_node: Replaces the weighted sums under an attack or with a robust rule; or None.
         unsent_in: The world in which :meth:`finish` still has to send the rows; or None.
+        kernel: Computes the sums of any columns.
     """
 
     plan: MixingPlan
@@ -40,6 +38,7 @@ class Exchange:
     watch: Callable[[torch.Tensor], None] | None = None
     by_node: Combiner | None = None
     unsent_in: World | None = None
+    kernel: Combiner = combine_rows
 
     def finish(self, out: torch.Tensor | None = None) -> torch.Tensor:
         """Waits for all messages, and returns the mixed rows (n, d), written to `out` if given. `out` may be X."""
@@ -78,7 +77,7 @@ class Exchange:
         """Sends some columns. Returns the function that waits for those of the neighbors, and adds them."""
         assert self.unsent_in is not None
         arriving = self.unsent_in.begin(self.rows[:, part], self.plan.sends, self.plan.receives)
-        return partial(combine_rows, self.plan, self.rows[:, part], arriving, mixed[:, part])
+        return partial(self.kernel, self.plan, self.rows[:, part], arriving, mixed[:, part])
 
     def _choose_target(self, out: torch.Tensor | None) -> torch.Tensor:
         return torch.empty_like(self.rows) if out is None or not self._can_write_to(out) else out
@@ -87,11 +86,11 @@ class Exchange:
         if mixed.is_meta:  # a rehearsal, whose rows have no values
             return
         if self.unsent_in is not None:
-            exchange_in_parts(self.unsent_in, self.plan, self.rows, mixed)
+            exchange_in_parts(self.unsent_in, self.plan, self.rows, mixed, self.kernel)
         elif self.plan.receives and self.arriving is None:
             raise RuntimeError("this exchange has already finished")
         elif not self.plan.identity:
-            (self.by_node or combine_rows)(self.plan, self.rows, self.arriving, mixed)
+            (self.by_node or self.kernel)(self.plan, self.rows, self.arriving, mixed)
             self.arriving = None  # frees the received rows before the optimizer needs memory
         elif mixed is not self.rows:
             mixed.copy_(self.rows)

@@ -16,6 +16,7 @@ ones is copied first. If a sum needs mostly the same rows as the previous one, w
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import cache
 from typing import TYPE_CHECKING
 
@@ -29,6 +30,9 @@ from gossipsim.world.columns import get_sum_dtype, split_columns, split_message
 
 if TYPE_CHECKING:
     from gossipsim.native import Native
+
+Combiner = Callable[[MixingPlan, torch.Tensor, IncomingRows | None, torch.Tensor], None]
+"""The signature of :func:`combine_rows`."""
 
 CACHE_BYTES = 3 << 18
 """Maximum size of a block of copied rows: most of a core's L2 cache."""
@@ -100,15 +104,15 @@ def combine_rows(plan: MixingPlan, X: torch.Tensor, arriving: IncomingRows | Non
         arriving.release()  # the senders may now overwrite their messages
 
 
-def exchange_in_parts(world: World, plan: MixingPlan, X: torch.Tensor, out: torch.Tensor) -> None:
-    """:func:`combine_rows` for rows that have not been sent yet. Only two parts of each received row take memory."""
+def exchange_in_parts(world: World, plan: MixingPlan, X: torch.Tensor, out: torch.Tensor, kernel: Combiner) -> None:
+    """Applies a kernel to rows that have not been sent yet. Only two parts of each received row take memory."""
     parts = split_message(X)
     transfers = (world.begin(X[:, part], plan.sends, plan.receives) for part in parts)  # each starts at its `next`
     following = next(transfers, None)
     for part in parts:
         arriving = following
         following = next(transfers, None)  # keeps the links busy during the sums
-        combine_rows(plan, X[:, part], arriving, out[:, part])
+        kernel(plan, X[:, part], arriving, out[:, part])
 
 
 # With machine code.
@@ -141,16 +145,16 @@ def _prepare_arguments(plan: MixingPlan, X: torch.Tensor, *, overwritten: bool) 
 
     # In place, one sum would overwrite a row that the next one needs. A single sum has read all its terms by then.
     copies_rows = overwritten and distinct.count > 1
-    width = _choose_block_width(SHARED_CACHE_BYTES, n, d, itemsize)
+    width = choose_block_width(SHARED_CACHE_BYTES, n, d, itemsize)
     if not copies_rows and distinct.reach * d * itemsize <= CACHE_BYTES:
         width = d  # whole rows stay in the cache until their last use
     elif copies_rows or (n > MAX_IN_PLACE_ROWS and width < d):
         copies_rows = True
-        width = _choose_block_width(CACHE_BYTES, n, d, itemsize)
+        width = choose_block_width(CACHE_BYTES, n, d, itemsize)
     return n, d, width, int(copies_rows), distinct.count, *distinct.addresses, copied.count, *copied.addresses
 
 
-def _choose_block_width(budget: int, rows: int, columns: int, itemsize: int) -> int:
+def choose_block_width(budget: int, rows: int, columns: int, itemsize: int) -> int:
     """The number of columns of a block with at most `budget` bytes, but at least one strip."""
     strips = max(1, budget // (rows * itemsize * _STRIP_COLUMNS))
     return min(columns, strips * _STRIP_COLUMNS)

@@ -116,6 +116,31 @@ class Mix(MixState):
         else:
             self(X, out=X)
 
+    def disagreement(self, X: torch.Tensor | Compressed) -> torch.Tensor:
+        """Row i is the sum over j of W_t[i, j] (x_i - x_j): (n, width) -> (n, width), for any width.
+
+        On paper, that is `X - mix(X)`, and it has the same messages, bytes and simulated time. But it is exactly zero
+        where neighbors agree, so a strategy can add it up over many rounds without adding up rounding errors.
+
+        With compression, these are the differences of the decoded messages. Under attack, or if a row of W_t does not
+        sum to one, the result is computed as `X - mix(X)`.
+        """
+        state = self.get_round_state()
+        if self.byzantine is not None or not state.disagreement.is_row_stochastic:
+            mixed = self(X)
+            return torch.sub(_get_rows(X), mixed, out=mixed)
+
+        message = X
+        if isinstance(X, torch.Tensor) and self.compress is not None and self.compresses:
+            message = self.compress(X)
+        W = state.delivery.W
+        count = partial(self._record_exchange, _count_bytes(message), self._read_departures())
+        exchange = self._send(W, state.disagreement.plan, message, count, overlaps=False)
+        exchange.kernel = state.disagreement.combine_rows
+        if self.conservation.is_due(self.round, W):
+            exchange.watch = self.conservation.watch_disagreement(exchange.rows)
+        return exchange.finish()
+
     def begin(self, X: torch.Tensor | Compressed) -> Exchange:
         """Starts an exchange: `mix(X)` is `mix.begin(X).finish()`. X (n, d) must not change in between.
 

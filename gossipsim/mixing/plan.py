@@ -76,7 +76,7 @@ class MixingPlan:
         if dtype in self._sums:
             return self._sums[dtype]
         weights = self.weights.astype(str(dtype).removeprefix("torch."))
-        is_repeated = _find_repeated_sums(self.starts, self.positions, weights)
+        is_repeated = find_repeated_sums(self.starts, self.positions, weights)
         rows = np.arange(self.rows)
         degrees = np.diff(self.starts)
 
@@ -105,8 +105,7 @@ class MixingPlan:
         """Positions, starts and weights of the distinct sums, and the number of each row's sum, as tensors."""
         if dtype not in self._tensors:
             sums, _ = self.sums(torch.float64)
-            # A row without a sum of its own is a copy of the last one before it.
-            sum_of_row = np.searchsorted(sums.targets, np.arange(self.rows), side="right") - 1
+            sum_of_row = sums.number_rows(self.rows)
             weights = torch.from_numpy(sums.weights).to(dtype)
             arrays = (sums.positions, sums.starts[:-1], weights, sum_of_row)
             self._tensors[dtype] = [torch.as_tensor(array).to(self.device, non_blocking=True) for array in arrays]
@@ -115,18 +114,7 @@ class MixingPlan:
     @cached_property
     def terms(self) -> list[Term]:
         """The same sums for torch operations: the k-th terms of all rows, for ascending k."""
-        degrees = np.diff(self.starts)
-        terms = []
-        for k in range(int(degrees.max(initial=0))):
-            rows = np.flatnonzero(degrees > k)
-            entries = self.starts[rows] + k
-            sources = torch.from_numpy(self.positions[entries]).to(self.device)
-            weights = torch.from_numpy(self.weights[entries]).unsqueeze(1).to(self.device)
-            if len(rows) == self.rows:
-                terms.append(Term(None, sources, weights))
-            else:
-                terms.append(Term(torch.from_numpy(rows).to(self.device), sources, weights))
-        return terms
+        return list_terms(self.starts, self.positions, self.weights, self.device)
 
 
 def build_mixing_plan(W: Matrix, world: World) -> MixingPlan:
@@ -233,6 +221,10 @@ class Sums:
         """Number of sums."""
         return len(self.targets)
 
+    def number_rows(self, rows: int) -> Integers:
+        """The number of each row's sum. A row without a sum of its own shares the last one before it."""
+        return np.searchsorted(self.targets, np.arange(rows), side="right") - 1
+
     @cached_property
     def reach(self) -> int:
         """Distance between the first and the last row of a sum (90 % quantile); 0 if no row is needed twice.
@@ -258,7 +250,7 @@ class Term:
     Attributes:
         rows: Hosted rows with a k-th neighbor; None for all.
         sources: Position of each neighbor in [hosted rows, received rows].
-        weights: Weights (len(sources), 1), float64.
+        weights: Weights (len(sources), 1).
     """
 
     rows: torch.Tensor | None
@@ -266,7 +258,23 @@ class Term:
     weights: torch.Tensor
 
 
-def _find_repeated_sums(starts: Integers, positions: Integers, weights: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
+def list_terms(starts: Integers, positions: Integers, weights: npt.NDArray[Any], device: torch.device) -> list[Term]:
+    """The k-th terms of all sums, for ascending k. :class:`Sums` describes the arguments."""
+    degrees = np.diff(starts)
+    terms = []
+    for k in range(int(degrees.max(initial=0))):
+        rows = np.flatnonzero(degrees > k)
+        entries = starts[rows] + k
+        sources = torch.from_numpy(positions[entries]).to(device)
+        factors = torch.from_numpy(weights[entries]).unsqueeze(1).to(device)
+        if len(rows) == len(degrees):
+            terms.append(Term(None, sources, factors))
+        else:
+            terms.append(Term(torch.from_numpy(rows).to(device), sources, factors))
+    return terms
+
+
+def find_repeated_sums(starts: Integers, positions: Integers, weights: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
     """Mask of the sums that have the same terms as the previous one and are long enough to copy."""
     degrees = np.diff(starts)
     is_candidate = np.zeros(len(degrees), dtype=bool)

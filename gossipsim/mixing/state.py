@@ -17,6 +17,7 @@ import numpy as np
 import torch
 
 from gossipsim.mixing.conservation import Conservation
+from gossipsim.mixing.disagreement import Disagreement
 from gossipsim.mixing.edges import Edges
 from gossipsim.mixing.messages import Compressed
 from gossipsim.mixing.neighborhoods import Neighborhoods
@@ -64,6 +65,11 @@ class RoundState:
     plan: MixingPlan
     differences: tuple[Matrix, MixingPlan] | None = None
     edges: tuple[Edges, Edges] | None = None
+
+    @cached_property
+    def disagreement(self) -> Disagreement:
+        """This process's part of X - W X, with the W of `delivery`."""
+        return Disagreement(self.delivery.W, self.plan)
 
     @cached_property
     def sent(self) -> Matrix | None:

@@ -1,7 +1,8 @@
 """Sums of rows in machine code, which add their terms in order and round every operation as written.
 
 :func:`sums` serves :mod:`gossipsim.mixing.kernel`. A strip of 256 bytes of a sum stays in registers while all terms are
-added. :func:`add_rows` serves the sums over all nodes in :mod:`gossipsim.world.collectives`.
+added. :func:`differences` does the same for :mod:`gossipsim.mixing.disagreement`.
+:func:`add_rows` serves the sums over all nodes in :mod:`gossipsim.world.collectives`.
 """
 
 from __future__ import annotations
@@ -149,6 +150,75 @@ def _find_row(p: int, hosted: _Block, received: _Received) -> Floats:
         return moved(hosted.first, p * hosted.stride)
     distance = received.addresses[p - received.first_row] - received.base
     return moved(received.origin, distance // (32 // LANES))  # from bytes to numbers
+
+
+@native()
+def differences(
+    n: int,
+    columns: int,
+    width: int,
+    count: int,
+    starts: Integers,
+    sources: Integers,
+    weights: Floats,
+    targets: Integers,
+    pivots: Integers,
+    base: int,
+    rows: Floats,
+    stride: int,
+    remote: Integers,
+    out: Floats,
+    out_stride: int,
+) -> None:
+    """Computes (x_r - x_p) + sum_k weights[k] (x_p - x_sources[k]) for each hosted row r.
+
+    Sum i has the pivot p = pivots[i], and serves the rows from targets[i] up to the next target. :func:`sums` describes
+    the other arguments.
+    """
+    formed = _Sums(count, starts, sources, weights, targets)
+    for begin in range(0, columns, width):
+        size = min(width, columns - begin)
+        hosted = _Block(moved(rows, begin), stride)
+        results = _Block(moved(out, begin), out_stride)
+        received = _Received(n, remote, base, hosted.first)
+        for i in range(count):
+            terms = formed, i, hosted, received
+            pivot = _find_row(pivots[i], hosted, received)
+            end = targets[i + 1] if i + 1 < count else n
+            column = 0
+            while size - column >= 4 * LANES:  # the pivot takes the other half of the registers
+                _subtract_strip(4 * LANES, column, terms, pivot, end, results)
+                column += 4 * LANES
+            while size - column >= LANES:
+                _subtract_strip(LANES, column, terms, pivot, end, results)
+                column += LANES
+            while column < size:
+                _subtract_strip(1, column, terms, pivot, end, results)
+                column += 1
+
+
+def _subtract_strip(
+    width: int, column: int, terms: tuple[_Sums, int, _Block, _Received], pivot: Floats, end: int, results: _Block
+) -> None:
+    """Computes `width` columns of the rows that share sum i. `end` is the row after them."""
+    sums, i, hosted, received = terms
+    center = registers(pivot)
+    totals = registers(pivot)
+    for c in range(width):
+        center[c] = pivot[column + c]
+        totals[c] = 0.0
+    for k in range(sums.starts[i], sums.starts[i + 1]):
+        row = _find_row(sums.sources[k], hosted, received)
+        weight = sums.weights[k]
+        for c in range(width):
+            totals[c] += weight * (center[c] - row[column + c])
+
+    strip = registers(pivot)  # loads and stores in one loop could overlap, which would prevent vectors
+    for r in range(sums.targets[i], end):
+        for c in range(width):
+            strip[c] = (hosted.first[r * hosted.stride + column + c] - center[c]) + totals[c]
+        for c in range(width):
+            results.first[r * results.stride + column + c] = strip[c]
 
 
 @native()
