@@ -60,6 +60,7 @@ from gossipsim.results.existing import is_own_seed, read_run_directories, read_s
 from gossipsim.results.files import INPUTS, find_experiments
 from gossipsim.spec import format_error_line
 from gossipsim.spec.user_frames import format_user_frames, join_frames
+from gossipsim.strategies import D2, EXTRA, LTADMM, NIDS, OPAPC, PGEXTRA, ExactDiffusion, Scaffnew
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.outputs import get_logits
 from gossipsim.trainers.components import SampleSets
@@ -249,9 +250,24 @@ def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> F
                     _add_first_steps(fingerprint, objects, choose_start(facts), build_dry_run_config(objects, facts))
                 if any(assignment.needs_compiled_call_order() for assignment in assignments):
                     fingerprint["corrections"] = ["compiled_roles"]  # no setting shows it to `gs.load`
+            if builds_on_exact_method(objects):
+                fingerprint.setdefault("corrections", []).append("inherited_rounding")
         return fingerprint
     except (Exception, SystemExit) as error:
         return {"error": f"{type(error).__name__}: {format_error_line(error)}", "frames": format_user_frames(error)}
+
+
+def builds_on_exact_method(objects: RunObjects) -> bool:
+    """Whether several nodes run a user's strategy that derives from, or holds, a built-in one that adds up X - W X."""
+    if objects.algorithm.nodes == 1 or not has_user_code(objects.run.strategy):
+        return False
+    strategy = objects.algorithm.strategy
+    for part in (strategy, *getattr(strategy, "__dict__", {}).values()):
+        if isinstance(part, D2 | EXTRA | LTADMM | NIDS | OPAPC | PGEXTRA | ExactDiffusion):
+            return True
+        if isinstance(part, Scaffnew) and getattr(part, "over", "graph") == "graph":
+            return True
+    return False
 
 
 def _describe_start(objects: RunObjects, facts: Facts, node_config: NodeConfig) -> Fingerprint:

@@ -471,6 +471,20 @@ CORRECTIONS = (
         detector="has_compiled_roles",
         is_listed=True,
     ),
+    Correction(
+        "exact_rounding",
+        revision=9,
+        text="exact methods no longer add up the rounding errors of their exchanges",
+        condition=lambda run: _is_exact_on_graph(run) and run.spec.network["nodes"] != 1,
+    ),
+    Correction(
+        "inherited_rounding",
+        revision=9,
+        text="the exact method within the strategy no longer adds up the rounding errors of its exchanges",
+        condition=lambda run: run.strategy is None and run.spec.network["nodes"] != 1,
+        detector="inherits_rounding",
+        is_listed=True,
+    ),
 )
 
 
@@ -505,6 +519,13 @@ def _may_tell_nodes_apart(run: RunSpec) -> bool:
         return True
     has_positions = bool(kinds & {"PerNode", "Stragglers"}) or _may_set_links(run, "absences")
     return has_positions and _may_name_nodes(run)
+
+
+def _is_exact_on_graph(run: Settings) -> bool:
+    """Whether the strategy is a built-in one that adds up X - W X."""
+    if run.strategy == "Scaffnew":
+        return bool(run.strategy_params.get("over", "graph") == "graph")
+    return run.strategy in ("D2", "EXTRA", "ExactDiffusion", "LTADMM", "NIDS", "OPAPC", "PGEXTRA")
 
 
 def _is_foreign(spec: Mapping[str, Any]) -> bool:

@@ -34,6 +34,7 @@ from gossipsim.network import Network
 from gossipsim.nodes import NodeConfig, Nodes, OutOfSteps
 from gossipsim.nodes.oracles import Oracles
 from gossipsim.own_loop.engine import Request, Tape, UserLoopEngine, UserStep, copy_on_write
+from gossipsim.own_loop.saved_state import migrate_rows
 from gossipsim.own_loop.settings import Setup
 from gossipsim.strategies import rounds_within
 from gossipsim.strategies.round_lengths import predict_round_steps
@@ -80,6 +81,7 @@ class Rounds:
             self.nodes.oracles = Oracles(None, setup.model, optimizer)
         self.engine = cast(UserLoopEngine, self.nodes.engine)
         self._strategy = algorithm.strategy
+        self._personal = setup.personal
         self._clock = self.nodes.step_clock
         self._clock.check_early_batch = self.engine.require_lasting_batches
         if swaps is None:
@@ -208,6 +210,10 @@ class Rounds:
         """Restores a state returned by :meth:`state_dict`, before the first round. Collective."""
         start = pytree.tree_map_only(Tensor, torch.clone, state["start"])
         node = start["node"] | {"streams": {name: values.cpu() for name, values in start["node"]["streams"].items()}}
+        shared = [node["x"]]
+        if self._personal.parameters:
+            shared = [node["x"][span] for span in self._personal.find_columns(self.nodes.layout, shared=True)]
+        node["state"] = migrate_rows(node["state"], shared, self.nodes.get_named_rows())
         self.nodes.load_state_dict(start["nodes"], [node])
         self.mix.load_state_dict(start["mix"])
         self._clock.load_stepping(start.get("observer", {}))

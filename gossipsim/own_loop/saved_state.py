@@ -7,12 +7,14 @@ step, and the key of its entries has the rank.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from gossipsim.config import ConfigError
+from gossipsim.strategies.exact_diffusion import CORRECTION
 from gossipsim.utils.torch_private import pytree
 
 Entries = dict[str, Any]
@@ -53,6 +55,25 @@ def unpack_state(state: Mapping[str, Any], job_rank: int, *, is_sharded: bool) -
     if missing:
         raise ConfigError([f"state: it is incomplete, since it lacks {missing[0]}; load all that state_dict() returns"])
     return entries
+
+
+def migrate_rows(saved: Mapping[str, Tensor], shared: list[Tensor], current: Collection[str]) -> dict[str, Tensor]:
+    """A node's saved rows of state, in the form that its strategy has now.
+
+    States of version 0.3.0 and earlier have the last half step of exact diffusion, D2 and EXTRA, but no correction.
+
+    Args:
+        shared: The parts of the node's saved parameters that the strategy sees.
+        current: The names of the rows that the strategy's `init` has created.
+    """
+    rows = dict(saved)
+    if CORRECTION in rows or CORRECTION not in current or "psi" not in rows:
+        return rows
+    rows[CORRECTION] = torch.cat(shared) - rows["psi"] + rows.get("half_disagreement", 0)
+    if "psi" not in current:  # otherwise a subclass may read them
+        del rows["psi"]
+        rows.pop("half_disagreement", None)
+    return rows
 
 
 def _list_tensor_names(entries: Entries) -> list[str]:

@@ -8,11 +8,16 @@ curvature h, symmetric W). Small steps are therefore unstable on a hypercube wit
 lambda_min is below -1/3. With lazy weights (I + W)/2 this is exact diffusion. One node: the plain optimizer.
 
 Source: Tang, Lian, Yan, Zhang and Liu, "D2: Decentralized Training over Decentralized Data", ICML 2018.
+
+Notes:
+    As in exact diffusion, the correction C = X_k - psi_{k-1} has rows of its own, and D is `mix.disagreement(phi)`:
+
+        phi = psi + C;   D = phi - W phi;   X <- phi - D;   C <- C - D
 """
 
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
-from gossipsim.strategies.exact_diffusion import take_corrected_half_step
+from gossipsim.strategies.exact_diffusion import diffuse, init_correction
 from gossipsim.strategies.strategy import Claims
 
 
@@ -35,7 +40,7 @@ class D2:
     )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        nodes.rows("psi")[:] = nodes.X
+        init_correction(nodes, has_own_round=type(self).round is not D2.round)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        mix(take_corrected_half_step(nodes), out=nodes.X)
+        diffuse(nodes, mix, share=1.0)

@@ -10,22 +10,39 @@ since (I + W)/2 is positive semidefinite (:class:`D2` uses W itself). One node: 
 optimizer.
 
 Source: Yuan, Ying, Zhao and Sayed, "Exact Diffusion for Distributed Optimization and Learning", IEEE TSP 2019.
-"""
 
-import torch
+Notes:
+    The correction C = X_k - psi_{k-1} has rows of its own, with C = 0 at first:
+
+        phi = psi + C;   D = phi - W phi;   X <- phi - D/2;   C <- C - D/2
+
+    The method is exact only while C sums to zero over the nodes. As a difference of two iterates, C would collect their
+    rounding errors. D is `mix.disagreement(phi)`, which adds none once the nodes agree.
+"""
 
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.strategies.strategy import Claims
 
+CORRECTION = "exact_correction"
+"""The name of the rows C in exact diffusion, D2 and EXTRA."""
 
-def take_corrected_half_step(nodes: Nodes) -> torch.Tensor:
-    """Returns phi (n, d). Stores psi in `nodes.X`, and for the next round."""
-    before, psi = nodes.X.clone(), nodes.rows("psi")
+
+def init_correction(nodes: Nodes, *, has_own_round: bool) -> None:
+    """Creates the rows C. A subclass with its own `round` may follow the paper's form, so it also gets psi_{-1}."""
+    nodes.rows(CORRECTION)
+    if has_own_round:
+        nodes.rows("psi")[:] = nodes.X
+
+
+def diffuse(nodes: Nodes, mix: Mix, share: float) -> None:
+    """One round with the weights I - share (I - W)."""
+    X, C = nodes.X, nodes.rows(CORRECTION)
     nodes.descend()
-    phi = nodes.X + (before - psi)  # in this order exactly psi for one node
-    psi[:] = nodes.X
-    return phi
+    X += C
+    move = mix.disagreement(X).mul_(share)
+    X -= move
+    C -= move
 
 
 def _characteristic(w: float, a: float) -> tuple[float, ...]:
@@ -46,8 +63,7 @@ class ExactDiffusion:
     )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        nodes.rows("psi")[:] = nodes.X
+        init_correction(nodes, has_own_round=type(self).round is not ExactDiffusion.round)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        phi = take_corrected_half_step(nodes)
-        nodes.X[:] = (phi + mix(phi)) / 2
+        diffuse(nodes, mix, share=0.5)

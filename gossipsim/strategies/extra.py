@@ -10,15 +10,17 @@ Source: Shi, Ling, Wu and Yin, "EXTRA: An Exact First-Order Algorithm for Decent
 Optim. 2015, equations (2.13) with W~ = (I + W)/2.
 
 Notes:
-    In terms of the half step psi = X - eta G, which any optimizer can make:
+    It is computed in the summed form, from the half step psi = X - eta G, which any optimizer can make. C = 0 at first:
 
-        X_{k+1} = psi_k + (W X_k - psi_{k-1}) + (X_{k-1} - W X_{k-1})/2
+        D = X - W X;   X <- psi - D + C;   C <- C - D/2
 
-    One node: both brackets are zero, and this is the plain optimizer.
+    The difference of two such steps is the paper's recursion. D is `mix.disagreement(X)`, so C collects no rounding
+    errors once the nodes agree. One node: D and C are zero, and this is the plain optimizer.
 """
 
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
+from gossipsim.strategies.exact_diffusion import CORRECTION, init_correction
 from gossipsim.strategies.strategy import Claims
 
 
@@ -27,7 +29,7 @@ def _characteristic(w: float, a: float) -> tuple[float, ...]:
 
 
 class EXTRA:
-    """`X = psi + (W X - psi_old) + (X_old - W X_old)/2`."""
+    """`D = X - W X; X = psi - D + C; C -= D/2`."""
 
     claims = Claims(
         exact=True,
@@ -40,15 +42,11 @@ class EXTRA:
     )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        nodes.rows("psi")[:] = nodes.X
+        init_correction(nodes, has_own_round=type(self).round is not EXTRA.round)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        psi, half_disagreement = nodes.rows("psi"), nodes.rows("half_disagreement")
-        X = nodes.X.clone()
-        WX = mix(X)
+        X, C = nodes.X, nodes.rows(CORRECTION)
+        D = mix.disagreement(X)
         nodes.descend()
-        moved = WX - psi  # then in place: each temporary is as large as all rows
-        psi[:] = nodes.X
-        nodes.X += moved
-        nodes.X += half_disagreement
-        half_disagreement[:] = X.sub_(WX).div_(2)
+        X += C - D
+        C -= D.div_(2)

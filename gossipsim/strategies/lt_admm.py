@@ -20,7 +20,8 @@ Notes:
         z_ij <- (z_ij - z_ji)/2 + rho_ij x_j
 
     With rho_ij = w_ij the sums over j are functions of r alone, and these are the formulas above with beta = penalty /
-    local_steps: no variables per edge, and one row for all neighbors.
+    local_steps: no variables per edge, and one row for all neighbors. r is `mix.disagreement(X)`, so v collects no
+    rounding errors once the nodes agree.
 
     For equal curvature h, q = (1 - eta h)^local_steps and s = penalty (1 - w) (1 - q)/(local_steps eta h), the error in
     the space of W's eigenvalue w is multiplied per round by the roots of z^2 - (1 + q - s) z + q - s/2.
@@ -68,6 +69,6 @@ class LTADMM:
         correction = self.penalty / steps * p / nodes.learning_rates()
         for _ in range(steps):
             nodes.apply(nodes.grad() + correction)
-        r = nodes.X - mix(nodes.X)
+        r = mix.disagreement(nodes.X)
         p[:] = r + v
         v += r / 2

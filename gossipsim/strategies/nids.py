@@ -17,6 +17,8 @@ Notes:
     It is computed in the summed form, with U = 0 at first and psi = X - eta G:
 
         B <- psi + X - psi_old;   U <- U + (B - W B)/2;   X <- prox_{eta r}(psi - U)
+
+    B - W B is `mix.disagreement(B)`, so U collects no rounding errors once the nodes agree.
 """
 
 from gossipsim.mixing import Mix
@@ -47,6 +49,6 @@ class NIDS:
         psi = X - eta * G
         if mix.round > 0:
             B = psi + (X - psi_old)
-            U += (B - mix(B)) / 2
+            U += mix.disagreement(B).div_(2)
         psi_old[:] = psi
         X[:] = nodes.prox(psi - U, eta)

@@ -17,6 +17,10 @@ holds only for true bounds. Acceleration amplifies the noise of batches. One nod
 
 Source: Kovalev, Salim and Richtarik, "Optimal and Practical Algorithms for Smooth and Strongly Convex Decentralized
 Optimization", NeurIPS 2020, algorithm 2 and corollary 1 of the version at adil-salim.github.io.
+
+Notes:
+    The paper's recurrence has iterates H_t that approach the mean, and ends with P H = H - H_T. Here it runs on the
+    differences H - H_t, and Q is `mix.disagreement`. So Y collects no rounding errors once the nodes agree.
 """
 
 from __future__ import annotations
@@ -66,11 +70,14 @@ class _Chebyshev(NamedTuple):
         """P(Q) H. The paper's recurrence is normalized in each step, so it also holds for chi = 1."""
         scale = 2 / (self.largest + self.smallest)
         radius = (self.largest - self.smallest) * scale / 2
-        before, now, omega = H, H - scale * (H - mix(H)), 2.0
+        before: Tensor | float = 0.0
+        now = mix.disagreement(H).mul_(scale)
+        omega = 2.0
         for _ in range(self.degree - 1):
             omega = 1 / (1 - radius**2 * omega / 4)
-            before, now = now, before + omega * (now - scale * (now - mix(now)) - before)
-        return H - now
+            step = mix.disagreement(H - now).mul_(scale).add_(now).sub_(before)
+            before, now = now, step.mul_(omega).add_(before)
+        return now
 
 
 def _count_sends(network: Network) -> int:

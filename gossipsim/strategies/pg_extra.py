@@ -15,6 +15,8 @@ Notes:
     It is computed in the summed form, with U = 0 at first:
 
         X <- prox_{eta r}(W X - eta G - U);   U <- U + (X - W X)/2        both with the old X
+
+    X - W X is `mix.disagreement(X)`, so U collects no rounding errors once the nodes agree.
 """
 
 from gossipsim.mixing import Mix
@@ -41,8 +43,8 @@ class PGEXTRA:
     def round(self, nodes: Nodes, mix: Mix) -> None:
         X, U = nodes.X, nodes.rows("U")
         G, eta = nodes.grad(), nodes.learning_rates()
-        WX = mix(X)
-        Z = WX - eta * G - U
-        U += (X - WX) / 2
+        D = mix.disagreement(X)
+        Z = (X - D).sub_(eta * G).sub_(U)
+        U += D.div_(2)
         X[:] = nodes.prox(Z, eta)
         nodes.end_step()

@@ -21,6 +21,8 @@ Notes:
     which requires 0 <= B <= I: the paper mixes with (1 - eta tau/p) I + (eta tau/p) W; eta tau/p = 1/2 is right for
     every symmetric doubly stochastic W (W itself only for lambda_min >= 0). So p can be as small as p^2 ~ eta mu/b
     without slowing convergence.
+
+    On a graph, X - X^ is `-mix.disagreement(X^)/2`, so h collects no rounding errors once the nodes agree.
 """
 
 from typing import Literal
@@ -88,10 +90,12 @@ class Scaffnew:
             nodes.apply(nodes.grad() - h)
             if self._is_exchange_step(mix.seed, nodes.step):
                 break
-        before = nodes.X.clone()
         if self.over == "server":
+            before = nodes.X.clone()
             nodes.X[:] = mix.through_server(before, mix.present, extra_bytes=nodes.buffer_bytes)
             average_buffers(nodes, mix, mix.present, None)
+            change = nodes.X - before
         else:
-            nodes.X += (mix(before) - before) / 2
-        h += self.probability * (nodes.X - before) / nodes.learning_rates()
+            change = 0 - mix.disagreement(nodes.X).div_(2)  # a plain minus would give -0.0 for one node
+            nodes.X += change
+        h += change.mul_(self.probability) / nodes.learning_rates()
