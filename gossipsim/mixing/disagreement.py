@@ -53,13 +53,16 @@ class Disagreement:
             self._sums[dtype] = _choose_pivots(self._W, plan, dtype)
         pivoted = self._sums[dtype]
 
-        kernel = import_differences().of(X.dtype) if X.device.type == "cpu" else None
+        kernel = _import_differences().of(X.dtype) if X.device.type == "cpu" else None
         if kernel is None:
             received = X[:0] if arriving is None else arriving.wait()
             _combine_in_blocks(pivoted, X, received, out)
             return
 
-        addresses = np.zeros(1, dtype=np.int64) if arriving is None else arriving.addresses()
+        remote = 0  # never read without received rows
+        if arriving is not None:
+            addresses = arriving.addresses()  # must stay alive until the kernel returns
+            remote = get_address(addresses)
         if X.numel():
             n, d = X.shape
             kernel(
@@ -67,12 +70,11 @@ class Disagreement:
                 d,
                 choose_block_width(CACHE_BYTES, n, d, X.element_size()),
                 pivoted.sums.count,
-                *pivoted.sums.addresses,
-                get_address(pivoted.pivots),
+                *pivoted.addresses,
                 X.data_ptr(),  # base
                 X.data_ptr(),  # rows
                 X.stride(0),
-                get_address(addresses),
+                remote,
                 out.data_ptr(),
                 out.stride(0),
             )
@@ -81,7 +83,7 @@ class Disagreement:
 
 
 @cache
-def import_differences() -> Native:
+def _import_differences() -> Native:
     """The compiled loops. Cached, because an import statement would slow down every call."""
     from gossipsim.native.row_sums import differences
 
@@ -95,6 +97,11 @@ class _PivotedSums:
     plan: MixingPlan
     sums: Sums
     pivots: Integers
+
+    @cached_property
+    def addresses(self) -> tuple[int, ...]:
+        """The addresses of the arrays, for machine code."""
+        return *self.sums.addresses, get_address(self.pivots)
 
     @cached_property
     def on_device(self) -> tuple[list[Term], torch.Tensor, torch.Tensor]:

@@ -130,6 +130,12 @@ class Mix(MixState):
             mixed = self(X)
             return torch.sub(_get_rows(X), mixed, out=mixed)
 
+        if isinstance(X, torch.Tensor) and self._is_plain_sum(state, X, None):
+            self._record_exchange(row_bytes(X))
+            differences = torch.empty_like(X)
+            state.disagreement.combine_rows(state.plan, X, None, differences)
+            return differences
+
         message = X
         if isinstance(X, torch.Tensor) and self.compress is not None and self.compresses:
             message = self.compress(X)
