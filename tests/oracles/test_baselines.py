@@ -14,6 +14,7 @@ from gossipsim.strategies import NIDS, OPAPC, PGEXTRA, DstoFW, FedFW
 from gossipsim.strategies.atoms import AtomCompressor
 
 N, M, D, RADIUS, WEIGHT, LR, STEPS = 7, 60, 6, 1.5, 0.3, 0.1, 14
+LONG_RUN = 100
 W = sum(np.roll(np.eye(N), shift, axis=0) for shift in (-1, 0, 1)) / 3
 X0 = np.tile(np.linspace(-0.2, 0.3, D), (N, 1))
 SEEN_TARGETS = deque(maxlen=N)
@@ -81,12 +82,12 @@ def test_proximal_methods_match_their_recursions(strategy):
     lasso, V = Lasso(), (np.eye(N) + W) / 2
     Z = (W @ X0 if strategy is PGEXTRA else X0) - LR * lasso.gradient(X0)
     old, X = X0, shrink(Z)
-    for _ in range(STEPS - 1):
+    for _ in range(LONG_RUN - 1):
         change = LR * (lasso.gradient(X) - lasso.gradient(old))
         Z = Z - X + V @ (2 * X - old) - (change if strategy is PGEXTRA else V @ change)
         old, X = X, shrink(Z)
-    run = lasso.minimize(strategy(), regularizer=regularizers.L1(WEIGHT), lr=LR)
-    np.testing.assert_allclose(run.parameters(), X, atol=1e-12)
+    run = lasso.minimize(strategy(), regularizer=regularizers.L1(WEIGHT), lr=LR, steps=LONG_RUN)
+    np.testing.assert_allclose(run.parameters(), X, rtol=0, atol=1e-12)
 
 
 @pytest.mark.sampled(0, slow=1)
@@ -104,15 +105,15 @@ def test_opapc_matches_its_recursion(strategy, L, mu):
     chebyshev = np.polynomial.Chebyshev.basis(T)
     P = np.eye(N) - vectors * chebyshev(values) @ vectors.T / chebyshev(c2)
     X, F, Y = X0, X0, 0 * X0
-    for _ in range(STEPS):
+    for _ in range(LONG_RUN):
         U = tau * X + (1 - tau) * F
         R = lasso.gradient(U) - mu * U
         Y = Y + theta * P @ (X - eta * (R + Y)) / (1 + eta * mu)
         X, old = (X - eta * (R + Y)) / (1 + eta * mu), X
         F = U + 2 * tau / (2 - tau) * (X - old)
-    run = lasso.minimize(strategy, lr=LR)
-    np.testing.assert_allclose(run.parameters(), X, atol=1e-12)
-    assert (T, run.last["bytes_sent"]) == (2, STEPS * T * 2 * N * D * 8)
+    run = lasso.minimize(strategy, lr=LR, steps=LONG_RUN)
+    np.testing.assert_allclose(run.parameters(), X, rtol=0, atol=1e-12)
+    assert (T, run.last["bytes_sent"]) == (2, LONG_RUN * T * 2 * N * D * 8)
 
 
 @pytest.mark.slow
