@@ -28,7 +28,7 @@ from gossipsim.utils.containers import get_nested
 POINT_ROUNDING = 500
 """Rounding error of an iterate or its gradient, in machine epsilons.
 
-A step below the last digit is lost, which leaves about the condition number. EXTRA also adds up errors in its state.
+A step below the last digit is lost, which leaves about the condition number.
 """
 
 _FINEST_DISTANCE = math.sqrt(ROUNDING * math.ulp(1.0))

@@ -172,7 +172,7 @@ class Evidence:
             return True
         if middle["step"] and self._is_falling("train_loss", self._loss_rounding):
             return False
-        # Rounding errors add up in the state of a method such as NIDS. Its gradient then levels off far above the
+        # Rounding errors add up in the state of a method such as BEER. Its gradient then levels off far above the
         # machine epsilon, or grows again, while the loss stays the same.
         margin = self._loss_rounding + math.sqrt(self.epsilon) * self._decrease
         alike = [record for record in self.history if self._last("train_loss") <= _read(record, "train_loss") + margin]
