@@ -261,8 +261,7 @@ def builds_on_exact_method(objects: RunObjects) -> bool:
     """Whether several nodes run a user's strategy that derives from, or holds, a built-in one that adds up X - W X."""
     if objects.algorithm.nodes == 1 or not has_user_code(objects.run.strategy):
         return False
-    strategy = objects.algorithm.strategy
-    for part in (strategy, *getattr(strategy, "__dict__", {}).values()):
+    for part in find_reachable(objects.algorithm.strategy).values():
         if isinstance(part, D2 | EXTRA | LTADMM | NIDS | OPAPC | PGEXTRA | ExactDiffusion):
             return True
         if isinstance(part, Scaffnew) and getattr(part, "over", "graph") == "graph":

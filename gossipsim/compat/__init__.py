@@ -20,7 +20,8 @@ Elsewhere, because the layers or its subject keep it there:
     tasks/                      `corrections` and `replaces_padding` of texts, which enter the key of a task object
     builder/parts.py            the released names of a run's components
     builder/trained.py          rebuilds models without "tied_lora", without "frozen_dtype", or without buffers
-    builder/fingerprints.py     stored runs without a fingerprint
+    builder/fingerprints.py     stored runs without a fingerprint; the corrections that no setting shows
+    own_loop/saved_state.py     `migrate_rows`, for states of exact methods without rows for their correction
     results/files.py            stored runs without a manifest
     results/within_round.py     `infer_marks`, for runs stored without marks of evaluations within a round
     engines/supervisor.py       `restore_engine` adds the entries that the engine's state lacks in old checkpoints
