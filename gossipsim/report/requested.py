@@ -31,7 +31,7 @@ from gossipsim.results.baselines import FRONTIER, Baseline, Difference, compare_
 from gossipsim.results.caveats import list_caveats
 from gossipsim.results.cells import Cell
 from gossipsim.results.columns import format_comparison
-from gossipsim.results.contest import Ranking
+from gossipsim.results.contest import Contest
 from gossipsim.results.coordinates import format_setting
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.matching import select_runs
@@ -279,7 +279,7 @@ def _build_difference_rows(
             size += f" ({remarks.index(each.differs) + 1})"
         labels.append(each.labels)
         texts.append([size, *test])
-    ranking = Ranking([base, *(each.cell for each in members)], metric)
+    ranking = Contest([base, *(each.cell for each in members)], metric).overall
     entries = [build_entry(cell, ranking) for cell in ranking.cells]
     for names, entry, own in zip(labels, entries, texts, strict=True):
         number = None

@@ -7,19 +7,18 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 
 from gossipsim.report.composition import ONE_NODE, Composition
-from gossipsim.report.effects import Gap, measure_gap
+from gossipsim.report.effects import Gap, explain_doubt, name_margin
 from gossipsim.report.facets import Setting, group_with_baselines, list_settings, locate_cell
 from gossipsim.report.labels import MAX_NAMES, join_names
 from gossipsim.report.metrics import format_cost, format_error, format_mean, format_price, is_share
 from gossipsim.report.opening import Opening
 from gossipsim.report.references import ReferenceCell, match_references, name_owner
 from gossipsim.report.style import Styles
-from gossipsim.results import COUNTERS, Cell, Run
-from gossipsim.results.budgets import read_budget
+from gossipsim.results import COUNTERS, Cell
 from gossipsim.results.cells import build_grid, get_metric, label_metric
 from gossipsim.results.contest import Contest, Ranking, get_ranking_mean
 from gossipsim.results.coordinates import TOPOLOGY, is_name
-from gossipsim.results.differences import COST_TOLERANCE
+from gossipsim.results.effects import measure_margin
 from gossipsim.results.frontier import list_frontier
 from gossipsim.results.matching import find_line
 from gossipsim.results.metrics import COST_COUNTERS, format_label, is_cost, is_never_negative, prefers_log_scale
@@ -27,7 +26,6 @@ from gossipsim.results.races import Race
 from gossipsim.results.recorded_run import has_one_node
 from gossipsim.results.rivals import METHODS, get_within, list_conditions
 from gossipsim.results.targets import read_metric
-from gossipsim.results.within_round import select_for_axis
 
 CLOSE_POINTS = 0.01
 """An accuracy within one point is close, as papers on compression count it."""
@@ -174,7 +172,7 @@ class Standing:
         metric = self.ranking_metric
         if self.rival is None or self.rival.is_biased(metric):
             return None
-        gap = measure_gap("", self.ranking.best, self.rival, {}, metric)
+        gap = name_margin(measure_margin(self.ranking.best, self.rival, metric), {}, metric)
         better, worse = (cell.statistics(metric)[0] or 0.0 for cell in (self.ranking.best, self.rival))
         is_larger_error = self.ranking.measures_error and worse > better
         if gap is not None and better > 0 and (is_cost(metric) or is_larger_error):
@@ -195,7 +193,15 @@ class Standing:
     @property
     def is_significant(self) -> bool:
         """Whether its sentence states a lead without a doubt."""
-        return self.has_lead and not self.has_one_seed and not self._describe_doubt()
+        return self.has_lead and self.ranking.is_clear_beyond(self._best_line)
+
+    @cached_property
+    def _best_line(self) -> list[Cell]:
+        """The cells on the line of the best cell, if the figure compares lines."""
+        if not self._compares_lines:
+            return []
+        line = self._name_line(self.ranking.best)
+        return [cell for cell in self.ranking.cells if self._name_line(cell) == line]
 
     def name_method(self, cell: Cell) -> str:
         """The name of a cell that recurs under other conditions: its line, if several are compared."""
@@ -213,15 +219,13 @@ class Standing:
         ranking = self.ranking
         if self.rival is None or ranking.is_best(self.rival):
             return ""
-        doubts = ranking.doubts
+        doubts = ranking.list_doubts_beyond(self._best_line)
         if ranking.measures_error and self.has_one_seed:  # the headline says that once
-            doubts = [(cell, why) for cell, why in doubts if ranking.is_best(cell)]
-        if self._compares_lines:  # a line may lead the others, although its best point is uncertain
-            doubts = [(cell, why) for cell, why in doubts if self._name_line(cell) != self._name_line(ranking.best)]
+            doubts = [doubt for doubt in doubts if doubt.reason == "equal"]
         if not doubts:
             return ""
-        closest, _ = doubts[0]
-        about_rival = [why for cell, why in doubts if cell is self.rival]
+        closest = doubts[0].cell
+        about_rival = [explain_doubt(doubt) for doubt in doubts if doubt.cell is self.rival]
         if ranking.is_best(closest):
             return f", but {', and '.join([*about_rival, f'it is level with {self._name(closest)}'])}"
         if about_rival:
@@ -346,18 +350,15 @@ def list_standings(opening: Opening, contest: Contest) -> list[Standing]:
     styles = Styles.from_cells(opening.cells)
     parts = Composition.from_cells(opening.cells)
     settings = list_settings(opening.cells, styles, parts)
-    alone = [cell for cell in opening.cells if has_one_node(cell.runs[0])]
     linked = [cell for cell in opening.cells if not has_one_node(cell.runs[0])]
-    single_nodes = match_references(Ranking(alone, opening.metric).ranked, linked, settings)
+    single_nodes = match_references(contest.single_nodes, linked, settings)
 
     standings = []
     for condition, whole in _list_rankings(opening, contest, settings):
         ranking = whole
-        cut = ""
-        has_curves = opening.kind == "figure" and opening.over in COUNTERS
-        if has_curves and whole.race is None and not any(map(read_budget, whole.cells)):
-            cells, cut = _cut_at_common_cost(list(whole.cells), opening.over)
-            ranking = Ranking(cells, opening.metric)
+        if opening.kind == "figure" and opening.over in COUNTERS:
+            ranking = whole.cut_at_common_cost(opening.over)
+        cut = "" if ranking.cut is None else format_cost(ranking.cut, opening.over)
         names, axis = _choose_names(opening, ranking.cells, styles, parts)
         references = [] if any(has_one_node(cell.runs[0]) for cell in whole.cells) else single_nodes
         if ranking.ranked:
@@ -375,7 +376,7 @@ def _list_rankings(opening: Opening, contest: Contest, settings: Mapping[str, Se
     """
     if get_within(opening.cells) is not None:
         named = [pair for pair in _name_rankings_within(contest) if len(pair[1].cells) > 1]
-        return named or [("", Ranking(opening.cells, opening.metric))]
+        return named or [("", contest.overall)]
     paths = list_conditions(opening.cells)
     rankings = list(contest.rankings.values())
     figure = opening.figure
@@ -383,8 +384,9 @@ def _list_rankings(opening: Opening, contest: Contest, settings: Mapping[str, Se
         paths = [path for path in paths if not figure.lines or path == figure.over]
         paths.append(figure.panels or "")
         keys = [settings[path] for path in paths if path in settings]
-        groups = group_with_baselines(opening.cells, keys).values()
-        rankings = [Ranking(cells, opening.metric, opening.cells) for cells in groups]
+        groups = group_with_baselines(opening.cells, keys)
+        requested = Contest(opening.cells, opening.metric, {(name,): cells for name, cells in groups.items()})
+        rankings = list(requested.rankings.values())
 
     named = []
     for ranking in rankings:
@@ -393,7 +395,7 @@ def _list_rankings(opening: Opening, contest: Contest, settings: Mapping[str, Se
             values = [ONE_NODE, *(value for value in values if value != ONE_NODE)]
         if len(ranking.cells) > 1:
             named.append((", ".join(filter(None, values)), ranking))
-    return named or [("", Ranking(opening.cells, opening.metric))]
+    return named or [("", contest.overall)]
 
 
 def _name_rankings_within(contest: Contest) -> Iterator[tuple[str, Ranking]]:
@@ -428,21 +430,3 @@ def _choose_names(
 def _name_number(path: str, cell: Cell) -> str:
     coordinate = cell.coordinates.swept.get(path)
     return f"{path.rpartition('.')[2]}={coordinate.short_label}" if coordinate else ""
-
-
-def _cut_at_common_cost(cells: list[Cell], counter: str) -> tuple[list[Cell], str]:
-    """The curves up to where the shortest one ends, and that cost. They stay whole if one has no evaluation by then."""
-    cells = [cell for cell in cells if cell.values(counter) and min(cell.values(counter).values()) > 0]
-    ends = [value for cell in cells for value in cell.values(counter).values()]
-    if not ends or max(ends) == min(ends):
-        return cells, ""
-    limit = max(end for end in ends if end <= (1 + COST_TOLERANCE) * min(ends))
-    cut = [replace(cell, runs=[_cut_run(run, counter, limit) for run in cell.runs]) for cell in cells]
-    if any(len(run.history) < 2 for cell in cut for run in cell.complete):
-        return cells, ""
-    return cut, format_cost(limit, counter)
-
-
-def _cut_run(run: Run, counter: str, limit: float) -> Run:
-    records = select_for_axis(run.history_with_costs, counter)
-    return replace(run, history=[record for record in records if record.get(counter, 0) <= limit])

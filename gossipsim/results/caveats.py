@@ -112,8 +112,7 @@ def _explain_sparse_evaluations(cells: Sequence[Cell], shown: Collection[str]) -
         race = races[get_task_and_model(rivals[0])]
         if race is None or get_ranking_mode(rivals, error) is None:
             continue
-        arrived = [cell for cell in rivals if race.read_cost(cell) is not None]
-        arrived.sort(key=lambda cell: (race.read_cost(cell), names[id(cell)]))
+        arrived = race.sort(sorted(rivals, key=lambda cell: names[id(cell)]))
         for other in arrived[1:]:
             if race.is_too_close(arrived[0], other):
                 pair = f"{names[id(arrived[0])]} from {names[id(other)]}"

@@ -5,13 +5,14 @@ neither the order of a sweep nor the layout of a table changes a verdict.
 """
 
 import math
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
+from typing import Literal, NamedTuple
 
 from gossipsim.results.budgets import find_budget_counter, leaves_budget_unspent, read_budget
 from gossipsim.results.caveats import list_caveats
-from gossipsim.results.cells import Cell, clamp_rounding_error, get_metric, get_ranking_mode, has_negative_error
+from gossipsim.results.cells import Cell, Run, clamp_rounding_error, get_metric, get_ranking_mode, has_negative_error
 from gossipsim.results.differences import COST_TOLERANCE
 from gossipsim.results.frontier import choose_cost, read_cost
 from gossipsim.results.metrics import is_error
@@ -20,16 +21,30 @@ from gossipsim.results.recorded_run import has_one_node
 from gossipsim.results.rivals import group_rivals
 from gossipsim.results.running_statistics import find_fair_metric
 from gossipsim.results.statistics import Comparison, compare
+from gossipsim.results.within_round import select_for_axis
 from gossipsim.utils.containers import group_by
 
 _EQUAL_MEANS = 1e-14  # equal means of different accuracies can differ by rounding
-_FEW_SEEDS = 5  # with fewer, an interval reaches more than three standard errors to each side
 
-_UNTESTED = {
-    "one seed only": "with one seed, that may be chance",
-    "no variance": "there is no test without variance between the seeds",
-    "lost seeds": "there is no test with lost seeds",
-}
+Reason = Literal[
+    "equal",
+    "one seed",
+    "no variance",
+    "lost seeds",
+    "negative error",
+    "chance",
+    "opposite order",
+    "running statistics",
+    "some seeds converge",
+]
+
+
+class Doubt(NamedTuple):
+    """Why the best cell is not shown to beat another `cell`. For "chance", `seeds` is the number of tested seeds."""
+
+    cell: Cell
+    reason: Reason
+    seeds: int = 0
 
 
 @dataclass(frozen=True)
@@ -38,11 +53,13 @@ class Ranking:
 
     Attributes:
         section: All cells of their task and model, which share one accuracy. Default: the rivals.
+        cut: The cost at which their curves were cut; None for final values.
     """
 
     cells: Sequence[Cell]
     metric: str
     section: Sequence[Cell] = ()
+    cut: float | None = None
 
     @cached_property
     def race(self) -> Race | None:
@@ -60,7 +77,7 @@ class Ranking:
         race = self.race
         if race is None:
             return rank_cells(cells, self.metric)
-        arrived = sorted(filter(self.has_arrived, cells), key=lambda cell: race.read_cost(cell) or 0.0)
+        arrived = race.sort(filter(self.has_arrived, cells))
         return arrived + rank_cells([cell for cell in cells if not self.has_arrived(cell)], self.metric)
 
     @cached_property
@@ -112,17 +129,25 @@ class Ranking:
         return compare(self.best, cell, self.race.cost) if self.has_arrived(cell) else None
 
     @cached_property
-    def doubts(self) -> list[tuple[Cell, str]]:
+    def doubts(self) -> list[Doubt]:
         """The cells with a value that the best one is not shown to beat, each with the reason. The closest is first."""
         with_values = [cell for cell in self.cells if cell.values(self.metric)]
         unranked = [cell for cell in with_values if cell.is_biased(self.metric) or self._is_negative(cell)]
-        doubts = [(cell, self._explain_doubt(cell)) for cell in (*self.ranked[1:], *unranked)]
-        return [(cell, reason) for cell, reason in doubts if reason]
+        return list(filter(None, map(self._find_doubt, (*self.ranked[1:], *unranked))))
+
+    def list_doubts_beyond(self, line: Collection[Cell]) -> list[Doubt]:
+        """The doubts that the best cell's line leads. It may do so, although its best point is uncertain."""
+        on_line = set(map(id, line))
+        return [doubt for doubt in self.doubts if id(doubt.cell) not in on_line]
+
+    def is_clear_beyond(self, line: Collection[Cell]) -> bool:
+        """Whether the best cell significantly beats each rival that is not on its line."""
+        return len(self.best.complete) > 1 and not self.list_doubts_beyond(line)
 
     @property
     def undecided(self) -> list[Cell]:
         """The cells of the :attr:`doubts` that a test could not separate from the best one."""
-        gaps = [(cell, self._compare_with_best(cell)) for cell, _ in self.doubts if not self._is_negative(cell)]
+        gaps = [(cell, self._compare_with_best(cell)) for cell, *_ in self.doubts if not self._is_negative(cell)]
         return [cell for cell, gap in gaps if gap is not None and gap.p is not None]
 
     @cached_property
@@ -133,32 +158,49 @@ class Ranking:
     def _is_negative(self, cell: Cell) -> bool:
         return has_negative_error(cell.complete, self.metric)
 
-    def _explain_doubt(self, cell: Cell) -> str:
+    def _find_doubt(self, cell: Cell) -> Doubt | None:
         if self._is_negative(cell):
-            return "there is no test with a negative error"
+            return Doubt(cell, "negative error")
         if self.is_best(cell):
-            return "their means are equal"
+            return Doubt(cell, "equal")
         if self.race is not None and not self.has_arrived(cell):
-            return self._explain_doubt_about_arrival(cell)
+            return self._find_doubt_about_arrival(cell)
         gap = self._compare_with_best(cell)
         if gap is None:
-            return _UNTESTED["lost seeds"]
+            return Doubt(cell, "lost seeds")
         if gap.untested == "no variance" and self.measures_error:  # convex problems are often deterministic
-            return ""
+            return None
         if not gap.significant:
-            return explain_doubt(gap)
+            return doubt_comparison(cell, gap)
         if (gap.difference > 0) != (cell.mode(self.metric) == "max"):
-            return "the seeds that both have give the opposite order"
+            return Doubt(cell, "opposite order")
         if averaged := find_fair_metric([self.best, cell], self.metric):
             check = compare(self.best, cell, averaged)
             if check is None or not check.significant or check.difference * gap.difference < 0:
-                return "BatchNorm's statistics may explain that, since the averaged models do not confirm it"
-        return ""
+                return Doubt(cell, "running statistics")
+        return None
 
-    def _explain_doubt_about_arrival(self, cell: Cell) -> str:
+    def _find_doubt_about_arrival(self, cell: Cell) -> Doubt | None:
         if any(run.arrival for run in cell.complete):
-            return "some seeds of both arrive"
-        return _UNTESTED["one seed only"] if len(self.best.complete) == 1 else ""
+            return Doubt(cell, "some seeds converge")
+        return Doubt(cell, "one seed") if len(self.best.complete) == 1 else None
+
+    def cut_at_common_cost(self, counter: str) -> "Ranking":
+        """The ranking of the curves over a counter, at the place where the shortest one ends.
+
+        Converged cells and budgets need no cut. The curves also stay whole if one has no evaluation by then.
+        """
+        if self.race is not None or any(map(read_budget, self.cells)):
+            return self
+        cells = [cell for cell in self.cells if cell.values(counter) and min(cell.values(counter).values()) > 0]
+        ends = [value for cell in cells for value in cell.values(counter).values()]
+        if not ends or max(ends) == min(ends):
+            return Ranking(cells, self.metric)
+        limit = max(end for end in ends if end <= (1 + COST_TOLERANCE) * min(ends))
+        cut = [replace(cell, runs=[_cut_run(run, counter, limit) for run in cell.runs]) for cell in cells]
+        if any(len(run.history) < 2 for cell in cut for run in cell.complete):
+            return Ranking(cells, self.metric)
+        return Ranking(cut, self.metric, cut=limit)
 
     @cached_property
     def budget(self) -> dict[str, float]:
@@ -184,22 +226,37 @@ class Ranking:
 class Contest:
     """The cells of a view by one metric.
 
+    Args:
+        rivals: The groups that a view's own figure or baseline asks for. Default: the cells of each condition.
+
     Attributes:
         rankings: The rivals under each condition, by its labels.
     """
 
-    def __init__(self, cells: Sequence[Cell], metric: str) -> None:
+    def __init__(
+        self, cells: Sequence[Cell], metric: str, rivals: Mapping[tuple[str, ...], Sequence[Cell]] | None = None
+    ) -> None:
         self.cells = cells
         self.metric = metric
         sections = group_by(cells, get_task_and_model)
         self.rankings = {
-            condition: Ranking(rivals, metric, sections[get_task_and_model(rivals[0])])
-            for condition, rivals in group_rivals(cells).items()
+            condition: Ranking(group, metric, sections[get_task_and_model(group[0])])
+            for condition, group in (rivals or group_rivals(cells)).items()
         }
         self._by_cell: dict[int, list[Ranking]] = {}
         for ranking in self.rankings.values():
             for cell in ranking.cells:
                 self._by_cell.setdefault(id(cell), []).append(ranking)
+
+    @cached_property
+    def overall(self) -> Ranking:
+        """All cells, whatever their conditions."""
+        return Ranking(self.cells, self.metric)
+
+    @cached_property
+    def single_nodes(self) -> list[Cell]:
+        """The cells that have one node, best first."""
+        return Ranking([cell for cell in self.cells if has_one_node(cell.runs[0])], self.metric).ranked
 
     def is_shared(self, cell: Cell) -> bool:
         """Whether a cell is a baseline that competes under several conditions."""
@@ -219,13 +276,17 @@ class Contest:
         return list_caveats(self.cells, [self.metric, *shown])
 
 
-def explain_doubt(comparison: Comparison) -> str:
-    """Why a difference that is not significant may not hold."""
-    if comparison.p is None:
-        return _UNTESTED[comparison.untested]
-    if comparison.n < _FEW_SEEDS:
-        return f"{comparison.n} seeds are too few to be sure"
-    return f"with {comparison.n} seeds, that may be chance"
+def doubt_comparison(cell: Cell, comparison: Comparison) -> Doubt:
+    """The doubt about a difference from a cell that is not significant."""
+    if comparison.p is not None:
+        return Doubt(cell, "chance", comparison.n)
+    reasons: dict[str, Reason] = {"one seed only": "one seed", "no variance": "no variance", "lost seeds": "lost seeds"}
+    return Doubt(cell, reasons[comparison.untested])
+
+
+def _cut_run(run: Run, counter: str, limit: float) -> Run:
+    records = select_for_axis(run.history_with_costs, counter)
+    return replace(run, history=[record for record in records if record.get(counter, 0) <= limit])
 
 
 def _list_labels(cell: Cell) -> list[str]:

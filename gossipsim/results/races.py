@@ -1,6 +1,6 @@
 """The race among cells that have arrived: the cost of one accuracy ranks them, ahead of all other cells."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
@@ -38,7 +38,14 @@ class Race:
             return None
         return cell.statistics(self.cost)[0]
 
-    def read_last_error(self, cell: Cell) -> float:
+    def sort(self, cells: Iterable[Cell]) -> list[Cell]:
+        """The cells that have a cost, cheapest first. Ties go to fewer steps, and then to the lower error before."""
+        arrived = [cell for cell in cells if self.read_cost(cell) is not None]
+        return sorted(
+            arrived, key=lambda cell: (self.read_cost(cell), read_cost(cell, self.steps), self._read_last_error(cell))
+        )
+
+    def _read_last_error(self, cell: Cell) -> float:
         """The mean error of an arrived cell, one evaluation before it has the accuracy. It is above rounding."""
         error = self.accuracy.error
         return fmean(read_metric(error, self._find_crossing(run)[0], run.history[0]) for run in cell.complete)

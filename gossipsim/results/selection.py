@@ -297,9 +297,9 @@ def _run_race(cells: Sequence[Cell], metric: str | None) -> tuple[Race | None, l
     race = choose_race(cells, metric) if metric else None
     if metric is None or race is None or get_ranking_mode(cells, metric) is None:
         return None, []
-    complete = [k for k, cell in enumerate(cells) if len(cell.complete) == len(cell.runs)]
-    arrived = [k for k in complete if race.read_cost(cells[k]) is not None]
-    return race, sorted(arrived, key=lambda k: (race.read_cost(cells[k]), race.read_last_error(cells[k])))
+    indices = {id(cell): k for k, cell in enumerate(cells)}
+    arrived = race.sort(cell for cell in cells if len(cell.complete) == len(cell.runs))
+    return race, [indices[id(cell)] for cell in arrived]
 
 
 def _choose_default_metric(cells: Sequence[Cell]) -> str | None:

@@ -111,7 +111,8 @@ def test_every_view_carries_a_diverged_seed():
     assert "3 of 4 (1 diverged)" in repr(results)
     assert "3 (1 lost)" in results.to_markdown(baseline={"strategy": "m0"})
     assert "rlap" not in results.to_latex()
-    assert [(gap.better, gap.worse) for gap in list_effects(results)[0].gaps] == [("m0", "m2")]
+    (effect,) = list_effects(results)
+    assert (effect.tests.pairs, effect.largest.better, effect.largest.worse) == (1, "m0", "m2")
 
 
 @pytest.mark.parametrize(
@@ -135,7 +136,7 @@ def test_all_views_agree_on_which_seeds_are_lost(ending, is_lost):
     first = build_cell_table(results.cells, [METRIC]).rows[0]
     assert (first.cell, first.numbers[0].mark, first.numbers[0].significant) == (best, "best", not is_lost)
     assert Ranking(results.cells, METRIC).best is best
-    assert list_effects(results)[0].gaps[0].better == best.swept["strategy"]
+    assert list_effects(results)[0].largest.better == best.swept["strategy"]
     assert compare_experiments(build_methods([[0.9, 0.91, 0.93, 0.9]]), results, METRIC).pairs[0].incomplete == [3]
 
 

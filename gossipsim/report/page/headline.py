@@ -19,7 +19,7 @@ from gossipsim.results.cells import (
     get_metric,
     label_metric,
 )
-from gossipsim.results.contest import Contest, Ranking
+from gossipsim.results.contest import Contest
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.lead import Lead
 from gossipsim.results.metrics import NODE_MODELS, format_label
@@ -95,7 +95,7 @@ def _describe_best(cells: Sequence[Cell], lead: Lead) -> Headline:
         label = f"{format_label(lead.averaged)} of {sample or f'the {NODE_MODELS}'}"
     extreme = "highest" if cells[0].mode(metric) == "max" else "lowest"
     headline = Headline(label, extreme, sum(cell.is_biased() for cell in cells))
-    ranked = [cell for cell in Ranking(cells, metric).sort(cells) if cell.summary(metric)]
+    ranked = [cell for cell in Contest(cells, metric).overall.sort(cells) if cell.summary(metric)]
     if not ranked:
         return headline
 
@@ -148,13 +148,13 @@ def _add_standings(headline: Headline, opening: Opening, contest: Contest, lead:
 
 def _describe_test(effect: Effect, total: int) -> str:
     sentences = [effect.describe()]
-    if effect.gaps and effect.stated is not effect.gaps[0]:
-        sentences.append(f"Larger, but less certain: {effect.gaps[0].describe('leads')}.")
+    if effect.largest and effect.significant and effect.significant.margin is not effect.largest.margin:
+        sentences.append(f"Larger, but less certain: {effect.largest.describe('leads')}.")
     return " ".join([*sentences, *_describe_coverage(effect, total)])
 
 
 def _describe_coverage(effect: Effect, total: int) -> list[str]:
     """A sentence if most cells have no part in an effect, as with zipped settings."""
-    if 2 * effect.cells >= total:
+    if 2 * effect.tests.cells >= total:
         return []
-    return [f"Only {effect.cells} of {total} cells differ from another in this setting alone."]
+    return [f"Only {effect.tests.cells} of {total} cells differ from another in this setting alone."]
