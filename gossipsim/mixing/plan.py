@@ -274,7 +274,9 @@ def list_terms(starts: Integers, positions: Integers, weights: npt.NDArray[Any],
     return terms
 
 
-def find_repeated_sums(starts: Integers, positions: Integers, weights: npt.NDArray[Any]) -> npt.NDArray[np.bool_]:
+def find_repeated_sums(
+    starts: npt.NDArray[Any], positions: npt.NDArray[Any], weights: npt.NDArray[Any]
+) -> npt.NDArray[np.bool_]:
     """Mask of the sums that have the same terms as the previous one and are long enough to copy."""
     degrees = np.diff(starts)
     is_candidate = np.zeros(len(degrees), dtype=bool)
