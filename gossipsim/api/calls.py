@@ -52,6 +52,7 @@ from gossipsim.execution.terminal import is_main_process, make_console, print_er
 from gossipsim.given import is_instance
 from gossipsim.results import Results
 from gossipsim.spec import did_you_mean
+from gossipsim.utils.containers import split_names
 from gossipsim.utils.spelling import advise_on_rounds, use_spelling
 
 P = ParamSpec("P")
@@ -294,3 +295,11 @@ def begin_call(options: SharedOptions, arguments: Arguments) -> Iterator[Call]:
 
 def _convert_device(device: object) -> object:
     return str(device) if is_instance(device, "torch", "device") else device
+
+
+def collect_view_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """The given arguments that decide how results are ranked and shown, as keys of a configuration."""
+    options = {name: arguments[name] for name in ("targets", "figures", "rank_by") if arguments[name] is not None}
+    if arguments["within"] is not None:
+        options["within"] = split_names(arguments["within"])
+    return options

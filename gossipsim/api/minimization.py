@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Unpack
 
 from gossipsim.api.arguments import Grid, expand_sweep, refuse_misplaced_choices, replace_none, split_name, to_full_spec
-from gossipsim.api.calls import Call, SharedOptions, begin_call, takes_shared_options
+from gossipsim.api.calls import Call, SharedOptions, begin_call, collect_view_options, takes_shared_options
 from gossipsim.api.messages import ARGUMENTS
 from gossipsim.api.optimizers import add_schedule, optimizer_to_spec
 from gossipsim.api.types import (
@@ -41,7 +41,6 @@ from gossipsim.spec.built import PathWithDefaults
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import expand_short_name
 from gossipsim.spec.signature import Default
-from gossipsim.utils.containers import split_names
 
 if TYPE_CHECKING:
     from gossipsim.api.problems import Problem
@@ -73,6 +72,9 @@ def minimize(
     tol: Sweepable[float | None] = None,
     batch_size: Sweepable[int | None] = None,
     eval_every: Sweepable[EvaluationInterval] = "auto",
+    targets: Mapping[str, float | Sequence[float]] | None = None,
+    figures: Sequence[Mapping[str, Any]] | None = None,
+    rank_by: str | None = None,
     within: str | Sequence[str] | None = None,
     **options: Unpack[SharedOptions],
 ) -> Results:
@@ -117,6 +119,11 @@ def minimize(
         batch_size: Samples of `data` per node and step. None: all.
         eval_every: Steps between evaluations, "auto" for about 20, or "log" for ten per decade. None: only the first
             and the last state.
+        targets: Values of metrics, such as `{"distance": 1e-8}`. The results have the steps and bytes that each run
+            needs to reach them. Unlike `tol`, they do not stop a run.
+        figures: Figures for the report, as in a file. The first one opens the report, and tables have its metric.
+        rank_by: The quantity that decides tables, the headline, the first figure, tuning and `best()`: a metric, or a
+            cost such as "steps_to_suboptimality_1e-6".
         within: The settings in which compared cells must agree: ["topology"] marks the best method on each graph.
             [] lets all cells compete. None: inferred from the sweep.
 
@@ -192,8 +199,7 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> tuple[Spec, dict[
         "trainer": {"class": DEFAULT_TRAINER, "params": params},
         "network": call.make_network_spec(problem.nodes),
     }
-    if arguments["within"] is not None:
-        config["within"] = split_names(arguments["within"])
+    config |= collect_view_options(arguments)
     call.add_shared_options(config)
     _add_methods(config, call.grid, pairs)
     mistakes = [

@@ -19,7 +19,7 @@ from gossipsim.api.arguments import (
     to_full_spec,
     to_spec,
 )
-from gossipsim.api.calls import Call, SharedOptions, begin_call, takes_shared_options
+from gossipsim.api.calls import Call, SharedOptions, begin_call, collect_view_options, takes_shared_options
 from gossipsim.api.messages import ARGUMENTS
 from gossipsim.api.optimizers import add_schedule, choose_optimizer, optimizer_to_spec
 from gossipsim.api.types import (
@@ -50,7 +50,6 @@ from gossipsim.spec import is_spec
 from gossipsim.spec.kinds import is_loader_task
 from gossipsim.spec.short_names import expand_short_name
 from gossipsim.spec.signature import Default
-from gossipsim.utils.containers import split_names
 
 _DATASET_TASK = "gossipsim.tasks.DatasetTask"
 
@@ -106,6 +105,7 @@ def train(
     eval_batch_size: Sweepable[int | None] = None,
     targets: Mapping[str, float | Sequence[float]] | None = None,
     figures: Sequence[Mapping[str, Any]] | None = None,
+    rank_by: str | None = None,
     within: str | Sequence[str] | None = None,
     patience: Sweepable[int | None] = None,
     watch: Sweepable[str | None] = None,
@@ -178,6 +178,8 @@ def train(
         targets: Values of metrics, such as `{"test_accuracy": [0.8, 0.9]}`. The results have the rounds, bytes and time
             that each run needs to reach them. Unlike `until`, they do not stop a run.
         figures: Figures for the report, as in a file. The first one opens the report, and tables have its metric.
+        rank_by: The quantity that decides tables, the headline, the first figure, tuning and `best()`: a metric, or a
+            cost such as "steps_to_suboptimality_1e-6". Validation data replace test data when something is chosen.
         within: The settings in which compared cells must agree: ["topology"] marks the best method on each graph.
             [] lets all cells compete. None: inferred from the sweep.
         patience: Early stopping: a run stops after this number of evaluations without a better `watch` metric.
@@ -257,11 +259,7 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> dict[str, Any]:
     }
     if (metrics := arguments["metrics"]) and _read_task_params(entry["task"]).get("metrics") is not metrics:
         config["metrics"] = {name: _convert_metric(metric) for name, metric in metrics.items()}
-    for name in ("targets", "figures"):
-        if arguments[name] is not None:
-            config[name] = arguments[name]
-    if arguments["within"] is not None:
-        config["within"] = split_names(arguments["within"])
+    config |= collect_view_options(arguments)
     if starts_apart:
         config["trainer"]["params"]["init"] = "independent"
     if arguments["byzantine"] is not None:

@@ -9,6 +9,7 @@ Checking a plan
     warnings          warnings
     compatibility     settings that exclude each other
     figure_errors     errors in `figures` and `within`
+    rank_by           its target, and its errors
     cache             what the runs of an experiment share
 
 Trials of single settings

@@ -14,6 +14,8 @@ from gossipsim.config import Issue, Plan
 from gossipsim.config.trainer_options import COST_NAMES
 from gossipsim.results import mode_of, target_columns
 from gossipsim.results.metrics import KNOWN_METRICS, RELATIVE, format_unknown_mode, is_cost
+from gossipsim.results.run_metrics import resolve_metric
+from gossipsim.results.targets import parse_cost
 from gossipsim.spec import did_you_mean
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.utils.spelling import spell_setting
@@ -78,6 +80,8 @@ def _check_cost_targets(trainer: Any, facts: Facts) -> Iterator[Issue]:
 def _check_directions(plan: Plan, facts: Facts) -> Iterator[Issue]:
     """The metrics in `selection` and `targets` must have a known direction, max or min."""
     metric_by_path = {f'targets["{metric}"]': metric.removeprefix(RELATIVE) for metric in plan.targets}
+    if cost := parse_cost(plan.rank_by or ""):  # its error belongs to rank_by
+        metric_by_path.pop(f'targets["{cost.metric}"]', None)
     if selected := plan.selection.get("metric"):
         metric_by_path["selection.metric"] = selected
         if is_cost(selected) and (error := find_target_error(selected, plan)):
@@ -94,7 +98,7 @@ def _check_directions(plan: Plan, facts: Facts) -> Iterator[Issue]:
 def find_target_error(cost: str, plan: Plan) -> str | None:
     """Error message for the cost of a target that is not in `targets`; None if it is."""
     columns = target_columns(plan.targets)
-    if cost in columns:
+    if resolve_metric(cost).name in columns:
         return None
     hint = f"it gives {', '.join(columns)}" if columns else "it is empty"
     return f"'targets' has no {cost!r}{did_you_mean(cost, columns)}; {hint}"

@@ -23,6 +23,7 @@ from gossipsim.builder.link_notes import list_link_notes
 from gossipsim.builder.model_source import find_model_source
 from gossipsim.builder.optimum import explain_unused_optimum
 from gossipsim.builder.probe import build_trainer, depends_on_length, probe, probe_seed
+from gossipsim.builder.rank_by import check_rank_by, declare_target
 from gossipsim.builder.run_objects import RunObjects
 from gossipsim.builder.shared_draws import list_shared_draws
 from gossipsim.builder.task_loading import TaskLoader
@@ -72,6 +73,7 @@ def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
         ConfigError: listing the errors of all cells.
     """
     warnings: list[Issue] = []
+    plan = declare_target(plan)
     if not earlier:
         clear_caches()
         warnings += plan.warnings
@@ -92,6 +94,8 @@ def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
         if plan.figures:
             plan = expand_figures(plan)
             errors.extend(errors.attempt(find_figure_errors, plan) or ())
+        if plan.rank_by and not (earlier or errors):
+            errors.attempt(check_rank_by, plan)
         if plan.within:
             plan = errors.attempt(expand_within, plan) or plan
     if errors:

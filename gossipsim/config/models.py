@@ -524,6 +524,12 @@ class Experiment(Strict):
     figures: list[Figure] = Field(
         default_factory=list, description="Additional figures of the report, in the style of a paper."
     )
+    rank_by: str | None = Field(
+        None,
+        min_length=1,
+        description="The quantity that decides tables, the headline, the first figure and tuning, by its name in "
+        'tables: "test_loss", or a cost such as "steps_to_suboptimality_1e-6". Default: inferred from the records.',
+    )
     within: list[str] | None = Field(
         None,
         description='Settings in which compared cells must agree, besides task and model: ["topology"] marks the best '

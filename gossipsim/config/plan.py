@@ -375,6 +375,7 @@ class _Planner(_SectionPlanner):
             claims=experiment.claims,
             figures=figures,
             within=experiment.within,
+            rank_by=experiment.rank_by,
             own_files=own_files,
             study=Study(experiment.seeds, candidates) if is_study else None,
             notes={*self.scope.describe(grid), *self.explain_single_seed()},

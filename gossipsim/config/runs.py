@@ -146,6 +146,7 @@ class Plan:
     notes: set[str] = field(default_factory=set, compare=False, repr=False)
     warnings: list[Issue] = field(default_factory=list, compare=False, repr=False)  # about the configuration itself
     within: list[str] | None = None
+    rank_by: str | None = None
 
     @property
     def first_stage(self) -> Plan:

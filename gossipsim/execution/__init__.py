@@ -48,6 +48,7 @@ Output
     drawing           draws the report
     warning_reporter  each warning once
     convergence       runs that have not converged
+    rank_by           a quantity that no run has recorded, or a new one
     terminal          exit codes, and output that cannot be written
 
 `gossipsim plan`

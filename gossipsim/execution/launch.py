@@ -159,6 +159,7 @@ def launch(
     console = console or Console(quiet=True)
     with preserve_process():
         plan, issues = planned or make_plan(options)
+        from gossipsim.execution.rank_by import require_rank_by
         from gossipsim.execution.stage import begin_launch
         from gossipsim.execution.study import plan_next_stage
         from gossipsim.execution.warning_reporter import WarningReporter
@@ -174,6 +175,7 @@ def launch(
                 tuning = stage.with_options(report=False, prints_table=False)
                 plan, results = _run_on_all_ranks(tuning, plan, everywhere=True)
                 assert results is not None
+                require_rank_by(plan, results)
                 stage = stage.with_options(exp_id=read_experiment_number(results.directory))
                 plan, issues = plan_next_stage(plan, results)
                 warnings.add(issues)
@@ -181,6 +183,8 @@ def launch(
         if results is not None:
             stage.warn_about_results(plan, results)
         warnings.issue()
+        if results is not None:
+            require_rank_by(plan, results)
         return results
 
 

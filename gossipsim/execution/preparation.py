@@ -9,6 +9,7 @@ from pathlib import Path
 from gossipsim.builder.inputs import list_changed_values
 from gossipsim.execution.decisions import Decision, Refused, decide, list_pending
 from gossipsim.execution.experiment import MAX_LISTED, Experiment
+from gossipsim.execution.rank_by import explain_new_ranking
 from gossipsim.results import run_to_experiment
 from gossipsim.results.files import SET_ASIDE_FOLDER
 
@@ -19,6 +20,7 @@ def prepare_runs(
     """Decides on the runs of an open experiment, and does all but their training. Also returns the warnings."""
     warnings = experiment.set_aside_stale_results(replaced=reuse)
     decisions = decide(experiment, reuse=reuse, restart=restart)
+    warnings += explain_new_ranking(experiment.plan, experiment.directory)
     experiment.write_description()
     experiment.take_results({decision.entry: decision.source for decision in decisions if decision.source})
     if restart:

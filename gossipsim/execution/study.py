@@ -74,15 +74,17 @@ def plan_next_stage(plan: Plan, results: Results, busy: Collection[Method] = ())
 
 
 def _explain_new_winner(selection: Selection, results: Results) -> list[Issue]:
-    """A warning if a stored study has its final runs for a candidate that only rounding made the best."""
-    if selection.race is None or selection.chosen is None:
+    """A warning if a stored study has its final runs for a candidate that another rule has selected."""
+    if selection.chosen is None or not (selection.race or results.rank_by):
         return []
     method = selection.chosen.cell.runs[0].method_labels
     final_runs = [run for run in results.runs if run.stage in ("final", "both")]
     stored = {run.labels["optimizer"] for run in final_runs if run.method_labels == method}
     if not stored or selection.chosen.optimizer in stored:
         return []
-    reason = f"several candidates reach the level of rounding, so the {format_label(selection.race.cost)} decide"
+    reason = f"it is the best by {selection.metric}"
+    if selection.race is not None and not selection.race.is_target:
+        reason = f"several candidates reach the level of rounding, so the {format_label(selection.race.cost)} decide"
     return [Issue((), f"tune: {selection.chosen.optimizer} replaces the stored winner {min(stored)}: {reason}")]
 
 

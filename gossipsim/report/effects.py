@@ -25,6 +25,8 @@ _REASONS: dict[Reason, str] = {
     "opposite order": "the seeds that both have give the opposite order",
     "running statistics": "BatchNorm's statistics may explain that, since the averaged models do not confirm it",
     "some seeds converge": "some seeds of both converge",
+    "some seeds reach": "some seeds of both reach the target",
+    "sparse evaluations": "the evaluations are too sparse to be sure",
 }
 
 

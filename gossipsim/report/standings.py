@@ -21,7 +21,14 @@ from gossipsim.results.coordinates import TOPOLOGY, is_name
 from gossipsim.results.effects import measure_margin
 from gossipsim.results.frontier import list_frontier
 from gossipsim.results.matching import find_line
-from gossipsim.results.metrics import COST_COUNTERS, format_label, is_cost, is_never_negative, prefers_log_scale
+from gossipsim.results.metrics import (
+    COST_COUNTERS,
+    format_label,
+    is_cost,
+    is_error,
+    is_never_negative,
+    prefers_log_scale,
+)
 from gossipsim.results.races import Race
 from gossipsim.results.recorded_run import has_one_node
 from gossipsim.results.rivals import METHODS, get_within, list_conditions
@@ -61,7 +68,7 @@ class Standing:
 
     @property
     def metric(self) -> str:
-        return self.ranking.metric
+        return self.ranking.final_metric
 
     @property
     def is_on_one_node(self) -> bool:
@@ -130,7 +137,7 @@ class Standing:
     def _describe_race(self, race: Race) -> str:
         """Such as "EXTRA reaches 1e-10 with 77 kB in 60 steps; tracking needs 307 kB in 120. DGD stays at 7e-4.\""""
         best = self.ranking.best
-        preposition = {"bytes": "with", "sim_seconds": "after", "steps": "in"}[race.unit]
+        preposition = {"bytes": "with", "steps": "in"}.get(race.unit, "after")
         text = f"{self._name_at_best(best)} reaches {self.name_accuracy()} {preposition} {_format_speed(best, race)}"
         if self.rival is not None and self.ranking.has_arrived(self.rival):
             speed = _format_speed(self.rival, race)
@@ -152,6 +159,8 @@ class Standing:
         if self.ranking.race is None:
             return "the target" if is_cost(self.metric) else ""
         error, value = self.ranking.race.accuracy
+        if not is_error(error):
+            return "the target"
         if error == get_metric(self.ranking.cells, self.metric).field:
             return format_error(value)
         return f"a {format_label(error)} of {format_error(value)}"
@@ -170,7 +179,11 @@ class Standing:
     def gap(self) -> Gap | None:
         """The lead of the best cell over its :attr:`rival`; None if they are level, or only one has arrived."""
         metric = self.ranking_metric
-        if self.rival is None or self.rival.is_biased(metric):
+        if (
+            self.rival is None
+            or self.rival.is_biased(metric)
+            or (self.ranking.race and not self.ranking.has_arrived(self.rival))
+        ):
             return None
         gap = name_margin(measure_margin(self.ranking.best, self.rival, metric), {}, metric)
         better, worse = (cell.statistics(metric)[0] or 0.0 for cell in (self.ranking.best, self.rival))

@@ -287,7 +287,7 @@ class Table:
 
 def _describe_races(entries: Sequence[Entry], *, has_marks: bool) -> Iterator[str]:
     races = dict.fromkeys(entry.ranking.race for entry in entries if entry.ranking is not None)
-    if costs := [format_label(race.cost) for race in races if race is not None]:
+    if costs := [format_label(race.cost) for race in races if race is not None and not race.is_target]:
         yield f"Cells that have converged rank first, by their {' or '.join(costs)}."
         if has_marks:
             yield "So the marked error is that of the cheapest of them, which need not be the smallest."
@@ -378,7 +378,9 @@ def build_report_table(cells: Sequence[Cell], lead: Lead | None = None, *, with_
     for race in lead.races:
         position = metrics.index(lead.scores[0]) + 1
         metrics[position:position] = dict.fromkeys([race.cost, race.steps])
-    if lead.budget is not None:
+    if lead.rank_by:
+        metrics = list(dict.fromkeys([*lead.metrics, *metrics]))
+    if lead.budget is not None and "step" not in metrics:
         metrics.append("step")
     return build_cell_table(cells, metrics, heads=("optimizer", "cell"), rank_by=next(iter(lead.scores), ""))
 

@@ -20,6 +20,7 @@ One number per run
     targets             the cost of a target
     convergence         the verdict of `gs.minimize`
     arrival             when an error has reached rounding
+    negative_errors     errors that are below zero by more than rounding
     statistics          means, intervals and tests over seeds
 
 The verdict on a sweep
@@ -27,6 +28,8 @@ The verdict on a sweep
     rivals              the cells that compete
     contest             their ranking and its doubts
     races               the ranking by the cost of one accuracy
+    rank_by             the quantity that the user ranks by
+    effects             the tests of a swept setting
     selection           the winners of tuning
     frontier            quality over a cost
     baselines           each method against a baseline

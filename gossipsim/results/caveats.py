@@ -12,7 +12,7 @@ from gossipsim.results.differences import list_disparities
 from gossipsim.results.lead import choose_wide_cost
 from gossipsim.results.metrics import RELATIVE, format_label, is_error
 from gossipsim.results.negative_errors import CAUSES, ends_negative
-from gossipsim.results.races import choose_race, get_task_and_model
+from gossipsim.results.races import choose_race, find_cost_race, get_task_and_model
 from gossipsim.results.rivals import group_rivals
 from gossipsim.results.running_statistics import find_fair_metric, read_statistics
 from gossipsim.results.setbacks import ends_worse, format_losses
@@ -104,7 +104,8 @@ def _explain_edges(cells: Sequence[Cell]) -> str:
 def _explain_sparse_evaluations(cells: Sequence[Cell], shown: Collection[str]) -> str:
     """Names the two cheapest cells of the first race that its evaluations do not decide."""
     names = dict(zip(map(id, cells), _name_cells(cells), strict=True))
-    error = next((metric for metric in shown if is_error(get_metric(cells, metric).field)), None)
+    raced = [name for name in shown if is_error(get_metric(cells, name).field) or find_cost_race(cells, name)]
+    error = next(iter(raced), None)
     if error is None:
         return ""
     races = {key: choose_race(members, error) for key, members in group_by(cells, get_task_and_model).items()}

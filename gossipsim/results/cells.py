@@ -38,6 +38,7 @@ from gossipsim.results.metrics import (
 )
 from gossipsim.results.negative_errors import ends_negative, is_clearly_negative
 from gossipsim.results.networks import name_graph_replacement
+from gossipsim.results.rank_by import add_targets, list_deciding_names, name_without_test_data
 from gossipsim.results.recorded_run import count_tokens
 from gossipsim.results.run_metrics import Metric, resolve_metric
 from gossipsim.results.states import RESULT_STATES
@@ -79,6 +80,7 @@ class Run:
         targets: The target values of its experiment, by metric.
         within: The settings in which its rivals agree with it; None if they are inferred.
         edges: For a run in `winners`, the tuned parameters whose value is the "smallest" or the "largest" one tried.
+        rank_by: The quantity that decides its experiment; None if it is inferred.
     """
 
     directory: Path
@@ -105,6 +107,7 @@ class Run:
     targets: Targets = field(default_factory=dict, repr=False, compare=False)
     within: Sequence[str] | None = field(default=None, repr=False, compare=False)
     edges: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
+    rank_by: str | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         vars(self)["_objects"] = find_object_paths(self.spec)  # keeps them alive for `model()` and `Results.config()`
@@ -171,7 +174,7 @@ class Run:
     @cached_property
     def target_costs(self) -> dict[str, float]:
         """The costs of the targets that it has reached, by their names in tables."""
-        return get_target_costs(self, self.targets)
+        return get_target_costs(self, add_targets(self.targets, list_deciding_names(self.rank_by)))
 
     @cached_property
     def arrival(self) -> Mapping[str, Any] | None:
@@ -427,6 +430,23 @@ def clamp_rounding_error(value: float, metric: str, runs: Iterable[Run] = ()) ->
 def clamp_summary(summary: Summary, metric: str, runs: Iterable[Run]) -> Summary:
     """:func:`clamp_rounding_error` for the mean of a summary."""
     return replace(summary, mean=clamp_rounding_error(summary.mean, metric, runs))
+
+
+def is_measured(cells: Sequence[Cell], metric: str) -> bool:
+    """Whether a complete run has a value of the metric. For a cost, the metric of its target suffices."""
+    resolved = get_metric(cells, metric)
+    name = resolved.measured_field if resolved.source == "target" else metric
+    return any(cell.values(name) for cell in cells)
+
+
+def find_rank_by(cells: Sequence[Cell], *, to_choose: bool = False) -> str | None:
+    """The `rank_by` of some cells, if they have measured it. `to_choose` takes validation data for test data."""
+    name = cells[0].runs[0].rank_by if cells else None
+    if name is None:
+        return None
+    if to_choose:
+        name = name_without_test_data(name)
+    return name if is_measured(cells, name) else None
 
 
 def count_seeds(cells: Iterable[Cell], metric: str) -> set[int]:

@@ -16,7 +16,7 @@ from gossipsim.results.cells import Cell, Run, clamp_rounding_error, get_metric,
 from gossipsim.results.differences import COST_TOLERANCE
 from gossipsim.results.frontier import choose_cost, read_cost
 from gossipsim.results.metrics import is_error
-from gossipsim.results.races import Race, choose_race, get_task_and_model
+from gossipsim.results.races import Race, choose_race, find_cost_race, get_task_and_model
 from gossipsim.results.recorded_run import has_one_node
 from gossipsim.results.rivals import group_rivals
 from gossipsim.results.running_statistics import find_fair_metric
@@ -36,6 +36,8 @@ Reason = Literal[
     "opposite order",
     "running statistics",
     "some seeds converge",
+    "some seeds reach",
+    "sparse evaluations",
 ]
 
 
@@ -49,7 +51,9 @@ class Doubt(NamedTuple):
 
 @dataclass(frozen=True)
 class Ranking:
-    """Rivals by one metric. If that is an error, the cells that have arrived come first, by their cost.
+    """Rivals by one metric. For an error, converged cells come first, by their cost.
+
+    For the cost of an error or of `rank_by`, the cells that miss the target follow, by the target's metric.
 
     Attributes:
         section: All cells of their task and model, which share one accuracy. Default: the rivals.
@@ -69,6 +73,12 @@ class Ranking:
             return None
         return race
 
+    @cached_property
+    def final_metric(self) -> str:
+        """The metric whose mean ranks the cells that no cost ranks."""
+        race = find_cost_race(self.cells, self.metric)
+        return race.accuracy.error if race else self.metric
+
     def has_arrived(self, cell: Cell) -> bool:
         return self.race is not None and self.race.read_cost(cell) is not None and not self._is_negative(cell)
 
@@ -76,9 +86,9 @@ class Ranking:
         """Some of the rivals, best first, including those without a mean. A tie keeps their order."""
         race = self.race
         if race is None:
-            return rank_cells(cells, self.metric)
+            return rank_cells(cells, self.final_metric)
         arrived = race.sort(filter(self.has_arrived, cells))
-        return arrived + rank_cells([cell for cell in cells if not self.has_arrived(cell)], self.metric)
+        return arrived + rank_cells([cell for cell in cells if not self.has_arrived(cell)], self.final_metric)
 
     @cached_property
     def measures_error(self) -> bool:
@@ -89,7 +99,7 @@ class Ranking:
     def ranked(self) -> list[Cell]:
         """The cells in which every seed has a value, best first. In a tie, the cheaper one comes first."""
         cost = choose_cost(self.cells)
-        cells = [cell for cell in self.cells if get_ranking_mean(cell, self.metric) is not None]
+        cells = [cell for cell in self.cells if get_ranking_mean(cell, self.final_metric) is not None]
         cells.sort(key=lambda cell: (cell.labels["optimizer"], _list_labels(cell)))
         cells.sort(key=lambda cell: read_cost(cell, self.race.steps if self.race else cost) or 0.0)
         return self.sort(cells)
@@ -105,34 +115,34 @@ class Ranking:
 
     def is_best(self, cell: Cell) -> bool:
         """Whether a cell has the best mean of several."""
-        mean = get_ranking_mean(cell, self.metric)
+        mean = get_ranking_mean(cell, self.final_metric)
         if mean is None or not self.has_direction or len(self.ranked) < 2:
             return False
         if self.race is not None:
-            cost = self.race.read_cost(cell)
-            return cost is not None and math.isclose(cost, self.race.read_cost(self.best) or 0.0, rel_tol=_EQUAL_MEANS)
-        return math.isclose(mean, get_ranking_mean(self.best, self.metric) or 0.0, rel_tol=_EQUAL_MEANS)
+            costs = self.race.cost, self.race.steps
+            return self.has_arrived(cell) and all(_have_equal_means(cell, self.best, cost) for cost in costs)
+        return math.isclose(mean, get_ranking_mean(self.best, self.final_metric) or 0.0, rel_tol=_EQUAL_MEANS)
 
     def mark(self, cell: Cell) -> str:
         """The mark "best"; "tie" if the 95% interval of its difference from the best contains 0; otherwise ""."""
-        if self.is_best(cell):
-            return "best"
         if get_ranking_mean(cell, self.metric) is None or not self.is_best(self.best):
             return ""
+        if self.is_best(cell):
+            return "best"
         gap = self._compare_with_best(cell)
         return "tie" if gap is not None and gap.undecided else ""
 
     def _compare_with_best(self, cell: Cell) -> Comparison | None:
         """The best cell minus another, in what ranks them. None if only the best has arrived."""
         if self.race is None:
-            return compare(self.best, cell, self.metric)
+            return compare(self.best, cell, self.final_metric)
         return compare(self.best, cell, self.race.cost) if self.has_arrived(cell) else None
 
     @cached_property
     def doubts(self) -> list[Doubt]:
         """The cells with a value that the best one is not shown to beat, each with the reason. The closest is first."""
-        with_values = [cell for cell in self.cells if cell.values(self.metric)]
-        unranked = [cell for cell in with_values if cell.is_biased(self.metric) or self._is_negative(cell)]
+        with_values = [cell for cell in self.cells if cell.values(self.final_metric)]
+        unranked = [cell for cell in with_values if cell.is_biased(self.final_metric) or self._is_negative(cell)]
         return list(filter(None, map(self._find_doubt, (*self.ranked[1:], *unranked))))
 
     def list_doubts_beyond(self, line: Collection[Cell]) -> list[Doubt]:
@@ -163,8 +173,13 @@ class Ranking:
             return Doubt(cell, "negative error")
         if self.is_best(cell):
             return Doubt(cell, "equal")
-        if self.race is not None and not self.has_arrived(cell):
-            return self._find_doubt_about_arrival(cell)
+        if self.race is not None:
+            if not self.has_arrived(cell):
+                return self._find_doubt_about_arrival(cell, self.race)
+            if self.race.is_too_close(self.best, cell):
+                return Doubt(cell, "sparse evaluations")
+            if _have_equal_means(cell, self.best, self.race.cost):  # the best cell only takes fewer steps
+                return Doubt(cell, "equal")
         gap = self._compare_with_best(cell)
         if gap is None:
             return Doubt(cell, "lost seeds")
@@ -172,7 +187,7 @@ class Ranking:
             return None
         if not gap.significant:
             return doubt_comparison(cell, gap)
-        if (gap.difference > 0) != (cell.mode(self.metric) == "max"):
+        if (gap.difference > 0) != (self.race is None and cell.mode(self.final_metric) == "max"):
             return Doubt(cell, "opposite order")
         if averaged := find_fair_metric([self.best, cell], self.metric):
             check = compare(self.best, cell, averaged)
@@ -180,9 +195,9 @@ class Ranking:
                 return Doubt(cell, "running statistics")
         return None
 
-    def _find_doubt_about_arrival(self, cell: Cell) -> Doubt | None:
-        if any(run.arrival for run in cell.complete):
-            return Doubt(cell, "some seeds converge")
+    def _find_doubt_about_arrival(self, cell: Cell, race: Race) -> Doubt | None:
+        if any(map(race.is_finished_by, cell.complete)):
+            return Doubt(cell, "some seeds reach" if race.is_target else "some seeds converge")
         return Doubt(cell, "one seed") if len(self.best.complete) == 1 else None
 
     def cut_at_common_cost(self, counter: str) -> "Ranking":
@@ -287,6 +302,10 @@ def doubt_comparison(cell: Cell, comparison: Comparison) -> Doubt:
 def _cut_run(run: Run, counter: str, limit: float) -> Run:
     records = select_for_axis(run.history_with_costs, counter)
     return replace(run, history=[record for record in records if record.get(counter, 0) <= limit])
+
+
+def _have_equal_means(first: Cell, second: Cell, metric: str) -> bool:
+    return math.isclose(first.statistics(metric)[0] or 0.0, second.statistics(metric)[0] or 0.0, rel_tol=_EQUAL_MEANS)
 
 
 def _list_labels(cell: Cell) -> list[str]:

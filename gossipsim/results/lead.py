@@ -17,6 +17,7 @@ from gossipsim.results.cells import (
     Cell,
     Run,
     describe_node_sample,
+    find_rank_by,
     get_metric,
     list_recorded_metrics,
     name_metric,
@@ -33,7 +34,7 @@ from gossipsim.results.metrics import (
     select_personal_metrics,
     select_primary_metric,
 )
-from gossipsim.results.races import Race, choose_target, list_races
+from gossipsim.results.races import Race, choose_target, find_cost_race, list_races
 from gossipsim.results.recorded_run import is_isolated, sets_personal
 from gossipsim.results.rivals import group_rivals
 from gossipsim.results.run_metrics import APART_TOLERANCE
@@ -59,7 +60,9 @@ class Lead:
         figure: The metric of the first figure in the configuration.
         budget: The counter that limits all cells, which then differ in their steps.
         own_data: The metric of each node's own test data, if it only stands beside isolated cells.
-        races: The accuracy that ranks the arrived cells of each task and model, unless it is a target of the user.
+        races: The accuracy that ranks the converged cells of each task and model, or the target of `rank_by`.
+        rank_by: The user's quantity, if it leads. For a cost, `metric` is the metric of its target.
+        of_nodes: The score of the nodes' own models, if `rank_by` names the averaged model and they end apart.
     """
 
     metric: str | None
@@ -72,11 +75,18 @@ class Lead:
     budget: str | None = None
     own_data: str | None = None
     races: Sequence[Race] = ()
+    rank_by: str | None = None
+    of_nodes: str | None = None
 
     @property
     def scores(self) -> list[str]:
-        """The metrics that every default table has, in any layout. The first one decides the headline."""
-        return list(dict.fromkeys(filter(None, [self.figure, self.target, self.metric])))
+        """The metrics that every default table has, in any layout. The first one orders the rows."""
+        return list(dict.fromkeys(filter(None, [self._first, self.figure, self.target, self.metric])))
+
+    @property
+    def _first(self) -> str | None:
+        """The column of `rank_by`. If no cell reaches its target, the target's metric takes that place."""
+        return (self.target or self.metric) if self.rank_by else None
 
     @property
     def metrics(self) -> list[str]:
@@ -93,7 +103,8 @@ class Lead:
         """The leading metrics, followed by these."""
         steps = "step" if self.budget else None
         speeds = [name for race in self.races for name in (race.cost, race.steps)]
-        names = [self.metric, self.averaged, self.figure, self.target, *speeds, self.cost, steps, self.clock]
+        names = [self._first, self.metric, self.averaged, self.of_nodes, self.figure, self.target]
+        names += [*speeds, self.cost, steps, self.clock]
         return list(dict.fromkeys(filter(None, [*names, self.own_data, *metrics])))
 
     def explain_columns(self, cells: Sequence[Cell], metrics: Sequence[str], title: Callable[[str], str] = str) -> str:
@@ -112,6 +123,8 @@ class Lead:
             return "steps"
         if metric == self.averaged:
             return f"{title(metric)} ({AVERAGED_MODEL})"
+        if metric == self.of_nodes and self.metric:
+            return f"{title(self.metric)} ({describe_node_sample(metric, runs) or NODE_MODELS})"
         if metric == self.metric and self.averaged:
             return f"{title(self.averaged)} ({describe_node_sample(metric, runs) or NODE_MODELS})"
         return title(metric) + name_metric(metric, runs).removeprefix(metric)
@@ -126,21 +139,39 @@ def choose_lead(cells: Sequence[Cell], requested: str | None = None, figures: Se
     clock = "sim_time" if any(read_cost(cell, "sim_time") for cell in cells) else None
     if requested is not None and any(cell.values(requested) for cell in cells):
         return _add_races(Lead(requested, cost=None if cost == requested else cost, clock=clock, budget=budget), cells)
+    figure = None
+    if figures and any(cell.values(name_figure_metric(cells, figures[0])) for cell in cells):
+        figure = name_figure_metric(cells, figures[0])
+    if rank_by := find_rank_by(cells):
+        return _lead_with(rank_by, cells, Lead(rank_by, cost=cost, clock=clock, figure=figure, budget=budget))
     groups = [[run for cell in rivals for run in cell.complete] for rivals in group_rivals(cells).values()]
     lead = choose_metric([run for cell in cells for run in cell.complete], groups)
     if lead.metric is None:
         return lead
-    if figures and any(cell.values(name_figure_metric(cells, figures[0])) for cell in cells):
-        figure = name_figure_metric(cells, figures[0])
+    if figure is not None:
         if get_node_prefix(figure) == "own" and get_metric(cells, figure).has_curve:
             lead = Lead(figure)
         lead = replace(lead, figure=figure)
     return _add_races(replace(lead, cost=cost, target=choose_target(cells), clock=clock, budget=budget), cells)
 
 
+def _lead_with(rank_by: str, cells: Sequence[Cell], lead: Lead) -> Lead:
+    """Completes the lead for the user's quantity."""
+    race = find_cost_race(cells, rank_by)
+    metric = race.accuracy.error if race else rank_by
+    lead = replace(lead, metric=metric, rank_by=rank_by)
+    runs = [run for cell in cells for run in cell.complete if metric in run.last]
+    if runs and metric.startswith(("val_", "test_")):
+        models = _choose_models(runs, metric)
+        lead = replace(lead, note=models.note, of_nodes=models.metric if models.averaged else None)
+    if race is not None and race.sort(cells):
+        return replace(lead, target=rank_by, races=[race], cost=None, clock=None)
+    return _add_races(lead, cells)
+
+
 def _add_races(lead: Lead, cells: Sequence[Cell]) -> Lead:
     """The cost of an accuracy replaces the cost of the whole run, which mostly measures its length."""
-    races = list_races(cells, lead.scores[0])
+    races = [race for race in list_races(cells, lead.scores[0]) if not race.is_target]
     if not races or lead.target is not None:
         return lead
     return replace(lead, races=races, cost=None, clock=None)

@@ -1,7 +1,8 @@
-"""The race among cells that have arrived: the cost of one accuracy ranks them, ahead of all other cells."""
+"""A race to an accuracy: its cost ranks the cells that have converged or reached a target, ahead of all others."""
 
+import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import fmean
 
 from gossipsim.results.arrival import Accuracy, choose_accuracy
@@ -9,17 +10,24 @@ from gossipsim.results.cells import Cell, Run, get_metric, has_negative_error
 from gossipsim.results.convergence import Record
 from gossipsim.results.frontier import choose_cost, read_cost
 from gossipsim.results.metrics import COST_COUNTERS, is_error, select_round_ends
+from gossipsim.results.rank_by import list_deciding_names
+from gossipsim.results.recorded_run import find_field
 from gossipsim.results.rivals import get_contest_mode
-from gossipsim.results.targets import find_target, is_reached, name_cost_column, read_metric
+from gossipsim.results.targets import find_target, is_reached, name_cost_column, parse_cost, read_metric
 from gossipsim.utils.containers import get_nested, group_by
 
 
 @dataclass(frozen=True)
 class Race:
-    """An accuracy, and the `unit` of its cost, such as "bytes"."""
+    """An accuracy, and the `unit` of its cost, such as "bytes".
+
+    Attributes:
+        is_target: Whether the user has asked for this cost. A run then need not converge, and any metric can serve.
+    """
 
     accuracy: Accuracy
     unit: str
+    is_target: bool = False
 
     @property
     def cost(self) -> str:
@@ -30,9 +38,13 @@ class Race:
     def steps(self) -> str:
         return name_cost_column("steps", *self.accuracy)
 
+    def is_finished_by(self, run: Run) -> bool:
+        """Whether a run has reached the target, or else has converged."""
+        return run.value(self.cost) is not None if self.is_target else bool(run.arrival)
+
     def read_cost(self, cell: Cell) -> float | None:
-        """The mean cost of a cell whose seeds have all arrived; None for other cells."""
-        if not cell.complete or cell.is_biased(self.cost) or not all(run.arrival for run in cell.complete):
+        """The mean cost of a cell whose seeds have all finished; None for other cells."""
+        if not cell.complete or cell.is_biased(self.cost) or not all(map(self.is_finished_by, cell.complete)):
             return None
         if has_negative_error(cell.complete, self.cost):
             return None
@@ -48,7 +60,11 @@ class Race:
     def _read_last_error(self, cell: Cell) -> float:
         """The mean error of an arrived cell, one evaluation before it has the accuracy. It is above rounding."""
         error = self.accuracy.error
-        return fmean(read_metric(error, self._find_crossing(run)[0], run.history[0]) for run in cell.complete)
+        values = []
+        for run in cell.complete:
+            before, _ = self._find_crossing(run)
+            values.append(read_metric(find_field(run, error), before, run.history[0]) or 0.0)
+        return -fmean(values) if cell.mode(error) == "max" else fmean(values)
 
     def is_too_close(self, best: Cell, second: Cell) -> bool:
         """Whether the second of two arrived cells may have been cheaper, between two of its evaluations."""
@@ -56,18 +72,66 @@ class Race:
         lowest_costs = []
         for before, after in map(self._find_crossing, second.complete):
             rounds = max(1, after.get("round", after["step"]) - before.get("round", before["step"]))
-            lowest_costs.append(after[counter] - (after[counter] - before[counter]) * (rounds - 1) / rounds)
+            lowest_costs.append(after[counter] - (after[counter] - before.get(counter, 0)) * (rounds - 1) / rounds)
         return fmean(lowest_costs) < (self.read_cost(best) or 0.0)
 
     def _find_crossing(self, run: Run) -> tuple[Record, Record]:
         """The first evaluation with the accuracy, after the one before it."""
-        records = select_round_ends(run.history)
-        index = next(k for k, record in enumerate(records) if is_reached(*self.accuracy, record, records[0], "min"))
+        records = select_round_ends(run.history_with_costs)
+        metric, value = find_target(self.cost, run.targets) or self.accuracy  # a name has only six digits
+        field = find_field(run, metric)
+        mode = run.mode(metric)
+        index = next(k for k, record in enumerate(records) if is_reached(field, value, record, records[0], mode))
         return records[max(0, index - 1)], records[index]
 
 
 def choose_race(cells: Sequence[Cell], metric: str) -> Race | None:
-    """The race of the cells of one task and model by a metric. None unless that is an error, and a cell has arrived.
+    """The race by which views rank the cells of one task and model; None if the metric's mean ranks them."""
+    if race := find_cost_race(cells, metric):
+        return race
+    race = choose_error_race(cells, metric)
+    if race is None or find_target(race.cost, cells[0].runs[0].targets):
+        return race
+    return _separate_from_stalled(race, cells)
+
+
+def find_cost_race(cells: Sequence[Cell], metric: str) -> Race | None:
+    """The race whose cost a metric names, if that is the cost of an error or of `rank_by`."""
+    cost = parse_cost(metric)
+    if cost is None or not cells or get_metric(cells, metric).source != "target":
+        return None
+    run = cells[0].runs[0]
+    decides = cost.name in list_deciding_names(run.rank_by)
+    if not (decides or is_error(cost.metric)):
+        return None
+    is_target = decides or find_target(cost.name, run.targets) is not None
+    return Race(Accuracy(cost.metric, cost.value), cost.unit, is_target)
+
+
+def _separate_from_stalled(race: Race, cells: Sequence[Cell]) -> Race:
+    """The race to a finer accuracy, if a cell ends below its accuracy without converging.
+
+    Otherwise one method would "reach 1e-4" while another "stays at 3e-6". Such a bias is common in float32.
+    """
+    error, value = race.accuracy
+    converged = [run for cell in cells if race.read_cost(cell) is not None for run in cell.complete]
+    others = [cell for cell in cells if race.read_cost(cell) is None]
+    below = [cell for cell in others if any(abs(last) <= value for last in cell.values(error).values())]
+    for field in (error, "distance"):  # the distance has digits left when the loss has none
+        finals = [run.value(field) for run in converged]
+        lowest = min((cell.statistics(field)[0] or 0.0 for cell in below), default=0.0)
+        if not lowest > 0:
+            continue
+        finer = float(f"1e{math.ceil(math.log10(lowest)) - 1}")
+        refined = replace(race, accuracy=Accuracy(field, finer))
+        is_resolved = all(final is not None and abs(final) <= finer for final in finals)
+        if is_resolved and all(run.value(refined.steps) for run in converged):
+            return refined
+    return race
+
+
+def choose_error_race(cells: Sequence[Cell], metric: str) -> Race | None:
+    """The race of converged cells. None unless the metric is an error, and a cell has converged.
 
     Its accuracy is the user's first target for an error, if all arrived runs reach that. Cells with different values of
     `tol` or `until` have no race, since the loosest one would set the accuracy.

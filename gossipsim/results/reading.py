@@ -26,10 +26,12 @@ from gossipsim.results.caveats import list_caveats
 from gossipsim.results.cells import (
     Cell,
     Run,
+    find_rank_by,
     format_metric_column,
     format_seeds,
     format_tuned_values,
     format_verdicts,
+    get_metric,
     has_records_within_rounds,
     mark_cut_round,
     name_metric,
@@ -60,6 +62,8 @@ from gossipsim.results.metrics import (
     mode_of,
     select_primary_metric,
 )
+from gossipsim.results.races import choose_cost_unit
+from gossipsim.results.rank_by import RANKS_BY_TARGET
 from gossipsim.results.recorded_run import is_isolated
 from gossipsim.results.run_metrics import Metric, find_metric, list_derived_counters
 from gossipsim.results.run_record import RunRecord
@@ -72,7 +76,7 @@ from gossipsim.results.selection import (
     select_cells,
 )
 from gossipsim.results.states import RESULT_STATES
-from gossipsim.results.targets import target_columns
+from gossipsim.results.targets import name_cost_column, target_columns
 from gossipsim.results.versions import describe_version_differences
 from gossipsim.results.within_round import infer_marks
 from gossipsim.utils.containers import group_by, split_names
@@ -99,6 +103,7 @@ class Results:
         figures: The figures of the configuration, with their published points.
         sources: The original results, after `where` or a join; [] for a whole experiment.
         within: The paths of the settings in which compared cells must agree; None if they are inferred.
+        rank_by: The quantity that decides tables, the headline, tuning and :meth:`best`; None if it is inferred.
     """
 
     directory: Path
@@ -112,10 +117,12 @@ class Results:
     figures: list[Figure] = field(default_factory=list)
     sources: list[Results] = field(default_factory=list)
     within: list[str] | None = None
+    rank_by: str | None = None
 
     def __post_init__(self) -> None:
         runs = [run.with_targets(self.targets) for run in self.runs]
         runs = [run if run.within == self.within else replace(run, within=self.within) for run in runs]
+        runs = [run if run.rank_by == self.rank_by else replace(run, rank_by=self.rank_by) for run in runs]
         object.__setattr__(self, "runs", runs)
 
     @property
@@ -426,7 +433,8 @@ class Results:
     def best(self, metric: str | None = None) -> Run:
         """The complete run with the best final value of a metric, among the :attr:`winners`.
 
-        If the metric is an error, or tables lead with one, the cells that have arrived rank first, by their cost.
+        If the metric is an error, or tables lead with one, the cells that have converged rank first, by their cost.
+        With `rank_by`, the default is the best run of the best cell, with validation data in place of test data.
 
         Args:
             metric: default: a held-out accuracy if there is one (validation first), else a loss. It is that of
@@ -439,6 +447,8 @@ class Results:
         Warns:
             ExperimentWarning: if the default metric uses test data to choose among several runs.
         """
+        if metric is None and (ranked := self._find_best_ranked()):
+            return ranked
         name = metric or self._choose_default_metric()
         runs = [run for run in select_shown(self).runs if run.status == "complete"]
         if fastest := self._find_fastest(metric):
@@ -452,11 +462,25 @@ class Results:
             warn_caller([f"the best of {len(values)} runs is chosen by {name}, which biases all later tests; {remedy}"])
         return _select_best(find_metric(name, runs), values)
 
+    def _find_best_ranked(self) -> Run | None:
+        """The best run of the best cell by `rank_by`; None without it, or if only test data could decide."""
+        cells = select_shown(self).cells
+        name = find_rank_by(cells, to_choose=True)
+        if name is None:
+            return None
+        ranking = Ranking(cells, name)
+        deciding = ranking.race.cost if ranking.race else ranking.final_metric
+        runs = [run for cell in cells for run in cell.complete]
+        if ranking.ranked and ranking.has_direction:
+            runs = ranking.best.complete
+        values = [(value, run) for run in runs if (value := run.value(deciding)) is not None]
+        return _select_best(get_metric(cells, deciding), values)
+
     def _find_fastest(self, metric: str | None) -> Run | None:
         """The cheapest run of the best cell, if the metric or else the leading one is an error, and it has arrived."""
         cells = select_shown(self).cells
         error = metric or choose_lead(cells).metric
-        if error is None:
+        if error is None or get_metric(cells, error).source == "target":
             return None
         ranking = Ranking(cells, error)
         if ranking.race is None:
@@ -635,7 +659,7 @@ def _read_experiment(path: Path) -> Results:
     if len({run.revision for run in runs if run.status in RESULT_STATES}) > 1:
         for text in get_hook("warn_about_mixed_cells")(path):
             warnings.warn(text, ExperimentWarning, stacklevel=2)
-    return Results(
+    results = Results(
         directory=path,
         runs=runs,
         name=plan.get("name", path.name),
@@ -646,13 +670,19 @@ def _read_experiment(path: Path) -> Results:
         figures=[Figure.model_validate(figure) for figure in plan.get("figures", [])],
         within=plan.get("within"),
     )
+    if rank_by := plan.get("rank_by"):
+        return replace(results, rank_by=get_metric(results.cells, rank_by).name)
+    if plan.get(RANKS_BY_TARGET):  # its unit follows from the records
+        error, values = next(iter(results.targets.items()))
+        return replace(results, rank_by=name_cost_column(choose_cost_unit(results.cells), error, values[0]))
+    return results
 
 
 def _join_results(parts: list[Results], *, assume_equal: bool) -> Results:
     rules = [part.selection for part in parts if part.selections] or [{}]
     swept = list(dict.fromkeys(path for part in parts for path in part.swept))
     runs, swept = join_cells([cell for part in parts for cell in part.cells], swept, assume_equal=assume_equal)
-    runs = _keep_selection_rules(runs, parts)
+    runs = _keep_rank_by(_keep_selection_rules(runs, parts), parts)
     for text in describe_version_differences([(part.name, part.directory) for part in parts if part.selections]):
         warnings.warn(text, ExperimentWarning, stacklevel=3)
     targets: dict[str, list[float]] = {}
@@ -664,8 +694,19 @@ def _join_results(parts: list[Results], *, assume_equal: bool) -> Results:
         rule.pop("widen", None)
     name = " + ".join(dict.fromkeys(part.name for part in parts))
     within = next((part.within for part in parts if part.within is not None), None)
+    rank_by = next((part.rank_by for part in parts if part.rank_by is not None), None)
     directory = parts[0].directory
-    return Results(directory, runs, name, swept=swept, targets=targets, selection=rule, sources=parts, within=within)
+    return Results(
+        directory,
+        runs,
+        name,
+        swept=swept,
+        targets=targets,
+        selection=rule,
+        sources=parts,
+        within=within,
+        rank_by=rank_by,
+    )
 
 
 def select_shown(results: Results, *, candidates: bool = False) -> Results:
@@ -684,6 +725,14 @@ def override_within(results: Results, within: str | Sequence[str] | None) -> Res
         return replace(results, within=resolve_within(split_names(within), results.runs))
     except ValueError as error:
         raise ValueError(f"{spell_option('within')}: {error}") from None
+
+
+def _keep_rank_by(runs: list[Run], parts: Sequence[Results]) -> list[Run]:
+    """The joined runs. If their experiments rank differently, each candidate carries its own `rank_by` in `tuned`."""
+    if len({part.rank_by for part in parts}) == 1:
+        return runs
+    by_key = {run.key: part.rank_by for part in reversed(parts) for run in part.runs}
+    return [replace(run, tuned={"rank_by": by_key.get(run.key)} | run.tuned) if run.tuned else run for run in runs]
 
 
 def _keep_selection_rules(runs: list[Run], parts: Sequence[Results]) -> list[Run]:

@@ -44,7 +44,7 @@ from gossipsim.results.metrics import (
     strip_node_statistic,
 )
 from gossipsim.results.recorded_run import RecordedRun, count_tokens, find_field, read_context
-from gossipsim.results.targets import read_accuracy_cost, read_metric, target_columns
+from gossipsim.results.targets import parse_cost, read_accuracy_cost, read_metric, target_columns
 from gossipsim.spec.text import did_you_mean
 from gossipsim.utils.containers import group_by
 
@@ -142,9 +142,10 @@ class Metric:
         return f"the runs have different feasible sets, so the lowest {self.label()} need not be the best"
 
     def is_ranked(self, runs: Iterable[RecordedRun]) -> bool:
-        """Whether a better value means a more successful run."""
+        """Whether a better value means a more successful run. That holds for any metric that `rank_by` names."""
+        runs = list(runs)
         known = KNOWN_METRICS.get(self.field)
-        if self.source == "target" or known is None:
+        if self.source == "target" or known is None or any(run.rank_by == self.name for run in runs[:1]):
             return self.is_comparable(runs)
         return known.is_ranked and known.kind != "counter" and self.is_comparable(runs)
 
@@ -181,7 +182,8 @@ def resolve_metric(name: str, *, is_recorded: bool = False) -> Metric:
     if is_recorded:
         return Metric(name, name)
     if is_cost(name):
-        return Metric(name, COST_COUNTERS[name.partition("_to_")[0]], "target")
+        cost = parse_cost(name)
+        return Metric(cost.name if cost else name, COST_COUNTERS[name.partition("_to_")[0]], "target")
     if name.startswith("best_"):
         return Metric(name, name.removeprefix("best_"), "best")
     if name.startswith(HELD):

@@ -5,8 +5,9 @@ of the cost of a target, over complete seeds. Candidates with fewer seeds that d
 the target always rank first. Ties go to the lower validation loss, and then to the first listed. The test set is never
 used, and the selection is not repeated for the report: test results are those of the candidate selected here.
 
-If the metric is an error, the candidates that have arrived rank first, by their cost of one accuracy. Ties go to the
-lower error one evaluation earlier.
+If the metric is an error, the candidates that have converged rank first, by their cost of one accuracy. Ties go to
+fewer steps, and then to the lower error one evaluation earlier. A cost in `rank_by` ranks the candidates that reach its
+target in the same way. If none does, the target's metric selects.
 
 If `selection` has seeds, only the runs on those select, and only the winner's runs on the experiment's seeds are shown.
 """
@@ -20,14 +21,14 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from gossipsim.results.cells import Cell, Run, get_metric_value, get_ranking_mode, list_recorded_metrics
+from gossipsim.results.cells import Cell, Run, find_rank_by, get_metric_value, get_ranking_mode, list_recorded_metrics
 from gossipsim.results.metrics import (
     PERSONAL_SPREAD,
     SELECTION_METRICS,
     is_finite,
     is_number,
 )
-from gossipsim.results.races import Race, choose_race
+from gossipsim.results.races import Race, choose_error_race, find_cost_race
 from gossipsim.results.statistics import Summary, summarize
 from gossipsim.results.targets import Targets
 from gossipsim.utils.containers import group_by
@@ -77,7 +78,7 @@ class Candidate:
 class Selection:
     """The ``candidates`` of a method, compared by ``metric``. ``chosen`` is the winner; None if none has a value.
 
-    ``race`` has the accuracy whose cost has decided, if the winner has arrived. ``is_close`` says that its evaluations
+    ``race`` has the accuracy whose cost has decided, if the winner has it. ``is_close`` says that its evaluations
     were too sparse to separate it from the next candidate.
     """
 
@@ -267,11 +268,12 @@ def _build_selection(
 ) -> Selection:
     if own_rule := (cells[0].tuned or {}).get("selection"):  # from a join of experiments with different rules
         metric = own_rule["metric"]
-    if metric is None:
-        metric = _choose_default_metric(cells)
     has_stages = any(run.stage for cell in cells for run in cell.runs)
     stages = ("tuning", "both") if has_stages else (None,)
     tuning_cells = [replace(cell, runs=[run for run in cell.runs if run.stage in stages]) for cell in cells]
+    if "rank_by" in (tuned := cells[0].tuned or {}):  # from a join of experiments that rank differently
+        tuning_cells = [_set_rank_by(cell, tuned["rank_by"]) for cell in tuning_cells]
+    metric, race = _choose_rule([cell for cell in tuning_cells if cell.runs], metric, _choose_default_metric(cells))
     candidates = [
         _build_candidate(cell, tuning, metric, targets) for cell, tuning in zip(cells, tuning_cells, strict=True)
     ]
@@ -280,7 +282,7 @@ def _build_selection(
     # After tuning seeds were added, an earlier winner can lack them. Its mean is then not comparable.
     finalists = [k for k in finalists if candidates[k].seeds == max(candidates[other].seeds for other in finalists)]
     eligible = finalists or range(len(cells))
-    race, arrived = _run_race(tuning_cells, metric)
+    arrived = _run_race(tuning_cells, race)
     if fastest := [k for k in arrived if k in eligible]:
         assert race is not None
         best = fastest[0]
@@ -292,14 +294,27 @@ def _build_selection(
     return Selection(*group, metric, candidates, None if winner is None else candidates[winner])
 
 
-def _run_race(cells: Sequence[Cell], metric: str | None) -> tuple[Race | None, list[int]]:
-    """The race of some candidates, and the indices of those that have arrived with all seeds, the cheapest first."""
-    race = choose_race(cells, metric) if metric else None
-    if metric is None or race is None or get_ranking_mode(cells, metric) is None:
-        return None, []
+def _set_rank_by(cell: Cell, rank_by: str | None) -> Cell:
+    return replace(cell, runs=[replace(run, rank_by=rank_by) for run in cell.runs])
+
+
+def _choose_rule(cells: Sequence[Cell], metric: str | None, default: str | None) -> tuple[str | None, Race | None]:
+    """The metric that selects among some candidates, and the race that precedes it. `metric` is the user's choice."""
+    if metric is None:
+        metric = find_rank_by(cells, to_choose=True)
+        if metric is not None and (race := find_cost_race(cells, metric)):
+            return (race.cost, race) if _run_race(cells, race) else (race.accuracy.error, None)
+    metric = metric or default
+    return metric, choose_error_race(cells, metric) if metric else None
+
+
+def _run_race(cells: Sequence[Cell], race: Race | None) -> list[int]:
+    """The indices of the candidates that have finished a race with all seeds, the cheapest first."""
+    if race is None or get_ranking_mode([cell for cell in cells if cell.runs], race.cost) is None:
+        return []
     indices = {id(cell): k for k, cell in enumerate(cells)}
     arrived = race.sort(cell for cell in cells if len(cell.complete) == len(cell.runs))
-    return race, [indices[id(cell)] for cell in arrived]
+    return [indices[id(cell)] for cell in arrived]
 
 
 def _choose_default_metric(cells: Sequence[Cell]) -> str | None:

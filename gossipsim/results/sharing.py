@@ -108,6 +108,7 @@ def _build_listing(results: Results, folders: list[str]) -> dict[str, Any]:
         "metrics": modes,
         "figures": [figure.model_dump(exclude_defaults=True) for figure in results.figures],
         **({} if results.within is None else {"within": results.within}),
+        **({} if results.rank_by is None else {"rank_by": results.rank_by}),
         "runs": rows,
     }
 

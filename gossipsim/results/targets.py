@@ -9,7 +9,7 @@ A target of ``relative_distance`` refers to the distance divided by its initial 
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from gossipsim.results.metrics import (
     COST_COUNTERS,
@@ -109,16 +109,39 @@ def find_target(column: str, targets: Targets) -> tuple[str, float] | None:
     return None
 
 
-def read_accuracy_cost(run: RecordedRun, column: str) -> float | None:
-    """The cost of an accuracy that is not among a run's targets. Only a run that has arrived has one."""
-    cost, _, target = column.partition("_to_")
-    error, _, value = target.rpartition("_")
-    if not is_error(error) or run.arrival is None or ends_negative(run, error):
+class Cost(NamedTuple):
+    """The parts of a name such as "steps_to_distance_1e-06"."""
+
+    unit: str
+    metric: str
+    value: float
+
+    @property
+    def name(self) -> str:
+        return name_cost_column(*self)
+
+
+def parse_cost(name: str) -> Cost | None:
+    """The cost that a name stands for; None for any other name.
+
+    >>> parse_cost("steps_to_distance_1e-6").name, parse_cost("steps_to_distance")
+    ('steps_to_distance_1e-06', None)
+    """
+    unit, _, target = name.partition("_to_")
+    metric, _, value = target.rpartition("_")
+    if unit not in COST_COUNTERS or not metric:
         return None
     try:
-        accuracy = float(value)
+        return Cost(unit, metric, float(value))
     except ValueError:
         return None
-    records = select_round_ends(run.history_with_costs)
-    reached = next((record for record in records if is_reached(error, accuracy, record, records[0], "min")), {})
-    return reached.get(COST_COUNTERS[cost])
+
+
+def read_accuracy_cost(run: RecordedRun, column: str) -> float | None:
+    """The cost of an accuracy that is not among a run's targets, if the run has converged or ends with it."""
+    cost = parse_cost(column)
+    if cost is None or not is_error(cost.metric) or not run.history or ends_negative(run, cost.metric):
+        return None
+    if run.arrival is None and not is_reached(cost.metric, cost.value, run.last, run.history[0], "min"):
+        return None
+    return get_target_costs(run, {cost.metric: [cost.value]}).get(column)

@@ -287,11 +287,14 @@ def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
     Raises:
         ValueError: naming the available metrics, if `metric` is not one of both experiments.
     """
+    from gossipsim.results.cells import find_rank_by
     from gossipsim.results.lead import choose_primary_metric
     from gossipsim.results.recorded_run import is_isolated
     from gossipsim.results.run_metrics import find_metric
 
     common = [name for name in a.metrics if name in b.metrics]
+    if metric is None and find_rank_by(a.cells) == find_rank_by(b.cells):
+        metric = find_rank_by(a.cells)
     selected = metric or choose_primary_metric(common, b.runs)
     if metric is None and any(map(is_isolated, b.runs)) and f"local_{selected}_mean" in common:
         selected = f"local_{selected}_mean"  # no isolated node has the averaged model

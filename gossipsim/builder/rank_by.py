@@ -1,0 +1,79 @@
+"""Checks `rank_by` before training, as far as the configuration shows what the runs will record."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from gossipsim.builder.inspection import has_user_code
+from gossipsim.builder.probe import probe
+from gossipsim.config import ConfigError, Issue, Plan, RunSpec
+from gossipsim.data.problem import Problem
+from gossipsim.results.metrics import (
+    COST_COUNTERS,
+    KNOWN_METRICS,
+    MEAN_SQUARE_DISTANCE,
+    RELATIVE,
+    format_unknown_mode,
+    get_base_metric,
+    is_cost,
+)
+from gossipsim.results.rank_by import add_targets
+from gossipsim.results.run_metrics import resolve_metric
+from gossipsim.results.targets import parse_cost
+from gossipsim.spec import did_you_mean
+
+_OF_SETS = ("accuracy", "loss")
+_USUAL_NAMES = (
+    *(name for name in KNOWN_METRICS if name not in _OF_SETS),
+    *(f"{split}_{name}" for split in ("val", "test") for name in _OF_SETS),
+    "train_loss",
+)
+
+
+def declare_target(plan: Plan) -> Plan:
+    """The plan with the target of a cost in `rank_by`, and with the standard spelling of that cost."""
+    cost = parse_cost(plan.rank_by or "")
+    if cost is None:
+        return plan
+    runs = [replace(run, has_targets=True) for run in plan.runs]
+    return replace(plan, rank_by=cost.name, targets=add_targets(plan.targets, [plan.rank_by or ""]), runs=runs)
+
+
+def check_rank_by(plan: Plan) -> None:
+    """Raises a ConfigError if `rank_by` can rank none of the runs."""
+    assert plan.rank_by is not None
+    problems = []
+    for run in plan.runs:
+        problem = _find_problem(plan.rank_by, run)
+        if problem is None:
+            return
+        problems.append(problem)
+    raise ConfigError([plan.runs[0].origins.locate(Issue.at("rank_by", problems[0]))])
+
+
+def _find_problem(name: str, run: RunSpec) -> str | None:
+    if is_cost(name) and parse_cost(name) is None:
+        return f"{name!r} must end with the value of its target, as in steps_to_suboptimality_1e-6"
+    objects, facts = probe(run)
+    modes = facts.task.metric_modes
+    field = resolve_metric(name, is_recorded=name in modes).measured_field.removeprefix(RELATIVE)
+    suggestion = "" if field in _USUAL_NAMES else did_you_mean(field, _USUAL_NAMES)
+
+    if not has_user_code(run.deciding):  # which can record any name
+        is_of_set = get_base_metric(field) != field
+        if not is_of_set and field not in _USUAL_NAMES:
+            costs = f"; a cost begins with one of {', '.join(COST_COUNTERS)}" if "_to_" in field else suggestion
+            return f"no run records {field!r}{costs}"
+        for split in ("val", "test"):
+            if split in field.split("_") and split not in facts.task.splits:
+                return f"{field} needs a {split} set; pass one, or rank by train_loss"
+        needs_optimum = field in ("suboptimality", "distance", MEAN_SQUARE_DISTANCE)
+        if needs_optimum and Problem(objects.data.task).optimum is None:
+            return f"{field} needs a task with a known optimum; rank by train_loss instead"
+
+    if resolve_metric(field, is_recorded=True).mode(modes) is not None:
+        return None
+    units = [unit for unit, counter in COST_COUNTERS.items() if counter == field]
+    if units:
+        return f"{field} has no direction; rank by the cost of a target, such as {units[0]}_to_train_loss_0.5"
+    return format_unknown_mode(field, suggestion)

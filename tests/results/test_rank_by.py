@@ -1,0 +1,161 @@
+"""`rank_by` decides tuning, `best`, the bold entry and the headline. The expected winners come from the records."""
+
+import re
+from dataclasses import replace
+
+import pytest
+
+import gossipsim as gs
+from gossipsim.cli.commands.results import _choose_metric
+from gossipsim.execution.launch import make_plan
+from gossipsim.execution.options import Options
+from gossipsim.results import read_json, write_json
+from gossipsim.results.contest import Contest
+from gossipsim.results.lead import choose_lead
+from gossipsim.results.rank_by import RANKS_BY_TARGET, add_targets
+from gossipsim.results.reading import _join_results
+from tests.helpers import DIGITS, config, spec
+from tests.results.in_memory import make_candidate, make_results, make_run
+from tests.results.test_arrival import make_decay, read_headline
+
+STEPS = "steps_to_suboptimality_1e-06"
+BYTES = "bytes_to_suboptimality_1e-06"
+
+
+def rank(rank_by, *runs):
+    return make_results(*runs, rank_by=rank_by, targets=add_targets({}, [rank_by]))
+
+
+def list_rows(results):
+    """The label of each row, with a star if its first number is bold."""
+    rows = re.findall(r"^\| (\w+) \| (\*?)", results.to_markdown(), re.MULTILINE)[1:]
+    return ["".join(row) for row in rows]
+
+
+def tune(lr, rate, **settings):
+    tuned = {"optimizer": "SGD", "params": {"lr": lr}}
+    return make_decay("a", rate, optimizer=f"SGD(lr={lr})", tuned=tuned, every=1, steps=100, **settings)
+
+
+@pytest.mark.parametrize(("cost", "leaders"), [(STEPS, ["fast*", "cheap"]), (BYTES, ["cheap*", "fast"])])
+def test_cost_ranks_first_and_cells_that_miss_it_follow_by_their_error(cost, leaders):
+    far, near = make_decay("far", 0.5, floor=0.1), make_decay("near", 0.9, floor=0.01)
+    results = rank(cost, far, make_decay("cheap", 0.9, price=1), near, make_decay("fast", 0.5, floor=1e-4))
+    assert list_rows(results) == [*leaders, "near", "far"]
+    assert f"{results.best().labels['cell']}*" == leaders[0]
+    assert read_headline(results).finding.startswith(f"{leaders[0][:-1]} reaches 1e-6")
+    assert results.overview()[0][1] == cost
+    assert results.runs[1].value("steps_to_suboptimality_1e-6") == 70  # 0.81^66 is the first value below 1e-6
+
+
+def test_equal_costs_go_to_fewer_steps_or_tie():
+    slow = make_decay("a", 0.7, price=50)
+    assert list_rows(rank(BYTES, slow, make_decay("b", 0.5))) == ["b*", "a"]
+    assert list_rows(rank(BYTES, slow, make_decay("b", 0.7, price=50))) == ["a*", "b*"]
+
+
+def test_error_leads_if_no_cell_reaches_the_target():
+    results = rank(STEPS, make_decay("far", 0.5, floor=0.1), make_decay("near", 0.9, floor=0.01))
+    assert list_rows(results) == ["near*", "far"]
+    assert results.best().labels["cell"] == "near"
+
+
+def test_tuning_takes_the_cost_or_else_the_error():
+    def select(*runs, **fields):
+        return replace(rank(STEPS, *runs), **fields).selections[0].chosen.params["lr"]
+
+    precise, fast = tune(1, 0.9), tune(2, 0.5, floor=5e-4)
+    assert select(precise, fast) == 2
+    assert select(precise, fast, selection={"metric": "distance"}) == 1
+    assert select(tune(1, 0.5, floor=0.1), tune(2, 0.9, floor=0.01)) == 2
+
+
+@pytest.mark.parametrize("rank_by", ["test_loss", "steps_to_test_loss_1.5"])
+def test_test_data_choose_nothing(rank_by):
+    records = [
+        {"val_accuracy": 0.9, "val_loss": 3, "test_loss": 3},
+        {"val_accuracy": 0.1, "val_loss": 1, "test_loss": 2},
+        {"val_accuracy": 0.1, "val_loss": 2, "test_loss": 1},
+    ]
+    assert rank(rank_by, *(make_candidate(*pair) for pair in enumerate(records))).selections[0].chosen.params["lr"] == 1
+    swept = rank(rank_by, *(make_run(record, optimizer=f"m{k}") for k, record in enumerate(records)))
+    assert swept.best().labels["optimizer"] == "m1"
+    assert list_rows(swept)[0] == "m2*"
+    for record in records:
+        del record["val_loss"]
+    assert rank(rank_by, *(make_candidate(*pair) for pair in enumerate(records))).selections[0].chosen.params["lr"] == 0
+
+
+def test_averaged_model_and_consensus_rank_if_they_are_named():
+    apart = make_run({"test_accuracy": 0.9, "local_test_accuracy_mean": 0.5, "consensus": 1}, optimizer="apart")
+    close = make_run({"test_accuracy": 0.8, "local_test_accuracy_mean": 0.8, "consensus": 0.1}, optimizer="close")
+    assert list_rows(make_results(apart, close)) == list_rows(rank("consensus", apart, close)) == ["close*", "apart"]
+    results = rank("test_accuracy", apart, close)
+    assert list_rows(results) == ["apart*", "close"]
+    assert choose_lead(results.cells).metrics == ["test_accuracy", "local_test_accuracy_mean"]
+
+
+def test_comparison_takes_it_if_both_experiments_agree():
+    by_distance, by_steps = (rank(name, make_decay("a", 0.5)) for name in ("distance", STEPS))
+    assert _choose_metric(by_steps, by_steps, None) == STEPS
+    assert _choose_metric(by_distance, by_steps, None) == "suboptimality"
+
+
+def test_automatic_accuracy_is_below_the_error_of_a_stalled_method():
+    results = make_results(make_decay("exact", 0.8, spec={}), make_decay("biased", 0.7, floor=1.6e-3, spec={}))
+    assert re.fullmatch(r"exact reaches 1e-6 .* biased stays at 2.6e-6\.", read_headline(results).finding)
+
+
+@pytest.mark.parametrize(("every", "is_clear"), [(400, False), (1, True)])
+def test_sparse_evaluations_give_no_asterisk(every, is_clear):
+    runs = [make_decay(f"m{price}", 0.8, price=price, every=every, seed=k) for price in (1, 2) for k in (0, 1)]
+    assert Contest(make_results(*runs).cells, "suboptimality").overall.is_clear == is_clear
+    assert Contest(rank(BYTES, *runs).cells, BYTES).overall.is_clear == is_clear
+
+
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [
+        ("suboptimalty", "no run records 'suboptimalty'.*suboptimality"),
+        ("steps_to_distance", "must end with the value"),
+        ("iterations_to_distance_0.1", "a cost begins with one of"),
+        ("test_loss", "needs a test set"),
+        ("bytes_sent", "no direction.*bytes_to_"),
+        ("nonzeros", "unknown whether higher or lower"),
+    ],
+)
+def test_mistakes_are_refused_before_training(name, message):
+    with pytest.raises(gs.ConfigError, match=f"rank_by: .*{message}"):
+        make_plan(Options(config(rank_by=name)))
+
+
+@pytest.mark.slow
+def test_name_that_only_the_records_refute_loses_no_run(tmp_path, capsys):
+    study = config(DIGITS, "gossipsim.models.LogisticRegression", workflow=str(tmp_path))
+    with pytest.raises(gs.ConfigError, match="no run has recorded 'test_f1'"):
+        gs.run(study | {"rank_by": "test_f1"})
+    stored = gs.load(tmp_path)
+    assert "test_accuracy" in repr(stored)
+    assert gs.run(study | {"rank_by": "test_loss"}).runs[0].timing == stored.runs[0].timing
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("selection", [{}, {"seeds": [7]}], ids=["one stage", "two stages"])
+def test_stored_study_keeps_its_winner_until_it_runs_again(selection, tmp_path):
+    optimizer = spec("torch.optim.SGD") | {"tune": {"lr": [0.05, 0.5]}}
+    task = spec("gossipsim.tasks.QuadraticTask", centers=[[5.0, 5.0]] * 4, noise=0.5)
+    trainer = {"steps": 200, "batch_size": 1, "eval_every": 5}
+    study = config(task, optimizer=optimizer, trainer=trainer, targets={"suboptimality": 1.0}, selection=selection)
+    first = gs.run(study | {"rank_by": "suboptimality"}, workflow=tmp_path)
+    listing = read_json(first.directory / "resolved.json")
+    del listing["rank_by"]
+    write_json(first.directory / "resolved.json", listing)
+    stored = gs.load(tmp_path)
+    assert stored.selections[0].chosen.params == {"lr": 0.05}
+
+    with pytest.warns(gs.ExperimentWarning, match="selected again, by the cost of the target"):
+        again = gs.run(study, workflow=tmp_path)
+    assert read_json(first.directory / "resolved.json")[RANKS_BY_TARGET]
+    assert again.selections[0].chosen.params == gs.load(tmp_path).selections[0].chosen.params == {"lr": 0.5}
+    assert again.runs[0].timing == first.runs[0].timing
+    assert _join_results([stored, again], assume_equal=False).selections[0].chosen.params == {"lr": 0.05}
