@@ -122,6 +122,7 @@ nav:
       - reference/configuration.md
       - reference/commands.md
       - reference/metrics.md
+      - reference/ranking.md
       - reference/compatibility.md
       - reference/systems.md
       - reference/earlier_versions.md
