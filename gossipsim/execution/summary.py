@@ -1,4 +1,4 @@
-"""The table that ends `gossipsim run`."""
+"""The table and the headline that end `gossipsim run`."""
 
 from __future__ import annotations
 
@@ -48,11 +48,26 @@ def print_results_table(console: Console, results: Results) -> None:
 
 
 def print_outcome(console: Console, results: Results) -> None:
-    """Prints failures, and the path of the report as the last line."""
+    """Prints failures, the headline, and the path of the report as the last line."""
     if results.failed:
         console.print(f"{len(results.failed)} run(s) failed; see the error in run.json of each", style="red")
+    if not console.quiet:
+        _print_headlines(console, results)
     output = ("report", results.report) if results.report else ("results", results.directory / "results.csv")
     print_plain(console, f"{output[0]}: {output[1]}")
+
+
+def _print_headlines(console: Console, results: Results) -> None:
+    """As with the report, an error is printed and not raised: the results are complete."""
+    try:
+        from gossipsim.report.page.headline import list_headlines
+
+        headlines = list_headlines(results)
+    except Exception as error:
+        print_plain(console, f"warning: the headline failed ({type(error).__name__}: {error})", "yellow")
+        return
+    for text in headlines:
+        print_plain(console, text, "bold")
 
 
 def list_label_columns(grid: Grid) -> list[Column]:
@@ -74,7 +89,7 @@ def _list_numbers(results: Results, metrics: Sequence[str], lead: Lead) -> list[
     columns = []
     for metric in metrics:
         contest = Contest(cells, metric)
-        styles = ["bold green" if contest.get_ranking(cell).is_best(cell) else "" for cell in cells]
+        styles = ["bold green" if contest.get_ranking(cell).mark(cell) == "best" else "" for cell in cells]
         title = lead.name_column(metric, results.runs, format_label)
         if lead.averaged is not None:  # the name of the model gets a line of its own
             title = title.replace(" (", "\n(")

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from gossipsim.report.effects import Gap
 from gossipsim.report.labels import MAX_NAMES, join_names, join_words
-from gossipsim.report.standings import Standing
+from gossipsim.report.standings import Standing, describe_reaching
 from gossipsim.results.metrics import format_label
 from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.utils.containers import group_by
@@ -13,13 +13,23 @@ _NUMBER_WORDS = ("three", "four", "five", "six", "seven", "eight", "nine")
 
 
 def describe_standings(standings: Sequence[Standing], *, are_graphs: bool) -> str:
-    """Such as "Frank-Wolfe leads SGD on all three graphs, by 2 to 5 points; significantly on none."
+    """Such as "Frank-Wolfe leads SGD on all three graphs, by 2 to 5 points, but no difference is significant."
 
     Args:
         are_graphs: Whether the conditions differ only in their graph.
     """
     standings = sorted(standings, key=lambda standing: standing.condition)
     places = _Places(len(standings), are_graphs=are_graphs)
+    missed = [standing for standing in standings if standing.ranking.missed_race]
+    decided = [standing for standing in standings if not standing.ranking.missed_race]
+    text = _describe_winners(decided or standings, places)
+    if missed and (race := missed[0].ranking.missed_race):
+        cells = [cell for standing in missed for cell in standing.ranking.cells]
+        text += f" No cell {describe_reaching(race, cells)} {places.name(missed)}."
+    return text
+
+
+def _describe_winners(standings: Sequence[Standing], places: "_Places") -> str:
     by_winner = group_by(standings, lambda standing: (standing.name_accuracy(), *standing.list_winners()))
     groups = sorted(by_winner.values(), key=len, reverse=True)
     clauses = [_describe_winner(group, places) for group in groups[:MAX_NAMES]]
@@ -36,10 +46,7 @@ def describe_standings(standings: Sequence[Standing], *, are_graphs: bool) -> st
         sentence = f"{'; '.join(clauses)}{within}"
     if not leads or all(standing.ranking.measures_error and standing.has_one_seed for standing in leads):
         return f"{sentence}."
-    separator = "; "
-    if len(groups) > 1:
-        separator = f". {always_best.pop()} leads " if len(always_best) == 1 else ". They lead "
-    return f"{sentence}{separator}{_describe_significance(leads, places)}."
+    return f"{sentence}{_describe_significance(leads, places)}."
 
 
 class _Places:
@@ -52,13 +59,13 @@ class _Places:
 
     def name(self, standings: Sequence[Standing]) -> str:
         if len(standings) == self.total:
-            return f"{self.preposition} {self.name_all()} {self._noun}"
+            return f"{self.preposition} {self._name_all()} {self._noun}"
         names = join_names([standing.condition for standing in standings])
         if len(standings) > MAX_NAMES or ";" in names:
             return f"{self.preposition} {len(standings)} of {self.total} {self._noun} ({names})"
         return f"{'on' if self.preposition == 'on' else 'with'} {names}"
 
-    def name_all(self) -> str:
+    def _name_all(self) -> str:
         if self.total == 2:
             return "both"
         return f"all {_NUMBER_WORDS[self.total - 3] if self.total < 10 else self.total}"
@@ -75,6 +82,8 @@ def _describe_winner(standings: Sequence[Standing], places: _Places) -> str:
     if accuracy:
         size = _describe_size(standings)
         unit = format_label(resolve_metric(standings[0].ranking_metric).field).removesuffix(" (s)")
+        if unit in ("step", "round", "epoch"):
+            unit += "s"
         return f"{winner} reaches {accuracy} first {places.name(standings)}{size and f'{size} in {unit}'}"
     rivals = {standing.name_method(standing.rival) if standing.rival else "" for standing in standings}
     subject = f"{winner} leads"
@@ -103,11 +112,12 @@ def _format_range(gaps: Sequence[Gap]) -> str:
 
 
 def _describe_significance(leads: Sequence[Standing], places: _Places) -> str:
+    """The end of the sentence about the winners, or a further sentence."""
     significant = [standing for standing in leads if standing.is_significant]
-    if len(significant) == places.total:
-        return f"significantly {places.preposition} {places.name_all()}"
+    if len(significant) == len(leads):
+        return ". Each lead is significant" if len(leads) > 1 else ". The lead is significant"
     if significant:
-        return f"significantly {places.name(significant)}"
+        return f". The lead is significant only {places.name(significant)}"
     if all(standing.has_one_seed for standing in leads):
-        return f"significantly {places.preposition} none, with one seed"
-    return f"significantly {places.preposition} none"
+        return ", but with one seed, that may be chance"
+    return ", but no difference is significant"

@@ -26,7 +26,7 @@ _REASONS: dict[Reason, str] = {
     "running statistics": "BatchNorm's statistics may explain that, since the averaged models do not confirm it",
     "some seeds converge": "some seeds of both converge",
     "some seeds reach": "some seeds of both reach the target",
-    "sparse evaluations": "the evaluations are too sparse to be sure",
+    "sparse evaluations": "the evaluations are too sparse to be sure (use a smaller eval_every)",
 }
 
 

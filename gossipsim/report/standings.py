@@ -16,7 +16,7 @@ from gossipsim.report.references import ReferenceCell, match_references, name_ow
 from gossipsim.report.style import Styles
 from gossipsim.results import COUNTERS, Cell
 from gossipsim.results.cells import build_grid, get_metric, label_metric
-from gossipsim.results.contest import Contest, Ranking, get_ranking_mean
+from gossipsim.results.contest import Contest, Doubt, Ranking, get_ranking_mean
 from gossipsim.results.coordinates import TOPOLOGY, is_name
 from gossipsim.results.effects import measure_margin
 from gossipsim.results.frontier import list_frontier
@@ -31,7 +31,7 @@ from gossipsim.results.metrics import (
 )
 from gossipsim.results.races import Race
 from gossipsim.results.recorded_run import has_one_node
-from gossipsim.results.rivals import METHODS, get_within, list_conditions
+from gossipsim.results.rivals import METHODS, compares_topologies, get_within, list_conditions
 from gossipsim.results.targets import read_metric
 
 CLOSE_POINTS = 0.01
@@ -56,6 +56,8 @@ class Standing:
         axis: The setting along a line of the first figure; None if each cell is a line of its own.
         single_nodes: The baselines that are stated, but do not compete.
         cut: The cost at which curves of different lengths were cut, such as "8 s"; otherwise "".
+        position: The place of the condition in tables.
+        states_chance: False if the sentence about all conditions says which leads may be chance.
     """
 
     opening: Opening
@@ -65,6 +67,8 @@ class Standing:
     axis: Setting | None
     single_nodes: Sequence[ReferenceCell]
     cut: str
+    position: int
+    states_chance: bool = True
 
     @property
     def metric(self) -> str:
@@ -88,7 +92,8 @@ class Standing:
         if best.coordinates.graph_replacement:  # a baseline is there to be compared with the graphs
             of_other_methods.sort(key=lambda cell: bool(cell.coordinates.graph_replacement))
         # Along a single line, the neighbor of the best cell would not show how much the setting matters.
-        return next(iter(of_other_methods or of_other_lines), others[-1])
+        comparable = list(filter(self.ranking.has_arrived, others)) or others
+        return next(iter(of_other_methods or of_other_lines), comparable[-1])
 
     def _choose_cheaper(self) -> Cell | None:
         """The cheapest cell that is close to the best, or else the best of the cheaper ones."""
@@ -116,8 +121,13 @@ class Standing:
         """The best cell beside its rival: the size of their difference, their costs, and then any doubt."""
         if not self.ranking.has_direction:
             return self._describe_range()
-        if self.ranking.race is not None:
-            return self._describe_race(self.ranking.race)
+        race = self.ranking.race
+        sentences = [self._describe_race(race) if race else self._describe_values(), self._describe_span()]
+        if missed := self.ranking.missed_race:
+            sentences.insert(0, f"No cell {describe_reaching(missed, self.ranking.cells)}.")
+        return " ".join(filter(None, sentences))
+
+    def _describe_values(self) -> str:
         best = self.ranking.best
         rival = self.rival
         subject = self._name_at_best(best)
@@ -138,14 +148,49 @@ class Standing:
         """Such as "EXTRA reaches 1e-10 with 77 kB in 60 steps; tracking needs 307 kB in 120. DGD stays at 7e-4.\""""
         best = self.ranking.best
         preposition = {"bytes": "with", "steps": "in"}.get(race.unit, "after")
-        text = f"{self._name_at_best(best)} reaches {self.name_accuracy()} {preposition} {_format_speed(best, race)}"
-        if self.rival is not None and self.ranking.has_arrived(self.rival):
+        result = f"{self.name_accuracy()} {preposition} {_format_speed(best, race)}"
+        behind = self._first_behind
+        verb = "converges, and reaches" if behind and _passes_without_converging(behind, race) else "reaches"
+        text = f"{self._name_at_best(best)} {verb} {result}"
+        if self.rival is not None and self.ranking.is_best(self.rival):
+            tied = list(filter(self.ranking.is_best, self.ranking.ranked))
+            text = f"{self._list_names(tied)} tie: each {verb} {result}"
+        elif self.rival is not None and self.ranking.has_arrived(self.rival):
             speed = _format_speed(self.rival, race)
             text += f"; {self._name_at_best(self.rival)} needs {speed.removesuffix(' steps')}"
         text += f"{self._describe_doubt()}."
-        if self._first_behind is None:
+        if behind is None:
             return text
-        return f"{text} {self._name(self._first_behind)} {_describe_last_error(self._first_behind, self.metric)}."
+        return f"{text} {self._name(behind)} {self._describe_miss(behind, race)}."
+
+    def _describe_miss(self, cell: Cell, race: Race) -> str:
+        """How a cell without a cost ends."""
+        if finished := sum(map(race.is_finished_by, cell.complete)):
+            verb = "reaches it" if race.is_target else "converges"
+            return f"{verb} with only {finished} of {len(cell.complete)} seeds"
+        if not self.ranking.measures_error:
+            return f"misses it, and ends at {self._format(cell)}"
+        text = _describe_last_error(cell, self.metric)
+        if _passes_without_converging(cell, race):
+            return f"also gets there, but {text} without converging"
+        if race.accuracy.error != get_metric([cell], self.metric).field:
+            return f"{text} in {format_label(self.metric)}"
+        return text
+
+    @cached_property
+    def _span(self) -> Gap | None:
+        """In a sweep of graphs, the lead over the worst one, unless that is the rival."""
+        worst = self.ranking.ranked[-1]
+        if worst is self.rival or list(self.settings) != [TOPOLOGY] or self.axis:
+            return None
+        return self._measure_gap(worst) if compares_topologies(self.ranking.cells) else None
+
+    def _describe_span(self) -> str:
+        if self._span is None:
+            return ""
+        return (
+            f"From best to worst ({self._name(self._span.margin.worse)}), the graphs span {self._span.format_size()}."
+        )
 
     @cached_property
     def _first_behind(self) -> Cell | None:
@@ -159,10 +204,8 @@ class Standing:
         if self.ranking.race is None:
             return "the target" if is_cost(self.metric) else ""
         error, value = self.ranking.race.accuracy
-        if not is_error(error):
-            return "the target"
-        if error == get_metric(self.ranking.cells, self.metric).field:
-            return format_error(value)
+        if not is_error(error) or error == get_metric(self.ranking.cells, self.metric).field:
+            return _format_target(self.ranking.race, self.opening.cells)
         return f"a {format_label(error)} of {format_error(value)}"
 
     @property
@@ -178,15 +221,14 @@ class Standing:
     @cached_property
     def gap(self) -> Gap | None:
         """The lead of the best cell over its :attr:`rival`; None if they are level, or only one has arrived."""
+        return None if self.rival is None else self._measure_gap(self.rival)
+
+    def _measure_gap(self, other: Cell) -> Gap | None:
         metric = self.ranking_metric
-        if (
-            self.rival is None
-            or self.rival.is_biased(metric)
-            or (self.ranking.race and not self.ranking.has_arrived(self.rival))
-        ):
+        if other.is_biased(metric) or (self.ranking.race and not self.ranking.has_arrived(other)):
             return None
-        gap = name_margin(measure_margin(self.ranking.best, self.rival, metric), {}, metric)
-        better, worse = (cell.statistics(metric)[0] or 0.0 for cell in (self.ranking.best, self.rival))
+        gap = name_margin(measure_margin(self.ranking.best, other, metric), {}, metric)
+        better, worse = (cell.statistics(metric)[0] or 0.0 for cell in (self.ranking.best, other))
         is_larger_error = self.ranking.measures_error and worse > better
         if gap is not None and better > 0 and (is_cost(metric) or is_larger_error):
             return replace(gap, ratio=worse / better)
@@ -227,14 +269,39 @@ class Standing:
         best = [cell for cell in self.ranking.ranked if self.ranking.is_best(cell)] or [self.ranking.best]
         return sorted(set(map(self.name_method, best)))
 
+    @cached_property
+    def _doubts(self) -> list[Doubt]:
+        """The doubts that no other part of the headline states."""
+        ranking = self.ranking
+        if self.rival is None or ranking.is_best(self.rival) or not ranking.has_direction:
+            return []
+        doubts = ranking.list_doubts_beyond(self._best_line)
+        if ranking.measures_error and self.has_one_seed:  # the headline says that once
+            doubts = [doubt for doubt in doubts if doubt.reason in ("equal", "sparse evaluations")]
+        return [doubt for doubt in doubts if not self._is_said_elsewhere(doubt)]
+
+    def _is_said_elsewhere(self, doubt: Doubt) -> bool:
+        if doubt.reason in ("chance", "one seed"):
+            return not self.states_chance
+        if doubt.reason in ("some seeds reach", "some seeds converge"):
+            return doubt.cell is self._first_behind
+        return doubt.reason == "equal" and doubt.cell is self.rival  # the sentence has both costs and their steps
+
+    def list_stated(self) -> list[str]:
+        """The cost and the reason of the doubt that its sentence states. They need no caveat."""
+        if self.rival is None or not self.ranking.has_direction:
+            return []
+        stated: list[str] = [doubt.reason for doubt in self._doubts if doubt.cell is self.rival]
+        if is_cost(self.ranking_metric):
+            stated.append(get_metric(self.ranking.cells, self.ranking_metric).field)
+        elif cost := self._choose_cost([self.ranking.best, self.rival]):
+            stated.append(cost)
+        return stated
+
     def _describe_doubt(self) -> str:
         """The doubt about the stated gap, or else about the closest other one; "" if there is none."""
         ranking = self.ranking
-        if self.rival is None or ranking.is_best(self.rival):
-            return ""
-        doubts = ranking.list_doubts_beyond(self._best_line)
-        if ranking.measures_error and self.has_one_seed:  # the headline says that once
-            doubts = [doubt for doubt in doubts if doubt.reason == "equal"]
+        doubts = self._doubts
         if not doubts:
             return ""
         closest = doubts[0].cell
@@ -256,15 +323,19 @@ class Standing:
         if self.rival is not None and (self.opening.over == "spectral_gap" or list(self.settings) == [TOPOLOGY]):
             first, second = (cell.statistics("spectral_gap")[0] for cell in (best, self.rival))
             if first is not None and second is not None and first != second:
-                yield f"Their spectral gaps are {first:.2g} and {second:.2g}."
+                owners = f"The spectral gaps of {self._list_names([best, self.rival])}"
+                yield f"{owners if self._span else 'Their spectral gaps'} are {first:.2g} and {second:.2g}."
         further = [(single.name, single.cell) for single in self.single_nodes if single.fits(best)][:MAX_NAMES]
         unnamed = [cell for cell in ranking.ranked[1:] if cell is not self.rival and cell is not self._first_behind]
-        further += [(self._name(cell), cell) for cell in unnamed[-1:] if not ranking.has_arrived(cell)]
+        further += [
+            (self._name(cell), cell) for cell in unnamed[-1:] if not ranking.has_arrived(cell) and not self._span
+        ]
         if further:
             cost = self._choose_cost([best, *(cell for _, cell in further)])
             yield f"For comparison: {'; '.join(f'{self._format(cell, cost)} with {name}' for name, cell in further)}."
         close = [cell for cell in ranking.undecided if cell is not self.rival]
-        if close:
+        is_named = len(close) == len(self._doubts) == 1 and close[0] is self._doubts[0].cell
+        if close and not is_named:
             yield f"Not shown to be worse than the best: {self._list_names(close)}."
         missing = [cell for cell in ranking.cells if cell.is_biased(self.metric)]
         if missing and is_cost(self.metric):
@@ -328,6 +399,29 @@ class Standing:
         return join_names(list(dict.fromkeys(map(self._name, cells))))
 
 
+def describe_reaching(race: Race, cells: Sequence[Cell]) -> str:
+    """What none of these cells does, such as "reaches 1e-6 with all seeds"."""
+    text = f"reaches {_format_target(race, cells)}"
+    if any(race.is_finished_by(run) for cell in cells for run in cell.complete):
+        text += " with all seeds"
+    return text
+
+
+def _format_target(race: Race, cells: Sequence[Cell]) -> str:
+    metric, value = race.accuracy
+    if is_share(cells, metric):
+        return f"{100 * value:g}%"
+    short = format_error(value)
+    return short if float(short) == value else f"{value:g}"
+
+
+def _passes_without_converging(cell: Cell, race: Race) -> bool:
+    """Whether a cell without a cost ends below the automatic accuracy."""
+    error, value = race.accuracy
+    mean = get_ranking_mean(cell, error)
+    return not race.is_target and mean is not None and mean <= value
+
+
 def _format_speed(cell: Cell, race: Race) -> str:
     """Such as "77 kB in 60 steps"."""
     steps = format_cost(cell.statistics(race.steps)[0] or 0.0, "step")
@@ -367,7 +461,7 @@ def list_standings(opening: Opening, contest: Contest) -> list[Standing]:
     single_nodes = match_references(contest.single_nodes, linked, settings)
 
     standings = []
-    for condition, whole in _list_rankings(opening, contest, settings):
+    for position, (condition, whole) in enumerate(_list_rankings(opening, contest, settings)):
         ranking = whole
         if opening.kind == "figure" and opening.over in COUNTERS:
             ranking = whole.cut_at_common_cost(opening.over)
@@ -375,7 +469,7 @@ def list_standings(opening: Opening, contest: Contest) -> list[Standing]:
         names, axis = _choose_names(opening, ranking.cells, styles, parts)
         references = [] if any(has_one_node(cell.runs[0]) for cell in whole.cells) else single_nodes
         if ranking.ranked:
-            standings.append(Standing(opening, condition, ranking, names, axis, references, cut))
+            standings.append(Standing(opening, condition, ranking, names, axis, references, cut, position))
     standings.sort(key=lambda standing: (standing.is_on_one_node, -standing.spread, standing.condition))
     # The copies of one node for each graph are equal, and need no sentence of their own.
     return standings[:1] + [standing for standing in standings[1:] if standing.spread or not standing.is_on_one_node]

@@ -47,6 +47,7 @@ from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.metrics import COST_COUNTERS, GRAPH_PROPERTIES, format_label, is_error
 from gossipsim.results.races import list_races
 from gossipsim.results.rivals import (
+    compares_topologies,
     get_within,
     group_rivals,
     is_comparable,
@@ -356,13 +357,6 @@ def _group_rows(cells: Sequence[Cell]) -> dict[tuple[str, ...], list[Cell]]:
     return {condition: rivals for condition, rivals in blocks.items() if rivals}
 
 
-def describe_conditions(cells: Sequence[Cell]) -> str:
-    """The line beside the first table of a report: what its comparisons hold fixed."""
-    if conditions := name_conditions(cells):
-        return f"Cells are compared only if they have the same {join_words(conditions)}."
-    return "Every cell is compared with all others, and no swept setting is held fixed."
-
-
 def build_report_table(cells: Sequence[Cell], lead: Lead | None = None, *, with_seconds: bool = True) -> Table:
     """The cells of one task and model with all their metrics, ranked by the leading one."""
     lead = lead or choose_lead(cells)
@@ -413,9 +407,10 @@ def build_first_table(cells: Sequence[Cell], settings: Mapping[str, Setting], le
     """The table that opens a report: a single leading metric over the grid of settings, or else a row per cell."""
     if len(lead.metrics) == 1 and (pivot := build_comparison_table(cells, settings, lead.metrics[0])):
         return replace(pivot, explanation=lead.note)
-    return replace(
-        build_cell_table(cells, lead.essential, rank_by=next(iter(lead.scores), None)), explanation=lead.note
-    )
+    metrics = lead.essential
+    if compares_topologies(cells) and any(cell.values("spectral_gap") for cell in cells):
+        metrics = list(dict.fromkeys([*metrics, "spectral_gap"]))
+    return replace(build_cell_table(cells, metrics, rank_by=next(iter(lead.scores), None)), explanation=lead.note)
 
 
 def list_main_metrics(cells: Sequence[Cell]) -> list[str]:
@@ -634,7 +629,7 @@ def explain_marks(cells: Sequence[Cell], *, best: str, star: str, spread: str, o
     several, has_single_seed = max(seed_counts, default=0) > 1, 1 in seed_counts
     sentences = {
         f"Mean ± {spread}.": several,
-        "Tuned optimizers: the candidate selected by validation.": any(cell.tuned for cell in cells),
+        "Tuned optimizers: the best candidate, selected without test data.": any(cell.tuned for cell in cells),
     }
     about_equal_seeds = "Cells whose seeds are identical cannot be tested against each other."
     if of_errors:

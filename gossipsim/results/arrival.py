@@ -1,8 +1,8 @@
-"""When a run has *arrived* at its solution. From then on, its error shows only rounding, and its cost ranks it.
+"""When a run has *converged* to its solution. From then on, its error shows only rounding, and its cost ranks it.
 
-A run has arrived at the first evaluation at which an error is at the level of rounding, and its nodes agree to
-rounding. It has also arrived when `tol` or `until` ends it. Later drift does not undo that, but divergence does. Nodes
-that never communicate do not arrive, and neither does a run at a local minimum above the known optimum.
+A run has converged at the first evaluation at which an error is at the level of rounding, and its nodes agree to
+rounding. It has also converged when `tol` or `until` ends it. Later drift does not undo that, but divergence does.
+Nodes that never communicate do not converge, and neither does a run at a local minimum above the known optimum.
 
 All levels are relative to the first evaluation, so they do not depend on the units of f and x.
 """
@@ -47,7 +47,7 @@ class Accuracy(NamedTuple):
 
 
 def find_arrival(run: RecordedRun) -> Record | None:
-    """The evaluation at which a run has arrived; None if it has not."""
+    """The evaluation at which a run has converged; None if it has not."""
     errors = [name for name in ("suboptimality", "distance", *MEASURES) if name in run.last]
     if run.status != "complete" or not errors or is_isolated(run):
         return None
@@ -135,7 +135,7 @@ def _has_met_stopping_rule(run: RecordedRun, record: Record) -> bool:
 
 
 def choose_accuracy(runs: Sequence[RecordedRun], error: str) -> Accuracy | None:
-    """A power of ten that all arrived runs reach, well above rounding. None if there is none below their start.
+    """A power of ten that all converged runs reach, well above rounding. None if there is none below their start.
 
     It depends only on their arrivals, so further steps do not change it.
     """

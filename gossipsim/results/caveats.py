@@ -29,17 +29,22 @@ class _Value(NamedTuple):
     cell: str
 
 
-def list_caveats(cells: Sequence[Cell], shown: Collection[str], *, with_disparities: bool = True) -> list[str]:
+def list_caveats(
+    cells: Sequence[Cell], shown: Collection[str], *, with_disparities: bool = True, stated: Collection[str] = ()
+) -> list[str]:
     """The sentences that every view of these cells has beside its verdict.
 
     Args:
         shown: The metrics and counters of the view.
         with_disparities: False if the view lists them for each pair of cells.
+        stated: The costs and the reasons of doubts that a headline has stated.
     """
     caveats = [_explain_unspent_budgets(cells), _explain_all_to_all(cells, shown), _explain_statistics(cells, shown)]
-    caveats += [_explain_edges(cells), _explain_sparse_evaluations(cells, shown)]
+    caveats.append(_explain_edges(cells))
+    if "sparse evaluations" not in stated:
+        caveats.append(_explain_sparse_evaluations(cells, shown))
     if with_disparities:
-        caveats += [_explain_disparities(cells, shown), explain_short_rounds(cells)]
+        caveats += [_explain_disparities(cells, [*shown, *stated]), explain_short_rounds(cells)]
     return [*list_caveats_on_values(cells, shown), *filter(None, caveats)]
 
 

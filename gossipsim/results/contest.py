@@ -79,6 +79,11 @@ class Ranking:
         race = find_cost_race(self.cells, self.metric)
         return race.accuracy.error if race else self.metric
 
+    @cached_property
+    def missed_race(self) -> Race | None:
+        """The target whose cost would rank the cells, if none of them reaches it with all seeds."""
+        return None if self.race or not self.has_direction else find_cost_race(self.cells, self.metric)
+
     def has_arrived(self, cell: Cell) -> bool:
         return self.race is not None and self.race.read_cost(cell) is not None and not self._is_negative(cell)
 
@@ -286,9 +291,9 @@ class Contest:
         near = [ranking for ranking in rankings if not neighbors.isdisjoint(map(id, ranking.cells))]
         return min(near or rankings, key=lambda ranking: (not ranking.is_best(cell), ranking.is_clear))
 
-    def list_caveats(self, shown: Collection[str] = ()) -> list[str]:
+    def list_caveats(self, shown: Collection[str] = (), stated: Collection[str] = ()) -> list[str]:
         """What a reader must know beside the verdict, in a view that has these further metrics."""
-        return list_caveats(self.cells, [self.metric, *shown])
+        return list_caveats(self.cells, [self.metric, *shown], stated=stated)
 
 
 def doubt_comparison(cell: Cell, comparison: Comparison) -> Doubt:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import sys
+import textwrap
 import warnings
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -82,7 +84,7 @@ from gossipsim.results.within_round import infer_marks
 from gossipsim.utils.containers import group_by, split_names
 from gossipsim.utils.hooks import get_hook
 from gossipsim.utils.spelling import PYTHON, spell_option, use_spelling
-from gossipsim.utils.text_table import Column, fit_table
+from gossipsim.utils.text_table import Column, fit_table, is_shown
 
 
 class ChangedResult(UserWarning):
@@ -143,7 +145,7 @@ class Results:
 
     @cached_property
     def selections(self) -> list[Selection]:
-        """The candidate selected for each tuned optimizer, by validation; [] if nothing is tuned."""
+        """The candidate selected for each tuned optimizer; [] if nothing is tuned."""
         if len(self.sources) == 1:
             kept = {run.directory for run in self.runs}
             return [
@@ -477,7 +479,7 @@ class Results:
         return _select_best(get_metric(cells, deciding), values)
 
     def _find_fastest(self, metric: str | None) -> Run | None:
-        """The cheapest run of the best cell, if the metric or else the leading one is an error, and it has arrived."""
+        """The cheapest run of the best cell, if the metric or else the leading one is an error that has converged."""
         cells = select_shown(self).cells
         error = metric or choose_lead(cells).metric
         if error is None or get_metric(cells, error).source == "target":
@@ -521,14 +523,35 @@ class Results:
         states = Counter(run.status for run in self.runs)
         counts = ", ".join(f"{count} {status}" for status, count in states.items())
         title = self.name if self.sources else self.directory
-        width = shutil.get_terminal_size().columns if sys.stdout is not None and sys.stdout.isatty() else sys.maxsize
         head, *rows = self._tabulate(plain_names=True)
         columns = [
             Column(name, texts, is_label=name in (*LABELS, "tuned"))
             for name, *texts in zip_longest(head, *rows, fillvalue="")
         ]
-        table = fit_table(columns, width).plain
-        return "\n".join(filter(None, [f"{title}: {counts}", table, *self._list_notes()]))
+        if sys.stdout is not None and sys.stdout.isatty():
+            return self._fit_to_terminal(f"{title}: {counts}", columns[: len(head)])
+        return "\n".join(filter(None, [f"{title}: {counts}", fit_table(columns).plain, *self._list_notes()]))
+
+    def _fit_to_terminal(self, title: str, columns: list[Column]) -> str:
+        """As on the command line, only the leading metrics must fit. Errors follow the table."""
+        width = shutil.get_terminal_size().columns
+        cells = select_shown(self).cells
+        lead = choose_lead(cells, figures=self.figures)
+        further = [name for name in select_terminal_metrics(cells, lead)[1:] if name not in lead.essential]
+        optional = {lead.name_column(name, self.runs): name for name in further}
+        columns = [replace(column, is_optional=column.title in optional) for column in columns]
+        hidden = [optional[each.title] for each in columns if each.is_optional and not is_shown(each, columns, width)]
+        errors = [[f"{run.status}: {run.error['message']}" for run in cell.runs if run.error] for cell in cells]
+        notes = [*dict.fromkeys(texts[0] for texts in errors if texts), *self._list_notes(hidden)]
+        wrapper = textwrap.TextWrapper(width, break_long_words=False, break_on_hyphens=False)
+        command = shlex.join(["gossipsim", "report", *self._list_directories()])
+        notes.append(f"report: {self.report}" if self.report else f"For a report, run: {command}")
+        return "\n".join([wrapper.fill(title), fit_table(columns, width).plain, *map(wrapper.fill, notes)])
+
+    def _list_directories(self) -> list[str]:
+        """The experiments that these results come from."""
+        directories = [directory for source in self.sources for directory in source._list_directories()]
+        return list(dict.fromkeys(directories)) or [str(self.directory)]
 
     def _repr_html_(self) -> str:
         head, *rows = self._tabulate(plain_names=True)
@@ -537,10 +560,10 @@ class Results:
         note = escape(" ".join(self._list_notes()), quote=False)
         return f"<table><thead><tr>{cells}</tr></thead><tbody>{body}</tbody></table>{note}"
 
-    def _list_notes(self) -> list[str]:
+    def _list_notes(self, hidden: Sequence[str] = ()) -> list[str]:
         cells = select_shown(self).cells
         lead = choose_lead(cells, figures=self.figures)
-        metrics = select_terminal_metrics(cells, lead)
+        metrics = [name for name in select_terminal_metrics(cells, lead) if name not in hidden]
         notes = [lead.explain_columns(cells, metrics), *list_caveats(cells, metrics)]
         return [note for note in notes if note]
 

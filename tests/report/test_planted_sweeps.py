@@ -54,7 +54,7 @@ def read_line(cell, point):
 
 
 def check_sentence(sweep, condition, sentence):
-    """Returns the mean of the cell that a sentence calls the best."""
+    """Returns the mean of the cell that a sentence calls the best, and whether its planted lead is significant."""
     claim, _, values = sentence.partition(": ")
     number, percent = re.match(r"([\d.]+)(%?)", values).groups()
     mean = round(float(number) / (100 if percent else 1), 3)
@@ -63,23 +63,29 @@ def check_sentence(sweep, condition, sentence):
     subject, verb, _ = re.split(" (leads|is level with) ", claim)
     names = [[value for value in cell.settings.values() if isinstance(value, str)] for cell in winners]
     assert any(all(name in f"{condition} {subject}" for name in own) for own in names), sentence
+    is_clear = sweep.is_clear(rivals)
     if len(winners) > 1:
         assert "level with" in sentence or "at its best" in subject, sentence
-    elif best := re.search(r"at its best \((.*?)\)", claim):
+    if best := re.search(r"at its best \((.*?)\)", claim):
         # A claim about lines, whatever the other cells on the winner's line do.
         is_clear = sweep.is_clear(rivals, lambda a, b: read_line(a, best[1]) != read_line(b, best[1]))
-        assert (verb, ", but " in sentence) == ("leads", not is_clear), sentence
-    else:
-        assert (verb, ", but " in sentence) == ("leads", not sweep.is_clear(rivals)), sentence
-    return mean
+    if len(winners) == 1:
+        assert verb == "leads"
+        assert not (is_clear and ", but " in sentence), sentence
+        assert is_clear or ", but " in sentence or condition, sentence  # check_summary covers the conditions
+    return mean, is_clear
 
 
-def check_summary(finding, sentences):
-    """The headline about all conditions agrees with the sentence about each."""
-    leads = [text for text in sentences if " leads " in text and "level with" not in text]
-    sure = [text for text in leads if ", but " not in text]
-    assert bool(re.search("significantly (on|under) none", finding)) == (bool(leads) and not sure), finding
-    assert bool(re.search("significantly (on|under) (both|all)", finding)) == (len(sure) == len(sentences)), finding
+def check_summary(finding, sentences, are_clear):
+    """The headline about all conditions agrees with the sentence about each, and with the planted leads."""
+    leads = [text for text in sentences.values() if " leads " in text and "level with" not in text]
+    sure = [
+        name for (name, text), is_clear in zip(sentences.items(), are_clear, strict=True) if is_clear and text in leads
+    ]
+    assert (", but " in finding) == (bool(leads) and not sure), finding
+    assert finding.endswith("lead is significant.") == (0 < len(sure) == len(leads)), finding
+    if 0 < len(sure) < len(leads):
+        assert all(name in finding.partition("significant only")[2] for name in sure), finding
     if len(leads) == len(sentences):
         winners = {re.split(" at its best| leads", text)[0] for text in leads}
         assert finding.startswith("The winner changes") == (len(winners) > 1), finding
@@ -88,7 +94,7 @@ def check_summary(finding, sentences):
 
 
 def check_report(sweep, results, marks):
-    """Returns the mean of the headline's winner."""
+    """Returns the means of the headline's winners."""
     (section,) = _build_sections(results.winners, [], {}, None)
     for table in (section.comparison, section.table):
         entries = [pair for row in table.rows for pair in zip(table.metrics, row.numbers, strict=True)]
@@ -96,13 +102,14 @@ def check_report(sweep, results, marks):
         assert {(round(entry.summary.mean, 3), entry.significant) for entry in best} == marks
     headline = section.headline
     sentences = {condition: re.split(r"(?<=\.) (?=[A-Z])", text)[0] for condition, text in headline.conditions}
+    checked = [check_sentence(sweep, *pair) for pair in (sentences or {"": headline.finding}).items()]
+    means, are_clear = zip(*checked, strict=True)
     if sentences:
-        check_summary(headline.finding, list(sentences.values()))
-    means = [check_sentence(sweep, *pair) for pair in (sentences or {"": headline.finding}).items()]
+        check_summary(headline.finding, sentences, are_clear)
     assert sorted(means) == sorted(mean for mean, _ in marks)
     if sweep.figure_axis and sweep.shape != "graphs":
         assert {"SGD", "FW"} <= set(re.findall(r"\w+", headline.finding))
-    return means[0]
+    return frozenset(means)
 
 
 @pytest.mark.sampled(3, slow=1)

@@ -62,8 +62,8 @@ def test_within_replaces_the_inferred_conditions():
     stored = replace(results, within=[GRAPH])
     assert list_bold(stored.to_markdown()) == [0.7, 0.9]
     assert list_bold(stored.to_markdown(within=[])) == [0.9]
-    assert read_section(stored).conditions == "Cells are compared only if they have the same topology."
-    assert "no swept setting" in read_section(results).conditions
+    assert "compared at the same topology" in read_section(stored).question
+    assert "no swept setting" in read_section(results).question
     with pytest.raises(ValueError, match="did you mean 'topology'"):
         results.to_latex(within="topolgy")
     with pytest.raises(ValueError, match="not a setting of a cell"):
@@ -84,7 +84,7 @@ def test_baseline_without_a_graph_competes_on_each():
     finding = read_section(results).headline.finding
     assert finding == (
         "The winner changes: AllReduce leads GradientTracking on ring, by 5 points; "
-        "LocalThenGossip leads GradientTracking on star, by 10 points. They lead significantly on both."
+        "LocalThenGossip leads GradientTracking on star, by 10 points. Each lead is significant."
     )
 
 
@@ -92,7 +92,7 @@ def test_tie_is_no_change_of_the_winner():
     results = make_graphs({"ring": (0.6, 0.7), "star": (0.5, 0.7), "wheel": (0.8, 0.8)}, 0.001, within=[GRAPH])
     assert read_section(results).headline.finding == (
         "GradientTracking leads LocalThenGossip on ring and star, by 10 to 20 points; GradientTracking is level with "
-        "LocalThenGossip on wheel. GradientTracking leads significantly on ring and star."
+        "LocalThenGossip on wheel. Each lead is significant."
     )
 
 
@@ -112,15 +112,18 @@ def test_averaged_model_yields_only_to_another_metric_of_the_figure():
 
 
 @pytest.mark.parametrize(
-    ("spread", "ending"), [(0.0, "significantly on all three."), (0.02, "on star."), (0.2, "significantly on none.")]
+    ("spread", "ending"),
+    [
+        (0.0, "Each lead is significant."),
+        (0.02, "significant only on star."),
+        (0.2, ", but no difference is significant."),
+    ],
 )
 def test_headline_covers_all_conditions(spread, ending):
     accuracies = {"path": (0.5, 0.52), "ring": (0.6, 0.63), "star": (0.6, 0.74)}
     figure = Figure(name="f", metric="test_accuracy", over=GRAPH, panels="strategy")
     headline = read_section(make_graphs(accuracies, spread, within=[GRAPH], figures=[figure])).headline
-    assert headline.finding.startswith(
-        "GradientTracking leads LocalThenGossip on all three graphs, by 2 to 14 points; "
-    )
+    assert headline.finding.startswith("GradientTracking leads LocalThenGossip on all three graphs, by 2 to 14 points")
     assert headline.finding.endswith(ending)
     assert sorted(dict(headline.conditions)) == list(accuracies)
 

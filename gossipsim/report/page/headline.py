@@ -1,4 +1,4 @@
-"""The summary of a task and model at the top of report.html. It speaks of what the first figure shows."""
+"""The summary of a task and model that opens report.html and ends a run. It speaks of the first figure."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -7,10 +7,11 @@ from gossipsim.report import metrics as report_metrics
 from gossipsim.report.across_conditions import describe_standings
 from gossipsim.report.effects import Effect, measure_effects
 from gossipsim.report.facets import Setting
-from gossipsim.report.labels import join_labels, split_shared_labels
-from gossipsim.report.opening import Opening
-from gossipsim.report.standings import list_standings
-from gossipsim.results import Cell
+from gossipsim.report.labels import MAX_NAMES, join_labels, split_shared_labels
+from gossipsim.report.opening import Opening, choose_opening
+from gossipsim.report.provenance import format_count
+from gossipsim.report.standings import Standing, describe_reaching, list_standings
+from gossipsim.results import Cell, Results
 from gossipsim.results.cells import (
     build_grid,
     clamp_rounding_error,
@@ -21,28 +22,29 @@ from gossipsim.results.cells import (
 )
 from gossipsim.results.contest import Contest
 from gossipsim.results.coordinates import TOPOLOGY
-from gossipsim.results.lead import Lead
+from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.metrics import NODE_MODELS, format_label
-from gossipsim.results.races import choose_race
+from gossipsim.results.races import choose_race, find_cost_race, get_task_and_model
 from gossipsim.results.rivals import name_conditions
 from gossipsim.results.targets import find_target
+from gossipsim.utils.containers import group_by
 
 _MAX_CONDITIONS = 4  # more would push the figure off the first screen
 
 
 @dataclass(frozen=True)
 class Headline:
-    """Cells are named by what differs between them; ``shared`` is what they all have in common.
+    """Cells are named by what differs between them.
 
     Attributes:
-        biased: The number of cells with failed or diverged seeds.
+        extreme: The word before the metric of the best cell, such as "Highest" or "Final".
         best: The name of the best cell; None if no cell has a result.
         spread: Its standard deviation over the seeds, if it has several.
         interval: The 95% confidence interval of its mean, likewise.
         others: The number of cells that it was compared with.
         finding: The one sentence on top; "" if nothing is compared.
         details: The values behind that sentence.
-        conditions: The finding under each condition, by its name, if there are several. The widest spread is first.
+        conditions: The finding under each condition, by its name, in the order of the tables.
         caveats: What else may explain these findings.
         effects: The test of each setting, by its name. These stand further down.
         tested: The label of their metric.
@@ -50,14 +52,12 @@ class Headline:
 
     metric: str
     extreme: str
-    biased: int
     best: str | None = None
     value: str = ""
     spread: str | None = None
     interval: str | None = None
     seeds: int = 0
     others: int = 0
-    shared: str = ""
     finding: str = ""
     details: Sequence[str] = ()
     conditions: Sequence[tuple[str, str]] = ()
@@ -73,6 +73,8 @@ def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting], lead:
     if headline.best is None:
         return headline
     headline = replace(headline, tested=headline.metric)
+    if lead.rank_by:
+        metric = lead.scores[0]
     if race := choose_race(cells, metric):  # the final errors of these cells show only rounding
         metric = race.cost
         headline = replace(headline, tested=format_label(metric))
@@ -81,21 +83,75 @@ def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting], lead:
         headline, effects=[(each.setting, _describe_test(each, headline.others + 1)) for each in effects]
     )
     contest = Contest(opening.cells, opening.metric)
-    headline = replace(headline, caveats=contest.list_caveats([*lead.metrics, opening.over]))
-    if len(cells) == 1 and opening.figure is None:
+    stated = []
+    if len(cells) > 1 or opening.figure is not None:
+        standings = list_standings(opening, contest)
+        headline = _add_standings(headline, opening, standings, lead)
+        stated = [name for standing in standings[:_MAX_CONDITIONS] for name in standing.list_stated()]
+    caveats = [*_list_omissions(cells, opening), *contest.list_caveats([*lead.metrics, opening.over], stated)]
+    return _add_missed_target(replace(headline, caveats=caveats), cells, lead, opening)
+
+
+def list_headlines(results: Results) -> list[str]:
+    """The headline of each task and model that has a result, as plain text."""
+    sections = group_by(results.winners.cells, get_task_and_model)
+    texts = []
+    for labels, cells in sections.items():
+        lead = choose_lead(cells, figures=results.figures)
+        opening = choose_opening(cells, lead, results.figures)
+        headline = build_headline(cells, {}, lead, opening)
+        if headline.best is None:
+            continue
+        text = " ".join([headline.finding or _format_best(headline), *headline.details[:1]])
+        texts.append(f"{join_labels(labels)}: {text}" if len(sections) > 1 else text)
+    return texts
+
+
+def _format_best(headline: Headline) -> str:
+    text = f"{headline.extreme} {headline.metric}: {headline.value}"
+    if headline.others:
+        text += f" with {headline.best}"
+    if headline.interval:
+        text += f" (95% confidence interval: {headline.interval})"
+    return f"{text}."
+
+
+def _list_omissions(cells: Sequence[Cell], opening: Opening) -> list[str]:
+    """The caveats on the cells and seeds that the headline does not cover."""
+    parts = []
+    if biased := sum(cell.is_biased() for cell in opening.cells):
+        parts.append(f"{format_count(biased, 'cell')} with failed or diverged seeds")
+    if unfinished := sum(len(cell.runs) - len(cell.complete) for cell in opening.cells if not cell.is_biased()):
+        parts.append(format_count(unfinished, "unfinished run"))
+    if len(opening.cells) < len(cells):
+        parts.append(f"{format_count(len(cells) - len(opening.cells), 'cell')} that the first figure does not show")
+    return [f"Left out: {'; '.join(parts)}."] if parts else []
+
+
+def _add_missed_target(headline: Headline, cells: Sequence[Cell], lead: Lead, opening: Opening) -> Headline:
+    """Says so if no cell has the cost of `rank_by`."""
+    race = find_cost_race(cells, lead.rank_by) if lead.rank_by else None
+    if race is None or lead.target is not None or opening.metric == race.cost:
         return headline
-    return _add_standings(headline, opening, contest, lead)
+    text = f"No cell {describe_reaching(race, cells)}"
+    if opening.metric != lead.metric:
+        return replace(headline, caveats=[f"{text} in {format_label(race.accuracy.error)}.", *headline.caveats])
+    if headline.finding:
+        return replace(headline, finding=f"{text}. {headline.finding}")
+    return replace(headline, details=[f"{text}."])
 
 
 def _describe_best(cells: Sequence[Cell], lead: Lead) -> Headline:
-    metric = lead.metric or ""
+    metric = lead.scores[0] if lead.rank_by else lead.metric or ""
     label = label_metric(metric, cells)
     if lead.averaged is not None:
         sample = describe_node_sample(metric, [run for cell in cells for run in cell.complete])
         label = f"{format_label(lead.averaged)} of {sample or f'the {NODE_MODELS}'}"
-    extreme = "highest" if cells[0].mode(metric) == "max" else "lowest"
-    headline = Headline(label, extreme, sum(cell.is_biased() for cell in cells))
     ranked = [cell for cell in Contest(cells, metric).overall.sort(cells) if cell.summary(metric)]
+    extreme = "Mean" if metric == lead.target else "Final"
+    if len(ranked) > 1:
+        extreme = "Highest" if cells[0].mode(metric) == "max" else "Lowest"
+    headline = Headline(label, extreme)
     if not ranked:
         return headline
 
@@ -108,30 +164,35 @@ def _describe_best(cells: Sequence[Cell], lead: Lead) -> Headline:
         low = report_metrics.format_number(clamp_rounding_error(summary.mean - summary.ci95, metric, runs), metric)
         high = report_metrics.format_number(summary.mean + summary.ci95, metric)
         headline = replace(headline, interval=f"{low} to {high}")
-    shared, distinct = split_shared_labels([cell.coordinates.keep_labels(("optimizer", "cell")) for cell in cells])
+    _, distinct = split_shared_labels([cell.coordinates.keep_labels(("optimizer", "cell")) for cell in cells])
     best = join_labels(distinct[cells.index(ranked[0])].values())
-    return replace(
-        headline, best=best, value=value, spread=spread or None, seeds=summary.n, others=len(ranked) - 1, shared=shared
-    )
+    return replace(headline, best=best, value=value, spread=spread or None, seeds=summary.n, others=len(ranked) - 1)
 
 
-def _add_standings(headline: Headline, opening: Opening, contest: Contest, lead: Lead) -> Headline:
-    label = headline.metric if opening.metric == lead.metric else label_metric(opening.metric, opening.cells)
-    standings = list_standings(opening, contest)
+def _add_standings(headline: Headline, opening: Opening, standings: Sequence[Standing], lead: Lead) -> Headline:
+    label = label_metric(opening.metric, opening.cells)
+    if lead.averaged is not None and opening.metric == lead.metric:
+        label = headline.metric
     if not standings:
         return replace(headline, finding=f"The first figure shows the {label}." if opening.figure else "")
     first = standings[0]
     compared = [standing for standing in standings if standing.ranking.has_direction and not standing.is_on_one_node]
-    remarks = list(first.list_details())
+    shown = sorted(standings[:_MAX_CONDITIONS], key=lambda standing: standing.position)
+    remarks = []
     if len(compared) > 1:
         graphs = build_grid(opening.cells).shorten(TOPOLOGY)
         finding = describe_standings(compared, are_graphs=name_conditions(opening.cells) == [graphs])
-        conditions = [(standing.condition, standing.describe()) for standing in standings[:_MAX_CONDITIONS]]
-        conditions[0] = first.condition, " ".join([first.describe(), *remarks])
-        remarks = []
+        names_significant = sum(standing.is_significant for standing in compared) <= MAX_NAMES
+        conditions = []
+        for standing in shown:
+            is_covered = standing.has_lead and not standing.is_on_one_node and not standing.ranking.missed_race
+            line = replace(standing, states_chance=not (names_significant and is_covered))
+            further = line.list_details() if standing is first else ()
+            conditions.append((line.condition, " ".join([line.describe(), *further])))
     else:
         finding = f"With {first.condition}, {first.describe()}" if first.condition else first.describe()
-        conditions = [(standing.condition, standing.describe()) for standing in standings[1:_MAX_CONDITIONS]]
+        remarks = list(first.list_details())
+        conditions = [(standing.condition, standing.describe()) for standing in shown if standing is not first]
     subject = f"Values are the {label}."
     if target := find_target(opening.metric, opening.cells[0].runs[0].targets):
         metric, value = target

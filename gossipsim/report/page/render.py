@@ -27,6 +27,7 @@ from gossipsim.report.page import sections, svg
 from gossipsim.report.page.explorer import MAX_NUMBERS, Explorer, build_explorer
 from gossipsim.report.page.headline import Headline, build_headline
 from gossipsim.report.page.player import build_player
+from gossipsim.report.page.question import describe_question
 from gossipsim.report.provenance import Provenance, count_states, format_count
 from gossipsim.report.style import Styles
 from gossipsim.report.tables import (
@@ -35,7 +36,6 @@ from gossipsim.report.tables import (
     Table,
     build_first_table,
     build_report_table,
-    describe_conditions,
     group_by_folder,
 )
 from gossipsim.report.typesetting import ALL_METRICS, TARGET_COSTS
@@ -81,11 +81,12 @@ class Section:
     anchor: str
     title: str
     lead: Lead
+    setup: str
     headline: Headline
+    question: Markup
     opening: Picture | None
     explorer: Explorer | None
     comparison: Table | None
-    conditions: str
     table: Table
     costs: Table | None
     traffic: Table | None
@@ -258,11 +259,12 @@ def _build_sections(
                 anchor=f"section-{index}",
                 title=f"{task} · {model}",
                 lead=lead,
+                setup=sections.describe_setup(cells),
                 headline=build_headline(cells, settings, lead, opening),
+                question=describe_question(results, cells, lead, opening, metric),
                 opening=pictures[first_plot.png] if first_plot else None,
                 explorer=build_explorer(cells, facets, lead, max_numbers=MAX_NUMBERS // len(groups)),
                 comparison=first_table,
-                conditions=describe_conditions(cells),
                 table=table.drop_shared_labels().split_cell_labels(),
                 costs=build_cost_table(cells, results.targets),
                 traffic=build_traffic_table(cells),

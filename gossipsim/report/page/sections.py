@@ -1,19 +1,24 @@
 """The text sections of report.html: setup, networks, data, and problems."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from markupsafe import Markup
 
 from gossipsim.config.names import format_phases
+from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.report.figures.partition import Placement
 from gossipsim.report.labels import join_labels
 from gossipsim.report.page import svg
 from gossipsim.report.page.explorer import format_swept_value, name_dimensions
+from gossipsim.report.provenance import format_count
 from gossipsim.results import Cell, Results, Run
 from gossipsim.results.cells import build_grid
+from gossipsim.results.columns import format_budget
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY
+from gossipsim.results.recorded_run import has_one_node
+from gossipsim.spec import is_spec
 from gossipsim.utils.containers import get_nested, group_by
 
 MAX_DRAWINGS = 16
@@ -87,6 +92,58 @@ def build_tiles(results: Results) -> list[Tile]:
         if values := list(dict.fromkeys(filter(None, texts))):
             tiles.append(Tile(title, values[:MAX_VALUES], len(values)))
     return tiles
+
+
+def describe_setup(cells: Sequence[Cell]) -> str:
+    """What the cells of one task and model share, in one line. A baseline need not have their graph or partition."""
+    runs = [(cell.complete or cell.runs)[0] for cell in cells]
+    linked = [run for run in runs if not has_one_node(run)]
+    on_graphs = [run for run in linked if not run.graph_replacement] or linked
+    nodes = _find_shared(_describe_setting(run, "network.nodes") for run in runs)
+    return join_labels(
+        [
+            _find_shared(run.method_labels["optimizer"] for run in runs),
+            _name_shared_part(linked, "strategy"),
+            nodes and format_count(runs[0].spec["network"]["nodes"], "node"),
+            _name_shared_part(on_graphs, TOPOLOGY),
+            "" if any(map(_may_have_own_data, linked)) else _name_shared_part(linked, "partition"),
+            _find_shared(map(_describe_length, runs)),
+            _find_shared(format_count(len(cell.runs), "seed") for cell in cells),
+        ]
+    )
+
+
+def _may_have_own_data(run: Run) -> bool:
+    """Whether "IID" could mislead. It is also stored if each node has its own objective, or the user's own data set."""
+    if get_nested(run.spec, "partition.class") != "gossipsim.data.IID":
+        return False
+    is_built_in = all(not path.startswith("gossipsim.given.") for path in iter_class_paths(run.spec.get("task")))
+    return not (is_built_in and run.summary.get("class_histogram"))
+
+
+def _find_shared(texts: Iterable[str]) -> str:
+    distinct = set(texts)
+    return distinct.pop() if len(distinct) == 1 else ""
+
+
+def _name_shared_part(runs: Sequence[Run], path: str) -> str:
+    """The name of a part that all runs have. It lacks the parameters if they differ."""
+    names = {_describe_setting(run, path) for run in runs}
+    specs = [get_nested(run.spec, path) for run in runs]
+    if len(names) > 1 and all(map(is_spec, specs)) and not (path == TOPOLOGY and runs[0].graph_replacement):
+        names = {format_swept_value({"class": spec["class"]}) for spec in specs}
+    return _find_shared(names)
+
+
+def _describe_length(run: Run) -> str:
+    params = get_nested(run.spec, "trainer.params") or {}
+    if budget := format_budget("trainer.params.budget", params.get("budget")):
+        return f"budget of {budget}"
+    unit = "step" if params.get("steps") is not None else "epoch"
+    if params.get(f"{unit}s") is None:
+        return ""
+    length = format_count(params[f"{unit}s"], unit)
+    return f"up to {length}" if any(map(params.get, ("until", "tol", "patience"))) else length
 
 
 def _describe_setting(run: Run, path: str) -> str:
