@@ -12,6 +12,7 @@ from typer.core import TyperCommand
 
 from gossipsim.cli.commands.checks import bench, check, replay, reproduce
 from gossipsim.cli.commands.experiments import plan, run, slurm, watch
+from gossipsim.cli.commands.listing import list_
 from gossipsim.cli.commands.results import animate, cite, compare, export, report, table
 from gossipsim.cli.commands.tools import doctor, new, schema, topology
 from gossipsim.execution.terminal import exit_on_interrupt, run_app
@@ -57,7 +58,7 @@ class _Command(TyperCommand):
 
 PANELS: dict[str, tuple[Callable[..., None], ...]] = {
     "Experiments": (run, plan, watch, slurm),
-    "Results": (report, table, export, compare, cite, animate),
+    "Results": (list_, report, table, export, compare, cite, animate),
     "Tools": (new, topology, schema, doctor),
     "Checks": (check, reproduce, replay, bench),
 }
@@ -66,7 +67,8 @@ for panel, members in PANELS.items():
     for command in members:
         # The options after the script of a replay are the script's own.
         settings = {"allow_interspersed_args": command is not replay}
-        app.command(cls=_Command, rich_help_panel=panel, context_settings=settings)(exit_on_interrupt(command))
+        name = command.__name__.removesuffix("_")
+        app.command(name, cls=_Command, rich_help_panel=panel, context_settings=settings)(exit_on_interrupt(command))
 
 
 def main() -> None:

@@ -57,6 +57,7 @@ Files
     states              the states of a run
     lock                one launcher per experiment
     existing            the runs that an experiment already has
+    inventory           the experiments below a folder, for `gossipsim list`
     derived             removes outdated tables and plots
 
 Sharing

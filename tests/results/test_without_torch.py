@@ -39,6 +39,7 @@ def test_results_are_read_without_torch(directory: Path, tmp_path: Path) -> None
         f"export|{directory}|-o|{tmp_path / 'out.csv'}|--records|steps",
         f"table|{directory}|--format|latex",
         f"table|{directory}|--columns|topology",
+        f"list|{directory.parent}",
         f"compare|{directory}|{directory}",
     ]
     command = [sys.executable, "-c", BLOCKED, *commands]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict, replace
@@ -14,6 +15,7 @@ import typer
 
 from gossipsim.cli.commands.arguments import Directory, exit_on_error, exit_with_error
 from gossipsim.execution.terminal import FAILED, make_console, print_plain, print_table
+from gossipsim.spec import make_printable
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.text_table import Column
 
@@ -145,7 +147,7 @@ def table(
             exit_with_error(f"--baseline {condition}: write axis=value, once per axis")
         labels[name] = value
     with exit_on_error(FileNotFoundError, ValueError):
-        results = load(directory, *(others or ()), assume_equal=assume_equal)
+        results = load(*map(_choose_experiment, [directory, *(others or ())]), assume_equal=assume_equal)
         text = format_table(
             results,
             format_ or ("text" if sys.stdout.isatty() else "markdown"),
@@ -159,6 +161,16 @@ def table(
             within=within,
         )
     typer.echo(text, nl=False)
+
+
+def _choose_experiment(path: Path) -> Path:
+    """The experiment that a workflow stands for, which it names on stderr. Other paths stay."""
+    from gossipsim.results import resolve_experiment
+
+    chosen = resolve_experiment(path) if path.is_dir() else path
+    if chosen != path:
+        typer.echo(make_printable(f"experiment: {chosen}"), err=True)
+    return chosen
 
 
 def export(
@@ -271,7 +283,9 @@ def compare(
         exit_with_error(f"--fail-on-regression: {format_unknown_mode(compared.metric)}")
     if not compared.pairs:
         example = f": {compared.describe_unmatched()}" if compared.only_a else ""
-        exit_with_error(f"{a} and {b} have no common cell (same task, model, optimizer and swept values){example}")
+        problem = f"{a} and {b} have no common cell (same task, model, optimizer and swept values){example}"
+        remedy = f"to see both in one table: {shlex.join(['gossipsim', 'table', str(a), str(b)])}"
+        exit_with_error("\n".join([problem, *_describe_settings(first, second), remedy]))
     if json_:
         typer.echo(json.dumps(compared.as_json(), indent=2))
     else:
@@ -279,6 +293,15 @@ def compare(
         if fail_on_regression and compared.failure:
             typer.echo(f"--fail-on-regression: {compared.failure}", err=True)
     raise typer.Exit(FAILED if fail_on_regression and compared.failure else 0)
+
+
+def _describe_settings(a: Results, b: Results) -> list[str]:
+    """A line for each setting in which two experiments differ."""
+    from gossipsim.results.inventory import find_differing_settings, read_stored_experiment
+
+    first, second = read_stored_experiment(a.directory), read_stored_experiment(b.directory)
+    paths = find_differing_settings([first, second])
+    return [f"{path}: {first.format_values(path)} in A, {second.format_values(path)} in B" for path in paths]
 
 
 def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
