@@ -20,6 +20,7 @@ from typing import Any
 import torch
 
 from gossipsim.execution.terminal import format_command, is_interactive
+from gossipsim.utils.launchers import find_launcher, is_under_torchrun, read_count
 from gossipsim.utils.user_code import is_user_file
 
 PACKAGES = ("gossipsim", "torch", "numpy", "networkx", "scipy", "numba", "llvmlite")
@@ -55,13 +56,26 @@ def describe_environment(command: Sequence[str] | None = None, import_path: Sequ
     if is_interactive():
         origin = {"command": "", "interactive": True}
     else:
-        origin = {"command": shlex.join(command) if command else format_command(sys.argv)}
+        origin = {"command": shlex.join(command) if command else _format_launch()}
     return {
         **origin,
         "date": f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC",
         **describe_machine(),
         **({"import_path": [str(folder.resolve()) for folder in import_path]} if import_path else {}),
     }
+
+
+def _format_launch() -> str:
+    """The command that has started this process. Of torchrun's options, only the numbers of processes are known."""
+    command = format_command(sys.argv)
+    if not is_under_torchrun():
+        return command
+    program = command.removeprefix("python ") if command.startswith("python ") else f"--no-python {command}"
+    rendezvous = "--standalone --local-addr=127.0.0.1"
+    if (machines := read_count("GROUP_WORLD_SIZE")) > 1:
+        rendezvous = f"--nnodes={machines} --rdzv_backend=c10d --rdzv_endpoint=HOST:29500"
+    processes = read_count("LOCAL_WORLD_SIZE") or find_launcher().size
+    return f"torchrun {rendezvous} --nproc_per_node={processes} {program}"
 
 
 def find_script() -> Path | None:

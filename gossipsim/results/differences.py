@@ -15,10 +15,13 @@ from gossipsim.results.cells import Cell
 from gossipsim.results.columns import format_bytes
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.existing import align_specs
+from gossipsim.results.files import run_to_experiment
+from gossipsim.results.private_paths import hide_paths_in_code
 from gossipsim.results.rivals import METHODS
 from gossipsim.results.run_record import RunRecord
 from gossipsim.results.short_rounds import find_short_round
 from gossipsim.spec import is_spec
+from gossipsim.spec.build import iter_specs
 from gossipsim.utils.containers import get_nested
 
 COST_TOLERANCE = 0.01
@@ -135,7 +138,27 @@ def _compare_inputs(a: Cell, b: Cell) -> Iterator[Disparity]:
     for name, ours, theirs in _compare_digests(first.files, second.files):
         yield Disparity(f"file {name}", ours, theirs, is_data=True)
     for name, ours, theirs in _compare_digests(first.code, second.code):
-        yield Disparity(f"code of {name}", ours, theirs)
+        # A digest covers only what a run needs of a module, so other classes of an unchanged file change it, too.
+        if _list_own_classes(first) == _list_own_classes(second) or len(_read_versions(name, (a, b))) > 1:
+            yield Disparity(f"code of {name}", ours, theirs)
+
+
+def _list_own_classes(record: RunRecord) -> set[str]:
+    packages = {module.partition(".")[0] for module in record.code}
+    paths = {str(spec["class"]) for spec in iter_specs([record.spec, record.metrics])}
+    return {path for path in paths if path.partition(".")[0] in packages}
+
+
+def _read_versions(module: str, cells: Iterable[Cell]) -> set[str]:
+    """The texts of a module in code/, code_1/, ... of the cells' experiments."""
+    texts = set()
+    for cell in cells:
+        for folder in run_to_experiment(cell.complete[0].directory).glob("code*"):
+            path = folder.joinpath(*module.split("."))
+            for file in (path.with_suffix(".py"), path / "__init__.py"):
+                with suppress(OSError):  # an archive hides the paths in its code
+                    texts.add(hide_paths_in_code(file.read_text(encoding="utf-8", errors="replace")))
+    return texts
 
 
 def _compare_digests(first: Mapping[str, Any], second: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:

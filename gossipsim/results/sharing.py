@@ -17,6 +17,9 @@ from gossipsim.results.reading import Results, load
 _LOCAL_FIELDS = ("import_path", "launcher")
 """Fields of env.json and run.json with folders and the host name."""
 
+_DELETED_WEIGHTS = "parameters.npz is missing"
+"""The doubt about a run whose weights were deleted to free the disk. An archive omits them anyway."""
+
 
 def write_archive(results: Results, path: Path) -> list[str]:
     """Writes an experiment as one file, which `gs.load` reads. Returns lines that list the code and the command in it.
@@ -25,8 +28,9 @@ def write_archive(results: Results, path: Path) -> list[str]:
         ValueError: if files of a run have changed, or the study is too large.
     """
     for run in results.runs:
-        if run.doubts:  # an archive has no manifests, so its readers would not be warned
-            raise ValueError(f"{run.directory}: {', '.join(run.doubts)}; run the experiment again before the export")
+        doubts = [doubt for doubt in run.doubts if doubt != _DELETED_WEIGHTS]
+        if doubts:  # an archive has no manifests, so its readers would not be warned
+            raise ValueError(f"{run.directory}: {', '.join(doubts)}; run the experiment again before the export")
     records = _collect_records(results)
     code = _collect_code(results.directory)
     write_bytes(path, encode_archive(records | code))
