@@ -88,6 +88,16 @@ def _read_experiment_file(path: str) -> JsonSource:
     return read_json(path, format_path(path))
 
 
+def list_search_folders(document: Document) -> list[str]:
+    """The folders with the user's modules and input files: `search_dirs`, the file's folder, the working directory."""
+    named = [folder for _, folder in _enumerate_list(document.value.get("search_dirs")) if isinstance(folder, str)]
+    # On another machine, a folder may be missing while its files are in the working directory.
+    folders = [os.path.abspath(path) for path in map(resolve_spelling, named) if os.path.isdir(path)]
+    if document.file:
+        folders.append(document.folder)
+    return [*folders, os.getcwd()]
+
+
 def read_task_entries(document: Document, errors: ErrorCollector) -> list[TaskGroup]:
     """The tasks of `task_dirs`, then those of `tasks`."""
     entries: list[TaskGroup] = []

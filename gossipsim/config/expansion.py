@@ -37,6 +37,7 @@ class Assignment:
     value: Any
     anchor: Anchor
     swept: bool
+    location: Path = ()  # of a swept value: ("grid" | "zip", dotted path, position in its list)
 
     @property
     def parts(self) -> tuple[str, ...]:
@@ -156,7 +157,7 @@ def _build_component(
     for assignment in nested:
         if assignment.swept and assignment.parts[1] not in ("class", "name"):
             display_spec = _drop_path(display_spec, assignment.parts[1:])
-    display_spec = _drop_stale_name(display_spec, [assignment.parts[-1] for assignment in nested])
+    display_spec = drop_stale_name(display_spec, [assignment.parts[-1] for assignment in nested])
     return Component(kind, root[kind], display_spec, part.anchor, assigned, skipped=skipped)
 
 
@@ -170,7 +171,7 @@ def _drop_path(value: Any, path: Sequence[str]) -> Any:
     return {name: _drop_path(item, inner) if name == key else item for name, item in value.items()}
 
 
-def _drop_stale_name(spec: Any, changed_keys: Sequence[str]) -> Any:
+def drop_stale_name(spec: Any, changed_keys: Sequence[str]) -> Any:
     """Removes a given name that contains a changed value, such as ``SGD(lr=0.1)`` if lr is swept."""
     name = spec.get("name") if isinstance(spec, Mapping) else None
     if isinstance(name, str) and any(re.search(rf"\b{re.escape(key)}\s*=", name) for key in changed_keys):
@@ -239,7 +240,7 @@ def _list_candidates(part: Component, scope: Scope, errors: ErrorCollector) -> l
     if count > MAX_CANDIDATES:
         errors.add(part.origins.anchor((part.kind, "tune")), f"{count} candidates are more than {MAX_CANDIDATES}")
         return []
-    display_spec = _drop_stale_name(untuned.display_spec, [key.rpartition(".")[2] for key in options])
+    display_spec = drop_stale_name(untuned.display_spec, [key.rpartition(".")[2] for key in options])
     return [
         _build_candidate(replace(untuned, display_spec=display_spec), dict(zip(options, choice, strict=True)), errors)
         for choice in itertools.product(*options.values())

@@ -517,6 +517,11 @@ class Experiment(Strict):
         default_factory=list, description="Folders with task.json, models.json, optimizers.json."
     )
     tasks: list[InlineTask] = Field(default_factory=list, description="Tasks defined here instead of in `task_dirs`.")
+    search_dirs: list[str] = Field(
+        default_factory=list,
+        description="Further folders with your modules and input files, relative to the working directory. A stored "
+        "config.json names the folder of the original file here, if its runs need it.",
+    )
     gates: list[Gate] = Field(
         default_factory=list, description="Pass/fail thresholds on the results, for `gossipsim check`."
     )

@@ -14,11 +14,13 @@ from typing import Any, cast
 from gossipsim.config.choices import lift_from_config, lift_from_overrides
 from gossipsim.config.documents import (
     collect_faults,
+    list_search_folders,
     load_document,
     load_published_points,
     read_environment_faults,
     read_task_entries,
 )
+from gossipsim.config.effective import EffectiveDocument
 from gossipsim.config.expansion import (
     Assignment,
     Budget,
@@ -335,7 +337,7 @@ class _Planner(_SectionPlanner):
         document = self.document
         self.apply_overrides()
         self.check_shape()
-        folders = [document.folder, os.getcwd()] if document.file else [os.getcwd()]
+        folders = list_search_folders(document)
         use_import_path(folders)
         self.check_metrics()
         self.task_entries = read_task_entries(document, self.errors)
@@ -362,7 +364,7 @@ class _Planner(_SectionPlanner):
             name=name,
             workflow=resolve_spelling(document.value.get("workflow") or f"workflow/{name}"),
             source=document.file,
-            document=copy.deepcopy(document.original),
+            document=self.build_effective_document(grid, paired, runs),
             overrides=overrides,
             swept=swept,
             runs=runs,
@@ -381,6 +383,16 @@ class _Planner(_SectionPlanner):
             notes={*self.scope.describe(grid), *self.explain_single_seed()},
             warnings=self.scope.warnings,
         )
+
+    def build_effective_document(
+        self, grid: dict[str, list[Any]], paired: dict[str, list[Any]], runs: list[RunSpec]
+    ) -> dict[str, Any]:
+        effective = EffectiveDocument(self.document, self.task_entries)
+        cells = map(self.list_assignments, iter_cells(grid, paired))
+        effective.write_overrides(self.inner_overrides, cells, self.scope)
+        effective.remove_defaults(runs)
+        effective.add_search_folder(runs)
+        return effective.value
 
     def explain_single_seed(self) -> Iterator[str]:
         """A line of the header for `--seeds 5`, which is often meant as five seeds."""
@@ -556,7 +568,7 @@ class _Planner(_SectionPlanner):
     def list_assignments(self, choice: Mapping[Path, Any]) -> list[Assignment]:
         """The swept values of a cell and the overrides within them, outer paths first."""
         assignments = [
-            Assignment(str(location[1]), value, self.document.origins.anchor(location), swept=True)
+            Assignment(str(location[1]), value, self.document.origins.anchor(location), swept=True, location=location)
             for location, value in choice.items()
         ]
         return sorted(assignments + self.inner_overrides, key=lambda assignment: assignment.path.count("."))

@@ -123,7 +123,7 @@ class Plan:
     name: str
     workflow: str  # relative to the working directory
     source: FilePath | None  # None for a dict
-    document: dict[str, Any]  # as given, without the overrides
+    document: dict[str, Any]  # what config.json stores: with the overrides and the task directories written in place
     overrides: dict[str, Any]  # dotted path -> value, the seeds of the command line included
     swept: list[str]
     runs: list[RunSpec]
@@ -233,8 +233,12 @@ def finalize_sections(sections: dict[str, Any]) -> dict[str, Any]:
 
 def hash_input_files(value: object) -> dict[str, str]:
     """The files that decide the parts built from specs: every param that is an existing file, and declared data."""
-    texts = (text for spec in iter_specs(value) for text in _iter_strings(spec.get("params", {})))
-    return hash_files(texts) | collect_declared_files(value)
+    return hash_files(iter_param_strings(value)) | collect_declared_files(value)
+
+
+def iter_param_strings(value: object) -> Iterator[str]:
+    """The strings in the params of all specs in a value. Any of them can be a path."""
+    return (text for spec in iter_specs(value) for text in _iter_strings(spec.get("params", {})))
 
 
 def collect_declared_files(value: object) -> dict[str, str]:

@@ -30,7 +30,7 @@ _README = """\
 
 | path | contents |
 |---|---|
-| `config.json` | the latest configuration; `config_1.json`, ... are earlier ones |
+| `config.json` | the configuration of the latest command; `config_1.json`, ... are earlier ones |
 | `resolved.json` | all runs, with every default filled in, in order |
 | `env.json` | command, commit, versions, hardware |
 | `code/` | the calling script and your own modules, if there are any |

@@ -109,7 +109,7 @@ def test_plan_applies_overrides() -> None:
         },
         seeds=range(2),
     )
-    assert config == given == planned.document
+    assert config == given
     assert planned.workflow == "workflow/other"
     assert planned.swept == ["strategy", "partition.params.alpha"]
     assert set(column(planned, "network", "nodes")) == {3}
