@@ -3,4 +3,5 @@
 # 2 seeds, one node. Results go to workflow/frankwolfe/exp_XXXX/; the same command resumes.
 #   GOSSIPSIM_DATA=~/data launch/frankwolfe_mnist_cnn.sh --jobs 2
 set -euo pipefail
-exec python -m gossipsim.runner --config configs/experiments/frankwolfe_mnist_cnn.json --processes 1 "$@"
+config="$(dirname "$0")/../configs/experiments/frankwolfe_mnist_cnn.json"
+exec python -m gossipsim.runner --config "$config" --processes 1 "$@"

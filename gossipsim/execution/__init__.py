@@ -23,7 +23,8 @@ Deciding what to train
     evidence          what a call has observed about its runs
     replay            repeats a part of a stored run
     reuse             finds results in other experiments
-    newest            chooses among them
+    unfinished        the experiments that a command searches
+    newest            chooses among the results
     copies            copies one
     continuation      extends a shorter run
     changes           says why a run is trained again

@@ -22,8 +22,10 @@ from gossipsim.execution.continuation import Continuation, ShorterRuns, find_sho
 from gossipsim.execution.experiment import FRESH, Experiment
 from gossipsim.execution.newest import find_newest
 from gossipsim.execution.run_entry import RunEntry
+from gossipsim.execution.unfinished import is_locked, select_unfinished
 from gossipsim.results import has_manifest, run_to_experiment
 from gossipsim.results.existing import StoredRun
+from gossipsim.results.files import RUN_RECORD
 
 Action = Literal["keep", "copy", "resume", "extend", "train"]
 Refused = Literal["result", "checkpoint", "shorter run", "shorter run elsewhere", "earlier training"]
@@ -36,6 +38,7 @@ class Decision:
     Attributes:
         source: For "copy", the result.
         refused: For "train", the stored work that cannot be used for this `reason`, if there is any.
+        turn: Runs with a lower number are executed earlier, and runs with equal numbers in the order of the plan.
     """
 
     entry: RunEntry
@@ -43,27 +46,36 @@ class Decision:
     reason: str
     source: StoredRun | None = None
     refused: Refused | None = None
+    turn: int = 0
 
 
-def decide(experiment: Experiment, *, reuse: bool = False, restart: bool = False) -> list[Decision]:
+def decide(
+    experiment: Experiment, *, reuse: bool = False, restart: bool = False, new: bool = False, debug: bool = False
+) -> list[Decision]:
     """A decision for each run, in the order of the plan.
 
     Args:
-        reuse: Whether the other experiments of the workflow are searched.
+        reuse: Whether all other experiments of the workflow are searched, and not only the unfinished ones.
         restart: Whether the experiment's own results and checkpoints are ignored.
+        new: Whether no other experiment is searched.
+        debug: Whether locked experiments are passed over.
     """
-    others = []
-    if reuse and not (experiment.directory / FRESH).exists():
-        others = experiment.list_others()
+    is_fresh = new or (experiment.directory / FRESH).exists()
+    others = [] if is_fresh else experiment.list_others()
+    if debug:
+        others = [path for path in others if not is_locked(path)]
 
     decisions = {entry: _judge_result(experiment.plan, entry, restart=restart) for entry in experiment.entries}
 
     def list_undecided() -> list[RunEntry]:
         return [entry for entry, decision in decisions.items() if decision is None]
 
-    decisions.update(_find_copies(experiment, list_undecided(), others))
+    if reuse:
+        decisions.update(_find_copies(experiment, list_undecided(), others))
+    else:
+        decisions.update(_take_over_results(experiment, list_undecided(), others))
     decisions.update({entry: _judge_checkpoints(entry) for entry in list_undecided()})
-    decisions.update(_find_shorter_runs(experiment, list_undecided(), others))
+    decisions.update(_find_shorter_runs(experiment, list_undecided(), others if reuse else []))
     decisions.update(_find_changes(experiment, list_undecided()))
     return [decision or Decision(entry, "train", "it has no result") for entry, decision in decisions.items()]
 
@@ -82,8 +94,6 @@ def _judge_result(plan: Plan, entry: RunEntry, *, restart: bool) -> Decision | N
 
 
 def _find_copies(experiment: Experiment, entries: list[RunEntry], others: list[Path]) -> dict[RunEntry, Decision]:
-    if not others and experiment.predecessor is not None:
-        others = [experiment.predecessor]
     # A result with a damaged run.json is set aside when its run begins, and is never overwritten.
     wanted = {entry.run: entry for entry in entries if not has_manifest(entry.directory)}
     decisions = {}
@@ -91,6 +101,19 @@ def _find_copies(experiment: Experiment, entries: list[RunEntry], others: list[P
         reason = f"{run_to_experiment(stored.directory)} has its result"
         decisions[wanted[run]] = Decision(wanted[run], "copy", reason, source=stored)
     return decisions
+
+
+def _take_over_results(experiment: Experiment, entries: list[RunEntry], others: list[Path]) -> dict[RunEntry, Decision]:
+    """Copies for the runs that have a valid result in an unfinished experiment."""
+    if not others or experiment.plan.runs[0].faults:  # faults only occur in training
+        return {}
+    unfinished = select_unfinished(others, [entry.run for entry in entries])
+    if not unfinished or experiment.is_repetition():
+        return {}
+    available = _find_copies(experiment, entries, unfinished)
+    # Any experiment may have trained such a run again, and then its result counts.
+    remaining = [path for path in experiment.list_others() if path not in unfinished]
+    return _find_copies(experiment, list(available), [*unfinished, *remaining])
 
 
 def _judge_checkpoints(entry: RunEntry) -> Decision | None:
@@ -128,6 +151,27 @@ def _find_changes(experiment: Experiment, entries: list[RunEntry]) -> dict[RunEn
     }
 
 
+def put_failures_first(decisions: Sequence[Decision]) -> list[Decision]:
+    """The same decisions, with the first turn for failed runs."""
+    return [replace(decision, turn=-1) if decision.entry.status() == "failed" else decision for decision in decisions]
+
+
+def put_errors_last(decisions: Sequence[Decision]) -> list[Decision]:
+    """The same decisions, with the last turns for runs that have raised an error, since an error ends a torchrun job.
+
+    The latest error goes last of all, so restarts try each of these runs.
+    """
+    pending = list_pending(decisions)
+    raised = [entry for entry in pending if entry.has_raised()]
+    raised.sort(key=lambda entry: (entry.directory / RUN_RECORD).stat().st_mtime_ns)
+    # The other seeds of a broken cell usually have the same error, and each would cost a restart.
+    broken_cells = {entry.directory.parent for entry in raised}
+    turns = {entry: 1 for entry in pending if entry.directory.parent in broken_cells}
+    turns |= {entry: turn for turn, entry in enumerate(raised, start=2)}
+    return [replace(decision, turn=turns.get(decision.entry, 0)) for decision in decisions]
+
+
 def list_pending(decisions: Sequence[Decision]) -> list[RunEntry]:
-    """The runs to execute."""
-    return [decision.entry for decision in decisions if decision.action not in ("keep", "copy")]
+    """The runs to execute, in order."""
+    ordered = sorted(decisions, key=lambda decision: decision.turn)
+    return [decision.entry for decision in ordered if decision.action not in ("keep", "copy")]

@@ -24,6 +24,7 @@ from gossipsim.execution.newest import find_replaced
 from gossipsim.execution.replay import REFUTATIONS
 from gossipsim.execution.reuse import find_matches
 from gossipsim.execution.run_entry import RunEntry
+from gossipsim.execution.unfinished import UNFINISHED, is_locked
 from gossipsim.results import (
     MANIFEST,
     RESULT_STATES,
@@ -51,7 +52,6 @@ from gossipsim.results.existing import (
     build_listing,
     digest_cell,
     digest_plan_metadata,
-    find_changed_inputs,
     merge_environment,
     read_configurations,
     read_stored_runs,
@@ -61,9 +61,6 @@ from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.utils.spelling import get_spelling, spell_option
 from gossipsim.utils.user_code import is_user_file
 from gossipsim.world import Failure
-
-UNFINISHED = ".unfinished"
-"""Marker file in an experiment's directory until tables and report are finished."""
 
 FRESH = ".fresh"
 """Marker file of an experiment that was started with `new`. It takes no results of others, even when it resumes."""
@@ -80,16 +77,12 @@ class Experiment:
     Attributes:
         stored_runs: The runs in the directory at that time.
         entries: The runs of the plan, each with its existing directory or a new one.
-        predecessor: An unfinished experiment that this one replaces, because the user's code has changed.
     """
 
-    def __init__(
-        self, plan: Plan, directory: Path, evidence: Evidence | None = None, predecessor: Path | None = None
-    ) -> None:
+    def __init__(self, plan: Plan, directory: Path, evidence: Evidence | None = None) -> None:
         self.plan = use_recorded_keys(plan, directory)
         self.directory = directory
         self.evidence = evidence or Evidence()
-        self.predecessor = predecessor
         self.stored_runs = self.evidence.examine(self.plan, read_stored_runs(directory))
         self._assignment = assign_runs(self.plan, directory, self.stored_runs)
         self.entries = []
@@ -101,7 +94,7 @@ class Experiment:
     @classmethod
     @contextmanager
     def open(
-        cls, plan: Plan, evidence: Evidence, *, exp_id: int | None = None, new: bool = False
+        cls, plan: Plan, evidence: Evidence, *, exp_id: int | None = None, new: bool = False, debug: bool = False
     ) -> Iterator[Experiment]:
         """Locks the experiment chosen by :meth:`choose_directory`, or a new one, against other launchers and jobs.
 
@@ -112,11 +105,9 @@ class Experiment:
         """
         with ExitStack() as stack:
             with _as_config_error(), wrap_write_errors(Path(plan.workflow)):
-                directory = cls.choose_directory(plan, evidence, exp_id=exp_id, new=new)
-                predecessor = None
+                directory = cls.choose_directory(plan, evidence, exp_id=exp_id, new=new, debug=debug)
                 if directory is None:
                     evidence.examine(plan)  # first, so that a stop during the trials leaves no empty experiment
-                    predecessor = None if new else cls.find_with_other_code(plan)
                     directory = create_next_experiment(Path(plan.workflow))
                     if new:
                         (directory / FRESH).touch()
@@ -124,7 +115,7 @@ class Experiment:
                 stack.enter_context(lock_experiment(directory))
                 with wrap_write_errors(directory):
                     (directory / UNFINISHED).touch()
-            experiment = cls(plan, directory, evidence, predecessor)
+            experiment = cls(plan, directory, evidence)
             yield experiment
             if plan.has_next_stage or (plan.study and experiment.pending()):
                 return  # the first stage, by which a study is found, does not show that later runs are missing
@@ -144,16 +135,16 @@ class Experiment:
             if is_chosen or _compute_plan_key(recorded) in read_configurations(directory):
                 evidence.examine(recorded, read_stored_runs(directory))
 
-    @classmethod
-    def find_with_other_code(cls, plan: Plan) -> Path | None:
-        """The newest experiment, if it is unfinished and differs from the plan only in the user's own code."""
-        newest = next(reversed(find_experiments(Path(plan.workflow))), None)
-        user_runs = [run for run in plan.runs if run.code]
-        if newest is None or not user_runs:
-            return None
-        stored = read_stored_runs(newest)
-        unfinished = (newest / UNFINISHED).exists() or any(run.status not in RESULT_STATES for run in stored)
-        return newest if unfinished and any(find_changed_inputs(run, stored) for run in user_runs) else None
+    def is_repetition(self) -> bool:
+        """Whether another experiment has finished the same configuration, with the same inputs."""
+        plan = self.plan.first_stage
+        for directory in self.list_others():
+            if (directory / UNFINISHED).exists():
+                continue
+            has_plan = _compute_plan_key(use_recorded_keys(plan, directory)) in read_configurations(directory)
+            if has_plan and not Experiment(plan, directory, self.evidence).pending():
+                return True
+        return False
 
     def list_others(self) -> list[Path]:
         """The other experiments of the workflow, newest first."""
@@ -207,7 +198,7 @@ class Experiment:
 
     @classmethod
     def choose_directory(
-        cls, plan: Plan, evidence: Evidence, *, exp_id: int | None = None, new: bool = False
+        cls, plan: Plan, evidence: Evidence, *, exp_id: int | None = None, new: bool = False, debug: bool = False
     ) -> Path | None:
         """The directory of the experiment to continue, or None to start a new one.
 
@@ -215,6 +206,9 @@ class Experiment:
         only names, targets, gates and the like have changed.
 
         An experiment is finished if all runs have a result, and tables and report have been made.
+
+        Args:
+            debug: Whether finished and locked experiments are passed over.
 
         Raises:
             ConfigError: if `exp_id` does not exist.
@@ -233,7 +227,7 @@ class Experiment:
             configurations = read_configurations(directory)
             recorded = use_recorded_keys(plan, directory)
             key = plan_key if recorded is plan else _compute_plan_key(recorded)
-            if key not in configurations:
+            if key not in configurations or (debug and is_locked(directory)):
                 continue
             experiment = cls(plan, directory, evidence)
             if experiment.explain_mismatch() or experiment.list_replaced():
@@ -242,7 +236,7 @@ class Experiment:
                 continue
             if (directory / UNFINISHED).exists() or experiment.pending():
                 return directory
-            if newest and configurations[key] != digest_plan_metadata(experiment.plan, key):
+            if newest and not debug and configurations[key] != digest_plan_metadata(experiment.plan, key):
                 return directory
             newest = False
         return None

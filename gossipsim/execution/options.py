@@ -26,6 +26,7 @@ class Options:
         chooses_layout: Whether the pending runs decide on `jobs`; see :mod:`~gossipsim.execution.layout`.
         submits_jobs: Whether a cluster executes the runs, so the GPUs and forks of this machine are not checked.
         render: Puts warnings into the caller's terms.
+        debug: Whether failed runs go first, and finished and locked experiments are passed over.
     """
 
     config: str | Path | Mapping[str, Any]
@@ -47,6 +48,7 @@ class Options:
     chooses_layout: bool = False
     submits_jobs: bool = False
     prints_table: bool = False
+    debug: bool = False
 
 
 _DIGIT_LIMIT = 20

@@ -15,11 +15,11 @@ from gossipsim.results.files import SET_ASIDE_FOLDER
 
 
 def prepare_runs(
-    experiment: Experiment, *, reuse: bool = False, restart: bool = False
+    experiment: Experiment, *, reuse: bool = False, restart: bool = False, debug: bool = False
 ) -> tuple[list[Decision], list[str]]:
     """Decides on the runs of an open experiment, and does all but their training. Also returns the warnings."""
     warnings = experiment.set_aside_stale_results(replaced=reuse)
-    decisions = decide(experiment, reuse=reuse, restart=restart)
+    decisions = decide(experiment, reuse=reuse, restart=restart, debug=debug)
     warnings += explain_new_ranking(experiment.plan, experiment.directory)
     experiment.write_description()
     experiment.take_results({decision.entry: decision.source for decision in decisions if decision.source})

@@ -40,12 +40,9 @@ from gossipsim.utils.waiting import explain_wait
 def preview_decisions(plan: Plan, options: Options) -> tuple[Experiment, list[Decision], list[str]]:
     """The experiment that would be continued or created, the decisions on its runs, and the warnings."""
     evidence = Evidence()
-    directory = Experiment.choose_directory(plan, evidence, exp_id=options.exp_id, new=options.new)
-    predecessor = None
-    if directory is None and not options.new:
-        predecessor = Experiment.find_with_other_code(plan)
-    experiment = Experiment(plan, directory or Path(plan.workflow) / "exp_new", evidence, predecessor)
-    decisions = decide(experiment, restart=not options.skip_existing)
+    directory = Experiment.choose_directory(plan, evidence, exp_id=options.exp_id, new=options.new, debug=options.debug)
+    experiment = Experiment(plan, directory or Path(plan.workflow) / "exp_new", evidence)
+    decisions = decide(experiment, restart=not options.skip_existing, new=options.new, debug=options.debug)
     failed_trials = warn_about_failed_trials(evidence.fingerprints.values())
     return experiment, decisions, [*warn_about_decisions(decisions), *failed_trials, *experiment.warnings()]
 

@@ -126,6 +126,12 @@ class RunEntry:
         """Whether the run has a result with unchanged files."""
         return self.list_differences() == []
 
+    def has_raised(self) -> bool:
+        """Whether the run has failed with an exception, rather than by the loss of a process or a failed write."""
+        record = self._read_record()
+        has_traceback = isinstance(record.error, dict) and bool(record.error.get("traceback"))
+        return record.status == "failed" and has_traceback and not record.fields.get("peer_lost")
+
     def begin(self) -> None:
         """Marks the run as running and removes the files of earlier attempts, except those needed to resume.
 
@@ -194,6 +200,8 @@ class RunEntry:
             record = record.update(
                 error={name: getattr(failure, name) for name in ("message", "node", "rank", "traceback")}
             )
+            if failure.secondary:
+                record = record.update(peer_lost=True)
         if total_steps is not None:
             record = record.update(total_steps=total_steps)
         record.with_status(status).write(self.directory, durable=durable)

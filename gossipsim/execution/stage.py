@@ -16,7 +16,7 @@ from gossipsim.builder.fingerprints import warn_about_failed_trials
 from gossipsim.compat.revisions import REVISION
 from gossipsim.config import Plan
 from gossipsim.execution.code_folder import store_code
-from gossipsim.execution.decisions import Decision, list_pending
+from gossipsim.execution.decisions import Decision, list_pending, put_errors_last, put_failures_first
 from gossipsim.execution.display import Display, print_warnings
 from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.executor import Executor, ObserverGroup, RunCollector, RunWarnings, TotalStepsWriter
@@ -38,6 +38,7 @@ from gossipsim.execution.work_ahead import WorkAhead
 from gossipsim.results import CannotWrite, Results, load
 from gossipsim.results.cells import Run
 from gossipsim.results.files import INPUTS, mark_as_last_used
+from gossipsim.results.run_record import RunRecord
 from gossipsim.spec import explain_shadowing, format_error_line
 from gossipsim.utils.garbage import reduce_garbage_collection
 from gossipsim.utils.launchers import is_under_torchrun
@@ -86,7 +87,7 @@ class Stage:
         if directory is None:
             return None
         if not plan.has_next_stage:
-            _print_reuse({directory: len(plan.runs)}, len(plan.runs), plan, self.options)
+            self._print_reuse({directory: len(plan.runs)}, len(plan.runs), plan)
         try:
             mark_as_last_used(directory)
         except CannotWrite as error:
@@ -107,18 +108,38 @@ class Stage:
         return lacks_record or run.revision < REVISION
 
     def open_experiment(self, plan: Plan) -> AbstractContextManager[Experiment]:
-        return Experiment.open(plan, self.evidence, exp_id=self.options.exp_id, new=self.options.new)
+        return Experiment.open(
+            plan, self.evidence, exp_id=self.options.exp_id, new=self.options.new, debug=self.options.debug
+        )
 
     def decide(self, experiment: Experiment) -> list[Decision]:
         """Decides on each run, copies the results that can be reused, and says so."""
         options = self.options
         self.warnings.watch_report(experiment.directory)
-        decisions, warnings = prepare_runs(experiment, reuse=options.reuse, restart=not options.skip_existing)
+        decisions, warnings = prepare_runs(
+            experiment, reuse=options.reuse, restart=not options.skip_existing, debug=options.debug
+        )
         copies = count_copies(decisions)
-        if copies and options.reuse:
-            _print_reuse(copies, copies.total() + len(list_pending(decisions)), experiment.plan, options)
+        if copies:
+            self._print_reuse(copies, copies.total() + len(list_pending(decisions)), experiment.plan)
         self.warnings.add(warnings)
+        if options.debug:
+            return put_failures_first(decisions)
+        if self.ranks is not None:
+            return put_errors_last(decisions)
         return decisions
+
+    def _print_reuse(self, counts: Mapping[Path, int], total: int, plan: Plan) -> None:
+        """Says how many runs are not trained, even in a call that prints no progress."""
+        sources = ", ".join(map(str, counts))
+        untracked = ", which are not tracked" if self.options.track else ""
+        text = f"reusing {sum(counts.values())} of {total} runs: results of {sources}{untracked}"
+        if any(run.trainer["params"].get("callbacks") for run in plan.runs):
+            text += "; their callbacks were not called"
+        if self.options.reuse:
+            print_plain(make_console(), f"{text}; new=True trains again")
+        else:
+            print_plain(self.console, f"{text}; --new trains again")
 
     def execute(self, plan: Plan, experiment: Experiment, decisions: Sequence[Decision]) -> Execution:
         """Executes the pending runs. If that is cut short, the tables still get the results so far."""
@@ -197,7 +218,8 @@ class Stage:
         self.warnings.add(warn_about_stored_metrics(plan, results))
         if is_main_process():
             self.warnings.add(warn_about_conflicts(plan, self.evidence, results))
-            if self.options.reuse or self.options.exp_id is not None:
+            origins = (RunRecord.read_or_empty(run.directory).origin for run in results.runs)
+            if self.options.reuse or self.options.exp_id is not None or any(origins):
                 self.warnings.add(self.evidence.replays.warn_about_unchecked_runs(plan))
         self.warnings.add_from_results(results, plan)
 
@@ -208,16 +230,6 @@ def begin_launch(plan: Plan, options: Options, console: Console, warnings: Warni
         options = replace(options, reuse=False)
     evidence = gather_evidence(plan) if options.reuse and not is_under_torchrun() else Evidence()
     return Stage(options, console, warnings, evidence)
-
-
-def _print_reuse(counts: Mapping[Path, int], total: int, plan: Plan, options: Options) -> None:
-    """Says how many runs are not trained, even in a call that prints no progress."""
-    sources = ", ".join(map(str, counts))
-    untracked = ", which are not tracked" if options.track else ""
-    text = f"reusing {sum(counts.values())} of {total} runs: results of {sources}{untracked}"
-    if any(run.trainer["params"].get("callbacks") for run in plan.runs):
-        text += "; their callbacks were not called"
-    print_plain(make_console(), f"{text}; new=True trains again")
 
 
 @reduce_garbage_collection()

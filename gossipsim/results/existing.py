@@ -36,7 +36,7 @@ from gossipsim.config.names import (
 from gossipsim.config.runs import Plan, RunSpec, Stage, hash_json, select_key_fields, to_canonical_json
 from gossipsim.config.sweep import get_tuned_path, is_spec_path, set_at_path
 from gossipsim.introspection.own_code import iter_class_paths
-from gossipsim.results.cells import Cell, Run
+from gossipsim.results.cells import OWN_LOOP_TRAINER, Cell, Run
 from gossipsim.results.files import INPUTS, LABELS, read_json, run_directory, unique_names, write_json
 from gossipsim.results.private_paths import hide_paths
 from gossipsim.results.rank_by import RANKS_BY_TARGET, begins_with_error
@@ -194,14 +194,30 @@ def assign_runs(plan: Plan, experiment: Path, stored: Sequence[StoredRun]) -> Ru
     keys = {run.key for run in plan.runs} if stored else set()
     others = [run for run in stored if run.key not in keys and (run.listed or run.status in RESULT_STATES)]
     outdated = _find_outdated_runs(plan, others) | _find_runs_without_node_files(plan, others)
-    if outdated:  # a cell that has not begun may have the same code, and must not keep the name
-        others = [run for run in others if run.deciding and run not in outdated]
+    others = _drop_abandoned_runs(plan, [run for run in others if run not in outdated])
     runs, swept = plan.runs, plan.swept
     if others:
         runs, others, swept = _relabel_runs(plan, others, stored)
     directories = _assign_directories(runs, _build_default_directories(runs, experiment), stored)
     taken = set(directories)
     return RunAssignment(runs, directories, [run for run in others if run.directory not in taken], swept, outdated)
+
+
+def _drop_abandoned_runs(plan: Plan, others: list[StoredRun]) -> list[StoredRun]:
+    """Leaves out the failed and never started runs of cells that are not planned, and have no result."""
+    unsuccessful = [run for run in others if run.status in ("failed", "missing")]
+    # The user's own loop adds one run at a time, so its plan says nothing about the other cells.
+    if not unsuccessful or plan.runs[0].trainer["class"] == OWN_LOOP_TRAINER:
+        return others
+    planned = {digest_cell(run.deciding): run for run in plan.runs}
+    kept_cells = planned.keys() | {digest_cell(run.deciding) for run in others if run.status in RESULT_STATES}
+    # If no seed of a cell has begun, only the keys of its runs are known.
+    seeds = {run.seed for run in unsuccessful if not run.deciding}
+    kept_keys = {replace(run, seed=seed).key for run in planned.values() for seed in seeds}
+    abandoned = {
+        run for run in unsuccessful if digest_cell(run.deciding) not in kept_cells and run.key not in kept_keys
+    }
+    return [run for run in others if run not in abandoned]
 
 
 def _find_outdated_runs(plan: Plan, others: Sequence[StoredRun]) -> dict[StoredRun, str]:

@@ -9,9 +9,10 @@ import pytest
 import gossipsim as gs
 from gossipsim.config import plan
 from gossipsim.execution.decisions import decide, list_pending
-from gossipsim.execution.experiment import UNFINISHED, Experiment
+from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.options import Options
 from gossipsim.execution.preview import preview_decisions
+from gossipsim.execution.unfinished import UNFINISHED
 from gossipsim.trainers.checkpoints import CheckpointFolder
 from tests.helpers import config
 

@@ -94,6 +94,14 @@ def run(
         bool, typer.Option("--dry-run", help="Check the config and list its runs without running them.")
     ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON. Requires --dry-run.")] = False,
+    debug: Annotated[
+        bool,
+        typer.Option(
+            "--debug",
+            help="Use one process, and start with the failed runs. If the experiment is finished or still running, "
+            "start a new one.",
+        ),
+    ] = False,
 ) -> None:
     """Run an experiment: gossipsim run quickstart
 
@@ -111,6 +119,8 @@ def run(
             )
         if as_json and not dry_run:
             raise ValueError("--json requires --dry-run; for results, use `gossipsim export`")
+        if debug and processes is None:
+            processes = "1"
         options = Options(
             config=config or config_option or Path(),
             overrides=collect_overrides(set_, workflow, device),
@@ -122,6 +132,7 @@ def run(
             allow=parse_allow(allow or []),
             owns_process=True,
             plots=not no_plots,
+            debug=debug,
         )
     raise typer.Exit(preview_runs(options, "json" if as_json else "text") if dry_run else run_experiment(options))
 
