@@ -139,6 +139,7 @@ def _read_runs(experiment: StoredExperiment, rows: Sequence[Mapping[str, Any]]) 
             waiting.append(row)
             experiment.problem = f"bad {RUN_RECORD} in {row['directory']}"
         experiment.states[record.state] += 1
+        settings: list[tuple[str, Any]]
         settings = [(path, value) for path, value in row.get("swept", {}).items() if isinstance(value, int | float)]
         if row.get("stage") != "tuning":
             settings.append(("seeds", int(row["seed"])))
