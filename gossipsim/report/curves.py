@@ -4,7 +4,7 @@ Seeds are matched step by step if all of them are at the same position of the ho
 Otherwise, as with simulated time, each seed is interpolated linearly over the range that all of them cover; the spread
 is then that of the metric at equal time. Seeds whose rounds end at different steps are interpolated, too.
 
-The curve of an error ends once all seeds have arrived, and it is at the level of rounding.
+The curve of an error ends once all seeds have converged, and it is at the level of rounding.
 """
 
 import math
@@ -22,6 +22,7 @@ from gossipsim.results.metrics import COST_AXES, DERIVED_COUNTERS, LATE_COUNTERS
 from gossipsim.results.recorded_run import find_field
 from gossipsim.results.targets import read_metric
 from gossipsim.results.within_round import select_for_axis
+from gossipsim.utils.containers import get_nested
 
 MAX_POINTS = 1000  # more than a column-width figure can show
 
@@ -43,12 +44,22 @@ class Curve:
 
 
 def choose_x_axis(runs: Iterable[Run]) -> str:
-    """``epoch`` if epochs differ between records, else ``step``."""
+    """``epoch`` if epochs differ between records, and are not just another name for the user's steps; else ``step``."""
+    runs = list(runs)
+    if runs and all(map(_counts_steps, runs)):
+        return "step"
     for run in runs:
         epochs = [record.get("epoch") for record in run.history]
         if None in epochs or len(set(epochs)) < len(epochs):
             return "step"
     return "epoch"
+
+
+def _counts_steps(run: Run) -> bool:
+    """Whether the user gave steps, and each epoch is one step, as with full gradients."""
+    if get_nested(run.spec, "trainer.params.steps") is None:
+        return False
+    return all(record.get("epoch") == record["step"] for record in run.history)
 
 
 def list_extra_axes(runs: Sequence[Run], main_axis: str) -> list[str]:
@@ -140,7 +151,7 @@ def build_curve(cell: Cell, x: str, y: str, *, records: str = "history", best_so
 
 
 def _find_end_of_error(run: Run, error: str) -> float:
-    """The step from which the error of an arrived run shows only rounding; otherwise infinity."""
+    """The step from which the error of a converged run shows only rounding; otherwise infinity."""
     if run.arrival is None:
         return math.inf
     later = (record for record in run.history if record["step"] >= run.arrival["step"])

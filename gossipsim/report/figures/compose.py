@@ -135,16 +135,25 @@ def chart_lines(
 
 
 def draw_panels(
-    panels: Mapping[Axes, Sequence[LineData]], cells: Sequence[Cell], metric: str, x: str, *, marked: bool = False
+    panels: Mapping[Axes, Sequence[LineData]],
+    cells: Sequence[Cell],
+    metric: str,
+    x: str,
+    *,
+    marked: bool = False,
+    target: float | None = None,
 ) -> None:
-    """Draws the curves of each panel, and gives all panels the scales that suit the curves of these cells."""
+    """Draws the curves of each panel, and gives all panels the scales that suit these curves and the `target`."""
     curves = [line.curve for lines in panels.values() for line in lines]
     bands = max(map(len, panels.values())) <= MAX_BANDS
     is_power_law = metric == "fw_gap" and spans_decades(curves, metric)  # so its rate shows as a slope
     logarithmic = is_power_law or is_log_spaced(run for cell in cells for run in cell.plotted)
+    heights = list(curves)
+    if target is not None:
+        heights.append(Curve("", "", curves[0].x[-1:], np.array([target]), None))
     for axes, lines in panels.items():
         scale_horizontally(axes, curves, x, logarithmic=logarithmic)
-        lowest = scale_vertically(axes, curves, metric, cells, bands=bands, start=is_error(metric))
+        lowest = scale_vertically(axes, heights, metric, cells, bands=bands, start=is_error(metric))
         _draw_curves(axes, lines, bands=bands, lowest=lowest, marked=marked)
 
 

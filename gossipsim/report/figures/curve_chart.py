@@ -3,13 +3,14 @@
 import itertools
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 
 from gossipsim.report.curves import Curve, build_curve, explain_missing_axis
 from gossipsim.report.facets import Facets
-from gossipsim.report.figures.axes import label_best_so_far
+from gossipsim.report.figures.axes import get_zero_level, label_best_so_far
 from gossipsim.report.figures.chart import Chart
 from gossipsim.report.figures.compose import draw_panels
 from gossipsim.report.figures.frame import GUIDE_DASH, MUTED, build_line_handle
@@ -17,10 +18,12 @@ from gossipsim.report.figures.lines import LineData
 from gossipsim.report.figures.names import fit_names
 from gossipsim.report.figures.settings import scale_line
 from gossipsim.report.figures.theory import GUIDE_LABEL, build_guides, has_guide
+from gossipsim.report.labels import format_range
+from gossipsim.report.provenance import format_count
 from gossipsim.report.style import DASHES, MARKERS, Style, Styles, make_distinct
 from gossipsim.results import COUNTERS, Cell
 from gossipsim.results.cell_names import name_lines
-from gossipsim.results.cells import build_grid
+from gossipsim.results.cells import build_grid, count_incomplete_plotted
 from gossipsim.results.coordinates import TOPOLOGY, Coordinates
 from gossipsim.results.metrics import format_label
 from gossipsim.utils.containers import group_by
@@ -45,11 +48,13 @@ def chart_curves(
     *,
     best_so_far: bool = False,
     color_by: str | None = None,
+    target: float | None = None,
 ) -> Chart:
     """The chart of :func:`build_curves`. Its notes, which are also in its legend, name the cells without a curve.
 
     Args:
         color_by: A swept setting, to get a color per value.
+        target: A value of the metric, to get a horizontal line.
     """
     names = _name_lines(cells, facets)
     short_names = fit_names(names)
@@ -68,20 +73,49 @@ def chart_curves(
         ]
     drawn_cells = [cell for cell, _ in drawn]
     is_guided = metric == "consensus" and x in _GUIDE_AXES and any(has_guide(*pair) for pair in drawn)
+    target_look: dict[str, Any] = {"color": MUTED, "linestyle": "--", "linewidth": scale_line(0.8), "label": "target"}
 
     def draw(panels: Mapping[str, Axes]) -> None:
         by_axes = {axes: [line for line in lines if line.panel == title] for title, axes in panels.items()}
-        draw_panels(by_axes, drawn_cells, metric, x, marked=facets.styles.has_several_methods)
+        draw_panels(by_axes, drawn_cells, metric, x, marked=facets.styles.has_several_methods, target=target)
         for title, axes in panels.items():
             if is_guided:
                 _draw_guides(axes, [pair for pair in drawn if facets.get_title(pair[0]) == title], facets.styles, x)
+            if target is not None:
+                is_below_axis = target < axes.get_ylim()[0]  # a log axis ends at the level of rounding
+                axes.axhline(get_zero_level(axes) if is_below_axis else target, zorder=1.8, **target_look)
             if best_so_far:
                 label_best_so_far(axes)
 
     handles = [build_line_handle(name, style) for name, style in {line.name: line.style for line in lines}.items()]
     handles += [Line2D([], [], linestyle="", label=text) for text in missing]
     guide = GUIDE_LABEL if is_guided else ""
-    return Chart(drawn_cells, facets, draw, handles, notes=missing, has_curves=True, explains_styles=True, guide=guide)
+    levels = [] if target is None else [Line2D([], [], **target_look)]
+    return Chart(
+        drawn_cells, facets, draw, handles, levels, notes=missing, has_curves=True, explains_styles=True, guide=guide
+    )
+
+
+def list_run_notes(members: Sequence[Cell]) -> list[str]:
+    """The runs that the curves of these cells show, and those that they leave out."""
+    notes = [_format_seeds_note(members)]
+    if any(cell.tuned for cell in members):
+        notes.append("Tuned optimizers: the selected candidate.")
+    left_out = [run.status for cell in members for run in cell.runs if run not in cell.plotted]
+    if diverged := left_out.count("diverged"):
+        notes.append(f"{format_count(diverged, 'diverged run')} left out.")
+    if absent := len(left_out) - diverged:
+        notes.append(f"{format_count(absent, 'run')} without a result.")
+    if unfinished := count_incomplete_plotted(members):
+        notes.append(f"{format_count(unfinished, 'incomplete run')} drawn up to the last record.")
+    return notes
+
+
+def _format_seeds_note(members: Sequence[Cell]) -> str:
+    seeds = {len(cell.plotted) for cell in members} - {0}
+    if seeds <= {1}:
+        return "One seed." if seeds else "No complete run."
+    return f"Mean over {format_range(seeds)} seeds; band: one standard deviation."
 
 
 def _name_lines(cells: Sequence[Cell], facets: Facets) -> list[str]:

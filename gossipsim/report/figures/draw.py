@@ -24,7 +24,7 @@ from gossipsim.report.composition import Composition
 from gossipsim.report.curves import choose_x_axis, list_extra_axes
 from gossipsim.report.facets import choose_facets
 from gossipsim.report.figures.chart import format_call, frame_chart, render_chart
-from gossipsim.report.figures.curve_chart import build_curves, chart_curves
+from gossipsim.report.figures.curve_chart import build_curves, chart_curves, list_run_notes
 from gossipsim.report.figures.custom import chart_figure, collect_texts, draw_custom_figures
 from gossipsim.report.figures.final_values import draw_finals
 from gossipsim.report.figures.frame import Frame
@@ -45,15 +45,14 @@ from gossipsim.report.figures.partition import collect_placements, draw_heat_map
 from gossipsim.report.figures.settings import Plot, configure_matplotlib, save_plot
 from gossipsim.report.figures.topology import draw_networks
 from gossipsim.report.figures.workers import Drawing, OnProgress, draw_all
-from gossipsim.report.labels import format_range
-from gossipsim.report.opening import choose_opening
-from gossipsim.report.provenance import Provenance, format_count
+from gossipsim.report.opening import choose_opening, name_curve
+from gossipsim.report.provenance import Provenance
 from gossipsim.report.references import split_references
 from gossipsim.report.style import Styles
 from gossipsim.report.tables import group_by_folder
 from gossipsim.report.tuning import sweep_candidates
 from gossipsim.results import COUNTERS, Cell, Results, safe_name
-from gossipsim.results.cells import count_incomplete_plotted, label_metric, list_plotted_metrics
+from gossipsim.results.cells import label_metric, list_plotted_metrics
 from gossipsim.results.lead import choose_lead
 from gossipsim.results.rivals import METHODS
 
@@ -156,28 +155,6 @@ def _draw_tuning(results: Results, provenance: Provenance) -> Iterator[Plot]:
                 yield from draw_finals(directory, cells, styles, parts, [name], provenance, metric, is_tuning=True)
 
 
-def _list_run_notes(members: Sequence[Cell]) -> list[str]:
-    """The runs that the curves of these cells show, and those that they leave out."""
-    notes = [_format_seeds_note(members)]
-    if any(cell.tuned for cell in members):
-        notes.append("Tuned optimizers: the candidate selected by validation.")
-    left_out = [run.status for cell in members for run in cell.runs if run not in cell.plotted]
-    if diverged := left_out.count("diverged"):
-        notes.append(f"{format_count(diverged, 'diverged run')} left out.")
-    if absent := len(left_out) - diverged:
-        notes.append(f"{format_count(absent, 'run')} without a result.")
-    if unfinished := count_incomplete_plotted(members):
-        notes.append(f"{format_count(unfinished, 'incomplete run')} drawn up to the last record.")
-    return notes
-
-
-def _format_seeds_note(members: Sequence[Cell]) -> str:
-    seeds = {len(cell.plotted) for cell in members} - {0}
-    if seeds <= {1}:
-        return "One seed." if seeds else "No complete run."
-    return f"Mean over {format_range(seeds)} seeds; band: one standard deviation."
-
-
 def _draw_metrics(
     directory: Path,
     cells: Sequence[Cell],
@@ -206,7 +183,7 @@ def _draw_metrics(
         present = (chart.guide, *map(id, chart.cells))
         if present not in frames:
             frames[present] = frame_chart(chart)
-        notes = [*_list_run_notes(cells), *not_shown, *format_axis_notes(visible, x)]
+        notes = [*list_run_notes(cells), *not_shown, *format_axis_notes(visible, x)]
         title = f"{label_metric(metric, visible)} against {report_metrics.format_label(x)}"
         png = directory / _name_curve_file(section, metric, x, main_axis)
         call = format_call(metric, x=x, panels=bool(facets.paths), records=records if section == "steps" else None)
@@ -229,7 +206,7 @@ def _plan_figures(cells: Sequence[Cell], main_axis: str) -> Iterator[tuple[str, 
     runs = [run for cell in cells for run in cell.plotted]
     metrics = report_metrics.select_curve_metrics(list_plotted_metrics(cells), COUNTERS, MAX_METRICS, cells[0].modes)
     main_metrics = report_metrics.select_main_metrics(metrics, cells[0].modes)
-    leading = list(filter(None, [choose_lead(cells).metric]))
+    leading = [name_curve(cells, name) for name in filter(None, [choose_lead(cells).metric])]
     for metric in dict.fromkeys([*leading, *metrics]):
         yield "curves", metric, main_axis, "history"
     for axis in list_extra_axes(runs, main_axis):

@@ -1,13 +1,15 @@
 """Final values over a cost, such as the bytes sent.
 
 Each cell is a point: the mean over its seeds, with a bar of one standard deviation. A line joins the budgets of one
-method. These are the cells whose strategies have the same name up to a comma or a parenthesis, such as "CHOCO, top 1%".
+method. These are the cells whose strategies have the same name up to a comma or a parenthesis, such as "CHOCO, top 1%",
+and whose parts are of the same classes. So each compressor has a line.
 """
 
 import itertools
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -41,7 +43,8 @@ from gossipsim.results.frontier import is_entry, list_frontier, read_cost
 from gossipsim.results.lead import Lead
 from gossipsim.results.metrics import format_label, is_finite, is_number
 from gossipsim.results.rivals import METHODS, list_conditions
-from gossipsim.utils.containers import group_by
+from gossipsim.spec import is_spec
+from gossipsim.utils.containers import get_nested, group_by
 
 _BUDGET_PATHS = ("strategy.params", "network.compression")
 _FRONTIER_LOOK: dict[str, Any] = {"color": "#d9d9d9", "linewidth": 3.0, "drawstyle": "steps-post", "zorder": 1.6}
@@ -70,13 +73,25 @@ def chart_trade_off(cells: Sequence[Cell], styles: Styles, parts: Composition, l
     """The leading metric over the cost; None unless costs differ widely, and the figure has room for all cells."""
     if lead.metric is None or lead.cost is None:
         return None
-    cells = select_priced_cells(cells, lead.metric, lead.cost)
+    all_cells = cells
+    cells = select_priced_cells(all_cells, lead.metric, lead.cost)
     settings = list_settings(cells, styles, parts, without=METHODS)
     conditions = add_dependent(cells, settings, [path for path in settings if path in list_conditions(cells)])
     facets = Facets.split(styles, parts, conditions)
     if not cells or count_values(cells, facets.keys) > MAX_PANELS or len(_group_methods(cells, facets)) > MAX_LINES:
         return None
-    return chart_costs(cells, facets, lead.metric, lead.cost)
+    chart = chart_costs(cells, facets, lead.metric, lead.cost)
+    return replace(chart, handles=[*chart.handles, *_build_missing_handles(all_cells, facets)])
+
+
+def _build_missing_handles(cells: Sequence[Cell], facets: Facets) -> Iterator[Line2D]:
+    """An entry of the legend for each method without a complete run, such as "CHOCO, QSGD (failed)"."""
+    methods = _group_methods(cells, facets)
+    labels = fit_names(methods)
+    for name, members in methods.items():
+        statuses = dict.fromkeys(run.status for cell in members for run in cell.runs)
+        if "complete" not in statuses:
+            yield Line2D([], [], linestyle="", label=f"{labels[name]} ({', '.join(statuses)})")
 
 
 def chart_costs(
@@ -199,7 +214,9 @@ def _draw_frontier(axes: Axes, cells: Sequence[Cell], metric: str, x: str) -> No
 def _group_methods(cells: Sequence[Cell], facets: Facets) -> dict[str, list[Cell]]:
     """The cells that differ only in their budget or their panel, by name."""
     rows = {id(cell): _list_settings(cell, facets) for cell in cells}
-    naming = _list_naming_settings(list(rows.values())) or ["strategy"]
+    naming = _list_naming_settings(list(rows.values()))
+    if "strategy" not in naming and all(name.startswith(_BUDGET_PATHS) for name in naming):
+        naming.insert(0, "strategy")  # or a cell without a compressor would have no name
     usual, count = Counter(cell.labels["optimizer"] for cell in cells).most_common(1)[0]
     if "strategy" in naming and count > len(cells) / 2:  # only the exceptions name their optimizer
         for row in rows.values():
@@ -224,6 +241,8 @@ def _list_settings(cell: Cell, facets: Facets) -> dict[str, str]:
     run = cell.runs[0]
     strategy = str(run.labeled_values.get("strategy") or format_spec(run.spec.get("strategy", "")))
     settings = {"strategy": re.split(r"[,(]", strategy)[0]}
+    for path in _BUDGET_PATHS:
+        settings |= _name_parts(get_nested(run.spec, path), path)
     settings |= {name: cell.labels[name] for name in ("optimizer", "model", "task")}
     swept = cell.coordinates.swept
     paths = [path for path in swept if path not in settings and not path.startswith(_BUDGET_PATHS)]
@@ -232,3 +251,18 @@ def _list_settings(cell: Cell, facets: Facets) -> dict[str, str]:
     if TOPOLOGY in settings:
         settings[TOPOLOGY] = cell.coordinates.graph_replacement or swept[TOPOLOGY].label
     return {name: text for name, text in settings.items() if name not in facets.paths}
+
+
+def _name_parts(value: Any, path: str) -> dict[str, str]:
+    """The classes and words in a setting, by their paths. Its numbers are budgets."""
+    if isinstance(value, str):
+        return {path: format_spec(value)}
+    if is_spec(value):
+        return {path: format_spec({"class": value["class"]})} | _name_parts(value.get("params"), f"{path}.params")
+    if isinstance(value, list):
+        value = dict(enumerate(value))
+    names: dict[str, str] = {}
+    if isinstance(value, Mapping):
+        for key, item in value.items():
+            names |= _name_parts(item, f"{path}.{key}")
+    return names

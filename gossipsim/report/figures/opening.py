@@ -1,4 +1,4 @@
-"""The first figure of an experiment with `targets` or a `budget`. It has a panel per condition, such as the links."""
+"""The first figure of an experiment with a target or a `budget`. It has a panel per condition, such as the links."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -7,9 +7,10 @@ from pathlib import Path
 
 from gossipsim.config import Figure
 from gossipsim.report.composition import Composition
-from gossipsim.report.facets import MAX_PANELS, Facets, count_values, list_settings, select_conditions
+from gossipsim.report.facets import MAX_PANELS, Facets, choose_facets, count_values, list_settings, select_conditions
 from gossipsim.report.figures.chart import Chart, format_call, render_chart
 from gossipsim.report.figures.compose import chart_lines
+from gossipsim.report.figures.curve_chart import build_curves, chart_curves, list_run_notes
 from gossipsim.report.figures.dots import build_strips, chart_strips
 from gossipsim.report.figures.final_values import draw_finals
 from gossipsim.report.figures.levels import build_levels, describe_levels
@@ -27,14 +28,14 @@ from gossipsim.report.references import SweptCells, split_references
 from gossipsim.report.style import Styles
 from gossipsim.results import COUNTERS, Run
 from gossipsim.results.cells import label_metric
+from gossipsim.results.metrics import format_label
 
 
 def draw_opening(
     directory: Path, opening: Opening, styles: Styles, parts: Composition, provenance: Provenance
 ) -> Iterator[Plot]:
     """Draws it for a target or a budget. Every report has the figures of the other openings anyway."""
-    metric = opening.metric
-    over = opening.over
+    metric, over = opening.subject
     if opening.kind == "target" and opening.is_over_number:
         yield from draw_finals(directory, opening.cells, styles, parts, [over], provenance, metric)
     if opening.kind not in ("target", "budget") or opening.is_over_number:
@@ -47,6 +48,8 @@ def draw_opening(
     title = label_metric(metric, opening.cells)
     if opening.kind == "budget":
         title += ", within the budget"
+    if opening.target is not None:
+        title += f" against {format_label(over)}, with the target"
     png = directory / f"{opening.kind}.png"
     plot = Plot(labels["task"], labels["model"], "final", title, "", png, chart.caption, (metric, over), format_call())
     save_plot(render_chart(chart), plot, provenance)
@@ -55,6 +58,8 @@ def draw_opening(
 
 def chart_opening(opening: Opening, styles: Styles, parts: Composition) -> Chart | None:
     """The chart of a target or a budget, over a counter or a setting that is not a number; None without values."""
+    if opening.target is not None:
+        return _chart_target_curves(opening, opening.target.value, styles, parts)
     over = opening.over
     figure = Figure(name=opening.kind, metric=opening.metric, over=over)
     axis = split_references(opening.cells, over, styles, parts)
@@ -75,6 +80,21 @@ def chart_opening(opening: Opening, styles: Styles, parts: Composition) -> Chart
         chart = chart_strips(figure, strips, facets, levels)
         notes = list(chart.notes)
     return replace(chart, notes=[*notes, *describe_levels(axis.references, measure)])
+
+
+def _chart_target_curves(opening: Opening, target: float, styles: Styles, parts: Composition) -> Chart | None:
+    metric, counter = opening.subject
+    cells = opening.cells
+    curves = build_curves(cells, metric, counter)
+    if not any(curves):
+        return None
+    plotted = [cell for cell in cells if cell.plotted]
+    facets = _split_by_condition(SweptCells(plotted, [], styles, parts), counter)
+    if not facets.paths:  # all cells are rivals
+        facets = choose_facets(plotted, styles, parts, only_if_crowded=True).share_baselines(plotted)
+    chart = chart_curves(cells, curves, facets, metric, counter, target=target)
+    notes = [*list_run_notes(cells), f"Horizontal line: the target, {target:g}.", *format_axis_notes(plotted, counter)]
+    return replace(chart, notes=notes)
 
 
 def _split_by_condition(axis: SweptCells, over: str) -> Facets:

@@ -27,7 +27,7 @@ from gossipsim.report.figures.overlay import list_colors
 from gossipsim.report.figures.settings import is_customized
 from gossipsim.report.figures.user_frame import show_chart, use_user_sizes
 from gossipsim.report.metrics import list_step_metrics
-from gossipsim.report.opening import Opening, choose_opening
+from gossipsim.report.opening import Opening, choose_opening, name_curve
 from gossipsim.report.provenance import format_count
 from gossipsim.report.style import Styles
 from gossipsim.report.tuning import sweep_candidates
@@ -324,4 +324,5 @@ def _iter_first_charts(
                 yield chart_final_values(cells, path, styles, parts, opening.metric)
     if opening.metric:
         x = choose_x_axis(run for cell in cells for run in cell.plotted)
-        yield _chart_curves(cells, opening.metric, x, _Request(opening.metric, panels=True), styles, parts)
+        metric = name_curve(cells, opening.metric)
+        yield _chart_curves(cells, metric, x, _Request(metric, panels=True), styles, parts)
