@@ -74,6 +74,7 @@ nav:
   - Gallery:
       - gallery/index.md
       - Topologies: gallery/topologies.md
+      - Speedup: gallery/speedup.md
       - Skewed data: gallery/skewed_data.md
       - Local steps: gallery/local_steps.md
       - Compression: gallery/compression.md

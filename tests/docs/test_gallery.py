@@ -11,6 +11,7 @@ from typing import Any
 import matplotlib.pyplot as plt
 import numpy as np
 import pytest
+from matplotlib.container import ErrorbarContainer
 from PIL import Image
 
 import gossipsim as gs
@@ -33,7 +34,10 @@ def short_calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[lis
     def shorten(function: Callable[..., Results]) -> Callable[..., Results]:
         def call(*arguments: Any, **options: Any) -> Results:
             assert options["steps"] > STEPS
-            assert options["eval_every"] == "auto"
+            if "until" in options:  # a few steps reach no target, so they have no cost to draw or to tune for
+                options |= {"rank_by": next(iter(options["until"])), "lr": 0.1}
+            else:
+                assert options["eval_every"] == "auto"
             calls.append(function(*arguments, **options | {"steps": STEPS, "seeds": [0], "on_error": "raise"}))
             return calls[-1]
 
@@ -71,13 +75,15 @@ def test_script_has_its_page(script: Path) -> None:
 @pytest.mark.filterwarnings("error:.*no effect")
 @pytest.mark.filterwarnings("ignore:.*did not converge")
 @each_script
-def test_script_draws_a_curve_for_each_cell(script: Path, short_calls: list[Results]) -> None:
+def test_script_draws_a_curve_or_a_point_for_each_cell(script: Path, short_calls: list[Results]) -> None:
     runpy.run_path(str(script), run_name="__main__")
     for run in (run for results in short_calls for run in results.runs):
         assert run.status == "complete"
         assert math.isfinite(run.last["train_loss"])
     curves = [line.get_xydata() for axes in plt.gcf().axes for line in axes.lines]
-    assert len(curves) >= len(short_calls[-1].cells) > 1
+    bars = [bars for axes in plt.gcf().axes for bars in axes.containers if isinstance(bars, ErrorbarContainer)]
+    points = [point for line in bars for point in line.lines[0].get_xydata()]
+    assert len(points or curves) >= len(short_calls[-1].cells) > 1
     assert all(len(curve) > 1 and np.isfinite(curve[1:]).all() for curve in curves)
     with Image.open(f"{script.stem}.png") as drawn, Image.open(FIGURES / f"{script.stem}.png") as stored:
         assert drawn.size == stored.size, f"run `python docs/draw.py {script.stem}`"
