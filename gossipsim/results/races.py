@@ -51,20 +51,25 @@ class Race:
         return cell.statistics(self.cost)[0]
 
     def sort(self, cells: Iterable[Cell]) -> list[Cell]:
-        """The cells that have a cost, cheapest first. Ties go to fewer steps, and then to the lower error before."""
+        """The cells that have a cost, cheapest first. Ties go to fewer steps, and then to the lower error."""
         arrived = [cell for cell in cells if self.read_cost(cell) is not None]
         return sorted(
-            arrived, key=lambda cell: (self.read_cost(cell), read_cost(cell, self.steps), self._read_last_error(cell))
+            arrived, key=lambda cell: (self.read_cost(cell), read_cost(cell, self.steps), self._list_tie_breaks(cell))
         )
 
-    def _read_last_error(self, cell: Cell) -> float:
-        """The mean error of an arrived cell, one evaluation before it has the accuracy. It is above rounding."""
+    def _list_tie_breaks(self, cell: Cell) -> list[float]:
+        """The mean errors of a cell: one evaluation before it has the accuracy, then with it, and at its end.
+
+        The first one can be the common start. Without a target, the later ones show only rounding, and are left out.
+        """
         error = self.accuracy.error
-        values = []
+        sign = -1 if cell.mode(error) == "max" else 1
+        seeds = []
         for run in cell.complete:
-            before, _ = self._find_crossing(run)
-            values.append(read_metric(find_field(run, error), before, run.history[0]) or 0.0)
-        return -fmean(values) if cell.mode(error) == "max" else fmean(values)
+            before, after = self._find_crossing(run)
+            records = [before, after, run.last] if self.is_target else [before]
+            seeds.append([read_metric(find_field(run, error), record, run.history[0]) or 0.0 for record in records])
+        return [sign * fmean(values) for values in zip(*seeds, strict=True)]
 
     def is_too_close(self, best: Cell, second: Cell) -> bool:
         """Whether the second of two arrived cells may have been cheaper, between two of its evaluations."""
@@ -181,7 +186,11 @@ def choose_cost_unit(cells: Sequence[Cell]) -> str:
 
 def choose_target(cells: Sequence[Cell]) -> str | None:
     """The cost of the user's first target that a cell has reached, such as "bytes_to_val_accuracy_0.9"."""
-    for metric, values in cells[0].runs[0].targets.items():
+    run = cells[0].runs[0]
+    targets = list(run.targets.items())
+    if ranked := find_target(run.rank_by or "", run.targets):
+        targets.insert(0, (ranked[0], [ranked[1]]))
+    for metric, values in targets:
         for value in values:
             column = name_cost_column(choose_cost_unit(cells), metric, value)
             is_met = any(cell.values(column) and not cell.is_biased(column) for cell in cells)

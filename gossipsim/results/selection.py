@@ -21,7 +21,15 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from gossipsim.results.cells import Cell, Run, find_rank_by, get_metric_value, get_ranking_mode, list_recorded_metrics
+from gossipsim.results.cells import (
+    Cell,
+    Run,
+    find_rank_by,
+    get_metric_value,
+    get_ranking_mode,
+    has_negative_error,
+    list_recorded_metrics,
+)
 from gossipsim.results.metrics import (
     PERSONAL_SPREAD,
     SELECTION_METRICS,
@@ -303,7 +311,11 @@ def _choose_rule(cells: Sequence[Cell], metric: str | None, default: str | None)
     if metric is None:
         metric = find_rank_by(cells, to_choose=True)
         if metric is not None and (race := find_cost_race(cells, metric)):
-            return (race.cost, race) if _run_race(cells, race) else (race.accuracy.error, None)
+            # Below a wrong optimum, the costs would silently drop the best candidates.
+            is_sound = not any(has_negative_error(cell.complete, metric) for cell in cells)
+            if is_sound and _run_race(cells, race):
+                return race.cost, race
+            return race.accuracy.error, None
     metric = metric or default
     return metric, choose_error_race(cells, metric) if metric else None
 

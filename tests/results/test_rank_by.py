@@ -3,6 +3,7 @@
 import re
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 import gossipsim as gs
@@ -17,6 +18,7 @@ from gossipsim.results.reading import _join_results
 from tests.helpers import DIGITS, config, spec
 from tests.results.in_memory import make_candidate, make_results, make_run
 from tests.results.test_arrival import make_decay, read_headline
+from tests.results.test_negative_errors import raise_optimum
 
 STEPS = "steps_to_suboptimality_1e-06"
 BYTES = "bytes_to_suboptimality_1e-06"
@@ -68,6 +70,8 @@ def test_tuning_takes_the_cost_or_else_the_error():
     assert select(precise, fast) == 2
     assert select(precise, fast, selection={"metric": "distance"}) == 1
     assert select(tune(1, 0.5, floor=0.1), tune(2, 0.9, floor=0.01)) == 2
+    assert select(tune(1, 1e-4), tune(2, 1e-5)) == 2  # both within the first step
+    assert select(precise, raise_optimum(tune(2, 0.5), 0.01)) == 2
 
 
 @pytest.mark.parametrize("rank_by", ["test_loss", "steps_to_test_loss_1.5"])
@@ -99,6 +103,17 @@ def test_comparison_takes_it_if_both_experiments_agree():
     by_distance, by_steps = (rank(name, make_decay("a", 0.5)) for name in ("distance", STEPS))
     assert _choose_metric(by_steps, by_steps, None) == STEPS
     assert _choose_metric(by_distance, by_steps, None) == "suboptimality"
+    missed = rank(STEPS, make_decay("a", 0.5, floor=0.1))
+    assert _choose_metric(missed, missed, None) == "suboptimality"
+
+
+def test_minimize_takes_the_options_of_views(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    figures = [{"name": "rate", "metric": "distance", "over": "step"}]
+    views = {"rank_by": "steps_to_distance_1e-2", "targets": {"distance": 0.3}, "figures": figures}
+    results = gs.minimize(lambda x: x @ x / 2, np.ones(1), optimum=np.zeros(1), lr=0.5, steps=9, eval_every=1, **views)
+    assert (results.targets, results.figures[0].name) == ({"distance": [0.3, 0.01]}, "rate")
+    assert results.best().value(results.rank_by) == 7  # 2^-7 is the first power below 0.01
 
 
 def test_automatic_accuracy_is_below_the_error_of_a_stalled_method():

@@ -311,13 +311,14 @@ def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
         ValueError: naming the available metrics, if `metric` is not one of both experiments.
     """
     from gossipsim.results.cells import find_rank_by
-    from gossipsim.results.lead import choose_primary_metric
+    from gossipsim.results.lead import choose_lead, choose_primary_metric
     from gossipsim.results.recorded_run import is_isolated
     from gossipsim.results.run_metrics import find_metric
 
     common = [name for name in a.metrics if name in b.metrics]
-    if metric is None and find_rank_by(a.cells) == find_rank_by(b.cells):
-        metric = find_rank_by(a.cells)
+    rank_by = find_rank_by(a.cells)
+    if metric is None and rank_by is not None and rank_by == find_rank_by(b.cells):
+        metric = choose_lead(a.winners.cells or a.cells).scores[0]  # the target's metric, if no cell reaches it
     selected = metric or choose_primary_metric(common, b.runs)
     if metric is None and any(map(is_isolated, b.runs)) and f"local_{selected}_mean" in common:
         selected = f"local_{selected}_mean"  # no isolated node has the averaged model
