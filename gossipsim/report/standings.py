@@ -428,6 +428,8 @@ def _format_speed(cell: Cell, race: Race) -> str:
     cost = race.read_cost(cell) or 0.0
     if race.unit == "steps":
         return steps
+    if race.unit == "rounds" and cost == cell.statistics(race.steps)[0]:
+        return format_cost(cost, "round")
     return f"{format_cost(cost, COST_COUNTERS[race.unit])} in {steps}"
 
 

@@ -76,6 +76,7 @@ class PlantedSweep:
         """Whether a single winner beats each other cell in scipy's paired t-test."""
         winner, *tied = self.list_winners(rivals)
         others = [cell for cell in rivals if cell is not winner and among(winner, cell)]
+        tied = [cell for cell in tied if among(winner, cell)]
         if tied or len(winner.values) == 1 or any(cell.has_diverged for cell in others):
             return False
         return all(stats.ttest_rel(winner.values, cell.values).pvalue < 0.05 for cell in others)

@@ -40,7 +40,7 @@ def build_headline(folder: Path, accuracies: dict[tuple[str, str], tuple[float, 
 def test_report_states_the_largest_significant_difference_with_its_interval(tmp_path: Path) -> None:
     text = build_headline(tmp_path, ACCURACIES | {("star", "gossip"): (0.10, 0.89, 0.88)})
     low, high = stats.ttest_rel(ACCURACIES["ring", "tracking"], ACCURACIES["ring", "gossip"]).confidence_interval()
-    assert "M gossip on complete is level with tracking on complete: 91.0% against 91.0%." in text
+    assert "3 seeds gossip on complete is level with tracking on complete: 91.0% against 91.0%." in text
     assert f"by 19 points (ring; 95% interval: {100 * low:.3g} to {100 * high:.3g})." in text
     assert "Larger, but less certain: tracking leads gossip by 26.7 points (star; 95% interval: −" in text
 
@@ -54,7 +54,9 @@ def test_headline_begins_with_the_methods(tmp_path: Path, by_graph: float, by_me
         for j, method in enumerate(["gossip", "tracking"])
     }
     text = build_headline(tmp_path, accuracies, seeds=1)
-    assert text.startswith(f"digits · M tracking on star leads gossip on star by {100 * by_method:g} points")
+    assert text.startswith(
+        f"digits · M · SGD · 1 seed tracking on star leads gossip on star by {100 * by_method:g} points"
+    )
     assert f"topology: star leads ring by {100 * by_graph:g} points" in text
 
 

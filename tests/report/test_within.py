@@ -62,7 +62,7 @@ def test_within_replaces_the_inferred_conditions():
     stored = replace(results, within=[GRAPH])
     assert list_bold(stored.to_markdown()) == [0.7, 0.9]
     assert list_bold(stored.to_markdown(within=[])) == [0.9]
-    assert "compared at the same topology" in read_section(stored).question
+    assert "topology held fixed" in read_section(stored).question
     assert "no swept setting" in read_section(results).question
     with pytest.raises(ValueError, match="did you mean 'topology'"):
         results.to_latex(within="topolgy")
@@ -168,7 +168,7 @@ def test_report_takes_within_and_says_what_it_has_held_fixed(tmp_path, monkeypat
     for options, name in (([], "strategy"), (["--within", "topology"], "topology")):
         assert CliRunner().invoke(app, ["report", str(results.directory), *options]).exit_code == 0
         page = (results.directory / "report.html").read_text()
-        assert f"the same {name}. <code>within</code> changes this." in page
+        assert f"{name} held fixed. <code>rank_by</code> and <code>within</code> change this" in page
 
 
 def make_scored(strategy, whole, own, **fields):

@@ -25,21 +25,25 @@ def describe_question(
     if not lead.scores:
         return Markup()
     clauses = [_describe_tuning(results, cells)]
-    advice = "`rank_by` changes this"
+    advice = "`rank_by` changes"
     if len(cells) > 1:
         clauses = [_describe_ranking(cells, lead, opening, requested), *clauses, _describe_conditions(cells, opening)]
-        advice = "`rank_by` and `within` change this"
+        advice = "`rank_by` and `within` change"
     else:
         clauses.insert(0, f"Scored by `{opening.metric if opening.figure else lead.rank_by or lead.metric}`")
     if requested == lead.metric or opening.figure or (results.selections and results.selection.get("metric")):
-        advice = f"Otherwise, {advice}"
+        advice += " the rest"
+    else:
+        advice += " this"
     if error := _find_unused_error(cells, lead, opening):
         advice += f', as in `rank_by="{error}"`'
     text = f"{'; '.join(filter(None, clauses))}. {advice}."
     if lead.of_nodes:
         text += f" The nodes end apart, and the score of their own models is `{lead.of_nodes}`."
     elif lead.averaged:
-        text += f" The nodes end apart: `{lead.metric}` scores their own models, and `{lead.averaged}` their average."
+        text += (
+            f" The nodes end apart: `{lead.metric}` scores their own models, and `{lead.averaged}` the averaged model."
+        )
     return _mark_code(text)
 
 
@@ -73,14 +77,14 @@ def _describe_tuning(results: Results, cells: Sequence[Cell]) -> str:
 
 def _describe_conditions(cells: Sequence[Cell], opening: Opening) -> str:
     conditions = name_conditions(cells)
-    text = f"compared at the same {join_words(conditions)}" if conditions else "no swept setting is held fixed"
+    text = f"{join_words(conditions)} held fixed" if conditions else "no swept setting is held fixed"
     figure = opening.figure
     if figure is None or get_within(cells) is not None:
         return text
     if figure.panels and build_grid(cells).shorten(figure.panels) not in conditions:
-        return f"compared in each panel of the figure; in tables, {text}"
+        return f"compared in each panel of the figure; {text} in tables"
     if figure.lines and conditions:
-        return f"the figure's lines are compared; in tables, {text}"
+        return f"the figure's lines are compared; {text} in tables"
     return text
 
 

@@ -107,10 +107,22 @@ def describe_setup(cells: Sequence[Cell]) -> str:
             nodes and format_count(runs[0].spec["network"]["nodes"], "node"),
             _name_shared_part(on_graphs, TOPOLOGY),
             "" if any(map(_may_have_own_data, linked)) else _name_shared_part(linked, "partition"),
+            *_list_further_settings(cells),
             _find_shared(map(_describe_length, runs)),
             _find_shared(format_count(len(cell.runs), "seed") for cell in cells),
         ]
     )
+
+
+def _list_further_settings(cells: Sequence[Cell]) -> list[str]:
+    """The swept settings with a single value that have no other place in the line."""
+    grid = build_grid(cells)
+    named = (*_SPEC_PATHS.values(), "trainer.params.steps", "trainer.params.epochs", "trainer.params.budget")
+    stored = tuple(path for path in named if get_nested(cells[0].runs[0].spec, path) is not None)
+    paths = [path for path in grid.paths if path not in grid.varying and not path.startswith(stored)]
+    return [
+        f"{grid.shorten(path)}={place.short_label}" for path in paths if (place := grid.locate(grid.cells[0], path))
+    ]
 
 
 def _may_have_own_data(run: Run) -> bool:
