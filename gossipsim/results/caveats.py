@@ -7,16 +7,17 @@ from typing import NamedTuple
 
 from gossipsim.results.budgets import find_budget_counter, leaves_budget_unspent, read_budget
 from gossipsim.results.cell_names import name_lines
-from gossipsim.results.cells import Cell, build_grid, divides_test_set, get_metric, get_ranking_mode
+from gossipsim.results.cells import Cell, build_grid, divides_test_set, find_rank_by, get_metric, get_ranking_mode
 from gossipsim.results.differences import list_disparities
 from gossipsim.results.lead import choose_wide_cost
-from gossipsim.results.metrics import RELATIVE, format_label, is_error
+from gossipsim.results.metrics import COST_COUNTERS, RELATIVE, format_label, is_error
 from gossipsim.results.negative_errors import CAUSES, ends_negative
 from gossipsim.results.races import choose_race, find_cost_race, get_task_and_model
 from gossipsim.results.rivals import group_rivals
 from gossipsim.results.running_statistics import find_fair_metric, read_statistics
 from gossipsim.results.setbacks import ends_worse, format_losses
 from gossipsim.results.short_rounds import explain_short_rounds
+from gossipsim.results.targets import parse_cost
 from gossipsim.utils.containers import get_nested, group_by
 
 _MAX_NAMED_CELLS = 3
@@ -190,6 +191,8 @@ def _explain_statistics(cells: Sequence[Cell], shown: Collection[str]) -> str:
 def _explain_disparities(cells: Sequence[Cell], metrics: Collection[str]) -> str:
     """The extremes of all that differs between rivals, besides their labels and these metrics."""
     visible = [*build_grid(cells).paths, *metrics]
+    if (cost := parse_cost(find_rank_by(cells) or "")) and cost.name in metrics:  # the totals in its unit add nothing
+        visible.append("bytes_sent" if cost.unit == "bits" else COST_COUNTERS[cost.unit])
     if counter := find_budget_counter(cells):  # whole rounds never fill it exactly, and a large rest has its own caveat
         visible.append(counter)
     widest: dict[str, tuple[_Value, _Value]] = {}

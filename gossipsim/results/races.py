@@ -152,7 +152,8 @@ def choose_error_race(cells: Sequence[Cell], metric: str) -> Race | None:
     column = choose_target(cells)
     target = find_target(column, runs[0].targets) if column else None
     if column and target and is_error(target[0]) and all(run.value(column) is not None for run in runs):
-        race = Race(Accuracy(*target), unit)
+        ranked = parse_cost(runs[0].rank_by or "")
+        race = Race(Accuracy(*target), ranked.unit if ranked else unit)
     elif accuracy := choose_accuracy(runs, resolved.field):
         race = Race(accuracy, unit)
     else:
