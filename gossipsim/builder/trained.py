@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -46,7 +47,10 @@ from gossipsim.results.files import RUN_RECORD
 from gossipsim.results.metrics import PERSONAL_SPREAD
 from gossipsim.results.run_record import RunRecord
 from gossipsim.spec import BuildError, build, importing_from, is_spec
+from gossipsim.spec.locate import locate_or_none
+from gossipsim.tasks.node_files import PLACEHOLDER
 from gossipsim.tasks.special_tokens import set_special_tokens
+from gossipsim.tasks.table import Standardization, TableTask
 from gossipsim.tasks.tokenizers import load_tokenizer
 from gossipsim.trainers.buffers import (
     ATTRIBUTE_PREFIX,
@@ -71,6 +75,14 @@ from gossipsim.world.hosting import Hosting
 LABELS_FILE = "labels.json"
 """The names of the classes, in the order of the outputs."""
 
+STANDARDIZATION_FILE = "standardization.json"
+"""The columns, shifts and scales of a standardized table."""
+
+_TAKES_STANDARDIZED_ROWS = (
+    "this model takes standardized rows, (rows - shift) / scale; the columns, shift and scale are in "
+    f"task.standardization, and export(folder) writes them to {STANDARDIZATION_FILE}"
+)
+
 _hostings: dict[str, Hosting] = {}
 """What the ranks of this torchrun job have exchanged about the task of each run, by the run's key."""
 
@@ -80,7 +92,7 @@ def keep_hostings(runs: Iterable[RunSpec]) -> None:
     _hostings.update({run.key: run.hosting for run in runs})
 
 
-def load_trained_model(run: Run, node: int | None, best: bool = False) -> nn.Module:
+def load_trained_model(run: Run, node: int | None, best: bool = False, *, for_export: bool = False) -> nn.Module:
     """See :meth:`gossipsim.results.Run.model`."""
     if is_from_archive(run.directory):
         raise FileNotFoundError("an archive has no parameters; load the folder of the experiment, or train it again")
@@ -98,6 +110,8 @@ def load_trained_model(run: Run, node: int | None, best: bool = False) -> nn.Mod
         _warn_about_mean(run, has_nodes=has_nodes)
         node = 0 if prefix or not has_nodes else None  # a single model is stored as one row
     with rebuilding(run):
+        if not for_export and _find_standardized_table(run) is not None:
+            warn_caller([_TAKES_STANDARDIZED_ROWS])
         return _load_model(run, read_rows(path, f"{prefix}params"), arrays, node)
 
 
@@ -245,15 +259,21 @@ def _rebuild_recipe(run: Run, without: tuple[str, ...]) -> tuple[NodeConfig, Any
         params = {name: value for name, value in sections["trainer"]["params"].items() if name not in without}
         sections["trainer"] = {**sections["trainer"], "params": params}
     sections["model"] = _pin_revisions(sections["model"], run.summary.get("pretrained", []))
-    spec = RunSpec(
-        **sections, cell=run.swept, labels=run.labels, origins=_find_origins(run), hosting=_hostings.get(run.key)
-    )
+    spec = _rebuild_spec(run, sections)
     trainer = build_trainer(spec)
     models = _rebuild_factory(spec, trainer, run.summary)
     config = TrainerConfig.of(trainer)
     optimizer = partial(build_node_optimizer, spec.optimizer)
     recipe = NodeConfig(models.build_model, optimizer, spec.seed, dtype=config.dtype, init=config.init)
     return recipe, models.task.input_shape
+
+
+def _rebuild_spec(run: Run, changes: Mapping[str, Any]) -> RunSpec:
+    """The specs of a stored run, with some sections replaced."""
+    sections: dict[str, Any] = {name: changes.get(name, run.spec[name]) for name in SECTIONS}
+    return RunSpec(
+        **sections, cell=run.swept, labels=run.labels, origins=_find_origins(run), hosting=_hostings.get(run.key)
+    )
 
 
 def _rebuild_factory(spec: RunSpec, trainer: object, summary: Mapping[str, Any]) -> ModelFactory:
@@ -298,7 +318,7 @@ def export_model(run: Run, folder: str | PathLike[str], node: int | None, merged
     path = Path(folder).expanduser()
     if path.exists() and (not path.is_dir() or any(path.iterdir())):
         raise FileExistsError(f"{path} already exists; give a new or empty folder")
-    model, labels = load_trained_model(run, node, best), run.summary.get("label_names")
+    model, labels = load_trained_model(run, node, best, for_export=True), run.summary.get("label_names")
     with rebuilding(run):
         tokenizer = _load_tokenizer(run, model)
         if is_peft_model(model) and not merged:
@@ -311,6 +331,7 @@ def export_model(run: Run, folder: str | PathLike[str], node: int | None, merged
         _save_model(model, path, labels)
         if tokenizer is not None:
             tokenizer.save_pretrained(path)
+        _export_standardization(run, path / STANDARDIZATION_FILE)
     if labels:
         write_json(path / LABELS_FILE, labels)
     return path
@@ -374,3 +395,47 @@ def _load_tokenizer(run: Run, model: nn.Module) -> Any:
         with suppress(ValueError):
             return load_tokenizer(base.name_or_path)
     return None
+
+
+# The inputs of a model of a standardized table
+
+
+def _find_standardized_table(run: Run) -> TableTask | dict[str, Any] | None:
+    """The object or the spec of the table, if the run has trained on standardized rows."""
+    spec: dict[str, Any] = run.spec["task"]
+    if is_spec(spec["params"].get("train")):  # with the user's loss, the table provides only the samples
+        spec = spec["params"]["train"]
+    for path in find_object_paths(spec["class"]):
+        if isinstance(path.value, TableTask) and path.value.standardization is not None:
+            return path.value
+    if not spec.get("params", {}).get("standardize"):
+        return None
+    cls = locate_or_none(spec["class"])
+    return spec if isinstance(cls, type) and issubclass(cls, TableTask) else None
+
+
+def _export_standardization(run: Run, path: Path) -> None:
+    table = _find_standardized_table(run)
+    if table is None:
+        return
+    try:
+        values = table.standardization if isinstance(table, TableTask) else _recompute_standardization(run, table)
+    except (BuildError, ConfigError, ValueError) as error:
+        warn_caller([f"the model takes standardized rows, but {path.name} is not exported: {error}"])
+        return
+    if values is not None:
+        write_json(path, {"columns": values.columns, "shift": values.shift.tolist(), "scale": values.scale.tolist()})
+
+
+def _recompute_standardization(run: Run, table: dict[str, Any]) -> Standardization | None:
+    """Reads the table again. A run does not store these statistics of the data, because its records get shared."""
+    pattern = re.escape(str(table["params"].get("path"))).replace(re.escape(PLACEHOLDER), r"\d+")
+    digests = {file: sha for file, sha in RunRecord.read(run.directory).files.items() if re.fullmatch(pattern, file)}
+    if not digests:
+        raise ValueError("the run has no checksum of its table; use task.standardization")
+    for file, digest in digests.items():
+        if hash_file(file) != digest:
+            raise ValueError(f"{file} is missing or has changed since the run; restore it, and export again")
+    task = load_task(_rebuild_spec(run, {"task": table}))
+    assert isinstance(task, TableTask)
+    return task.standardization

@@ -11,12 +11,13 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from scipy.sparse import csr_array, diags_array
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
@@ -53,6 +54,15 @@ MAX_DENSE_CELLS = 1 << 20
 
 MAX_SPARSE_DENSITY = 0.3
 """Share of nonzero cells from which a table of any size is held as a dense one."""
+
+
+@dataclass(frozen=True, eq=False)
+class Standardization:
+    """A model's inputs are `(rows - shift) / scale`, for rows with these columns. Both arrays have the shape (d,)."""
+
+    columns: list[str]
+    shift: NDArray[Any]
+    scale: NDArray[Any]
 
 
 @notes_state
@@ -105,6 +115,7 @@ class TableTask(InMemory):
         objective: The selected loss.
         classes: Labels in the order of the outputs; empty for a regression.
         columns: Names of the features; "" for unnamed ones.
+        standardization: With `standardize`, the `columns`, `shift` and `scale` that new rows need; otherwise None.
         choices: The reader's guesses in one line: header, index column and categories.
         groups, test_groups: :class:`gossipsim.data.Groups` of the training and test samples, or None.
 
@@ -117,6 +128,7 @@ class TableTask(InMemory):
 
     shards: list[Tensor] | None = None
     test_shards: list[Tensor] | None = None
+    standardization: Standardization | None = None
 
     def __init__(
         self,
@@ -159,7 +171,7 @@ class TableTask(InMemory):
 
     def __key_state__(self) -> dict[str, Any]:
         """The attributes in stored keys."""
-        return {name: value for name, value in vars(self).items() if name != "assumptions"}
+        return {name: value for name, value in vars(self).items() if name not in ("assumptions", "standardization")}
 
     def _note_dropped_rows(self, counts: Sequence[str]) -> None:
         if dropped := list(filter(None, counts)):
@@ -186,7 +198,7 @@ class TableTask(InMemory):
         if options["missing"] == "mean":
             sets = _impute_means(sets)
         if standardize:
-            sets = _standardize_sets(sets)
+            sets, self.standardization = _standardize_sets(sets, table.names)
         stays_sparse = isinstance(table.features, csr_array) and _is_sparse(table.features)
         to_tensor = SparseRows if stays_sparse else _to_dense_tensor
         tensors = {role: (to_tensor(features), labels) for role, (features, labels) in sets.items()}
@@ -234,14 +246,16 @@ class TableTask(InMemory):
             return np.array(sums, dtype=np.float64).sum(axis=0)
 
         sets = _impute_means(sets, add_rows) if options["missing"] == "mean" else sets
-        sets = _standardize_sets(sets, add_rows) if standardize else sets
+        first_table = tables[next(iter(paths))]
+        if standardize:
+            sets, self.standardization = _standardize_sets(sets, first_table.names, add_rows)
         tensors = {role: (_to_dense_tensor(features), labels) for role, (features, labels) in sets.items()}
         train, self.shards = join_node_datasets(TensorDataset(*tensors["train"]), sizes["train"], hosting)
         super().__init__(train.tensors, tensors.get("val"), tensors.get("test"), targets.outputs)
         self.groups = self.test_groups = None
         if shares.get("test"):
             self.test_shards = number_shards(sizes["test"])
-        return tables[next(iter(paths))], targets
+        return first_table, targets
 
     def loss_fn(self, output: Tensor, target: Tensor) -> Tensor:
         """The mean loss of a batch, without the penalty."""
@@ -352,13 +366,17 @@ def _impute_means(sets: dict[str, Any], add_rows: AddRows = lambda _, values: va
     return {role: (np.where(np.isfinite(values), values, mean), labels) for role, (values, labels) in sets.items()}
 
 
-def _standardize_sets(sets: dict[str, Any], add_rows: AddRows | None = None) -> dict[str, Any]:
+def _standardize_sets(
+    sets: dict[str, Any], columns: Sequence[str], add_rows: AddRows | None = None
+) -> tuple[dict[str, Any], Standardization]:
     """All sets with the shifts and scales of the training set; sparse ones are not shifted."""
     features = sets["train"][0]
     if isinstance(features, csr_array):
         size = np.sqrt(np.asarray(features.power(2).mean(axis=0)).ravel())
-        scale = diags_array(1 / np.where(size > 0, size, 1))
-        return {role: (csr_array(values @ scale), labels) for role, (values, labels) in sets.items()}
+        size = np.where(size > 0, size, 1)
+        scale = diags_array(1 / size)
+        scaled = {role: (csr_array(values @ scale), labels) for role, (values, labels) in sets.items()}
+        return scaled, Standardization(list(columns), np.zeros_like(size), size)
     if add_rows is None:
         count, mean, deviation, first = len(features), features.mean(axis=0), features.std(axis=0), features[0]
     else:
@@ -369,10 +387,11 @@ def _standardize_sets(sets: dict[str, Any], add_rows: AddRows | None = None) -> 
     constant = deviation <= rounding
     shift, size = np.where(constant, 0, mean), np.where(constant, first, deviation)
     size = np.where(size == 0, 1, size)
-    return {
+    scaled = {
         role: ((np.where(constant & (np.abs(values - first) <= rounding), first, values) - shift) / size, labels)
         for role, (values, labels) in sets.items()
     }
+    return scaled, Standardization(list(columns), shift, size)
 
 
 def _is_sparse(features: csr_array) -> bool:
