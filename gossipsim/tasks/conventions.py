@@ -173,6 +173,21 @@ def find_default_metric(loss: Call, output: object, target: object, class_dim: i
     return "accuracy" if prefers_correct else None
 
 
+def is_sigmoid_classifier(loss: Call, output: object, target: object) -> bool:
+    """Whether each sample has one probability and a label of 0 or 1, and the loss is their binary cross-entropy."""
+    if not isinstance(output, Tensor) or not isinstance(target, Tensor) or target.dim() == 0:
+        return False
+    if not output.is_floating_point() or not output.numel() == target.numel() == len(target):
+        return False
+    labels = target.reshape(output.shape).to(output)
+    if not (((labels == 0) | (labels == 1)) & (output >= 0) & (output <= 1)).all():
+        return False
+    # -log(1/4) is twice -log(1/2), whatever the weights and the reduction. The tolerance allows for log(p + eps).
+    at_half = _try_as_float(loss, torch.full_like(labels, 0.5), target.clone())
+    at_quarter = _try_as_float(loss, 0.75 - 0.5 * labels, target.clone())
+    return at_half > 0 and math.isclose(at_quarter, 2 * at_half, rel_tol=1e-3)
+
+
 def compute_default_metric(
     metric: DefaultMetric | None, output: object, target: Tensor, class_dim: int | None, ignored: int = IGNORE_INDEX
 ) -> dict[str, float]:

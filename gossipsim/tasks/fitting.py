@@ -17,7 +17,7 @@ from torch.utils.data import TensorDataset
 
 from gossipsim.data.sources import Sources
 from gossipsim.tasks.batches import Unpacking
-from gossipsim.tasks.conventions import fit_conventions
+from gossipsim.tasks.conventions import fit_conventions, is_sigmoid_classifier
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.model_loss import LabelUse, find_label_use, has_logits, has_token_labels
 from gossipsim.tasks.outputs import IGNORE_INDEX
@@ -27,15 +27,22 @@ from gossipsim.tasks.signatures import find_objective, find_transformer
 from gossipsim.tasks.text_samples import TextReading
 from gossipsim.utils.torch_private import may_be_modified
 
+_NO_ACCURACY = (
+    "the accuracy of probabilities is not recorded by default; pass "
+    'metrics={"accuracy": lambda p, y: ((p.view_as(y) > 0.5) == y).float().mean()}'
+)
+
 
 def fit_to_model(task: DatasetTask, model: nn.Module, samples: tuple[Tensor, Tensor], *, measured: bool) -> DatasetTask:
     """See :meth:`DatasetTask.for_model`."""
     if task.batches is None:
-        return fit_to_tensors(task, model, samples)
+        return fit_to_tensors(task, model, samples, measured=measured)
     return fit_to_batches(task, model, samples[0], measured=measured)
 
 
-def fit_to_tensors(task: DatasetTask, model: nn.Module, samples: tuple[Tensor, Tensor]) -> DatasetTask:
+def fit_to_tensors(
+    task: DatasetTask, model: nn.Module, samples: tuple[Tensor, Tensor], *, measured: bool
+) -> DatasetTask:
     """The task for a model that gets held tensors."""
     inputs, targets = samples
     if type(inputs) is Tensor:
@@ -43,7 +50,7 @@ def fit_to_tensors(task: DatasetTask, model: nn.Module, samples: tuple[Tensor, T
     with torch.no_grad():
         in_training = model(inputs)
         output = model.eval()(inputs)
-        task = _fit_functions(task, output, targets, in_training)
+        task = _fit_functions(task, output, targets, in_training, measured=measured)
         task = task.with_changes(reductions=_find_reductions(task, output, targets, len(targets)))
     return task.with_conventions(copies_inputs=type(inputs) is Tensor and may_be_modified(inputs))
 
@@ -86,7 +93,7 @@ def _try_batch(task: DatasetTask, model: nn.Module, index: Tensor, measured: boo
         task = task.with_conventions(unpack=unpack, default_metric="accuracy" if classifies else "rmse")
         task.classifies = classifies
         task.assumptions += (unpack.note,) if unpack.note else ()
-        task = _fit_functions(task, output, target)
+        task = _fit_functions(task, output, target, measured=measured)
         use = task.label_use
         is_clear = not use.has_loss or (has_logits(output) and (use.per_token or getattr(target, "ndim", 0) == 1))
         if task.training_step is not None or use.is_binary or not is_clear:
@@ -119,7 +126,9 @@ def _find_label_use(
     return task
 
 
-def _fit_functions(task: DatasetTask, output: Any, target: Any, in_training: Any = None) -> DatasetTask:
+def _fit_functions(
+    task: DatasetTask, output: Any, target: Any, in_training: Any = None, *, measured: bool
+) -> DatasetTask:
     conventions = fit_conventions(
         task.conventions, output, target, in_training, task.class_dim, boolean=task._has_booleans
     )
@@ -128,6 +137,10 @@ def _fit_functions(task: DatasetTask, output: Any, target: Any, in_training: Any
     task = task.with_changes(conventions=conventions)
     if reshaped := [name for name, call in conventions.functions.items() if call.reshaped]:
         task.assumptions += (f"outputs get the shape of the targets for {', '.join(reshaped)}, which would broadcast",)
+    has_metrics = measured or task.metric_names or task.overrides("metrics_fn")
+    lacks_accuracy = not has_metrics and conventions.default_metric in ("rmse", None)
+    if lacks_accuracy and conventions.loss is not None and is_sigmoid_classifier(conventions.loss, output, target):
+        task.assumptions += (_NO_ACCURACY,)
     return task
 
 
