@@ -208,7 +208,7 @@ def convert_topology(value: Any) -> Any:
 
 
 def convert_weights(value: Any) -> Any:
-    """Converts a matrix or a partial of a class to a function of the graph."""
+    """Converts a matrix or a partial of a class to a function of the graph, and a path to a spec."""
     return graphs.convert_weights(instantiate_partial(value))
 
 

@@ -26,6 +26,10 @@ from gossipsim.spec.topologies import PACKAGE
 _ADJACENCY = f"{PACKAGE}adjacency"
 _FILE = f"{PACKAGE}edge_list"
 _PERIODIC = f"{PACKAGE}Periodic"
+_WEIGHTS_FILE = f"{PACKAGE}FromFile"
+
+_TABLE_SUFFIXES = (".csv", ".tsv", ".txt", ".npy")
+"""A name with one of these is a file, even if it is missing or beside the experiment file."""
 
 _constant_weights: WeakSet[Any] = WeakSet()
 """The functions that stand for a mixing matrix. An attribute would change the keys of their runs."""
@@ -68,7 +72,10 @@ def _convert_member(value: Any) -> Any:
 
 
 def convert_weights(value: Any) -> Any:
-    """Converts a matrix to a function of the graph."""
+    """Converts a matrix to a function of the graph, and a path to a spec."""
+    if _is_file(value):
+        path = os.fspath(value)
+        return {"class": _WEIGHTS_FILE, "params": {"path": path}, "name": os.path.basename(path)}
     if not _is_matrix(value):
         return value
     weights = lambda graph: value  # noqa: E731  its name and its code are part of the keys of stored runs
@@ -142,6 +149,12 @@ def _get_object(spec: Any) -> Any:
 
 
 def _find_matrix(weights: Any) -> Any:
+    match weights:
+        case {"class": name, "params": {"path": str(path)}} if name == _WEIGHTS_FILE:
+            try:
+                return resolve_name(_WEIGHTS_FILE)(path)(None)
+            except ValueError:  # reported when the network is built
+                return None
     function = _get_object(weights)
     return function(None) if any(function is known for known in _constant_weights) else None
 
@@ -158,4 +171,4 @@ def _is_file(value: Any) -> bool:
         return isinstance(value, os.PathLike)
     # "graph.csv" has the form of a class path, and a file named "ring" must not replace the built-in topology.
     is_in_folder = os.sep in value and not value.startswith("=")
-    return is_in_folder or ("." in value and os.path.isfile(value))
+    return is_in_folder or value.endswith(_TABLE_SUFFIXES) or ("." in value and os.path.isfile(value))
