@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import typer
 
+from gossipsim.cli import CommandWithHints
 from gossipsim.cli.commands.experiments import run as run_command
 from gossipsim.execution.launch import run
 from gossipsim.execution.terminal import exit_on_interrupt, run_app
@@ -14,7 +15,7 @@ __all__ = ["main", "run"]
 def main() -> None:
     """Entry point of `python -m gossipsim.runner`."""
     app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
-    app.command()(exit_on_interrupt(run_command))
+    app.command(cls=CommandWithHints)(exit_on_interrupt(run_command))
     run_app(app)
 
 

@@ -64,7 +64,7 @@ class SharedOptions(TypedDict, total=False):
     Network:
         topology: Communication graph: a networkx graph, an adjacency matrix, a path, a function of the number of
             nodes, or a name such as "ring". The graphs of a list take turns.
-        mixing: Mixing matrix, a function of the graph, or a name such as "Uniform". None: Metropolis-Hastings.
+        mixing: Mixing matrix, its file, a function of the graph, or a name like "Uniform". None: Metropolis-Hastings.
             A matrix also defines the graph and the number of nodes, unless they are given.
         compression: Compressor for the messages, such as `gs.compression.TopK(0.1)`. None: no compression.
         links: Message loss, churn and timing, such as `gs.network.Links(drop=0.1)`. None: a perfect network.
@@ -164,6 +164,8 @@ def _check_argument_names(function: str, signature: inspect.Signature, positiona
         hint = advise_on_rounds(name) or did_you_mean(name, signature.parameters)
         if (path := find_full_path(name)) and ".params." in path:
             hint = f'; it is a parameter of the {path.partition(".")[0]}: pass overrides={{"{path}": ...}}'
+        if name == "report":
+            hint = "; after the call, `gossipsim report FOLDER` writes the report, for the folder in results.directory"
         if name == "accumulate":
             hint += ". It divides a batch into micro-batches, so batch_size counts the samples of a whole step"
         raise TypeError(f"{function}() got an unexpected keyword argument {name!r}{hint}")

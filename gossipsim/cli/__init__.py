@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import shlex
 import warnings
 from collections.abc import Callable
 from importlib.metadata import version
+from itertools import pairwise, takewhile
 from typing import Annotated, Any, TextIO
 
 import typer
@@ -43,17 +45,45 @@ def common(
     """Options of the program itself."""
 
 
-class _Command(TyperCommand):
-    """A command that names `--set` as the remedy for an unknown option, if it has that."""
+class CommandWithHints(TyperCommand):
+    """A command that adds the remedy to errors of usage, if it takes a configuration and `--set`."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        words = list(args)  # the parser empties its list
         try:
             return super().parse_args(ctx, args)
         except Exception as error:
             usage: Any = error  # newer versions of typer have private copies of the classes of click
-            if type(error).__name__ == "NoSuchOption" and any("--set" in param.opts for param in self.params):
-                usage.message += ". A setting is changed by its path, as in --set network.nodes=16"
+            if any("--set" in param.opts for param in self.params):
+                if type(error).__name__ == "NoSuchOption":
+                    usage.message += _advise_on_option(usage.option_name)
+                    if usage.option_name in _RESUME_OPTIONS:
+                        usage.possibilities = None  # the most similar option is --new
+                elif type(error).__name__ == "UsageError":
+                    usage.message += _advise_on_extra_words(words)
             raise
+
+
+_RESUME_OPTIONS = ("--resume", "--continue")
+
+
+def _advise_on_option(name: str) -> str:
+    if name in _RESUME_OPTIONS:
+        return ". To resume, run the same command again without it; --exp-id 3 continues exp_0003"
+    return ". A setting is changed by its path, as in --set network.nodes=16"
+
+
+def _advise_on_extra_words(words: list[str]) -> str:
+    """The remedy for seeds with spaces between them, or for a setting without `--set`; otherwise empty."""
+    if "--seeds" in words:
+        following = (word.rstrip(",") for word in words[words.index("--seeds") + 1 :])
+        seeds = list(takewhile(str.isdecimal, following))
+        if len(seeds) > 1:
+            return f". Write --seeds {','.join(seeds)}"
+    for previous, word in pairwise(["", *words]):
+        if "=" in word and not word.startswith("-") and previous != "--set":
+            return f". Each setting needs its own option: --set {shlex.quote(word)}"
+    return ""
 
 
 PANELS: dict[str, tuple[Callable[..., None], ...]] = {
@@ -68,7 +98,9 @@ for panel, members in PANELS.items():
         # The options after the script of a replay are the script's own.
         settings = {"allow_interspersed_args": command is not replay}
         name = command.__name__.removesuffix("_")
-        app.command(name, cls=_Command, rich_help_panel=panel, context_settings=settings)(exit_on_interrupt(command))
+        app.command(name, cls=CommandWithHints, rich_help_panel=panel, context_settings=settings)(
+            exit_on_interrupt(command)
+        )
 
 
 def main() -> None:

@@ -678,6 +678,8 @@ def find_full_path(name: str) -> str | None:
 
 def suggest_full_path(name: str, besides: str = "") -> str:
     """The hint with the result of :func:`find_full_path`; empty without one, or if it is in the section `besides`."""
+    if not besides and name in ("sweep", "sweeps"):
+        return " (did you mean 'grid'?)"
     path = find_full_path(name)
     if path is None and besides in ("", "trainer"):
         return advise_on_rounds(name)

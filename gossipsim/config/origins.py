@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import re
+import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from gossipsim.config.json_source import JsonSource
+from gossipsim.config.json_source import JsonSource, parse_json
 from gossipsim.spec import Path, format_dotted_path, make_printable
 from gossipsim.spec.text import Mismatch
 from gossipsim.spec.user_frames import TracedMessage, join_frames
@@ -199,6 +201,23 @@ def parse_path(path: str) -> Path:
     return tuple(int(index) if index else quoted or word for index, quoted, word in _TOKEN.findall(path))
 
 
+def _advise_on_commas(source: JsonSource) -> str:
+    """The remedy for a refused `--set path=a,b`, which is a sweep in Hydra; empty for any other source."""
+    if not source.label.startswith(OVERRIDE_FLAG) or not get_spelling().has_flags:
+        return ""
+    if not isinstance(source.value, str) or "," not in source.value or source.value.startswith("="):
+        return ""
+    path = source.label.removeprefix(OVERRIDE_FLAG).removeprefix("grid.")
+    if path.partition(".")[0] not in ("task", "model", "optimizer", "trainer", "strategy", "partition", "network"):
+        return ""
+    values = []
+    for word in source.value.split(","):
+        parsed = parse_json(word, source.label)
+        values.append(word.strip() if parsed.problems else parsed.value)
+    setting = f"grid.{path}={json.dumps(values)}"
+    return f"; to compare several values, write {OVERRIDE_FLAG}{shlex.quote(setting)}"
+
+
 class ErrorCollector:
     """Collects the errors of a configuration, so that all are reported at once."""
 
@@ -214,7 +233,7 @@ class ErrorCollector:
         frames = message.frames if isinstance(message, TracedMessage) else ""
         if isinstance(message, Mismatch) and origin.is_override and not get_spelling().has_flags:
             message = message.in_python
-        self._issues.append(Issue(path, str(message), origin, frames))
+        self._issues.append(Issue(path, str(message) + _advise_on_commas(anchor.source), origin, frames))
 
     def add_all(self, origins: Origins, prefix: Path, problems: Iterable[tuple[Path, str]]) -> None:
         """Messages about paths below `prefix`."""

@@ -216,6 +216,15 @@ def find_metric(name: str, runs: Sequence[RecordedRun]) -> Metric:
         return metric
     if metric.source != "target" and any(metric.read(run) is not None for run in runs):
         return metric
+    cost = parse_cost(name)
+    if cost is not None and not any(cost.value in run.targets.get(cost.metric, ()) for run in runs):
+        field = cost.metric.removeprefix(RELATIVE)
+        if field in recorded:
+            target = f'{{"{cost.metric}": [{cost.value:g}]}}'
+            raise ValueError(
+                f"no run has recorded {name!r}{did_you_mean(name, targets)}, because that target is not declared; "
+                f'run the experiment again with targets={target}, or with "targets": {target} in its file'
+            )
     suggestion = did_you_mean(name, [*known, *targets])
     raise ValueError(f"no run has recorded {name!r}{suggestion}; there are {', '.join(known)}")
 

@@ -3,6 +3,7 @@
 import csv
 import io
 import json
+import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
@@ -146,7 +147,10 @@ def export(results: Results, path: Path, records: Records = "history") -> None:
     elif path.suffix == ".parquet":
         write_bytes(path, _encode_parquet(results, columns, rows))
     else:
-        raise ValueError(f"{path}: the file name must end in .csv or .parquet")
+        command = shlex.join(["gossipsim", "export", str(results.directory), str(path.parent / path.stem)])
+        raise ValueError(
+            f"{path}: the file name must end in .csv or .parquet; for the model, give a folder without -o: {command}"
+        )
 
 
 def _encode_parquet(results: Results, columns: Sequence[str], rows: Iterator[Row]) -> bytes:

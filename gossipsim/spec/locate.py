@@ -12,7 +12,7 @@ from typing import Any
 
 from gossipsim.spec.builtin_parts import find_paths_by_name
 from gossipsim.spec.imports import get_import_path, get_locate_cache
-from gossipsim.spec.text import did_you_mean
+from gossipsim.spec.text import did_you_mean, suggest_method
 from gossipsim.spec.trust import find_object_refusal, find_path_refusal, get_allowed_prefixes
 from gossipsim.utils.installing import format_install_hint
 
@@ -153,7 +153,8 @@ def _suggest_members(parent: object, name: str) -> str:
     if isinstance(parent, ModuleType):
         names |= {module.name for module in pkgutil.iter_modules(getattr(parent, "__path__", []))}
     public = sorted(member for member in names if not member.startswith("_"))
-    hint = did_you_mean(name, public)
+    has_methods = getattr(parent, "__name__", None) in ("gossipsim.strategies", "gossipsim.optim", "torch.optim")
+    hint = suggest_method(name, public) if has_methods else did_you_mean(name, public)
     if hint or not 0 < len(public) <= _MAX_LISTED_NAMES:
         return hint
     return f"; it has {', '.join(public)}"

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from gossipsim.spec.builtin_parts import find_paths_by_name, list_paths, list_topology_paths
 from gossipsim.spec.kinds import KINDS
 from gossipsim.spec.locate import locate_or_none
-from gossipsim.spec.text import did_you_mean
+from gossipsim.spec.text import did_you_mean, suggest_method
 
 if TYPE_CHECKING:
     from gossipsim.spec.annotations import Schema
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 _PREDECESSOR_PATH = re.compile(r"(?P<package>tasks|models|optim|trainers|distributed)\.(?P<module>\w+)\.(?P<name>\w+)")
 
 _MIN_SIMILARITY = 0.75
-"""Misspelled names are above it. Different methods, such as FedAdam and FedAvg with 0.62, are below."""
+"""Misspelled names are above it, and most names of different parts are below."""
 
 _MAX_MENTIONS = 2
 """A word that more descriptions have is not the name of a method."""
@@ -89,7 +89,11 @@ def describe_unknown_name(kind: str, name: str) -> str:
     paths = list_paths(kind)
     if kind == "topology" and name.endswith("_graph") and hasattr(import_module("networkx"), name):
         return f"{problem}; write 'networkx.{name}'"
-    if hint := did_you_mean(name, paths, similarity=_MIN_SIMILARITY):
+    if kind in ("strategy", "optimizer"):
+        hint = suggest_method(name, paths)
+    else:
+        hint = did_you_mean(name, paths, similarity=_MIN_SIMILARITY)
+    if hint:
         return problem + hint
     if 0 < len(mentions := _find_mentions(name, paths)) <= _MAX_MENTIONS:
         return f"{problem}; the manual mentions it under {' and '.join(mentions)}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import itertools
 import json
 import re
 import textwrap
@@ -159,3 +160,32 @@ def did_you_mean(word: str, candidates: Iterable[str], *, similarity: float = 0.
     if len(initials) > 1 and initials in by_lower_case:
         matches = [initials]
     return f" (did you mean '{by_lower_case[matches[0]]}'?)" if matches else ""
+
+
+_PUBLISHED_NAMES = dict.fromkeys(("dsgt", "dgt", "gt", "gtdsgd"), "GradientTracking")
+"""Abbreviations in papers, in lower case and without hyphens. They are suggested, but not accepted."""
+
+_MIN_WORDS_LENGTH = 9
+"""A method's name of this length consists of words, in which a wrong letter is a typing error."""
+
+
+def suggest_method(name: str, candidates: Iterable[str]) -> str:
+    """Like :func:`did_you_mean`, for methods. In a short name, one other letter makes another method.
+
+    So a short name may differ only in case, punctuation, and swapped or doubled letters.
+
+    >>> [suggest_method(name, ["DSGD", "FedAvg"]) for name in ("d-sdg", "DSGT", "FedAvgM")]
+    [" (did you mean 'DSGD'?)", '', '']
+    """
+    candidates = list(candidates)
+    published = _PUBLISHED_NAMES.get("".join(filter(str.isalnum, name.lower())))
+    if published in candidates:
+        return f" (did you mean '{published}'?)"
+    with_same_letters = [other for other in candidates if _sort_letters(other) == _sort_letters(name)]
+    long_names = [other for other in candidates if len(other) >= _MIN_WORDS_LENGTH]
+    return did_you_mean(name, with_same_letters) or did_you_mean(name, long_names, similarity=0.9)
+
+
+def _sort_letters(name: str) -> list[str]:
+    """The letters and digits in lower case, with one for each run of equal ones."""
+    return sorted(letter for letter, _ in itertools.groupby(filter(str.isalnum, name.lower())))

@@ -217,3 +217,55 @@ def test_radius_that_crushes_a_network_suggests_automatic_ones(radius: float, wa
     (run,) = gs.train(model, (INPUTS, LABELS), optimizer=optimizer, nodes=1, steps=1).runs
     assert any("was projected" in text for text in run.summary["warnings"])
     assert any('the radius "auto*2" contains' in text for text in run.summary["warnings"]) == warns
+
+
+def read_usage_error(*words):
+    result = CliRunner().invoke(app, list(words))
+    assert result.exit_code == 2, result.output
+    return " ".join(re.sub(r"\x1b\[[\d;]*m|│", "", result.output).split())
+
+
+@pytest.mark.parametrize("prefix", ["", "gossipsim.strategies."])
+def test_suggestion_names_no_other_method(prefix):
+    assert "did you mean 'GradientTracking'" in read_refusal(strategy=f"{prefix}DSGT")
+    assert "did you mean 'SCAFFOLD'" in read_refusal(strategy=f"{prefix}Scafold")
+    for name in ("FedAvgM", "FedProto", "SGD"):
+        assert "did you mean" not in read_refusal(strategy=prefix + name)
+
+
+def test_sweep_and_report_lead_to_their_forms():
+    assert "did you mean 'grid'" in read_refusal(sweep={})
+    with pytest.raises(TypeError, match="gossipsim report FOLDER"):
+        train(report=True)
+
+
+@pytest.mark.parametrize(
+    ("words", "remedy"),
+    [
+        ("network.nodes=8", "--set network.nodes=8"),
+        ("--set name=a network.nodes=8", "--set network.nodes=8"),
+        ("--resume", "run the same command again"),
+        ("--seeds 0 1 2", "--seeds 0,1,2"),
+    ],
+)
+def test_wrong_usage_of_run_names_the_working_form(words, remedy):
+    assert remedy in read_usage_error("run", "quickstart", *words.split())
+
+
+@pytest.mark.parametrize("setting", ["network.topology=ring,star", "optimizer.params.lr=0.1,0.2"])
+def test_values_with_commas_lead_to_a_sweep(setting):
+    Path("a.json").write_text(json.dumps(config()))
+    message = read_usage_error("run", "a.json", "--dry-run", "--set", setting)
+    path, values = re.search(r"--set '(grid\..*?)=(.*?)'", message).groups()
+    assert len(plan("a.json", overrides={path: json.loads(values)}).runs) == 2 * len(plan("a.json").runs)
+
+
+@pytest.mark.slow
+def test_slips_with_results_lead_to_their_remedies():
+    results = train(name="study")
+    with pytest.raises(ValueError, match=re.escape('targets={"train_loss": [5]}')):
+        results.to_markdown(["steps_to_train_loss_5"])
+    assert train(name="study", targets={"train_loss": [5]}).runs[0].value("steps_to_train_loss_5") == 0
+    command = read_usage_error("export", "workflow/study", "-o", "model.pt").partition(": gossipsim ")[2]
+    assert CliRunner().invoke(app, command).exit_code == 0
+    assert Path("model/model.safetensors").exists()
