@@ -22,10 +22,11 @@ from gossipsim.execution.continuation import Continuation, ShorterRuns, find_sho
 from gossipsim.execution.experiment import FRESH, Experiment
 from gossipsim.execution.newest import find_newest
 from gossipsim.execution.run_entry import RunEntry
-from gossipsim.execution.unfinished import is_locked, select_unfinished
+from gossipsim.execution.unfinished import select_unfinished
 from gossipsim.results import has_manifest, run_to_experiment
 from gossipsim.results.existing import StoredRun
 from gossipsim.results.files import RUN_RECORD
+from gossipsim.results.lock import is_locked
 
 Action = Literal["keep", "copy", "resume", "extend", "train"]
 Refused = Literal["result", "checkpoint", "shorter run", "shorter run elsewhere", "earlier training"]

@@ -46,6 +46,7 @@ from gossipsim.execution.terminal import print_plain
 from gossipsim.results import Results
 from gossipsim.results.metrics import MEAN_SQUARE_DISTANCE, RELATIVE
 from gossipsim.spec import did_you_mean
+from gossipsim.utils.launchers import is_under_torchrun
 from gossipsim.world import Failure
 
 REFRESH_RATE = 4
@@ -71,13 +72,13 @@ class _ActiveRun:
     loss: float | None = None
     metrics: dict[str, Any] = field(default_factory=dict)
     printed: float = 0.0
+    rank_by: str | None = None
 
     @property
     def main_metric(self) -> str:
-        """A run that only tunes does not show its test metrics, since they must not guide the search."""
         run = self.entry.run
-        metrics = {name: value for name, value in self.metrics.items() if run.stage != "tuning" or "test_" not in name}
-        return format_main_metric(metrics, {"network": run.network, "trainer": run.trainer, "strategy": run.strategy})
+        spec = {"network": run.network, "trainer": run.trainer, "strategy": run.strategy}
+        return format_main_metric(self.metrics, spec, self.rank_by, run.stage)
 
     def remaining(self, now: float) -> float | None:
         return None if self.total is None else self.pace.remaining(self.total, now)
@@ -107,10 +108,14 @@ class Display(Observer):
     Args:
         entries: All runs of the experiment.
         pending: The runs to be executed.
+        rank_by: The quantity that decides the experiment.
     """
 
-    def __init__(self, console: Console, entries: Sequence[RunEntry], pending: Sequence[RunEntry]) -> None:
+    def __init__(
+        self, console: Console, entries: Sequence[RunEntry], pending: Sequence[RunEntry], rank_by: str | None = None
+    ) -> None:
         self.console = console
+        self._rank_by = rank_by
         self.statuses: dict[str, int] = {}
         self._total, self._existing = len(entries), len(entries) - len(pending)
         self._metric_width = 0
@@ -172,7 +177,7 @@ class Display(Observer):
         now = time.monotonic()
         with self._lock:
             self._waiting.pop(entry, None)
-            self._active[entry] = _ActiveRun(entry, began=now, printed=now)
+            self._active[entry] = _ActiveRun(entry, began=now, printed=now, rank_by=self._rank_by)
             self._jobs = max(self._jobs, len(self._active))
         self._update_bar()
 
@@ -201,6 +206,8 @@ class Display(Observer):
             if status != "failed":
                 self._estimate.learn(_estimate_work(entry), seconds)
             position = self._existing + sum(self.statuses.values())
+        if status == "failed" and is_under_torchrun():  # the rank exits at once, and would leave outdated bars
+            self.remove_bars()
         if self._bar is not None and status == "complete":
             self._update_bar()
             return
@@ -225,10 +232,8 @@ class Display(Observer):
     def _print_heartbeat(self, entry: RunEntry, line: Line) -> None:
         share = f" ({line.step / line.total:.0%})" if line.total and line.step is not None else ""
         loss = "" if line.loss is None else f", loss {line.loss:.4g}"
-        figures = (
-            f": step {line.step}/{line.total}{share}{loss}, {format_speed(line.speed)} node-steps/s, "
-            f"ETA {format_duration(line.remaining)}"
-        )
+        latest = line.metric or f"{format_speed(line.speed)} node-steps/s"
+        figures = f": step {line.step}/{line.total}{share}{loss}, {latest}, ETA {format_duration(line.remaining)}"
         print_plain(self.console, f"running {self._format_title(entry, len('running ' + figures))}{figures}")
 
     def _update_bar(self, *, at_once: bool = False) -> None:

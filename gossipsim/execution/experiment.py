@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -24,7 +24,6 @@ from gossipsim.execution.newest import find_replaced
 from gossipsim.execution.replay import REFUTATIONS
 from gossipsim.execution.reuse import find_matches
 from gossipsim.execution.run_entry import RunEntry
-from gossipsim.execution.unfinished import UNFINISHED, is_locked
 from gossipsim.results import (
     MANIFEST,
     RESULT_STATES,
@@ -36,7 +35,6 @@ from gossipsim.results import (
     find_experiments,
     has_manifest,
     load,
-    lock_experiment,
     read_json,
     remove_temporaries,
     run_to_experiment,
@@ -57,6 +55,7 @@ from gossipsim.results.existing import (
     read_stored_runs,
 )
 from gossipsim.results.files import mark_as_last_used, read_experiment_number, set_aside
+from gossipsim.results.lock import UNFINISHED, HeldLocks, is_locked
 from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.utils.spelling import get_spelling, spell_option
 from gossipsim.utils.user_code import is_user_file
@@ -94,16 +93,23 @@ class Experiment:
     @classmethod
     @contextmanager
     def open(
-        cls, plan: Plan, evidence: Evidence, *, exp_id: int | None = None, new: bool = False, debug: bool = False
+        cls,
+        plan: Plan,
+        evidence: Evidence,
+        *,
+        exp_id: int | None = None,
+        new: bool = False,
+        debug: bool = False,
+        locks: HeldLocks | None = None,
     ) -> Iterator[Experiment]:
         """Locks the experiment chosen by :meth:`choose_directory`, or a new one, against other launchers and jobs.
 
-        It is marked as unfinished until the block ends.
+        It is marked as unfinished until the block ends. With `locks`, it stays locked until they are closed.
 
         Raises:
             ConfigError: if `exp_id` does not exist, another process uses the directory, or it cannot be written.
         """
-        with ExitStack() as stack:
+        with HeldLocks() as own_locks:
             with _as_config_error(), wrap_write_errors(Path(plan.workflow)):
                 directory = cls.choose_directory(plan, evidence, exp_id=exp_id, new=new, debug=debug)
                 if directory is None:
@@ -112,7 +118,7 @@ class Experiment:
                     if new:
                         (directory / FRESH).touch()
             with _as_config_error():
-                stack.enter_context(lock_experiment(directory))
+                (locks or own_locks).hold(directory)
                 with wrap_write_errors(directory):
                     (directory / UNFINISHED).touch()
             experiment = cls(plan, directory, evidence)

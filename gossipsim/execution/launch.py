@@ -164,13 +164,14 @@ def launch(
         from gossipsim.execution.study import plan_next_stage
         from gossipsim.execution.warning_reporter import WarningReporter
         from gossipsim.results.files import read_experiment_number
+        from gossipsim.results.lock import HeldLocks
         from gossipsim.utils.torch_private import defer_compiler
 
         warnings = WarningReporter(console, options.render, to_python=planned is None and not options.owns_process)
         warnings.add(issues)
         warnings.issue()
-        with defer_compiler():
-            stage = begin_launch(plan, options, console, warnings)
+        with defer_compiler(), HeldLocks() as locks:
+            stage = replace(begin_launch(plan, options, console, warnings), locks=locks)
             while plan.has_next_stage:
                 tuning = stage.with_options(report=False, prints_table=False)
                 plan, results = _run_on_all_ranks(tuning, plan, everywhere=True)

@@ -27,6 +27,7 @@ from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.newest import warn_about_conflicts
 from gossipsim.execution.options import Options
 from gossipsim.execution.preparation import count_copies, describe_changes, describe_unextended, prepare_runs
+from gossipsim.execution.progress.snapshot import read_rank_by
 from gossipsim.execution.reuse import gather_evidence, warn_about_stored_metrics
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.summary import print_results_table
@@ -38,6 +39,7 @@ from gossipsim.execution.work_ahead import WorkAhead
 from gossipsim.results import CannotWrite, Results, load
 from gossipsim.results.cells import Run
 from gossipsim.results.files import INPUTS, mark_as_last_used
+from gossipsim.results.lock import HeldLocks
 from gossipsim.results.run_record import RunRecord
 from gossipsim.spec import explain_shadowing, format_error_line
 from gossipsim.utils.garbage import reduce_garbage_collection
@@ -67,6 +69,7 @@ class Stage:
 
     Attributes:
         ranks: Those of the torchrun job. None: the runs are executed by this process or its forks.
+        locks: Keep the experiment locked between stages. None: each stage releases it, as cluster jobs need.
     """
 
     options: Options
@@ -75,6 +78,7 @@ class Stage:
     evidence: Evidence
     ranks: TorchrunExecutor | None = None
     header: Header = field(default_factory=Header)
+    locks: HeldLocks | None = None
 
     def with_options(self, **changes: Any) -> Stage:
         return replace(self, options=replace(self.options, **changes))
@@ -109,7 +113,12 @@ class Stage:
 
     def open_experiment(self, plan: Plan) -> AbstractContextManager[Experiment]:
         return Experiment.open(
-            plan, self.evidence, exp_id=self.options.exp_id, new=self.options.new, debug=self.options.debug
+            plan,
+            self.evidence,
+            exp_id=self.options.exp_id,
+            new=self.options.new,
+            debug=self.options.debug,
+            locks=self.locks,
         )
 
     def decide(self, experiment: Experiment) -> list[Decision]:
@@ -150,7 +159,7 @@ class Stage:
         executed = RunCollector()
         try:
             with (
-                Display(self.console, experiment.entries, pending) as display,
+                Display(self.console, experiment.entries, pending, read_rank_by(experiment.directory)) as display,
                 Tracking(self.options.track, experiment, lambda text: print_warnings(self.console, [text])) as tracking,
             ):
                 find_more = None

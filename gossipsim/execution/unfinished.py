@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 
 from gossipsim.compat.keys import list_digest_forms
 from gossipsim.config import RunSpec
 from gossipsim.results import RESULT_STATES
 from gossipsim.results.existing import read_run_directories
-from gossipsim.results.lock import LOCK_FILE
+from gossipsim.results.lock import UNFINISHED
 from gossipsim.results.run_record import RunRecord
-
-UNFINISHED = ".unfinished"
-"""Marker file in an experiment's directory until tables and report are finished."""
 
 
 def select_unfinished(experiments: Iterable[Path], runs: Iterable[RunSpec]) -> list[Path]:
@@ -29,15 +25,3 @@ def select_unfinished(experiments: Iterable[Path], runs: Iterable[RunSpec]) -> l
         if (experiment / UNFINISHED).exists() or any(status not in RESULT_STATES for status in statuses):
             unfinished.append(experiment)
     return unfinished
-
-
-def is_locked(experiment: Path) -> bool:
-    """Whether a process holds the lock. The recorded holders may include a job that was killed on another machine."""
-    import fcntl  # not on Windows
-
-    with suppress(OSError), (experiment / LOCK_FILE).open("r+b") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return True
-    return False

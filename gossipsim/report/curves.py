@@ -111,7 +111,8 @@ def _are_proportional(runs: Iterable[Run], axis: str, other: str) -> bool:
 def build_curve(cell: Cell, x: str, y: str, *, records: str = "history", best_so_far: bool = False) -> Curve | None:
     """The curve of `y` against `x` over the plotted seeds of a cell; None if there is nothing to draw.
 
-    Only records with finite values count; if seeds are matched by step, all of them need the record.
+    Only records with finite values count; if seeds are matched by step, all of them need the record. Unfinished seeds
+    differ in length, so each point has the seeds that have reached it.
 
     Args:
         best_so_far: take the best value of each seed up to each record. None if the direction of `y` is unknown.
@@ -130,6 +131,8 @@ def build_curve(cell: Cell, x: str, y: str, *, records: str = "history", best_so
         if mode is None:
             return None
         seeds = [_keep_best(seed, mode) for seed in seeds]
+    if not cell.complete:
+        return _build_unfinished_curve(cell, seeds)
     steps = sorted(set.intersection(*map(set, seeds)))
     if not steps:
         return None
@@ -147,6 +150,25 @@ def build_curve(cell: Cell, x: str, y: str, *, records: str = "history", best_so
         x=positions,
         mean=values.mean(axis=0),
         std=values.std(axis=0, ddof=1) if len(seeds) > 1 else None,
+    )
+
+
+def _build_unfinished_curve(cell: Cell, seeds: Sequence[dict[int, tuple[float, float]]]) -> Curve | None:
+    lines = [np.array([seed[step] for step in sorted(seed)]) for seed in seeds if len(seed) > 1]  # each (records, 2)
+    if not lines:
+        return None
+    longest = max(lines, key=lambda line: line[-1, 0])
+    positions, heights = longest[thin_indices(len(longest), MAX_POINTS)].T
+    others = [np.interp(positions, line[:, 0], line[:, 1], np.nan, np.nan) for line in lines if line is not longest]
+    values = np.array([heights, *others])
+    counts = np.isfinite(values).sum(axis=0)
+    std = np.nanstd(values, axis=0) * np.sqrt(counts / np.maximum(counts - 1, 1))
+    return Curve(
+        optimizer=cell.labels["optimizer"],
+        cell=cell.labels["cell"],
+        x=positions,
+        mean=np.nanmean(values, axis=0),
+        std=std if others else None,
     )
 
 

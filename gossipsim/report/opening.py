@@ -37,7 +37,7 @@ from gossipsim.report.style import Styles
 from gossipsim.results import Cell, is_number
 from gossipsim.results.cells import build_grid, get_metric
 from gossipsim.results.coordinates import TOPOLOGY, Grid
-from gossipsim.results.lead import Lead, name_figure_metric
+from gossipsim.results.lead import Lead, choose_metric, name_figure_metric
 from gossipsim.results.matching import select_figure_cells
 from gossipsim.results.metrics import COST_COUNTERS, is_error
 from gossipsim.results.rivals import compares_topologies, get_within, group_rivals, is_condition
@@ -77,6 +77,8 @@ class Opening:
 
 def choose_opening(cells: Sequence[Cell], lead: Lead, figures: Sequence[Figure]) -> Opening:
     """The question about the cells of one task and model."""
+    if metric := choose_unfinished_metric(cells):
+        return Opening("curves", cells, metric, choose_x_axis(run for cell in cells for run in cell.plotted))
     if figures and (opening := _open_with_figure(cells, figures[0])):
         return opening
     if cost := parse_cost(lead.rank_by or lead.target or ""):
@@ -96,6 +98,18 @@ def choose_opening(cells: Sequence[Cell], lead: Lead, figures: Sequence[Figure])
     if lead.cost is not None:
         return Opening("trade", cells, lead.metric, lead.cost)
     return Opening("final", cells, lead.metric, "spectral_gap" if compares_topologies(cells) else "strategy")
+
+
+def choose_unfinished_metric(cells: Sequence[Cell]) -> str | None:
+    """The metric of the first curves if only unfinished runs have any; otherwise None."""
+    runs = [run for cell in cells for run in cell.plotted]
+    if not runs or any(cell.complete for cell in cells):
+        return None
+    for name in filter(None, [runs[0].rank_by, choose_metric(runs).metric]):
+        metric = name_curve(cells, name)
+        if any(run.value(metric) is not None for run in runs):
+            return metric
+    return None
 
 
 def name_curve(cells: Sequence[Cell], metric: str) -> str:

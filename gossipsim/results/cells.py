@@ -333,8 +333,8 @@ class Cell:
 
     @property
     def plotted(self) -> list[Run]:
-        """The runs that its curves show: the complete runs, or else the runs of your own loop that have records."""
-        return self.complete or [run for run in self.runs if run.own_loop and run.history]
+        """The runs that its curves show: the complete runs, or else the running, stopped and failed ones."""
+        return self.complete or list(filter(_has_partial_curve, self.runs))
 
     @property
     def tuned(self) -> dict[str, Any] | None:
@@ -377,6 +377,12 @@ class Cell:
         """Mean and standard deviation of the last values over complete seeds; None if undefined."""
         summary = self.summary(metric)
         return (None, None) if summary is None else (summary.mean, summary.std)
+
+
+def _has_partial_curve(run: Run) -> bool:
+    if not run.history:
+        return False
+    return run.own_loop or (run.status != "diverged" and max(len(run.history), len(run.steps)) > 1)
 
 
 def get_metric_value(run: Run, metric: str, targets: Targets, which: Literal["last", "best"] = "last") -> float | None:

@@ -17,7 +17,7 @@ from typing import Any
 from gossipsim.config.names import format_swept_value, shorten_paths
 from gossipsim.config.runs import SECTIONS
 from gossipsim.results.files import RUN_RECORD, find_experiments, read_json
-from gossipsim.results.lock import read_lock_holders
+from gossipsim.results.lock import UNFINISHED, is_locked
 from gossipsim.results.run_record import RunRecord
 from gossipsim.results.states import FINAL_STATES, RESULT_STATES
 from gossipsim.spec import format_error_line, is_spec
@@ -101,7 +101,7 @@ def read_stored_experiment(folder: Path) -> StoredExperiment:
         experiment.problem = "no resolved.json"
     except _DAMAGE as error:
         experiment.problem = f"bad resolved.json: {format_error_line(error)}"
-    if read_lock_holders(folder):
+    if is_locked(folder):
         experiment.state = "running"
         experiment.problem = ""  # a launcher takes the lock before it writes
     elif not experiment.problem:
@@ -112,7 +112,7 @@ def read_stored_experiment(folder: Path) -> StoredExperiment:
 def _conclude_state(experiment: StoredExperiment) -> str:
     if experiment.states["failed"]:
         return "failed"
-    if experiment.states.keys() - {*FINAL_STATES} or os.path.exists(experiment.folder / ".unfinished"):
+    if experiment.states.keys() - {*FINAL_STATES} or os.path.exists(experiment.folder / UNFINISHED):
         return "unfinished"
     return "complete"
 

@@ -8,7 +8,7 @@ import json
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -19,6 +19,12 @@ from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.write_errors import wrap_write_errors
 
 LOCK_FILE = ".lock"
+
+UNFINISHED = ".unfinished"
+"""Marker file in an experiment's directory until tables and report are finished."""
+
+PROBE_SECONDS = 1.0
+"""Seconds to wait for :func:`is_locked` in another process, which may hold the lock for an instant."""
 
 DEAD_HOLDER_SECONDS = 5.0
 """Seconds to wait for the ranks of a dead holder, which hold the lock too and are about to exit."""
@@ -55,6 +61,26 @@ def read_lock_holders(directory: Path) -> list[LockHolder]:
     return alive
 
 
+def is_locked(directory: Path) -> bool:
+    """Whether a launcher or a job holds the lock.
+
+    The lock itself is tried only for a holder that may have been killed unnoticed, as on another machine.
+    """
+    holders = read_lock_holders(directory)
+    if not holders:
+        return False
+    if os.name == "nt" or any(holder.process.lives() for holder in holders):
+        return True
+    import fcntl
+
+    try:
+        with (directory / LOCK_FILE).open("r+b") as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:  # it is held, or this reader cannot try it and trusts the record
+        return True
+    return False
+
+
 @contextmanager
 def lock_experiment(directory: Path, *, shared: bool = False, patience: float = 0.0) -> Iterator[None]:
     """Holds an experiment directory exclusively, or shared with jobs that have other runs.
@@ -79,6 +105,20 @@ def lock_experiment(directory: Path, *, shared: bool = False, patience: float = 
             _release_lock(file)
 
 
+class HeldLocks(ExitStack):
+    """Keeps experiments locked until it is closed, so that a study counts as running between its stages."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._directories: set[Path] = set()
+
+    def hold(self, directory: Path) -> None:
+        """Takes the exclusive lock, unless it has that already. Raises as :func:`lock_experiment`."""
+        if directory not in self._directories:
+            self.enter_context(lock_experiment(directory))
+            self._directories.add(directory)
+
+
 def _acquire_lock(file: IO[bytes], directory: Path, *, shared: bool, patience: float) -> None:
     import fcntl  # not on Windows, where experiments are only read
 
@@ -88,7 +128,7 @@ def _acquire_lock(file: IO[bytes], directory: Path, *, shared: bool, patience: f
             fcntl.flock(file, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
         except BlockingIOError:
             lock_holders = read_lock_holders(directory)
-            if time.monotonic() - start > (patience if lock_holders else max(patience, DEAD_HOLDER_SECONDS)):
+            if time.monotonic() - start > max(patience, _choose_min_patience(lock_holders)):
                 raise ExperimentLocked(_format_lock_error(directory, lock_holders)) from None
             time.sleep(0.1)
         except OSError as error:
@@ -99,6 +139,12 @@ def _acquire_lock(file: IO[bytes], directory: Path, *, shared: bool, patience: f
             raise ExperimentLocked(f"{directory}: {reason}, {advice}") from error
         else:
             return
+
+
+def _choose_min_patience(holders: list[LockHolder]) -> float:
+    if not holders:
+        return DEAD_HOLDER_SECONDS
+    return 0.0 if any(holder.process.lives() for holder in holders) else PROBE_SECONDS
 
 
 def _format_lock_error(directory: Path, holders: list[LockHolder]) -> str:

@@ -6,6 +6,7 @@ import shlex
 import shutil
 import sys
 import textwrap
+import time
 import warnings
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -52,6 +53,7 @@ from gossipsim.results.files import (
 )
 from gossipsim.results.labels import Label
 from gossipsim.results.lead import choose_lead, prefers_own_data, select_terminal_metrics
+from gossipsim.results.lock import is_locked, read_lock_holders
 from gossipsim.results.long_format import Records, iter_long_rows
 from gossipsim.results.matching import resolve_within, select_runs
 from gossipsim.results.metrics import (
@@ -83,8 +85,15 @@ from gossipsim.results.versions import describe_version_differences
 from gossipsim.results.within_round import infer_marks
 from gossipsim.utils.containers import group_by, split_names
 from gossipsim.utils.hooks import get_hook
+from gossipsim.utils.processes import Process
 from gossipsim.utils.spelling import PYTHON, spell_option, use_spelling
 from gossipsim.utils.text_table import Column, fit_table, is_shown
+
+_START_SECONDS = 30.0
+"""Seconds to wait for a launcher that has locked a new experiment, but has not listed its runs yet."""
+
+_WRITE_SECONDS = 0.1
+"""Seconds in which a launcher finishes a line, or moves the files of a run."""
 
 
 class ChangedResult(UserWarning):
@@ -675,7 +684,7 @@ def _select_best(metric: Metric, values: Sequence[tuple[float, Run]]) -> Run:
 def _read_experiment(path: Path) -> Results:
     plan = read_json(path / "resolved.json")
     declared_modes: Modes = plan.get("metrics", {})
-    runs = [_read_run(path, entry, declared_modes) for entry in plan["runs"]]
+    runs = _read_runs(path, plan["runs"], declared_modes)
     for run in runs:
         if run.doubts:
             warnings.warn(ChangedResult(f"{run.directory}: {', '.join(run.doubts)}"), stacklevel=2)
@@ -807,7 +816,7 @@ def resolve_experiment(directory: Path | str) -> Path:
         FileNotFoundError: if it is neither.
     """
     path = find_builtin_results(str(directory)) if str(directory).startswith(RESULTS_PREFIX) else Path(directory)
-    if (path / "resolved.json").is_file():
+    if _wait_for_listing(path):
         return path
     if path.suffix.lower() == ".zip" and not path.is_dir():
         if not path.is_file():
@@ -822,7 +831,7 @@ def resolve_experiment(directory: Path | str) -> Path:
     last_used = marker.read_text(errors="replace").strip() if marker.is_file() else None
     experiments = sorted(find_experiments(path), key=lambda experiment: experiment.name == last_used)
     for candidate in reversed(experiments):
-        if (candidate / "resolved.json").is_file():
+        if _wait_for_listing(candidate):
             return candidate
     if not path.is_dir():
         raise FileNotFoundError(f"{path}: no such directory; give an experiment (exp_0001) or its workflow")
@@ -833,9 +842,34 @@ def resolve_experiment(directory: Path | str) -> Path:
     )
 
 
+def _wait_for_listing(folder: Path) -> bool:
+    """Whether a folder has a resolved.json. Waits for it if another process is starting an experiment there."""
+    listing = folder / "resolved.json"
+    deadline = time.monotonic() + _START_SECONDS
+    while not listing.is_file() and is_locked(folder):
+        is_own = any(holder.process == Process.this() for holder in read_lock_holders(folder))
+        if is_own or find_experiments(folder):  # the user's own loop locks its whole workflow
+            break
+        if time.monotonic() > deadline:
+            raise FileNotFoundError(f"{folder}: the experiment is starting, and has not listed its runs yet; try again")
+        time.sleep(_WRITE_SECONDS)
+    return listing.is_file()
+
+
 def find_enclosing_experiment(path: Path) -> Path | None:
     """The experiment that is or contains this folder."""
     return next((folder for folder in (path, *path.resolve().parents) if (folder / "resolved.json").is_file()), None)
+
+
+def _read_runs(experiment: Path, entries: Sequence[Mapping[str, Any]], declared_modes: Modes) -> list[Run]:
+    """A file can seem damaged while a launcher writes or moves it, so doubts must then survive a second reading."""
+    runs = [_read_run(experiment, entry, declared_modes) for entry in entries]
+    doubtful = [index for index, run in enumerate(runs) if run.doubts]
+    if doubtful and (is_locked(experiment) or any(run.status == "running" for run in runs)):
+        time.sleep(_WRITE_SECONDS)
+        for index in doubtful:
+            runs[index] = _read_run(experiment, entries[index], declared_modes)
+    return runs
 
 
 def _read_run(experiment: Path, entry: Mapping[str, Any], declared_modes: Modes) -> Run:
@@ -873,6 +907,8 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], declared_modes: Modes)
         modes=modes,
         revision=record.revision,
     )
+    if status in RESULT_STATES and RunRecord.read_or_empty(directory).state != status:
+        return _read_run(experiment, entry, declared_modes)  # a new attempt has begun, and removes these files
     return replace(run, history=infer_marks(run))
 
 
@@ -896,6 +932,8 @@ class _RunFileReader:
         path = self.directory / name
         try:
             content = read_json(path) if path.is_file() else {}
+        except FileNotFoundError:  # a new attempt has just removed it
+            return {}
         except ValueError:
             content = None
         if not isinstance(content, dict):
@@ -909,6 +947,8 @@ class _RunFileReader:
             if any("step" not in record for record in records):
                 raise ValueError("a record of something else")
             return records
+        except FileNotFoundError:
+            return []
         except ValueError:
             self.damaged.append(f"{name} is damaged")
             return []

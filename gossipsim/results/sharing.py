@@ -3,6 +3,8 @@
 import json
 import shlex
 import tempfile
+from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -10,15 +12,41 @@ from gossipsim.caller import warn_caller
 from gossipsim.config.runs import hash_json
 from gossipsim.results.archive import RUN_FILES, encode_archive, write_files
 from gossipsim.results.cells import Run
-from gossipsim.results.files import LABELS, read_json, read_jsonl, unique_names, write_bytes
+from gossipsim.results.files import LABELS, RUN_RECORD, read_json, read_jsonl, unique_names, write_bytes
+from gossipsim.results.lock import is_locked
 from gossipsim.results.private_paths import hide_paths, hide_paths_in_code
 from gossipsim.results.reading import Results, load
+from gossipsim.results.run_record import RunRecord
+from gossipsim.results.states import FINAL_STATES, RESULT_STATES
+
+RUNNING_AT = "running_at"
+"""An entry of resolved.json in the copy of a running sweep: the time of that copy."""
 
 _LOCAL_FIELDS = ("import_path", "launcher")
 """Fields of env.json and run.json with folders and the host name."""
 
 _DELETED_WEIGHTS = "parameters.npz is missing"
 """The doubt about a run whose weights were deleted to free the disk. An archive omits them anyway."""
+
+
+def is_running(results: Results) -> bool:
+    """Whether a process is working on one of the experiments of these results."""
+    if results.sources:
+        return any(map(is_running, results.sources))
+    if is_locked(results.directory):
+        return True
+    # The user's own loop holds no lock. The runs of a copy have no launcher.
+    running = (run for run in results.runs if run.status == "running")
+    return any(RunRecord.read_or_empty(run.directory).launcher for run in running)
+
+
+def format_progress(results: Results) -> str:
+    """How far a running sweep is."""
+    ended = sum(run.status in FINAL_STATES for run in results.runs)
+    text = f"{ended} of {len(results.runs)} runs have ended"
+    if results.selection.get("seeds") or results.selection.get("widen"):
+        text += ", and tuning may add more"
+    return text
 
 
 def write_archive(results: Results, path: Path) -> list[str]:
@@ -71,14 +99,31 @@ def _collect_records(results: Results) -> dict[str, bytes]:
                 files[path.name] = _encode(_read_public(path), indent=2)
     winners = {run.directory for run in results.winners.runs}
     for run, folder in zip(results.runs, folders, strict=True):
-        for name in RUN_FILES:
-            path = run.directory / name
-            # Most runs of a study only tune, and no figure of the report shows their steps.
-            if not path.is_file() or (name == "steps.jsonl" and run.directory not in winners):
-                continue
-            records = read_jsonl(path) if path.suffix == ".jsonl" else [_read_public(path)]
+        # Most runs of a study only tune, and no figure of the report shows their steps.
+        names = [name for name in RUN_FILES if name != "steps.jsonl" or run.directory in winners]
+        for name, records in _collect_run(run, names).items():
             files[f"{folder}/{name}"] = b"".join(map(_encode, records))
     return files
+
+
+def _collect_run(run: Run, names: list[str]) -> dict[str, list[dict[str, Any]]]:
+    """The records in these files of a run, as they were when it was loaded. A sweep may have continued since."""
+    if run.status == "missing":
+        return {}
+    files = {}
+    for path in (run.directory / name for name in names):
+        with suppress(FileNotFoundError):
+            if path.suffix == ".json":
+                files[path.name] = [_read_public(path)]
+            elif run.status in RESULT_STATES and path.is_file():
+                files[path.name] = read_jsonl(path)
+    if run.status in RESULT_STATES and RunRecord.read_or_empty(run.directory).state == run.status:
+        return files
+    [record] = files.get(RUN_RECORD, [{"key": run.key, "spec": run.spec}])
+    files[RUN_RECORD] = [record | {"status": run.status, "error": run.error}]
+    files["summary.json"] = [run.summary] if run.summary else []
+    files |= {"history.jsonl": run.history, "steps.jsonl": run.steps, "timing.jsonl": run.timing}
+    return {name: files[name] for name in names if files.get(name)}
 
 
 def _name_folders(runs: list[Run]) -> list[str]:
@@ -113,6 +158,7 @@ def _build_listing(results: Results, folders: list[str]) -> dict[str, Any]:
         "figures": [figure.model_dump(exclude_defaults=True) for figure in results.figures],
         **({} if results.within is None else {"within": results.within}),
         **({} if results.rank_by is None else {"rank_by": results.rank_by}),
+        **({RUNNING_AT: f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC"} if is_running(results) else {}),
         "runs": rows,
     }
 
@@ -124,7 +170,10 @@ def _collect_code(experiment: Path) -> dict[str, bytes]:
         if not path.is_file() or path.suffix == ".pyc" or not path.resolve().is_relative_to(experiment.resolve()):
             continue
         name = path.relative_to(experiment).as_posix()
-        source = path.read_bytes().decode(errors="surrogateescape")
+        try:
+            source = path.read_bytes().decode(errors="surrogateescape")
+        except FileNotFoundError:  # a running sweep is storing its code again
+            continue
         public = hide_paths_in_code(source)
         if public != source:
             warn_caller([f"{name} has absolute paths; in the archive, digests replace their folders"])

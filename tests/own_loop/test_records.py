@@ -176,7 +176,7 @@ def test_killed_run_is_drawn_and_resumed(workflow: Path) -> None:
     os.waitpid(pid, 0)
     (run,) = gs.load(workflow).runs
     assert run.status == "interrupted"
-    assert "1 incomplete run drawn" in build(workflow, figures=False).read_text()
+    assert "1 unfinished run drawn" in build(workflow, figures=False).read_text()
     with (run.directory / "history.jsonl").open("a") as file:
         file.write('{"step": 4, "lo')
     store_run(workflow, {5: 0.2}, resumed_from=4)

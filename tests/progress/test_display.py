@@ -98,8 +98,9 @@ def test_bars_fit_the_terminal(width: int) -> None:
     )
     text = file.getvalue().splitlines()
     assert max(map(len, text)) <= width
-    assert [words in file.getvalue() for words in ("12345/100000", "0.1235", "100k", "starting", "8:20")] == [True] * 5
-    assert ("test_accuracy 0.9123" in file.getvalue()) == (width >= 110)
+    assert [words in file.getvalue() for words in ("12345/100000", "0.1235", "starting", "8:20")] == [True] * 4
+    assert "test_accuracy 0.9123" in file.getvalue()
+    assert ("100k" in file.getvalue()) == (width >= 110)
     assert "".join(line.partition(" ")[0] for line in text[1:-1]).count("MLP" * 9) == 2
 
 

@@ -75,7 +75,7 @@ def test_seeds_and_verdicts_are_counted():
     assert make_results(runs[0]).overview() == [["optimizer", "seeds", "verdict"], ["SGD", "1", "stalled"]]
 
 
-def test_only_an_own_loop_is_plotted_before_it_is_complete():
+def test_only_an_own_loop_is_plotted_from_its_first_record():
     own = make_run({"loss": None}, status="running", spec=OWN_LOOP)
     cell = make_cell(own, make_run({"loss": 1}, status="running"), make_run(status="running", spec=OWN_LOOP))
     assert cell.plotted == [own]

@@ -12,7 +12,7 @@ from gossipsim.execution.decisions import decide, list_pending
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.options import Options
 from gossipsim.execution.preview import preview_decisions
-from gossipsim.execution.unfinished import UNFINISHED
+from gossipsim.results.lock import UNFINISHED
 from gossipsim.trainers.checkpoints import CheckpointFolder
 from tests.helpers import config
 

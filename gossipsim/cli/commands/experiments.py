@@ -260,10 +260,10 @@ def watch(
 ) -> None:
     """Show the progress of a running experiment: gossipsim watch workflow/quickstart
 
-    The display shows step, latest loss, speed and remaining time of the current runs, and the status of the others. It
-    is read from the experiment's files, so it also works on another machine with the same disk. The command exits when
-    every run is complete, diverged or failed; it exits with code 1 if runs remain but no process is executing them. If
-    the output is not a terminal, a line is printed whenever a run ends.
+    The display shows step, loss, leading metric and remaining time of the current runs, and the reason of each failure.
+    It is read from the experiment's files, so it also works on another machine with the same disk. The command exits
+    when every run is complete, diverged or failed; it exits with code 1 if runs remain but no process is executing
+    them. If the output is not a terminal, a line is printed whenever a run ends.
     """
     from gossipsim.results import resolve_experiment
 
@@ -299,11 +299,16 @@ def _follow_experiment(console: Console, snapshots: Iterator[Snapshot]) -> Snaps
     from rich.live import Live
 
     printed = None
+    failures: set[str] = set()
     with Live(console=console, auto_refresh=False, transient=not console.is_terminal) as live:
         for snapshot in snapshots:
             if console.is_terminal:
                 live.update(_render_snapshot(snapshot), refresh=True)
             elif printed != (printed := snapshot.statuses):
+                for failure in snapshot.list_failures():
+                    if failure not in failures:
+                        failures.add(failure)
+                        print_plain(console, failure)
                 print_plain(console, snapshot.sentence())
             if snapshot.abandoned and not console.is_terminal:
                 print_plain(console, ABANDONED_MESSAGE)
@@ -321,7 +326,9 @@ def _render_snapshot(snapshot: Snapshot) -> RenderableType:
     varying = snapshot.varying
     if snapshot.runs and (shared := format_shared(snapshot.runs[0].labels, snapshot.runs[0].seed, varying)):
         parts.append(Text(shared))
-    parts.append(render_progress([run.line() for run in snapshot.under_way], snapshot.overall(), varying))
+    lines = [run.line(snapshot.rank_by) for run in snapshot.under_way]
+    parts.append(render_progress(lines, snapshot.overall(), varying))
+    parts += [Text(failure, style="red") for failure in snapshot.list_failures()]
     if snapshot.abandoned:
         parts.append(Text(ABANDONED_MESSAGE, style="dim"))
     return Group(*parts)

@@ -51,7 +51,8 @@ def report(
         typer.Option(
             "-o",
             "--output",
-            help="New folder for the report. Default: the experiment; for a .zip or a join, a temporary folder.",
+            help="New folder for the report. Default: the experiment; for a .zip, a join or a running sweep, "
+            "a temporary folder.",
         ),
     ] = None,
     assume_equal: AssumeEqual = False,
@@ -63,18 +64,23 @@ def report(
     """Make the tables, plots and report.html of an experiment again: gossipsim report workflow/quickstart/exp_0001"""
     from gossipsim.execution.drawing import draw_report
     from gossipsim.report import write_readme
-    from gossipsim.results import load, write_tables
+    from gossipsim.results import load, resolve_experiment, write_tables
     from gossipsim.results.archive import is_from_archive
+    from gossipsim.results.lock import is_locked
     from gossipsim.results.reading import override_within
     from gossipsim.results.run_metrics import find_metric
     from gossipsim.results.sharing import copy_records
 
     with exit_on_error(FileNotFoundError, ValueError):
+        # A sweep that ends during the reading must not get outdated tables.
+        was_locked = directory.is_dir() and is_locked(resolve_experiment(directory))
         results = load(directory, *(others or ()), assume_equal=assume_equal)
+        # Each run that starts or ends removes the report in its experiment.
+        may_change = _announce_running(results) or was_locked or _awaits_jobs(results)
         if metric is not None:
             find_metric(metric, results.runs)
         results = override_within(results, within)
-        if results.sources or output is not None or is_from_archive(results.directory):
+        if may_change or results.sources or output is not None or is_from_archive(results.directory):
             results = copy_records(results, output)
     write_tables(results)
     write_readme(results)
@@ -86,6 +92,22 @@ def report(
         typer.echo(json.dumps(paths, indent=2))
     else:
         typer.echo(f"report: {page}")
+
+
+def _announce_running(results: Results) -> bool:
+    """Whether the sweep is running. If so, says on stderr how far it is."""
+    from gossipsim.results.sharing import format_progress, is_running
+
+    running = is_running(results)
+    if running:
+        typer.echo(f"the sweep is still running: {format_progress(results)}", err=True)
+    return running
+
+
+def _awaits_jobs(results: Results) -> bool:
+    """Whether queued cluster jobs may start further runs."""
+    has_jobs = (results.directory / "slurm" / "jobs.json").exists()
+    return has_jobs and any(run.status in ("missing", "interrupted") for run in results.runs)
 
 
 def table(
@@ -148,6 +170,10 @@ def table(
         labels[name] = value
     with exit_on_error(FileNotFoundError, ValueError):
         results = load(*map(_choose_experiment, [directory, *(others or ())]), assume_equal=assume_equal)
+        if _announce_running(results) and not any(cell.complete for cell in results.winners.cells):
+            typer.echo("no final value yet; `gossipsim watch` shows the latest values", err=True)
+            if metrics or columns or baseline or percent or not results.winners.runs:
+                return  # only the plain table has rows without values
         text = format_table(
             results,
             format_ or ("text" if sys.stdout.isatty() else "markdown"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 import time
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
@@ -12,12 +13,15 @@ from pathlib import Path
 from typing import Any
 
 from gossipsim.execution.progress.table import Line, Overall, format_duration, format_main_metric
-from gossipsim.execution.progress.titles import find_varying
+from gossipsim.execution.progress.titles import find_varying, format_title
 from gossipsim.results import FINAL_STATES, LABELS, read_json, read_lock_holders
 from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.files import RUN_RECORD
+from gossipsim.results.lock import is_locked
 from gossipsim.results.metrics import WITHIN_ROUND
+from gossipsim.results.rank_by import RANKS_BY_TARGET
 from gossipsim.results.run_record import RunRecord
+from gossipsim.spec import make_printable
 
 SILENCE_SECONDS = 300.0
 """Seconds without a new record after which the process of a running run may be dead."""
@@ -34,6 +38,7 @@ class RunState:
         elapsed, remaining: Seconds since the start, and until the end.
         silent: Seconds since the last record, if more than `SILENCE_SECONDS`.
         seconds: Time for training and evaluation, up to the last evaluation.
+        error: Why it has failed.
     """
 
     directory: str
@@ -50,19 +55,21 @@ class RunState:
     silent: float | None = None
     seconds: float | None = None
     spec: dict[str, Any] = field(default_factory=dict)
+    stage: str | None = None
+    error: str | None = None
 
     @property
     def work(self) -> Work:
         return Work(tuple(self.labels[label] for label in LABELS), 1.0)
 
-    def line(self) -> Line:
+    def line(self, rank_by: str | None = None) -> Line:
         return Line(
             self.labels,
             self.seed,
             step=self.step,
             total=self.total_steps,
             loss=self.loss,
-            metric=format_main_metric(self.metrics, self.spec),
+            metric=format_main_metric(self.metrics, self.spec, rank_by, self.stage),
             speed=self.speed,
             remaining=self.remaining,
             silent=self.silent,
@@ -82,6 +89,7 @@ class RunState:
             "node_steps_per_second": self.speed,
             "eta_seconds": self.remaining,
             "silent_seconds": self.silent,
+            "error": self.error,
         }
 
 
@@ -91,6 +99,8 @@ class Snapshot:
 
     Attributes:
         at_work: Whether a process or a queued job may start the next run.
+        rank_by: The quantity that decides the experiment, if it names one.
+        may_grow: Whether its launcher may add a stage of tuning.
     """
 
     directory: Path
@@ -98,6 +108,8 @@ class Snapshot:
     runs: list[RunState]
     elapsed: float
     at_work: bool = True
+    rank_by: str | None = None
+    may_grow: bool = False
 
     @property
     def statuses(self) -> dict[str, int]:
@@ -106,7 +118,7 @@ class Snapshot:
 
     @property
     def ended(self) -> bool:
-        return all(run.status in FINAL_STATES for run in self.runs)
+        return not self.may_grow and all(run.status in FINAL_STATES for run in self.runs)
 
     @property
     def abandoned(self) -> bool:
@@ -121,6 +133,18 @@ class Snapshot:
     def varying(self) -> set[str]:
         """What differs between the runs; see :func:`find_varying`."""
         return find_varying([(run.labels, run.seed) for run in self.runs])
+
+    def list_failures(self) -> list[str]:
+        """A line for each failed run, with its reason."""
+        varying = self.varying
+        lines = []
+        for run in self.runs:
+            if run.status == "failed":
+                reason = (run.error or "no reason was recorded").partition("\n")[0]
+                lines.append(
+                    make_printable(f"failed {format_title(run.labels, run.seed, varying, sys.maxsize)}: {reason}")
+                )
+        return lines
 
     def remaining(self) -> float | None:
         """Estimated seconds until all runs have ended, with as many concurrent runs as now."""
@@ -172,14 +196,31 @@ def read_snapshot(directory: Path, before: Snapshot | None = None) -> Snapshot:
     Raises:
         FileNotFoundError, ValueError: if resolved.json is missing or damaged.
     """
+    was_locked = is_locked(directory)  # first, since the launcher may finish while its runs are read
     plan = read_json(directory / "resolved.json")
     now = time.time()
     known = {run.directory: run for run in before.runs} if before is not None else {}
     runs = [_read_run(directory, entry, known.get(entry["directory"]), now) for entry in plan["runs"]]
     began = _read_mtime(directory / "env.json")
     elapsed = max(0.0, now - began) if began else 0.0
-    has_launcher = bool(read_lock_holders(directory)) or (directory / "slurm" / "jobs.json").exists()
-    return Snapshot(directory, plan.get("name", directory.name), runs, elapsed, has_launcher)
+    has_launcher = was_locked or bool(read_lock_holders(directory)) or (directory / "slurm" / "jobs.json").exists()
+    may_grow = was_locked and any(map(plan.get("selection", {}).get, ("seeds", "widen")))
+    name = plan.get("name", directory.name)
+    return Snapshot(directory, name, runs, elapsed, has_launcher, _get_rank_by(plan), may_grow)
+
+
+def read_rank_by(directory: Path) -> str | None:
+    """The quantity that decides a stored experiment, if it names one."""
+    try:
+        return _get_rank_by(read_json(directory / "resolved.json"))
+    except (OSError, ValueError):
+        return None
+
+
+def _get_rank_by(listing: Mapping[str, Any]) -> str | None:
+    if listing.get(RANKS_BY_TARGET):
+        return str(next(iter(listing["targets"])))
+    return listing.get("rank_by")
 
 
 def _read_run(experiment: Path, entry: Mapping[str, Any], known: RunState | None, now: float) -> RunState:
@@ -204,6 +245,8 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], known: RunState | None
     state |= {
         "status": status,
         "spec": record.spec,
+        "stage": entry.get("stage"),
+        "error": (record.error or {}).get("message"),
         "step": max(steps, default=None),
         "total_steps": record.total_steps,
         "loss": step_record.get("batch_loss"),

@@ -17,7 +17,8 @@ from gossipsim.execution.progress.titles import format_title
 from gossipsim.results import is_finite
 from gossipsim.results.cells import Run, clamp_rounding_error, read_local_nodes
 from gossipsim.results.lead import choose_metric
-from gossipsim.results.metrics import AVERAGED_MODEL, get_node_prefix
+from gossipsim.results.metrics import AVERAGED_MODEL, RELATIVE, get_node_prefix
+from gossipsim.results.rank_by import list_deciding_names
 
 STATUS_STYLES = {
     "complete": "green",
@@ -28,7 +29,7 @@ STATUS_STYLES = {
 }
 
 WIDE_TERMINAL = 110
-"""Terminal width from which bars are long and a metric is shown."""
+"""Terminal width from which bars are long and the speed is shown."""
 
 NARROW_TERMINAL = 72
 """Terminal width below which runs have no bars."""
@@ -96,11 +97,17 @@ class _ProgressView:
 
 
 def _render_runs(lines: Sequence[Line], varying: Collection[str], width: int) -> Table:
-    numbers = _list_number_columns(lines, with_metric=width >= WIDE_TERMINAL)
-    widths = [max(MIN_NUMBER_WIDTH, len(name), *map(len, texts)) for name, texts in numbers.items()]
+    numbers = _list_number_columns(lines, is_wide=width >= WIDE_TERMINAL)
+    widths = {name: max(MIN_NUMBER_WIDTH, len(name), *map(len, texts)) for name, texts in numbers.items()}
     bar_width = _choose_bar_width(width) if width >= NARROW_TERMINAL else 0
-    gaps = len(widths) + 1
-    title_width = max(MIN_TITLE_WIDTH, width - sum(widths) - bar_width - gaps)
+    room = width - sum(widths.values()) - len(widths) - 1
+    # A metric with a long name displaces the bar, and then the loss.
+    if room - bar_width < MIN_TITLE_WIDTH:
+        bar_width = 0
+    if room < MIN_TITLE_WIDTH:
+        del numbers["loss"]
+        room += widths["loss"] + 1
+    title_width = max(MIN_TITLE_WIDTH, room - bar_width)
 
     table = Table.grid(padding=(0, 1, 0, 0), collapse_padding=True)
     table.add_column(width=title_width, overflow="fold")
@@ -109,19 +116,21 @@ def _render_runs(lines: Sequence[Line], varying: Collection[str], width: int) ->
     if bar_width:
         table.add_column(width=bar_width)
         columns.append(["", *(_render_bar(line, bar_width) for line in lines)])
-    for (name, texts), size in zip(numbers.items(), widths, strict=True):
-        table.add_column(justify="right", width=size, no_wrap=True)
+    for name, texts in numbers.items():
+        table.add_column(justify="right", width=widths[name], no_wrap=True)
         columns.append([Text(name, style="dim"), *map(Text, texts)])
     for row in zip(*columns, strict=True):
         table.add_row(*row)
     return table
 
 
-def _list_number_columns(lines: Sequence[Line], *, with_metric: bool) -> dict[str, list[str]]:
+def _list_number_columns(lines: Sequence[Line], *, is_wide: bool) -> dict[str, list[str]]:
     columns = {"step": list(map(_format_steps, lines)), "loss": list(map(_format_loss, lines))}
-    if with_metric:
+    if is_wide:
         columns["latest"] = [line.metric for line in lines]
-    columns["node-steps/s"] = [format_speed(line.speed) for line in lines]
+        columns["node-steps/s"] = [format_speed(line.speed) for line in lines]
+    else:
+        columns["latest"] = [line.metric.removesuffix(" (nodes)") for line in lines]
     columns["ETA"] = list(map(_format_remaining, lines))
     return columns
 
@@ -172,10 +181,23 @@ def _render_overall(overall: Overall, width: int) -> Table:
     return table
 
 
-def format_main_metric(metrics: Mapping[str, Any], spec: Mapping[str, Any] | None = None) -> str:
-    """The main metric of a record, e.g. `test_accuracy 0.94`. `spec` is the configuration of its run."""
+def format_main_metric(
+    metrics: Mapping[str, Any],
+    spec: Mapping[str, Any] | None = None,
+    rank_by: str | None = None,
+    stage: str | None = None,
+) -> str:
+    """The main metric of a record, e.g. `test_accuracy 0.94`. `spec` is the configuration of its run.
+
+    For a best value or a cost, `rank_by` gives the metric behind it. A run that only tunes does not show its test
+    metrics, since they must not guide the search.
+    """
     record = {name: value for name, value in metrics.items() if is_finite(value)}
+    if stage == "tuning":
+        record = {name: value for name, value in record.items() if "test_" not in name}
     run = Run(Path(), key="", seed=0, labels={}, swept={}, spec=dict(spec or {}), history=[record])
+    if ranked := _format_ranked_metric(run, rank_by):
+        return ranked
     lead = choose_metric([run])
     if lead.metric is None:
         return ""
@@ -190,6 +212,17 @@ def format_main_metric(metrics: Mapping[str, Any], spec: Mapping[str, Any] | Non
     if lead.note:
         return f"{text} ({AVERAGED_MODEL})"
     return text
+
+
+def _format_ranked_metric(run: Run, rank_by: str | None) -> str:
+    for metric in map(run.metric, list_deciding_names(rank_by)):
+        name = metric.name if metric.source == "held" else metric.measured_field
+        if name not in run.recorded:  # a single record does not have the initial value
+            name = name.removeprefix(RELATIVE)
+        if (value := run.value(name)) is not None:
+            text = f"{name} {clamp_rounding_error(value, name, [run]):.4g}"
+            return f"{text} ({AVERAGED_MODEL})" if run.metric(name).is_averaged([run]) else text
+    return ""
 
 
 def format_duration(seconds: float | None) -> str:

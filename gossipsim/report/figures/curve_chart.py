@@ -59,6 +59,7 @@ def chart_curves(
     names = _name_lines(cells, facets)
     short_names = fit_names(names)
     looks = _choose_looks(cells, names, facets.styles, color_by)
+    by_name = group_by((index for index, curve in enumerate(curves) if curve is not None), lambda index: names[index])
     lines: list[LineData] = []
     drawn = []
     missing = []
@@ -68,9 +69,8 @@ def chart_curves(
             missing.append(f"{full_name} ({_explain_missing_curve(cell, x, metric)})")
             continue
         drawn.append((cell, curve))
-        lines += [
-            LineData.from_curve(short_names[name], title, looks[name], curve) for title in facets.list_titles(cell)
-        ]
+        label = short_names[name] + _mark_unfinished([cells[index] for index in by_name[name]], facets)
+        lines += [LineData.from_curve(label, title, looks[name], curve) for title in facets.list_titles(cell)]
     drawn_cells = [cell for cell, _ in drawn]
     is_guided = metric == "consensus" and x in _GUIDE_AXES and any(has_guide(*pair) for pair in drawn)
     target_look: dict[str, Any] = {"color": MUTED, "linestyle": "--", "linewidth": scale_line(0.8), "label": "target"}
@@ -91,9 +91,26 @@ def chart_curves(
     handles += [Line2D([], [], linestyle="", label=text) for text in missing]
     guide = GUIDE_LABEL if is_guided else ""
     levels = [] if target is None else [Line2D([], [], **target_look)]
+    is_final = all(cell.complete for cell in drawn_cells)  # a legend of styles cannot mark single lines
     return Chart(
-        drawn_cells, facets, draw, handles, levels, notes=missing, has_curves=True, explains_styles=True, guide=guide
+        drawn_cells,
+        facets,
+        draw,
+        handles,
+        levels,
+        notes=missing,
+        has_curves=True,
+        explains_styles=is_final,
+        guide=guide,
     )
+
+
+def _mark_unfinished(cells: Sequence[Cell], facets: Facets) -> str:
+    """The end of the legend entry that these cells share, each in its own panel."""
+    panels = [f'"{facets.get_title(cell)}"' for cell in cells if not cell.complete]
+    if len(panels) == len(cells):
+        return " (unfinished)"
+    return f" (unfinished in {', '.join(panels)})" if panels else ""
 
 
 def list_run_notes(members: Sequence[Cell]) -> list[str]:
@@ -107,7 +124,7 @@ def list_run_notes(members: Sequence[Cell]) -> list[str]:
     if absent := len(left_out) - diverged:
         notes.append(f"{format_count(absent, 'run')} without a result.")
     if unfinished := count_incomplete_plotted(members):
-        notes.append(f"{format_count(unfinished, 'incomplete run')} drawn up to the last record.")
+        notes.append(f"{format_count(unfinished, 'unfinished run')} drawn up to the last record.")
     return notes
 
 
@@ -166,7 +183,7 @@ def _color_by_setting(cells: Sequence[Cell], names: Sequence[str], setting: str,
 
 
 def _explain_missing_curve(cell: Cell, x: str, metric: str) -> str:
-    if not cell.plotted:
+    if not cell.complete and all(len(run.history) < 2 for run in cell.plotted):
         return ", ".join(dict.fromkeys(run.status for run in cell.runs))
     return explain_missing_axis(cell, x) or f"no {format_label(metric)}"
 

@@ -45,7 +45,7 @@ from gossipsim.report.figures.partition import collect_placements, draw_heat_map
 from gossipsim.report.figures.settings import Plot, configure_matplotlib, save_plot
 from gossipsim.report.figures.topology import draw_networks
 from gossipsim.report.figures.workers import Drawing, OnProgress, draw_all
-from gossipsim.report.opening import choose_opening, name_curve
+from gossipsim.report.opening import choose_opening, choose_unfinished_metric, name_curve
 from gossipsim.report.provenance import Provenance
 from gossipsim.report.references import split_references
 from gossipsim.report.style import Styles
@@ -206,7 +206,9 @@ def _plan_figures(cells: Sequence[Cell], main_axis: str) -> Iterator[tuple[str, 
     runs = [run for cell in cells for run in cell.plotted]
     metrics = report_metrics.select_curve_metrics(list_plotted_metrics(cells), COUNTERS, MAX_METRICS, cells[0].modes)
     main_metrics = report_metrics.select_main_metrics(metrics, cells[0].modes)
-    leading = [name_curve(cells, name) for name in filter(None, [choose_lead(cells).metric])]
+    leading = [
+        name_curve(cells, name) for name in filter(None, [choose_lead(cells).metric, choose_unfinished_metric(cells)])
+    ]
     for metric in dict.fromkeys([*leading, *metrics]):
         yield "curves", metric, main_axis, "history"
     for axis in list_extra_axes(runs, main_axis):

@@ -231,7 +231,7 @@ def _chart_curves(
     advice = advise_on_axis(cells, x)
     if not chart.cells:
         reasons = "; ".join([*chart.notes, *advice])
-        raise ValueError(f"no finished run has two values of {metric} to draw a line through: {reasons}")
+        raise ValueError(f"no run has two values of {metric} to draw a line through: {reasons}")
     for text in advice:
         warnings.warn(text, ExperimentWarning, stacklevel=5)
     if any(explain_missing_axis(cell, x) for cell in cells) and chart.notes:

@@ -56,7 +56,8 @@ def show_chart(chart: Chart, ax: Axes | None, experiment: str) -> Axes:
     else:
         first = ax
         entries = overlay_chart(chart, ax, titles[0], handles, experiment)
-    if chart.has_curves and len(entries) > 1:
+    has_unfinished = not all(cell.complete for cell in chart.cells)  # only the legend says so
+    if chart.has_curves and (len(entries) > 1 or has_unfinished):
         _add_legend(first, entries, below=len(titles) > 1, handle_length=3.5)  # fits every dash pattern
     elif entries and not chart.has_curves:  # among dots, its marks would look like data
         has_lines = any(isinstance(handle, Line2D) and handle.get_linestyle() != "None" for handle, _ in entries)

@@ -20,6 +20,7 @@ from gossipsim.report import metrics as report_metrics
 from gossipsim.report.curves import Curve, build_curve, choose_x_axis, thin_indices
 from gossipsim.report.facets import MAX_LINES, Facets
 from gossipsim.report.labels import join_labels
+from gossipsim.report.opening import choose_unfinished_metric
 from gossipsim.report.page import svg
 from gossipsim.report.scales import compute_limits, shows_start, spans_decades
 from gossipsim.report.style import DASHES, MARKERS, PALETTE, Style
@@ -137,7 +138,7 @@ def build_explorer(cells: Sequence[Cell], facets: Facets, lead: Lead, *, max_num
     payload: list[dict[str, Any]] = []
     left_out: list[str] = []
     positions = [_map_step_positions(cell) for cell in plotted_cells]
-    first = f"local_{lead.averaged}_mean" if lead.averaged else lead.metric
+    first = f"local_{lead.averaged}_mean" if lead.averaged else lead.metric or choose_unfinished_metric(cells)
     for records, metric in sorted(_iter_metrics(plotted_cells), key=lambda pair: pair != ("history", first)):
         # The main metrics come first, and are included even if they exceed the budget.
         if len(choices) >= report_metrics.MAX_MAIN_METRICS and pool.size > max_numbers:
@@ -372,9 +373,10 @@ def _build_legend(
         else:
             title = optimizer
             parts = [_format_filter_value(filter_.title, filter_.read(cell.coordinates)) for filter_ in differing]
+        text = " · ".join(parts) or (label if len(cells) > len(optimizers) else "")
         item = LegendItem(
             index,
-            " · ".join(parts) or (label if len(cells) > len(optimizers) else ""),
+            text if cell.complete else f"{text or title} (unfinished)",
             join_labels([optimizer, label]),
             svg.draw_legend_sample(style),
             _tag_cell(cell, filters),

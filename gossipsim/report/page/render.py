@@ -49,6 +49,7 @@ from gossipsim.results.races import get_task_and_model
 from gossipsim.results.rivals import compares_topologies
 from gossipsim.results.run_warnings import merge_stored_warnings
 from gossipsim.results.selection import format_edge_warnings, warn_about_sparse_evaluations
+from gossipsim.results.sharing import RUNNING_AT, format_progress
 from gossipsim.results.statistics import ROUNDING
 from gossipsim.results.within_round import advise_on_axis, advise_on_targets
 from gossipsim.utils.containers import flatten_nested
@@ -126,6 +127,7 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance,
         results=results,
         provenance=provenance,
         description=str((config or {}).get("description") or ""),
+        progress=_describe_progress(results),
         states=count_states(results),
         tiles=sections.build_tiles(results),
         sections=parts,
@@ -150,6 +152,13 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance,
         primary=choose_lead(results.cells, metric).metric,
         scripts=build_scripts(with_plotly=film is not None or any(part.explorer for part in parts)),
     )
+
+
+def _describe_progress(results: Results) -> str:
+    """A sentence for the copy of a running sweep; otherwise ""."""
+    path = results.directory / "resolved.json"
+    date = read_json(path).get(RUNNING_AT) if path.is_file() else None
+    return f"The sweep is still running. As of {date}, {format_progress(results)}." if date else ""
 
 
 def _locate_candidates(results: Results) -> list[Coordinates]:
