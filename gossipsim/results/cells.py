@@ -236,7 +236,7 @@ class Run:
 
         Imports the class of the model, builds it as for the run, and loads the stored parameters. A strategy's
         `server_model` replaces the mean. With `personal`, or if nodes never communicate, no node has the mean, and a
-        warning says so.
+        warning says so. The model of a `TableTask` with `standardize` takes standardized rows.
 
         Args:
             best: The model of the best evaluation instead of the last one. Needs `keep_best` or `patience`. Single
@@ -255,6 +255,7 @@ class Run:
 
         A model of peft becomes an adapter, and models of transformers and timm a folder that they load. Other models
         become a state dict in model.safetensors. The adapters of :class:`gossipsim.models.LoRA` are always merged.
+        For a standardized table, standardization.json has the `columns`, `shift` and `scale`.
 
         Args:
             merged: Add the adapters of peft to the weights of the base, and write the whole model.
