@@ -51,6 +51,7 @@ from gossipsim.results.files import (
     read_json,
     read_jsonl,
 )
+from gossipsim.results.hints import describe_missing_folder, refuses_axes_options
 from gossipsim.results.labels import Label
 from gossipsim.results.lead import choose_lead, prefers_own_data, select_terminal_metrics
 from gossipsim.results.lock import is_locked, read_lock_holders
@@ -279,6 +280,7 @@ class Results:
             rows.append(row)
         return rows
 
+    @refuses_axes_options
     def plot(
         self,
         metric: str | None = None,
@@ -834,7 +836,7 @@ def resolve_experiment(directory: Path | str) -> Path:
         if _wait_for_listing(candidate):
             return candidate
     if not path.is_dir():
-        raise FileNotFoundError(f"{path}: no such directory; give an experiment (exp_0001) or its workflow")
+        raise FileNotFoundError(describe_missing_folder(path))
     enclosing = find_enclosing_experiment(path)
     raise FileNotFoundError(
         f"{path}: neither an experiment (it has no resolved.json) nor a workflow (no exp_0001, exp_0002, ..."

@@ -269,3 +269,17 @@ def test_slips_with_results_lead_to_their_remedies():
     command = read_usage_error("export", "workflow/study", "-o", "model.pt").partition(": gossipsim ")[2]
     assert CliRunner().invoke(app, command).exit_code == 0
     assert Path("model/model.safetensors").exists()
+    with pytest.raises(TypeError, match=re.escape('.set_yscale("log")')):
+        results.plot(logy=True)
+
+
+def test_name_or_file_of_an_experiment_leads_to_its_folder():
+    Path("workflow/study").mkdir(parents=True)
+    assert read_usage_error("report", "study").endswith("results: workflow/study")
+    for text, ending in {
+        '{"name": "study"}': "results: workflow/study",
+        '{"name": "study", "workflow": "out"}': "creates: out",
+        "{": "or its workflow",
+    }.items():
+        Path("a.json").write_text(text)
+        assert read_usage_error("watch", "a.json").endswith(ending)
