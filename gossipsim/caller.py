@@ -85,8 +85,8 @@ def _release_parts() -> None:
         inputs.release_inputs()
 
 
-def warn_caller(messages: Iterable[str], *, show: bool = True) -> None:
-    """Issues an :class:`ExperimentWarning` for each message, at the line that has called gossipsim.
+def warn_caller(messages: Iterable[str], *, show: bool = True, category: type[Warning] = ExperimentWarning) -> None:
+    """Issues a warning for each message, at the line that has called gossipsim.
 
     Args:
         show: False for messages that are printed elsewhere. Filters and `catch_warnings` still receive them.
@@ -96,4 +96,4 @@ def warn_caller(messages: Iterable[str], *, show: bool = True) -> None:
         frame, level = frame.f_back, level + 1
     for message in messages:
         with nullcontext() if show else redirect_stderr(io.StringIO()):
-            warnings.warn(message, ExperimentWarning, stacklevel=level)
+            warnings.warn(message, category, stacklevel=level)

@@ -17,7 +17,7 @@ from typing import Any
 from gossipsim.builder.fingerprints import Fingerprint
 from gossipsim.results import MANIFEST, read_json, write_manifest
 from gossipsim.results.existing import StoredRun
-from gossipsim.results.files import INPUTS, RESULT_FILES, RUN_RECORD
+from gossipsim.results.files import INPUTS, RESULT_FILES, RUN_RECORD, keep_digest
 from gossipsim.results.run_record import RunRecord
 from gossipsim.trainers.checkpoints import CHECKPOINT_FOLDER, CheckpointFolder
 
@@ -81,8 +81,9 @@ def _try_to_link(original: Path, link: Path) -> bool:
     if os.name == "nt" or original.is_symlink():
         return False
     try:
-        os.link(original, link)
-        link.chmod(link.stat().st_mode & ~WRITE_PERMISSIONS)
+        with keep_digest(original):
+            os.link(original, link)
+            link.chmod(link.stat().st_mode & ~WRITE_PERMISSIONS)
     except OSError:  # a file system without links, another file system, or another user's file
         link.unlink(missing_ok=True)
         return False

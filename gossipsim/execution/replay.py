@@ -44,6 +44,7 @@ from gossipsim.objects.groups import reset_objects
 from gossipsim.results import read_json, read_jsonl, run_to_experiment
 from gossipsim.results.cells import OWN_LOOP_TRAINER
 from gossipsim.results.existing import StoredRun, read_stored_run
+from gossipsim.results.files import WEIGHTS, find_changed_weights
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.active_run import ActiveRun
 from gossipsim.trainers.checkpoints import CheckpointFolder
@@ -290,7 +291,9 @@ def _repeat_last_round(run: RunSpec, stored: StoredRun, folder: CheckpointFolder
     seconds = read_jsonl(stored.directory / "timing.jsonl")[-1]["train_seconds"] - shared["train_seconds"]
     if seconds > MAX_SECONDS or find_doubts(shared, processes=1).missing:
         return None
-    with np.load(stored.directory / "parameters.npz", allow_pickle=False) as arrays:
+    if find_changed_weights(stored.directory, stored.key):  # they would refute the intact runs of the method, too
+        raise _NoWitness
+    with np.load(stored.directory / WEIGHTS, allow_pickle=False) as arrays:
         expected = torch.from_numpy(arrays["params"])
 
     def has_same_rows(active: ActiveRun, _: Path) -> bool:

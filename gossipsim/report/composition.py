@@ -112,7 +112,13 @@ class Composition:
 
     def value(self, cell: str, path: str) -> str:
         """The value of a cell at one path, as text: ``alpha=0.1``, or only the name of a part such as a strategy."""
-        return self._format_values([path], self.swept[cell])
+        if (cell, path) not in self._value_texts:
+            self._value_texts[cell, path] = self._format_values([path], self.swept[cell])
+        return self._value_texts[cell, path]
+
+    @cached_property
+    def _value_texts(self) -> dict[tuple[str, str], str]:
+        return {}
 
     def _format_values(self, paths: list[str], values: Mapping[str, Any]) -> str:
         present = [path for path in paths if path in values]

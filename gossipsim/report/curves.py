@@ -181,8 +181,14 @@ def _find_end_of_error(run: Run, error: str) -> float:
 
 
 def thin_indices(length: int, points: int) -> list[int]:
-    """About `points` evenly spaced indices at most, including the last."""
-    return sorted({*range(0, length, -(-length // points)), length - 1})
+    """About `points` indices at most, including the first and the last."""
+    if length <= points:
+        return list(range(length))
+    # On a logarithmic axis, evenly spaced points would draw the first decades as one straight line.
+    count = points // 5
+    geometric = [round((length - 1) ** (k / count)) for k in range(count)]
+    stride = math.ceil(length / (points - count))
+    return sorted({*range(0, length, stride), *geometric, length - 1})
 
 
 def _share_steps(seeds: Sequence[Sequence[dict[str, Any]]]) -> bool:

@@ -74,6 +74,7 @@ from gossipsim.results.files import (
     RECORD_FILES,
     RESULT_FILES,
     TEMPORARY_SUFFIX,
+    ChangedResult,
     create_next_experiment,
     find_changed_files,
     find_experiments,
@@ -94,7 +95,7 @@ from gossipsim.results.files import (
 from gossipsim.results.lock import ExperimentLocked, LockHolder, lock_experiment, read_lock_holders
 from gossipsim.results.matching import run_matches
 from gossipsim.results.metrics import COUNTERS, Mode, Modes, higher_is_better, is_finite, is_number, mode_of
-from gossipsim.results.reading import ChangedResult, Results, load, resolve_experiment
+from gossipsim.results.reading import Results, load, resolve_experiment
 from gossipsim.results.selection import Candidate, Selection
 from gossipsim.results.states import FINAL_STATES, NEXT_STATES, RESULT_STATES, get_run_state
 from gossipsim.results.statistics import Comparison, Summary, compare, summarize

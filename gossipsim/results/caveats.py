@@ -2,7 +2,7 @@
 
 import itertools
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import NamedTuple
 
 from gossipsim.results.budgets import find_budget_counter, leaves_budget_unspent, read_budget
@@ -65,7 +65,7 @@ def _join_parts(parts: Sequence[str], rest: str) -> str:
 
 
 def _explain_cut_rounds(cells: Sequence[Cell], shown: Collection[str]) -> str:
-    cut = [name for cell, name in zip(cells, _name_cells(cells), strict=True) if cell.ends_within_round]
+    cut = [name for _, name in _name_affected(cells, lambda cell: cell.ends_within_round)]
     if not cut or (shown and all(get_metric(cells, metric).is_summary for metric in shown)):
         return ""
     caveat = "†: ends within a round, before its exchange."
@@ -76,10 +76,10 @@ def _explain_cut_rounds(cells: Sequence[Cell], shown: Collection[str]) -> str:
 
 def _explain_setbacks(cells: Sequence[Cell]) -> str:
     parts = []
-    for cell, name in zip(cells, _name_cells(cells), strict=True):
-        if runs := list(filter(ends_worse, cell.runs)):
-            seeds = f" in {len(runs)} of {len(cell.runs)} seeds" if len(cell.runs) > 1 else ""
-            parts.append(f"{name}{seeds}, with a train loss {format_losses(runs[0])}")
+    for cell, name in _name_affected(cells, lambda cell: any(map(ends_worse, cell.runs))):
+        runs = list(filter(ends_worse, cell.runs))
+        seeds = f" in {len(runs)} of {len(cell.runs)} seeds" if len(cell.runs) > 1 else ""
+        parts.append(f"{name}{seeds}, with a train loss {format_losses(runs[0])}")
     return f"Worse than the start: {_join_parts(sorted(parts), 'more')}." if parts else ""
 
 
@@ -99,9 +99,9 @@ def _explain_negative_errors(cells: Sequence[Cell], shown: Collection[str]) -> I
 
 def _explain_edges(cells: Sequence[Cell]) -> str:
     parts = []
-    for cell, name in zip(cells, _name_cells(cells), strict=True):
-        if edges := [f"the {side} {key.rpartition('.')[2]}" for key, side in cell.runs[0].edges.items()]:
-            parts.append(f"{name} has {' and '.join(edges)} tried")
+    for cell, name in _name_affected(cells, lambda cell: cell.runs[0].edges):
+        edges = [f"the {side} {key.rpartition('.')[2]}" for key, side in cell.runs[0].edges.items()]
+        parts.append(f"{name} has {' and '.join(edges)} tried")
     if not parts:
         return ""
     return f"Tuning ended at the edge of a grid, so better values may exist: {_join_parts(sorted(parts), 'more')}."
@@ -109,11 +109,11 @@ def _explain_edges(cells: Sequence[Cell]) -> str:
 
 def _explain_sparse_evaluations(cells: Sequence[Cell], shown: Collection[str]) -> str:
     """Names the two cheapest cells of the first race that its evaluations do not decide."""
-    names = dict(zip(map(id, cells), _name_cells(cells), strict=True))
     raced = [name for name in shown if is_error(get_metric(cells, name).field) or find_cost_race(cells, name)]
     error = next(iter(raced), None)
     if error is None:
         return ""
+    names = dict(zip(map(id, cells), _name_cells(cells), strict=True))
     races = {key: choose_race(members, error) for key, members in group_by(cells, get_task_and_model).items()}
     for _, rivals in sorted(group_rivals(cells).items()):
         race = races[get_task_and_model(rivals[0])]
@@ -127,16 +127,24 @@ def _explain_sparse_evaluations(cells: Sequence[Cell], shown: Collection[str]) -
     return ""
 
 
+def _name_affected(cells: Sequence[Cell], is_affected: Callable[[Cell], object]) -> list[tuple[Cell, str]]:
+    """The cells that a caveat concerns, with their names. Usually there is none, and naming many cells is slow."""
+    indices = [index for index, cell in enumerate(cells) if is_affected(cell)]
+    if not indices:
+        return []
+    names = _name_cells(cells)
+    return [(cells[index], names[index]) for index in indices]
+
+
 def _name_cells(cells: Sequence[Cell]) -> list[str]:
     return name_lines([cell.coordinates for cell in cells])
 
 
 def _explain_unspent_budgets(cells: Sequence[Cell]) -> str:
     unspent = []
-    for cell, name in zip(cells, _name_cells(cells), strict=True):
-        if leaves_budget_unspent(cell):
-            shares = [(cell.statistics(counter)[0] or 0.0) / limit for counter, limit in read_budget(cell).items()]
-            unspent.append((max(shares), name))
+    for cell, name in _name_affected(cells, leaves_budget_unspent):
+        shares = [(cell.statistics(counter)[0] or 0.0) / limit for counter, limit in read_budget(cell).items()]
+        unspent.append((max(shares), name))
     if not unspent:
         return ""
     parts = [f"{name} spent {share:.0%}" for share, name in sorted(unspent)]
@@ -169,11 +177,11 @@ def _pays_all_to_all(cell: Cell) -> bool:
 
 def _explain_statistics(cells: Sequence[Cell], shown: Collection[str]) -> str:
     """Gives the best averaged model of either kind, under the first condition that has both."""
-    names = dict(zip(map(id, cells), _name_cells(cells), strict=True))
     for rivals, metric in itertools.product(group_rivals(cells).values(), shown):
         averaged = find_fair_metric(rivals, metric)
         if averaged is None or not all(cell.values(averaged) for cell in rivals if read_statistics(cell)):
             continue
+        names = dict(zip(map(id, cells), _name_cells(cells), strict=True))
         values = defaultdict(list)
         for cell in filter(read_statistics, rivals):
             mean = cell.statistics(averaged)[0] or 0.0

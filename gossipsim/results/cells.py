@@ -4,16 +4,17 @@ Statistics are taken over the *complete* seeds of a cell. The others are left ou
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import MISSING, dataclass, field, fields, replace
-from functools import cached_property
+from functools import cached_property, wraps
 from os import PathLike
 from pathlib import Path
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, TypeVar, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gossipsim.caller import warn_caller
 from gossipsim.config.names import format_swept_value, shorten_paths
 from gossipsim.config.runs import Stage
 from gossipsim.given import find_object_paths
@@ -21,7 +22,7 @@ from gossipsim.results.arrival import find_arrival
 from gossipsim.results.columns import format_column
 from gossipsim.results.convergence import Verdict
 from gossipsim.results.coordinates import Coordinates, Grid
-from gossipsim.results.files import read_jsonl
+from gossipsim.results.files import WEIGHTS, ChangedResult, FileChange, find_changed_weights, read_jsonl
 from gossipsim.results.labels import Label
 from gossipsim.results.metrics import (
     AVERAGED_MODEL,
@@ -81,6 +82,7 @@ class Run:
         within: The settings in which its rivals agree with it; None if they are inferred.
         edges: For a run in `winners`, the tuned parameters whose value is the "smallest" or the "largest" one tried.
         rank_by: The quantity that decides its experiment; None if it is inferred.
+        changed_files: The files that differ from its manifest, each with `name`, `problem` and `is_missing`.
     """
 
     directory: Path
@@ -108,6 +110,7 @@ class Run:
     within: Sequence[str] | None = field(default=None, repr=False, compare=False)
     edges: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
     rank_by: str | None = field(default=None, repr=False, compare=False)
+    changed_files: tuple[FileChange, ...] = field(default=(), repr=False, compare=False)
 
     def __post_init__(self) -> None:
         vars(self)["_objects"] = find_object_paths(self.spec)  # keeps them alive for `model()` and `Results.config()`
@@ -314,6 +317,26 @@ class Run:
         return best_values
 
 
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+
+
+def cache_per_cell(function: _Function) -> _Function:
+    """Caches a function of a cell and of hashable arguments in that cell. Callers must not modify its result.
+
+    A report needs the same facts about a cell in every table, and again for each of its rivals.
+    """
+
+    @wraps(function)
+    def look_up(cell: "Cell", /, *args: Any, **kwargs: Any) -> Any:
+        cache = vars(cell).setdefault("_cache", {})
+        key = function, args, *kwargs.items()
+        if key not in cache:
+            cache[key] = function(cell, *args, **kwargs)
+        return cache[key]
+
+    return cast(_Function, look_up)
+
+
 @dataclass(frozen=True)
 class Cell:
     """The seeds of one task, model, optimizer and combination of swept values."""
@@ -321,6 +344,9 @@ class Cell:
     labels: dict[str, str]
     swept: dict[str, Any]
     runs: list[Run]
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "_cache"}
 
     @cached_property
     def coordinates(self) -> Coordinates:
@@ -361,15 +387,21 @@ class Cell:
         """Whether one of its runs ends within a round; see :attr:`Run.ends_within_round`."""
         return any(run.ends_within_round for run in self.runs)
 
+    @cache_per_cell
     def is_biased(self, metric: str | None = None) -> bool:
         """Whether one of its runs is lost; see :meth:`Run.is_lost`."""
         return any(run.is_lost(metric) for run in self.runs)
 
     def values(self, metric: str) -> dict[int, float]:
         """The value of each complete seed that has one; see :meth:`Run.value`."""
+        return dict(self._read_values(metric))
+
+    @cache_per_cell
+    def _read_values(self, metric: str) -> dict[int, float]:
         values = {run.seed: run.value(metric) for run in self.complete}
         return {seed: value for seed, value in values.items() if value is not None}
 
+    @cache_per_cell
     def summary(self, metric: str) -> Summary | None:
         """Mean, standard deviation and 95% confidence interval of the last values; None without values."""
         return summarize(self.values(metric).values())
@@ -599,13 +631,15 @@ def count_incomplete_plotted(cells: Iterable[Cell]) -> int:
 
 
 def find_parameters(run: Run) -> Path:
-    """The path of a run's parameters.npz. Raises FileNotFoundError with the reason if it has none."""
+    """The path of a run's parameters.npz. Warns if it has changed, and raises FileNotFoundError if there is none."""
     if run.own_loop:
         raise FileNotFoundError(
             f"{run.directory}: gs.Decentralized stores records, but no parameters; save the model in your script, "
             "for example with torch.save inside `with gossip.mean_model():`"
         )
-    path = run.directory / "parameters.npz"
+    path = run.directory / WEIGHTS
     if not path.exists():
         raise FileNotFoundError(f"{path}: no final parameters; the status of this run is {run.status!r}")
+    changes = find_changed_weights(run.directory, run.key)
+    warn_caller([f"{run.directory}: {change}" for change in changes], category=ChangedResult)
     return path

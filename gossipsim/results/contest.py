@@ -12,7 +12,15 @@ from typing import Literal, NamedTuple
 
 from gossipsim.results.budgets import find_budget_counter, leaves_budget_unspent, read_budget
 from gossipsim.results.caveats import list_caveats
-from gossipsim.results.cells import Cell, Run, clamp_rounding_error, get_metric, get_ranking_mode, has_negative_error
+from gossipsim.results.cells import (
+    Cell,
+    Run,
+    cache_per_cell,
+    clamp_rounding_error,
+    get_metric,
+    get_ranking_mode,
+    has_negative_error,
+)
 from gossipsim.results.differences import COST_TOLERANCE
 from gossipsim.results.frontier import choose_cost, read_cost
 from gossipsim.results.metrics import is_error
@@ -317,6 +325,7 @@ def _list_labels(cell: Cell) -> list[str]:
     return sorted(coordinate.label for coordinate in cell.coordinates.swept.values())
 
 
+@cache_per_cell
 def get_ranking_mean(cell: Cell, metric: str) -> float | None:
     """The mean that a cell is ranked by; None if the mean is biased, or rests on a clearly negative error."""
     mean, _ = cell.statistics(metric)

@@ -143,7 +143,7 @@ class Grid:
         A cell without a graph stands under what it has used, such as "server". Only if a sweep repeats it for every
         graph does each copy stay beside the cells on that graph, as their baseline.
         """
-        if path in cell:
+        if path in cell.labels:
             return Coordinate(cell[path], cell[path], cell[path])
         coordinate = cell.swept.get(path)
         if coordinate is None or path != TOPOLOGY or cell.graph_replacement is None or self.is_repeated(cell):
@@ -152,11 +152,13 @@ class Grid:
 
     def label(self, cell: Coordinates, path: str) -> str:
         """The label of :meth:`locate`, or ""."""
+        if path in cell.labels:
+            return cell.labels[path]
         coordinate = self.locate(cell, path)
         return "" if coordinate is None else coordinate.label
 
     def list_labels(self, cell: Coordinates, paths: Iterable[str]) -> tuple[str, ...]:
-        return tuple(self.label(cell, path) for path in paths)
+        return tuple([self.label(cell, path) for path in paths])
 
     def is_repeated(self, cell: Coordinates) -> bool:
         """Whether a cell uses no graph, but occurs with several."""

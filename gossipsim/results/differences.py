@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from gossipsim.config.names import format_spec, format_swept_value
 from gossipsim.config.sweep import get_tuned_path
 from gossipsim.config.trainer_options import list_options, read_cost_budget
-from gossipsim.results.cells import Cell
+from gossipsim.results.cells import Cell, cache_per_cell
 from gossipsim.results.columns import format_bytes
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.existing import align_specs
@@ -170,6 +170,7 @@ def _compare_digests(first: Mapping[str, Any], second: Mapping[str, Any]) -> Ite
             yield name, digest[:6], theirs[name][:6]
 
 
+@cache_per_cell
 def _read_record(cell: Cell) -> RunRecord:
     for run in cell.complete:
         with suppress(OSError, ValueError):

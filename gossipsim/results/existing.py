@@ -36,7 +36,7 @@ from gossipsim.config.names import (
 from gossipsim.config.runs import Plan, RunSpec, Stage, hash_json, select_key_fields, to_canonical_json
 from gossipsim.config.sweep import get_tuned_path, is_spec_path, set_at_path
 from gossipsim.introspection.own_code import iter_class_paths
-from gossipsim.results.cells import OWN_LOOP_TRAINER, Cell, Run
+from gossipsim.results.cells import OWN_LOOP_TRAINER, Cell, Run, cache_per_cell
 from gossipsim.results.files import INPUTS, LABELS, read_json, run_directory, unique_names, write_json
 from gossipsim.results.private_paths import hide_paths
 from gossipsim.results.rank_by import RANKS_BY_TARGET, begins_with_error
@@ -597,7 +597,7 @@ def _read_part(cell: Cell) -> _Part:
 
 def _merge_parts(parts: Sequence[_Part], *, assume_equal: bool) -> list[tuple[NamedCell, dict[int, Run]]]:
     """The joined cells, each with its runs by seed."""
-    aliases = _find_aliases(parts, assume_equal=assume_equal)
+    aliases = _find_aliases([_identify_inputs(part, assume_equal=assume_equal) for part in parts])
     groups: dict[tuple[str, bool], list[dict[int, Run]]] = {}
     joined = []
     for cell, own_specs, object_names, _ in parts:
@@ -617,25 +617,40 @@ def _merge_parts(parts: Sequence[_Part], *, assume_equal: bool) -> list[tuple[Na
     return joined
 
 
-def _find_aliases(parts: Sequence[_Part], *, assume_equal: bool) -> dict[str, str]:
-    """For the path of each object and each file, the first path with the same contents."""
+def _identify_inputs(part: _Part, *, assume_equal: bool) -> dict[str, str]:
+    """For the path of each object and each file, a text that stands for its contents."""
+    objects = part.object_digests
+    if assume_equal:
+        objects = dict(zip(part.object_names, number_duplicates([*part.object_names.values()]), strict=True))
+    return objects | {path: f"{Path(path).name} {sha256}" for path, sha256 in part.specs.get("files", {}).items()}
+
+
+def _find_aliases(inputs: Sequence[Mapping[str, str]]) -> dict[str, str]:
+    """For each path in the inputs of some cells, the first path with the same contents, if that is another one."""
     contents: dict[str, str] = {}
-    for part in parts:
-        objects = part.object_digests
-        if assume_equal:
-            objects = dict(zip(part.object_names, number_duplicates([*part.object_names.values()]), strict=True))
-        files = {path: f"{Path(path).name} {sha256}" for path, sha256 in part.specs.get("files", {}).items()}
-        for path, content in (objects | files).items():
+    for of_cell in inputs:
+        for path, content in of_cell.items():
             contents.setdefault(path, content)
-    first_paths: dict[str, str] = {}
-    return {path: first_paths.setdefault(content, path) for path, content in contents.items()}
+    first_paths = {content: path for path, content in reversed(contents.items())}
+    return {path: first_paths[content] for path, content in contents.items() if first_paths[content] != path}
 
 
 def align_specs(cells: Sequence[Cell]) -> list[dict[str, Any]]:
     """The spec of each cell as in archives, with one path for equal objects and for equal files; {} if unknown."""
-    aliases = _find_aliases([_read_part(cell) for cell in cells], assume_equal=False)
-    specs = [next((run.spec for run in cell.runs if run.spec), {}) for cell in cells]
-    return [_rename(hide_paths(spec), aliases) for spec in specs]
+    aliases = _find_aliases([_read_inputs(cell) for cell in cells])
+    specs = [_hide_paths_in_spec(cell) for cell in cells]
+    return [_rename(spec, aliases) for spec in specs] if aliases else specs
+
+
+@cache_per_cell
+def _read_inputs(cell: Cell) -> dict[str, str]:
+    return _identify_inputs(_read_part(cell), assume_equal=False)
+
+
+@cache_per_cell
+def _hide_paths_in_spec(cell: Cell) -> dict[str, Any]:
+    spec: dict[str, Any] = hide_paths(next((run.spec for run in cell.runs if run.spec), {}))
+    return spec
 
 
 def _rename(value: Any, aliases: Mapping[str, str]) -> Any:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 from gossipsim.utils.progress import note_progress
 from gossipsim.utils.write_errors import wrap_write_errors
@@ -258,7 +258,12 @@ MANIFEST = "manifest.json"
 RECORD_FILES = ("history.jsonl", "steps.jsonl", "nodes.jsonl", "timing.jsonl")
 """Files that grow during a run."""
 
-OUTCOME_FILES = ("parameters.npz", "summary.json")
+WEIGHTS = "parameters.npz"
+
+LARGE_BYTES = 1 << 20
+"""Hashing weights above this size takes longer than reading the records of a short run."""
+
+OUTCOME_FILES = (WEIGHTS, "summary.json")
 """Files written at the end of a run."""
 
 RESULT_FILES = (*RECORD_FILES, *OUTCOME_FILES)
@@ -311,51 +316,103 @@ def has_manifest(directory: Path) -> bool:
     return (directory / MANIFEST).exists()
 
 
+class ChangedResult(UserWarning):
+    """Files of a result have changed since they were written."""
+
+
+class FileChange(NamedTuple):
+    """How a file of a result differs from the manifest."""
+
+    name: str
+    problem: str
+    is_missing: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.name} {self.problem}"
+
+
 def find_changed_files(directory: Path, key: str, status: str) -> list[str]:
     """How the files of a result differ from the manifest, one text per file."""
+    return list(map(str, _compare_with_manifest(directory, {"key": key, "status": status})))
+
+
+def find_changed_records(directory: Path, key: str, status: str) -> list[FileChange]:
+    """The changes that a view of the records reports. It checks only the size of large weights."""
+    return _compare_with_manifest(directory, {"key": key, "status": status}, hashes_large_weights=False)
+
+
+def find_changed_weights(directory: Path, key: str) -> list[FileChange]:
+    """How the weights of a result differ from the manifest. Call it before reading them."""
+    return _compare_with_manifest(directory, {"key": key}, only=WEIGHTS)
+
+
+def _compare_with_manifest(
+    directory: Path, owner: Mapping[str, str], *, only: str | None = None, hashes_large_weights: bool = True
+) -> list[FileChange]:
+    """The changes of all files, or `only` of one. `owner` has the fields by which the manifest must name its run."""
+    changes = []
     try:
         manifest = read_json(directory / MANIFEST)
-        if (manifest["key"], manifest["status"]) != (key, status):
-            return [f"{MANIFEST} belongs to another run"]
-        differences = [
-            _describe_change(f"{directory}/{name}", name, entry) for name, entry in manifest["files"].items()
-        ]
+        if {field: manifest[field] for field in owner} != owner:
+            return [FileChange(MANIFEST, "belongs to another run")]
+        for name, entry in manifest["files"].items():
+            if only in (None, name):
+                trusts_size = not hashes_large_weights and name == WEIGHTS and entry["bytes"] > LARGE_BYTES
+                changes.append(_find_change(f"{directory}/{name}", name, entry, trusts_size=trusts_size))
     except FileNotFoundError:
         return []
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        return [f"{MANIFEST} is damaged ({type(error).__name__})"]
-    return [difference for difference in differences if difference]
+        return [FileChange(MANIFEST, f"is damaged ({type(error).__name__})")]
+    return list(filter(None, changes))
 
 
-def _describe_change(path: str, name: str, entry: dict[str, Any]) -> str:
-    """A description; "" if there is none."""
+def _find_change(path: str, name: str, entry: dict[str, Any], *, trusts_size: bool) -> FileChange | None:
+    written = entry["bytes"], entry["sha256"]
     try:
-        stat, written = os.stat(path), (entry["bytes"], entry["sha256"])
-        is_text = name.endswith(TEXT_SUFFIXES)
-        if _hash_file(path, stat) == written or (is_text and _hash_file(path, stat, lf=True) == written):
-            return ""
-        if stat.st_size != entry["bytes"]:
-            return f"{name} has {stat.st_size:,} bytes, {entry['bytes']:,} were written"
-        return f"{name} has a different SHA-256 than when it was written"
+        stat = os.stat(path)
+        has_same_size = stat.st_size == entry["bytes"]
+        if has_same_size and (trusts_size or _hash_file(path, stat) == written):
+            return None
+        if name.endswith(TEXT_SUFFIXES) and _hash_file(path, stat, lf=True) == written:
+            return None
     except FileNotFoundError:
-        return f"{name} is missing"
+        return FileChange(name, "is missing", is_missing=True)
+    if has_same_size:
+        return FileChange(name, "has a different SHA-256 than when it was written")
+    return FileChange(name, f"has {stat.st_size:,} bytes, {entry['bytes']:,} were written")
+
+
+_digests: dict[tuple[object, ...], tuple[int, str]] = {}
+"""The results of :func:`_hash_file`, since a process checks the files of an experiment more than once."""
+
+
+def _identify_contents(path: str, stat: os.stat_result, *, lf: bool = False) -> tuple[object, ...]:
+    """A key that changes with the contents of a file. A program can restore the mtime, but not the ctime."""
+    # All paths to a large file share a key. A small file can inherit the inode of another within one clock tick.
+    place = stat.st_dev if stat.st_size > LARGE_BYTES and stat.st_ino else path
+    return place, stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, lf
 
 
 def _hash_file(path: str, stat: os.stat_result, *, lf: bool = False) -> tuple[int, str]:
-    """Size and SHA-256 of a file; with `lf`, of a text with its original line endings.
+    """Size and SHA-256 of a file; with `lf`, of a text with its original line endings."""
+    key = _identify_contents(path, stat, lf=lf)
+    if key not in _digests:
+        with open(path, "rb") as file:
+            if lf:
+                text = file.read().replace(b"\r\n", b"\n")
+                _digests[key] = len(text), hashlib.sha256(text).hexdigest()
+            else:
+                _digests[key] = stat.st_size, hashlib.file_digest(file, "sha256").hexdigest()
+    return _digests[key]
 
-    Cached, since a process checks the files of an experiment more than once.
-    """
-    return _hash_file_cached(path, lf, stat.st_size, stat.st_ino, stat.st_mtime_ns)
 
-
-@lru_cache(maxsize=1 << 20)
-def _hash_file_cached(path: str, lf: bool, size: int, *_: int) -> tuple[int, str]:
-    with open(path, "rb") as file:
-        if not lf:
-            return size, hashlib.file_digest(file, "sha256").hexdigest()
-        text = file.read().replace(b"\r\n", b"\n")
-    return len(text), hashlib.sha256(text).hexdigest()
+@contextmanager
+def keep_digest(path: Path) -> Iterator[None]:
+    """A context for linking a file or setting its permissions, after which it need not be hashed again."""
+    digest = _digests.get(_identify_contents(str(path), path.stat()))
+    yield
+    if digest is not None:
+        _digests[_identify_contents(str(path), path.stat())] = digest
 
 
 def set_aside(directory: Path) -> Path:

@@ -46,7 +46,8 @@ from gossipsim.results.files import (
     LABELS,
     LAST_USED,
     RUN_RECORD,
-    find_changed_files,
+    ChangedResult,
+    find_changed_records,
     find_experiments,
     read_json,
     read_jsonl,
@@ -95,10 +96,6 @@ _START_SECONDS = 30.0
 
 _WRITE_SECONDS = 0.1
 """Seconds in which a launcher finishes a line, or moves the files of a run."""
-
-
-class ChangedResult(UserWarning):
-    """Files of a result have changed since they were written."""
 
 
 @dataclass(frozen=True)
@@ -617,7 +614,8 @@ def load(directory: Path | str, *others: Path | str, assume_equal: bool = False)
     """Reads the results of an experiment. For a workflow directory, it reads the experiment that was used last.
 
     Files of a run that are damaged are left out. A :class:`ChangedResult` warning and :attr:`Run.doubts` list them,
-    with all other files that have changed since they were written.
+    with all other files that have changed since they were written. Weights above 1 MiB are checked only by their size
+    until they are used.
 
     If several experiments are joined:
 
@@ -884,7 +882,7 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], declared_modes: Modes)
     status = record.state
     started = status != "missing"
     key = record.key or entry["key"]
-    changed = find_changed_files(directory, key, status) if status in RESULT_STATES else []
+    changed = find_changed_records(directory, key, status) if status in RESULT_STATES else []
     summary: dict[str, Any] = files.json("summary.json") if started else {}
     recorded_modes = summary.get("metric_modes", {})
     modes = merge_modes(recorded_modes, declared_modes)
@@ -905,7 +903,8 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], declared_modes: Modes)
         steps=files.read_records("steps.jsonl") if started else [],
         timing=files.read_records("timing.jsonl") if started else [],
         summary=summary,
-        doubts=changed or files.damaged,
+        doubts=list(map(str, changed)) or files.damaged,
+        changed_files=tuple(changed),
         modes=modes,
         revision=record.revision,
     )

@@ -100,6 +100,8 @@ def group_rivals(cells: Sequence[Cell]) -> dict[tuple[str, ...], list[Cell]]:
 def is_comparable(cells: Sequence[Cell], metric: str) -> bool:
     """Whether a metric measures the same among all rivals. Other conditions may have other feasible sets."""
     resolved = get_metric(cells, metric)
+    if not resolved.depends_on_set:
+        return True
     groups = group_rivals(cells).values()
     return all(resolved.is_comparable(run for cell in rivals for run in cell.runs) for rivals in groups)
 

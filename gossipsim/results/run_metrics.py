@@ -120,20 +120,23 @@ class Metric:
             return self.name.partition("_to_")[2].rpartition("_")[0]
         return self.field
 
+    @property
+    def depends_on_set(self) -> bool:
+        """Whether it refers to the feasible set of a run."""
+        known = KNOWN_METRICS.get(self.measured_field.removeprefix(RELATIVE))
+        return known is not None and known.depends_on_set
+
     def is_comparable(self, runs: Iterable[RecordedRun]) -> bool:
         """Whether it measures the same in these runs. Each feasible set has its own optimum and Frank-Wolfe gap."""
         runs = [run for run in runs if run.history]
-        if len(runs) < 2:
+        if len(runs) < 2 or not self.depends_on_set:
             return True
         field = self.measured_field
-        known = KNOWN_METRICS.get(field.removeprefix(RELATIVE))
-        if known is None or not known.depends_on_set:
-            return True
         measured = [run for run in runs if _read_last(run, field) is not None]
         if field == "distance" and not any("suboptimality" in run.recorded for run in measured):
             return True  # without an optimum, it is the user's own, such as the distance from a true signal
         sets = list(group_by(measured, _identify_feasible_set).values())
-        if known is KNOWN_METRICS["fw_gap"]:  # it grows with the set, even if the optimum stays
+        if field.removeprefix(RELATIVE) == "fw_gap":  # it grows with the set, even if the optimum stays
             return len(sets) <= 1
         return all(_share_optimum(sets[0], other) for other in sets[1:])
 

@@ -12,7 +12,7 @@ from gossipsim.caller import warn_caller
 from gossipsim.config.runs import hash_json
 from gossipsim.results.archive import RUN_FILES, encode_archive, write_files
 from gossipsim.results.cells import Run
-from gossipsim.results.files import LABELS, RUN_RECORD, read_json, read_jsonl, unique_names, write_bytes
+from gossipsim.results.files import LABELS, RUN_RECORD, WEIGHTS, read_json, read_jsonl, unique_names, write_bytes
 from gossipsim.results.lock import is_locked
 from gossipsim.results.private_paths import hide_paths, hide_paths_in_code
 from gossipsim.results.reading import Results, load
@@ -24,9 +24,6 @@ RUNNING_AT = "running_at"
 
 _LOCAL_FIELDS = ("import_path", "launcher")
 """Fields of env.json and run.json with folders and the host name."""
-
-_DELETED_WEIGHTS = "parameters.npz is missing"
-"""The doubt about a run whose weights were deleted to free the disk. An archive omits them anyway."""
 
 
 def is_running(results: Results) -> bool:
@@ -56,7 +53,9 @@ def write_archive(results: Results, path: Path) -> list[str]:
         ValueError: if files of a run have changed, or the study is too large.
     """
     for run in results.runs:
-        doubts = [doubt for doubt in run.doubts if doubt != _DELETED_WEIGHTS]
+        doubts = run.doubts
+        if run.changed_files:  # users delete weights to free the disk, and an archive omits them anyway
+            doubts = [str(file) for file in run.changed_files if not (file.name == WEIGHTS and file.is_missing)]
         if doubts:  # an archive has no manifests, so its readers would not be warned
             raise ValueError(f"{run.directory}: {', '.join(doubts)}; run the experiment again before the export")
     records = _collect_records(results)

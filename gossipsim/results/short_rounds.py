@@ -8,7 +8,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from gossipsim.results.cells import Cell, Run
+from gossipsim.results.cells import Cell, Run, cache_per_cell
 from gossipsim.results.metrics import select_round_ends
 from gossipsim.results.within_round import DEFAULT_LOCAL_STEPS
 from gossipsim.utils.containers import get_nested
@@ -24,6 +24,7 @@ class ShortRound(NamedTuple):
         return f"{self.steps} of {self.whole} steps"
 
 
+@cache_per_cell
 def find_short_round(cell: Cell) -> ShortRound | None:
     """The last round of a cell that gossips on a graph, if it is short."""
     for run in cell.complete:

@@ -142,13 +142,13 @@ def test_result_that_restarts_while_it_is_read_is_not_changed(place, monkeypatch
     place.run(config())
     before = gs.load("wf")
 
-    def restart(directory, *args, original=reading.find_changed_files):
+    def restart(directory, *args, original=reading.find_changed_records):
         set_status(directory, "running")
         (directory / "history.jsonl").unlink()
         return original(directory, *args)
 
     with monkeypatch.context() as patch:
-        patch.setattr(reading, "find_changed_files", restart)
+        patch.setattr(reading, "find_changed_records", restart)
         assert gs.load("wf").runs[0].status == "running"
     [copy] = copy_records(before, None).runs
     assert (copy.status, copy.history) == ("complete", before.runs[0].history)

@@ -25,7 +25,13 @@ from gossipsim.report.page import svg
 from gossipsim.report.scales import compute_limits, shows_start, spans_decades
 from gossipsim.report.style import DASHES, MARKERS, PALETTE, Style
 from gossipsim.results import COUNTERS, LABELS, Cell, is_finite
-from gossipsim.results.cells import build_grid, count_incomplete_plotted, label_metric, list_plotted_metrics
+from gossipsim.results.cells import (
+    build_grid,
+    cache_per_cell,
+    count_incomplete_plotted,
+    label_metric,
+    list_plotted_metrics,
+)
 from gossipsim.results.coordinates import TOPOLOGY, Coordinates, Grid, is_name
 from gossipsim.results.labels import Label
 from gossipsim.results.lead import Lead
@@ -313,7 +319,8 @@ def _pool_lines(
         cell = cells[index]
         steps = [int(step) for step in by_step.x]
         heights = _pool_heights(by_step, pool, points, start=start)
-        for axis in CURVE_AXES if records == "history" else ("step",):
+        axes = _list_recorded_axes(cell) if records == "history" else ["step"]
+        for axis in axes:
             step_to_x = positions[index].get(axis, {})
             if axis == "step":
                 x, y_arrays = list(by_step.x), heights
@@ -327,6 +334,12 @@ def _pool_lines(
                 x_array = pool.add(round_values((x[k] for k in thin_indices(len(x), points)), digits=8))
                 lines.setdefault(axis, {})[index] = [x_array, *y_arrays]
     return lines
+
+
+@cache_per_cell
+def _list_recorded_axes(cell: Cell) -> list[str]:
+    names = {name for run in cell.plotted for record in run.history_with_costs for name in record}
+    return [axis for axis in CURVE_AXES if axis in names]
 
 
 def _pool_heights(line: Curve, pool: _ArrayPool, points: int, *, start: bool) -> tuple[int, int | None, int]:
