@@ -38,6 +38,7 @@ from gossipsim.results import Results
 from gossipsim.spec import BuildError, build, is_spec
 from gossipsim.spec.build import Spec
 from gossipsim.spec.built import PathWithDefaults
+from gossipsim.spec.formulas import advise_step_rule
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import expand_short_name
 from gossipsim.spec.signature import Default
@@ -112,7 +113,8 @@ def minimize(
             steps show that this is too large or too small.
         step_size: Step size of Frank-Wolfe, such as `"1/(t+1)**0.75"`. None: 2/(t+2) from t = 0, or the rule of the
             strategy's paper.
-        schedule: A function or class that creates an lr_scheduler from an optimizer. It steps after every step.
+        schedule: A rule of the step k = 0, 1, ... that multiplies the rate, such as `lambda k: 1 / (k + 1) ** 0.5`.
+            Or a function or class that creates an lr_scheduler from an optimizer, which steps after every step.
         steps: Local steps per node. The default does not limit a `budget`.
         tol: Tolerance for convergence. A run stops at the first evaluation at which its measure of optimality and the
             nodes' distance from their mean are at most `tol`. None: it takes all steps.
@@ -268,7 +270,10 @@ class _Methods:
 
     def list_unused(self) -> dict[str, bool]:
         """Warnings about step sizes that no optimizer takes, and whether they apply."""
-        remedies = {"lr": "no optimizer takes it; FrankWolfe takes step_size", "step_size": "only FrankWolfe takes it"}
+        remedies = {
+            "lr": "no optimizer takes it; FrankWolfe takes step_size",
+            "step_size": f"only FrankWolfe takes it; {advise_step_rule()}",
+        }
         return {
             f"{name} has no effect: {remedy}": self._given[name] is not None and name not in self._used
             for name, remedy in remedies.items()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import re
+import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
@@ -14,9 +15,10 @@ from gossipsim.config import ConfigError
 from gossipsim.config.choices import Sweep, split_partial, unfold
 from gossipsim.config.json_source import to_json
 from gossipsim.config.names import format_candidate_name, format_spec
-from gossipsim.given import is_instance, is_scheduler
+from gossipsim.given import is_instance, is_scheduler, object_to_spec
 from gossipsim.spec import BuildError, build
 from gossipsim.spec.built import PathWithDefaults
+from gossipsim.spec.kinds import is_rule_class
 from gossipsim.spec.short_names import expand_short_name
 
 DEFAULT_OPTIMIZER = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9}}
@@ -110,9 +112,38 @@ def _schedule_to_spec(scheduler: Any, every: str | None) -> dict[str, Any]:
         return value(optimizer)
 
     is_function = inspect.isfunction(value) or (callable(value) and "optimizer" not in _list_parameter_names(value))
-    factory = schedule if is_function and not is_scheduler(value) else value
+    factory = value
+    if is_function and not is_scheduler(value):
+        factory = _rule_to_spec(value) or schedule
     spec = to_full_spec(factory if name is None else NamedValue(factory, name))
     return {"schedule": spec | ({"every": every} if every else {})}
+
+
+def _rule_to_spec(function: Any) -> dict[str, Any] | None:
+    """The spec of a rule of the step, or of its class; None for a function of the optimizer."""
+    from gossipsim.world.isolation import call_isolated
+
+    target = getattr(function, "func", function)
+    if is_rule_class(target) or type(function).__module__.startswith("gossipsim.optim."):
+        return to_full_spec(function)
+    if inspect.isclass(target) or _list_parameter_names(function)[:1] in (["optimizer"], ["opt"]):
+        return None
+    # A function of the optimizer may count its calls or keep its argument, so the trial runs in a fork.
+    if not call_isolated([functools.partial(_maps_steps_to_numbers, function)])[0]:
+        return None
+    inner = object_to_spec(function, inside=True)
+    return {"class": "gossipsim.optim.decay.StepRule", "params": {"function": inner}, "name": format_spec(inner)}
+
+
+def _maps_steps_to_numbers(function: Callable[[Any], Any]) -> bool:
+    import torch
+
+    # Faulty rules count, too, so that their errors are about the step: 1 / log(k), or torch.sqrt of an integer.
+    for step in (0, 2, torch.tensor(2.0)):
+        with suppress(Exception), warnings.catch_warnings(action="ignore"):
+            float(function(step))
+            return True
+    return False
 
 
 def _list_parameter_names(function: object) -> list[str]:

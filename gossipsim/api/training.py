@@ -145,8 +145,10 @@ def train(
         optimizer: Optimizer, its class, or a function that creates it from the parameters. If the argument of that
             function is called `model`, it gets the model instead. None: SGD with lr=0.05 and momentum=0.9.
         lr: Learning rate, which overrides the one in `optimizer`. :func:`tune` selects the best of several.
-        schedule: An lr_scheduler, or a function or class that creates one from an optimizer.
-        schedule_every: When the scheduler steps: "epoch", the default, or "step".
+        schedule: A rule of the step k = 0, 1, ... that multiplies the rate, such as `lambda k: 1 / (k + 1) ** 0.5`.
+            Or an lr_scheduler, or a function or class that creates one from an optimizer.
+        schedule_every: When the schedule advances: every "epoch" or "step". Default: "epoch" for a scheduler, and
+            "step" for a rule. With `epochs`, a rule has no default.
         epochs: Passes over the data. Default: 10, unless there is a `budget`.
         steps: Local steps per node, instead of `epochs`.
         batch_size: Batch size per node. Default: the DataLoader's, or 32. None: all samples of a node.
@@ -282,11 +284,14 @@ def _make_task_entry(arguments: Mapping[str, Any]) -> dict[str, Any]:
     share_weights([models, expand_sweep(arguments["initial"]), expand_sweep(arguments["optimizer"])])
     specs = [expand_short_name("model", to_spec(as_factory(value))) for value in models]
     functions = {name: arguments[name] for name in _FUNCTION_ARGUMENTS}
+    schedules = expand_sweep(arguments["schedule"])
+    has_schedule = any(split_name(scheduler)[0] is not None for scheduler in schedules)
     optimizers = []
     for value in expand_sweep(arguments["optimizer"]):
-        for scheduler in expand_sweep(arguments["schedule"]):
+        for scheduler in schedules:
             optimizer = optimizer_to_spec(choose_optimizer(value, scheduler, lr), lr, specs, [model, functions])
-            optimizers.append(add_schedule(optimizer, scheduler, arguments["schedule_every"]))
+            is_baseline = has_schedule and split_name(scheduler)[0] is None
+            optimizers.append(add_schedule(optimizer, scheduler, None if is_baseline else arguments["schedule_every"]))
     names = ("test", "val", "input", "target", *_FUNCTION_ARGUMENTS, "tokenizer", "max_length")
     task = _make_task_spec(arguments["train"], {name: arguments[name] for name in names})
     return {"task": task, "models": specs, "optimizers": optimizers}

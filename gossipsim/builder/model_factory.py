@@ -35,9 +35,10 @@ from gossipsim.builder.models import (
     prepare_model,
 )
 from gossipsim.builder.optimizer_trials import OptimizerTraits, try_optimizer
-from gossipsim.builder.schedules import wrap_scheduler
+from gossipsim.builder.schedules import build_rule_scheduler, wrap_scheduler
 from gossipsim.config import RunSpec
 from gossipsim.config.build_errors import config_errors_at
+from gossipsim.config.runs import is_step_rule
 from gossipsim.data.problem import Problem
 from gossipsim.given import is_scheduler
 from gossipsim.objects.optimizers import list_parameters
@@ -223,6 +224,8 @@ def build_node_optimizer(spec: Spec, model: nn.Module) -> tuple[torch.optim.Opti
         scheduler = _build_scheduler(
             {key: value for key, value in schedule.items() if key != "every"}, optimizer, model
         )
+        if is_step_rule(schedule):
+            return optimizer, build_rule_scheduler(scheduler, optimizer)
         if is_scheduler(scheduler) and not {*list_parameters(scheduler.optimizer)} & {*list_parameters(optimizer)}:
             raise ValueError("the scheduler belongs to another optimizer; a function must use its argument")
         return optimizer, wrap_scheduler(schedule["class"], scheduler)

@@ -25,6 +25,7 @@ from gossipsim.builder.optimum import explain_unused_optimum
 from gossipsim.builder.probe import build_trainer, depends_on_length, probe, probe_seed
 from gossipsim.builder.rank_by import check_rank_by, declare_target
 from gossipsim.builder.run_objects import RunObjects
+from gossipsim.builder.schedules import check_rule_unit, describe_rule_starts
 from gossipsim.builder.shared_draws import list_shared_draws
 from gossipsim.builder.task_loading import TaskLoader
 from gossipsim.builder.trials import run_seed_trials, run_trials, try_reading_in_fork
@@ -32,6 +33,7 @@ from gossipsim.builder.warnings import warn_seed, warn_targets
 from gossipsim.config import ConfigError, Issue, Plan, RunSpec
 from gossipsim.config.build_errors import BuildErrors, locate_errors
 from gossipsim.config.origins import sort_issues
+from gossipsim.config.runs import is_step_rule
 from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.run_warnings import list_settings, merge_warnings
 from gossipsim.spec.formulas import uses_seed
@@ -61,6 +63,7 @@ class _CheckedRun:
     shared_draws: Sequence[str] = ()
     uses_graph: bool = False
     is_as_published: bool = False
+    rule_start: tuple[str, float] | None = None  # the unit and the first rate, if the schedule is a rule
 
 
 def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
@@ -123,10 +126,11 @@ def _complete_plan(plan: Plan, outcomes: Sequence[_CheckedRun], fork_problem: st
     runs = [outcome.run for outcome in outcomes]
     if fork_problem is not None:
         runs = [replace(run, fork_problem=fork_problem) for run in runs]
+    about_rules = describe_rule_starts([outcome.rule_start for outcome in outcomes if outcome.rule_start])
     return replace(
         plan,
         runs=runs,
-        notes=plan.notes.union(*(outcome.notes for outcome in outcomes)),
+        notes=plan.notes.union(about_rules, *(outcome.notes for outcome in outcomes)),
         shared_draws=plan.shared_draws.union(*(outcome.shared_draws for outcome in outcomes)),
         graph_users=plan.graph_users.union(outcome.run.communication for outcome in outcomes if outcome.uses_graph),
         expected_warnings=plan.expected_warnings.union(_list_expected_warnings(outcomes)),
@@ -179,6 +183,8 @@ class _RunChecker:
                 about_seed = warn_seed(run, objects.trainer, objects.algorithm, facts)
                 return _CheckedRun(run, list(map(run.origins.locate, about_seed)))
         self._probed = None  # it holds the data of the last cell
+        with locate_errors(run.origins):
+            check_rule_unit(run)
         objects, facts = probe(run)
         if self.fork_problem is None:
             self.fork_problem = cached("fork problem", select_specs(run, "model"), lambda: try_reading_in_fork(objects))
@@ -188,6 +194,9 @@ class _RunChecker:
             notes.append(facts.task.job)
         if reason := explain_unused_optimum(objects, facts.optimizer.oracles):
             notes.append(f"suboptimality is not recorded, since the task's optimum does not apply: {reason}")
+        rule_start = None
+        if facts.schedule is not None and is_step_rule(run.optimizer["schedule"]):
+            rule_start = run.optimizer["schedule"]["every"], facts.schedule.first_rate
         has_own_graph = uses_seed(run.network["topology"])
         # The user's classes may draw from the seed when they are built, and the number of rounds may depend on it.
         has_own_parts = has_user_code([run.trainer, run.strategy, run.network])
@@ -201,6 +210,7 @@ class _RunChecker:
             shared_draws=list(list_shared_draws(objects.run, objects.algorithm)),
             uses_graph=objects.algorithm.uses_graph,
             is_as_published=all(warning.kind != VARIANT_WARNING for warning in warnings),
+            rule_start=rule_start,
         )
 
 

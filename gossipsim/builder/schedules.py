@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import inspect
+import math
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from itertools import pairwise
 from typing import Any, NamedTuple
 
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LambdaLR
 
+from gossipsim.config import RunSpec
+from gossipsim.config.build_errors import config_error
+from gossipsim.config.runs import is_step_rule
 from gossipsim.engines.optimizer_state import restore_scheduler, scheduler_to_tree
 from gossipsim.spec import format_error_line
 from gossipsim.spec.build import Spec
 from gossipsim.trainers.early_stopping import MetricScheduler
+from gossipsim.utils.spelling import spell_entry
 
 COUNTER_PARAMS = frozenset({"epoch", "step", "iteration", "t", "num_updates"})
 """Parameter names for the number of the epoch or step in `step` of a scheduler."""
@@ -86,6 +92,48 @@ def wrap_scheduler(name: str, scheduler: Any) -> Any:
     raise ValueError(f"{name}.step needs {', '.join(required)}; it can get either `epoch` or `metrics`")
 
 
+def build_rule_scheduler(rule: Callable[[int], Any], optimizer: Optimizer) -> LambdaLR:
+    """A scheduler that multiplies the rates by a rule of the step.
+
+    Raises:
+        ValueError: The rule divides by zero at the start.
+    """
+    remedy = "it counts from 0, so write k + 1 in place of k"
+
+    def compute_factor(step: int) -> float:
+        try:
+            factor = float(rule(step))
+        except ZeroDivisionError as error:
+            if step > 0:
+                raise
+            raise ValueError(f"the rule divides by zero at k = 0; {remedy}") from error
+        if not math.isfinite(factor):  # numpy and torch divide by zero without an error
+            problem = f"the rule gives {factor} at k = {step}"
+            raise ValueError(problem if step > 0 else f"{problem}; {remedy}")
+        return factor
+
+    return LambdaLR(optimizer, compute_factor)
+
+
+def check_rule_unit(run: RunSpec) -> None:
+    """Refuses a rule without a unit in a run of epochs: `lambda epoch: ...` is as likely as `lambda step: ...`."""
+    if not is_step_rule(run.optimizer.get("schedule")) or run.origins.is_written(("optimizer", "schedule", "every")):
+        return
+    given = {name for name, value in run.trainer["params"].items() if value is not None}
+    if "steps" in given or ("budget" in given and "epochs" not in given):
+        return
+    choices = " or ".join(spell_entry("optimizer.schedule.every", unit) for unit in ("step", "epoch"))
+    raise config_error("optimizer.schedule", f"in a run of epochs, a rule may count steps or epochs; set {choices}")
+
+
+def describe_rule_starts(starts: Collection[tuple[str, float]]) -> Iterator[str]:
+    """A line for each unit that rules count, from the unit and the first rate of each run."""
+    for unit in sorted({unit for unit, _ in starts}):
+        rates = sorted({rate for counted, rate in starts if counted == unit})
+        first = f"{rates[0]:g}" if len(rates) == 1 else f"{rates[0]:g} to {rates[-1]:g}"
+        yield f"the schedule multiplies lr and counts {unit}s from 0: the first rate is {first}"
+
+
 def warn_replaced_rate(spec: Spec, optimizer: Optimizer) -> Iterator[str]:
     """Muon's `adam_lr`, if a scheduler such as OneCycleLR has given all groups one rate instead."""
     rates = {group.get("initial_lr") for group in optimizer.param_groups}
@@ -111,6 +159,7 @@ class ScheduleTrace(NamedTuple):
         rates: The sum of the groups' learning rates after each step.
         misfit: What the rates show if the schedule does not fit the run, such as "is negative after 30 of 60 steps".
         mode: "min" or "max" for a scheduler that follows a metric.
+        first_rate: The learning rate of the first group in the first step.
     """
 
     steps: int
@@ -119,6 +168,7 @@ class ScheduleTrace(NamedTuple):
     rates: list[float]
     mode: str | None
     misfit: str | None = None
+    first_rate: float = 0.0
 
 
 def simulate_schedule(optimizer: Optimizer, scheduler: Any, steps: int) -> ScheduleTrace:
@@ -131,7 +181,8 @@ def simulate_schedule(optimizer: Optimizer, scheduler: Any, steps: int) -> Sched
     trace = ScheduleTrace(
         steps, tuple(_find_unreached_phases(scheduler, steps)), tuple(_find_rising_cosines(scheduler, steps)), [], mode
     )
-    first_rate = _sum_rates(optimizer)
+    trace = trace._replace(first_rate=float(optimizer.param_groups[0].get("lr") or 0))
+    first_sum = _sum_rates(optimizer)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # torch warns of steps of the scheduler before those of the optimizer
         for step in range(min(steps, MAX_SIMULATED_STEPS)):
@@ -145,7 +196,7 @@ def simulate_schedule(optimizer: Optimizer, scheduler: Any, steps: int) -> Sched
         has_rates = any(group.get("initial_lr") or group.get("lr") for group in optimizer.param_groups)
         if mode is not None or not has_rates or steps > MAX_SIMULATED_STEPS:
             return trace
-        rates = [first_rate, *trace.rates]
+        rates = [first_sum, *trace.rates]
         return trace._replace(misfit=_judge_rates(rates) or _find_later_end(optimizer, scheduler, rates))
 
 

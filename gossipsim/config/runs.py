@@ -21,6 +21,7 @@ from gossipsim.files.paths import resolve_input_path
 from gossipsim.spec import Path, expand_class_paths, is_spec, normalize_spec
 from gossipsim.spec.build import Spec, iter_specs
 from gossipsim.spec.formulas import find_seed_formulas, substitute_seed, sweeps_seed
+from gossipsim.spec.kinds import is_rule_class
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.utils.hooks import get_hook
 
@@ -200,11 +201,17 @@ def strip_names(value: Any) -> Any:
     return copy.deepcopy(value)
 
 
+def is_step_rule(spec: Any) -> bool:
+    """Whether a spec builds a function of the step, as opposed to a scheduler."""
+    return is_spec(spec) and is_rule_class(locate_or_none(str(spec["class"])))
+
+
 def finalize_spec(spec: str | Mapping[str, Any]) -> Spec:
     """A normalized spec, with defaults for the further keys of an optimizer."""
     final = normalize_spec(expand_class_paths(normalize_spec(spec)))
     if final.get("schedule") is not None:
-        schedule = final["schedule"] = {"every": "epoch", **normalize_spec(final["schedule"])}
+        written = normalize_spec(final["schedule"])
+        schedule = final["schedule"] = {"every": "step" if is_step_rule(written) else "epoch", **written}
         if get_class_attribute(schedule, "spans_run") and schedule["params"].get("length") is None:
             schedule["params"]["length"] = f"={schedule['every']}s"
     return {key: value for key, value in final.items() if value is not None}

@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
 
 from gossipsim.config.models import suggest_full_path
+from gossipsim.config.runs import is_step_rule
 from gossipsim.config.sweep import set_at_path
-from gossipsim.spec import Path, expand_class_paths, find_signature_problems
+from gossipsim.given import find_object_paths
+from gossipsim.spec import Path, expand_class_paths, find_signature_problems, is_spec
 from gossipsim.spec.build import forwards_arguments
-from gossipsim.spec.formulas import find_seed_formulas, has_formulas, stub_formulas, substitute_seed
+from gossipsim.spec.formulas import (
+    advise_step_rule,
+    find_seed_formulas,
+    has_formulas,
+    is_formula,
+    stub_formulas,
+    substitute_seed,
+    uses_step,
+)
 from gossipsim.spec.kinds import KINDS, Kind
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import describe_unknown_name
@@ -70,8 +80,32 @@ def find_spec_problems(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
 
 def find_problems_besides_formulas(kind_name: str, spec: Any) -> list[tuple[Path, str]]:
     """:func:`find_spec_problems` without the values of formulas, which are checked once they are evaluated."""
+    is_optimizer = kind_name == "optimizer" and isinstance(spec, Mapping) and is_checkable(spec)
+    if is_optimizer and (misplaced := list(_find_misplaced_rules(spec))):
+        return misplaced
     problems = find_spec_problems(kind_name, stub_formulas(spec))
     return [(path, text) for path, text in problems if not (isinstance(text, Mismatch) and _is_computed(spec, path))]
+
+
+def _find_misplaced_rules(optimizer: Mapping[str, Any]) -> Iterator[tuple[Path, str]]:
+    """The errors for a function or a formula of the step as `lr`, and for a formula as the schedule."""
+    is_built_in = optimizer["class"].startswith(("torch.optim.", "gossipsim.optim."))  # others may take a function
+    if is_built_in and _depends_on_step(optimizer.get("params", {}).get("lr")):
+        yield ("params", "lr"), f"expected a number, got a rule of the step; {advise_step_rule()}"
+    schedule: Any = optimizer.get("schedule")
+    text = schedule["class"] if is_spec(schedule) else schedule
+    if isinstance(text, str) and (is_formula(text) or uses_step(f"={text}", {})):
+        yield ("schedule",), f"a formula cannot be a schedule; {advise_step_rule()}"
+
+
+def _depends_on_step(lr: object) -> bool:
+    if isinstance(lr, str):
+        return not is_formula(lr) and uses_step(f"={lr}", {})  # after "=", k may be a swept setting
+    if not isinstance(lr, Mapping):
+        return False
+    # An object is its own factory if the spec calls it, which may give a number.
+    passed = [path.value for path in find_object_paths(lr.get("class")) if path.value is not path.factory]
+    return is_step_rule(lr) or any(map(callable, passed))
 
 
 def _is_computed(spec: Any, path: Path) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated
 
 from annotated_types import Interval
@@ -20,7 +20,8 @@ from gossipsim.utils.spelling import spell_entry
 class PowerDecay:
     """The factor (offset / (offset + t))^power for step t = 0, 1, ...
 
-    For example, lr / sqrt(k) for k = 1, 2, ... has power 0.5, and a / (b + t) has lr = a / b and offset b.
+    As a `schedule`, it multiplies the learning rate. For example, lr / sqrt(k) for k = 1, 2, ... has power 0.5, and
+    a / (b + t) has lr = a / b and offset b.
 
     Args:
         power: Exponent, > 0: 1 decays like 1/t, 0.5 like 1/sqrt(t).
@@ -38,6 +39,16 @@ class PowerDecay:
 
     def __call__(self, step: int) -> float:
         return float((self.offset / (self.offset + step)) ** self.power)
+
+
+class StepRule:
+    """The user's function of the step. In a spec, a bare function would be called with the optimizer."""
+
+    def __init__(self, function: Callable[[int], float]) -> None:
+        self.function = function
+
+    def __call__(self, step: int) -> float:
+        return self.function(step)
 
 
 # Learning-rate schedules with a linear warm-up, whose phases are fractions of the run.

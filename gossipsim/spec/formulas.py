@@ -21,6 +21,7 @@ from typing import Any, Protocol, get_args
 from gossipsim.spec import Path, is_count
 from gossipsim.spec.build import iter_nested
 from gossipsim.spec.signature import Problem, read_hints
+from gossipsim.utils.spelling import get_spelling
 
 FUNCTIONS: dict[str, Callable[..., float]] = {
     "sqrt": math.sqrt,
@@ -54,6 +55,9 @@ _VARIABLE = re.compile(r"(?<![\w.])[A-Za-z_][\w.]*+(?!\s*\()")
 
 LENGTH_VARIABLES = ("steps", "epochs")
 """Names of the length of a run."""
+
+_STEP_VARIABLES = frozenset({"k", "t", "i", "step", "iteration", "epoch", "round"})
+"""Names that papers and scripts give the current step."""
 
 SEED_FORMULA = "=seed"
 
@@ -209,6 +213,19 @@ def uses_rounds(value: object, swept: Swept) -> bool:
     return any(not _is_swept(name, swept) for name in find_variables(value) & {"round", "rounds"})
 
 
+def uses_step(value: object, swept: Swept) -> bool:
+    """Whether a value has a formula that seems to use the current step."""
+    return any(not _is_swept(name, swept) for name in find_variables(value) & _STEP_VARIABLES)
+
+
+def advise_step_rule() -> str:
+    """How to write a falling learning rate."""
+    schedule = "schedule=lambda k: 1 / (k + 1) ** 0.5"
+    if get_spelling().name_argument is None:
+        schedule = '"schedule": {"class": "PowerDecay", "params": {"power": 0.5}}'
+    return f"for a falling rate, set lr to the first rate, and multiply it with {schedule}"
+
+
 def uses_seed(value: object) -> bool:
     """Whether a value has a formula that uses the seed of the run."""
     return "seed" in find_variables(value)
@@ -306,7 +323,10 @@ def _eval_nested(
         try:
             number = eval_formula(value, known)
         except ValueError as error:
-            problems.append((path, str(error)))
+            message = str(error)
+            if any(str(part).rpartition(".")[2] == "lr" for part in path) and uses_step(value, known):
+                message += f"; {advise_step_rule()}"
+            problems.append((path, message))
             return 1
         return round(number) if is_count(annotation) or float(number).is_integer() else number
     evaluate = partial(_eval_nested, keeps_seed=keeps_seed)

@@ -63,6 +63,16 @@ def _check_task(target: type) -> str | None:
     return f"has no {', '.join(TASK_ATTRIBUTES[:-1])} and {TASK_ATTRIBUTES[-1]}"
 
 
+def is_rule_class(target: object) -> bool:
+    """Whether a class's instances, as a schedule, are functions of the step. A scheduler has a method `step`."""
+    return inspect.isclass(target) and has_method(target, "__call__") and not has_method(target, "step")
+
+
+def _check_schedule(target: type) -> str | None:
+    is_module = has_method(target, "forward")
+    return None if is_rule_class(target) and not is_module else _require_methods("step")(target)
+
+
 def _is_scheduler(target: type) -> bool:
     """Optimizers have a method `step`, too."""
     return not has_method(target, "zero_grad")
@@ -173,7 +183,7 @@ KINDS = {
     ),
     "schedule": Kind(
         "a learning-rate schedule",
-        problem=_require_methods("step"),
+        problem=_check_schedule,
         belongs=_is_scheduler,
         offered=("optimizer",),
         inside=("optimizer",),
