@@ -37,7 +37,7 @@ from gossipsim.builder.dry_run import (
 )
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inputs import explain_changed_inputs
-from gossipsim.builder.inspection import has_user_code
+from gossipsim.builder.inspection import has_user_code, link_run_objects
 from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.probe import probe
 from gossipsim.builder.run_objects import RunObjects
@@ -121,7 +121,9 @@ def _try_or_recall(plan: Plan, runs: Sequence[RunSpec], known: Mapping[str, Fing
     known = dict(known) | {run.key: fingerprint for run, fingerprint in fingerprints.items()}
     digests = {key: _compute_digest(key, known.get(key, {}).get("digests")) for key in set(witnesses.values())}
     for run, fingerprint in stored.items():
-        if fingerprint["witness"] == digests[witnesses[run]] and "digests" in known.get(witnesses[run], {}):
+        witness = known.get(witnesses[run], {})
+        lists_corrections = {*witness.get("corrections", ())} <= {*fingerprint.get("corrections", ())}
+        if fingerprint["witness"] == digests[witnesses[run]] and "digests" in witness and lists_corrections:
             fingerprints[run] = fingerprint
     fingerprints |= try_runs([run for run in runs if run not in fingerprints])
     return {run: fingerprints[run] | {"witness": digests[witnesses[run]]} for run in runs}
@@ -252,6 +254,8 @@ def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> F
                     fingerprint["corrections"] = ["compiled_roles"]  # no setting shows it to `gs.load`
             if builds_on_exact_method(objects):
                 fingerprint.setdefault("corrections", []).append("inherited_rounding")
+            if link_run_objects(run).steers_problem:
+                fingerprint.setdefault("corrections", []).append("linked_problem")
         return fingerprint
     except (Exception, SystemExit) as error:
         return {"error": f"{type(error).__name__}: {format_error_line(error)}", "frames": format_user_frames(error)}

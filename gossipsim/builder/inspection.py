@@ -15,9 +15,9 @@ from gossipsim.data.in_memory import Held, convert_tensors, scale_bytes
 from gossipsim.data.problem import Problem
 from gossipsim.given import find_object_paths
 from gossipsim.introspection.own_code import iter_class_paths
-from gossipsim.introspection.references import find_reachable
+from gossipsim.introspection.references import find_reachable, list_referents
 from gossipsim.models.transformers_models import LabelsPer
-from gossipsim.objects.groups import Group, link_objects
+from gossipsim.objects.groups import Group, is_adapter, link_objects
 from gossipsim.tasks.batches import parse_step_results
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.trainers.components import cast_samples
@@ -95,7 +95,20 @@ def link_run_objects(run: RunSpec) -> Group:
     """Applies :func:`~gossipsim.objects.groups.link_objects` to the Python objects of a run."""
     functions = [run.task["params"].get(name) for name in ("loss", "training_step", "metrics", "collate")]
     specs = run.trainer["params"].get("callbacks"), [*functions, run.task["class"]], run.model
-    return link_objects(*([path.value for path in find_object_paths(spec)] for spec in specs))
+    callbacks, of_task, models = ([path.value for path in find_object_paths(spec)] for spec in specs)
+    return link_objects(callbacks, of_task, models, _list_problem_parts(run) if callbacks else ())
+
+
+def _list_problem_parts(run: RunSpec) -> list[Any]:
+    """The functions, gradients and oracles of `gs.minimize`, and the metrics that it has adapted."""
+    if not run.task["class"].endswith(".FunctionTask"):
+        return []
+    params = run.task["params"]
+    specs = [params.get(name) for name in ("functions", "grad", "constraint", "regularizer")]
+    parts = [path.value for path in find_object_paths(specs)]
+    for path in find_object_paths(params.get("metrics")):
+        parts += filter(is_adapter, list_referents(path.value))
+    return parts
 
 
 def find_uint8_sets(task: object) -> list[str]:

@@ -485,6 +485,14 @@ CORRECTIONS = (
         detector="inherits_rounding",
         is_listed=True,
     ),
+    Correction(
+        "linked_problem",
+        revision=9,
+        text="a callback keeps its links to the functions and oracles, and each run starts from their state",
+        condition=lambda run: run.trainer_params.get("callbacks"),
+        detector="steers_problem",
+        is_listed=True,
+    ),
 )
 
 

@@ -296,6 +296,11 @@ def shares_state(run: RunSpec) -> bool:
     return link_run_objects(run).shares_state
 
 
+def steers_problem(run: RunSpec) -> bool:
+    """Whether a callback shares state with a function or an oracle of `gs.minimize`."""
+    return link_run_objects(run).steers_problem
+
+
 def uses_model_loss(run: RunSpec) -> bool:
     """Whether a model without a tokenizer gets the labels, so that batches are loaded or metrics are per token."""
     task = _fit_task(run)

@@ -1,4 +1,4 @@
-"""Keeps the references between the user's callbacks, loss, training step, metrics and model.
+"""Keeps the references between the user's callbacks, loss, training step, metrics, model, objectives and oracles.
 
 Runs and nodes work on copies of the user's objects. A copy of something that two of them share would cut their link,
 and methods that find it in a global variable cannot be redirected at all. So what is shared is not copied. Its state is
@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from gossipsim.given import is_scheduler, linked_objects
+from gossipsim.introspection.python_code import read_code
 from gossipsim.introspection.references import (
     ATOMIC_TYPES,
     CONTAINERS,
@@ -54,12 +55,14 @@ class Group(NamedTuple):
         steers_training: Whether the model or a function of the task shares one of the passed objects with them.
         refers_to_model: Whether they refer to the module that was passed, of which the nodes train copies.
         local_handle: The class of a handle of theirs that only works in this process; None without one.
+        steers_problem: Whether they share state that may change with a function or an oracle of `gs.minimize`.
     """
 
     shares_state: bool = False
     steers_training: bool = False
     refers_to_model: bool = False
     local_handle: str | None = None
+    steers_problem: bool = False
 
 
 class _Reach(NamedTuple):
@@ -85,11 +88,18 @@ _before_each_run: list[Callable[[], object]] = []
 _after_last_run: list[Callable[[], object]] = []
 
 
-def link_objects(callbacks: Sequence[Any], functions: Sequence[Any], models: Sequence[Any]) -> Group:
-    """Exempts what the objects of a run share from being copied. Call it before any of them is copied or used."""
-    key = tuple(tuple(map(id, members)) for members in (callbacks, functions, models))
+def link_objects(
+    callbacks: Sequence[Any], functions: Sequence[Any], models: Sequence[Any], problem: Sequence[Any] = ()
+) -> Group:
+    """Exempts what the objects of a run share from being copied. Call it before any of them is copied or used.
+
+    Args:
+        problem: The functions and oracles of `gs.minimize`. They are never copied, so only their links to callbacks
+            need care.
+    """
+    key = tuple(tuple(map(id, members)) for members in (callbacks, functions, models, problem))
     if key not in _groups:
-        _groups[key] = _link(callbacks, functions, models) if callbacks or len(functions) > 1 else Group()
+        _groups[key] = _link(callbacks, functions, models, problem) if callbacks or len(functions) > 1 else Group()
     return _groups[key]
 
 
@@ -107,11 +117,13 @@ def release_objects() -> None:
         registry.clear()
 
 
-def _link(callbacks: Sequence[Any], functions: Sequence[Any], models: Sequence[Any]) -> Group:
+def _link(callbacks: Sequence[Any], functions: Sequence[Any], models: Sequence[Any], problem: Sequence[Any]) -> Group:
     """Finds the shared objects, and notes how to reset them. All sets and dicts hold objects by id."""
     members = [*callbacks, *functions, *models]
     model_parts = {id(part) for model in models if isinstance(model, nn.Module) for part in _list_parts(model)}
     reach = _find_reach(callbacks, functions, models, model_parts)
+    of_problem = _find_reachable(tuple(problem), model_parts)
+    reach.functions.update(of_problem)
     copied = _find_copied(members)
     shared = _select_shared(reach, copied, members, model_parts)
 
@@ -120,18 +132,27 @@ def _link(callbacks: Sequence[Any], functions: Sequence[Any], models: Sequence[A
     handles = _find_handles([*callbacks, *referents])
     linked_objects.update(shared | handles)
     _before_each_run.extend([*_note_state(shared.values()), *variables])
-    _after_last_run.extend(_note_state(_select_restored(shared, copied)))
+    _after_last_run.extend(_note_state(_select_restored(shared, copied | _find_copied(problem))))
 
     # An array that only functions refer to counts as data, not as state.
     with_callbacks = shared.keys() & reach.callbacks.keys()
     state = {key for key in with_callbacks if key in copied or not isinstance(shared[key], _ARRAYS)}
     local_handles = (type(handle).__name__ for handle in handles.values() if not works_across_forks(handle))
+    problem_variables = _note_variables(reach.callbacks.values(), of_problem.values())
+    shares_with_problem = bool(state & of_problem.keys() or problem_variables)
     return Group(
         shares_state=bool(state or variables),
-        steers_training=bool(state & reach.steering & copied),
+        steers_training=shares_with_problem or bool(state & reach.steering & copied),
         refers_to_model=any(id(referent) in model_parts for referent in referents),
         local_handle=next(local_handles, None),
+        steers_problem=shares_with_problem and _may_write([*reach.callbacks.values(), *of_problem.values()]),
     )
+
+
+def _may_write(objects: Iterable[Any]) -> bool:
+    """Whether their code may change anything. A callback that measures the objective only reads the nodes' data."""
+    code = read_code(objects)
+    return bool(code.state or code.unknown)
 
 
 def _find_handles(values: Iterable[Any]) -> dict[int, Any]:
@@ -188,11 +209,17 @@ def _list_parts(model: nn.Module) -> list[Any]:
     return [*list_model_parts(model), *(t for t in tables if isinstance(t, dict))]
 
 
+def is_adapter(value: object) -> bool:
+    """Whether a value is one of gossipsim's wrappers around a function or an oracle of the user."""
+    is_built_in = type(value).__module__.startswith("gossipsim.")
+    return is_built_in and not {"__wrapped__", "oracle", "operator"}.isdisjoint(getattr(value, "__dict__", ()))
+
+
 def _is_searched(value: Any) -> bool:
     if inspect.isfunction(value):
         return is_user_file(value.__code__.co_filename)
     is_known = isinstance(value, (*_LINKS, *_STATE)) or is_user_object(type(value))
-    return not isinstance(value, Dataset) and (is_known or is_scheduler(value))
+    return not isinstance(value, Dataset) and (is_known or is_adapter(value) or is_scheduler(value))
 
 
 def _find_reachable(member: Any, ends: Container[int]) -> dict[int, Any]:

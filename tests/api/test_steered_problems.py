@@ -1,0 +1,92 @@
+"""Callbacks steer the functions and oracles of `gs.minimize`, and each run starts from the same state."""
+
+import numpy as np
+import pytest
+
+import gossipsim as gs
+from gossipsim.results.existing import read_stored_run
+
+pytestmark = pytest.mark.reuse_checks
+
+STEPS = 5
+
+
+class Clock:
+    def __init__(self):
+        self.time = 0
+
+    def on_step(self, run):
+        self.time += 1
+
+
+class Above:
+    def __init__(self, read_time):
+        self.read_time = read_time
+
+    def project(self, x):
+        return x.clip(self.read_time(), None)
+
+
+def make_problem(part, now):
+    """The arguments of a problem whose minimizer is the time."""
+    problems = {
+        "function": {"functions": lambda x: ((x - now()) ** 2).sum() / 2},
+        "grad": {"grad": lambda x: x - now()},
+        "pair": {"functions": lambda x: (np.sum((x - now()) ** 2) / 2, x - now()), "grad": True},
+        "constraint": {"constraint": Above(now)},
+        "regularizer": {"regularizer": lambda x, step: x.clip(now(), None)},
+    }
+    return {"functions": lambda x: (x**2).sum() / 2} | problems[part]
+
+
+def minimize(**options):
+    return gs.minimize(x0=np.zeros(1), strategy="LocalThenGossip", lr=0.5, steps=STEPS, jobs=1, **options)
+
+
+def track_time():
+    x = 0.0
+    for time in range(STEPS):
+        x -= 0.5 * (x - time)
+    return x
+
+
+@pytest.mark.parametrize(
+    "part",
+    [
+        "grad",
+        *(pytest.param(part, marks=pytest.mark.slow) for part in ("function", "pair", "constraint", "regularizer")),
+    ],
+)
+def test_callback_steers_each_run_from_the_same_state(part):
+    clock = Clock()
+    runs = minimize(**make_problem(part, lambda: clock.time), callbacks=[clock], seeds=[0, 1]).runs
+    expected = STEPS - 1 if part in ("constraint", "regularizer") else track_time()
+    assert [run.parameters().item() for run in runs] == [expected] * 2
+    assert clock.time == 0
+    assert all("linked_problem" in read_stored_run(run.directory).corrections for run in runs)
+
+
+@pytest.mark.slow
+def test_shared_dict_is_reset_before_each_run():
+    state = {"time": 0}
+
+    class Advance:
+        def on_step(self, run):
+            state["time"] += 1
+
+    runs = minimize(**make_problem("function", lambda: state["time"]), callbacks=[Advance()], seeds=[0, 1]).runs
+    assert [run.parameters().item() for run in runs] == [track_time()] * 2
+
+
+def test_callback_that_shares_only_data_lists_no_correction():
+    center = np.ones(1)
+    callbacks = [Clock(), lambda run: {"center": center.item()}]
+    (run,) = minimize(**make_problem("pair", lambda: center), callbacks=callbacks).runs
+    assert not read_stored_run(run.directory).corrections
+
+
+def test_callback_that_only_reads_lists_no_correction():
+    centers = [1.0]
+    callbacks = [lambda run: {"center": centers[0]}]
+    (run,) = minimize(**make_problem("grad", lambda: centers[0]), callbacks=callbacks).runs
+    assert not read_stored_run(run.directory).corrections
