@@ -273,6 +273,8 @@ def test_quickstart_output_fits_100_columns(tmp_path: Path, monkeypatch: pytest.
     outcome = CliRunner().invoke(app, ["run", "quickstart", "--processes", "1", "--no-plots", *short])
     lines = outcome.stdout.splitlines()
     assert outcome.exit_code == 0
+    headline = lines.pop(-2)  # a pipe gets its sentences whole
+    assert " leads " in headline
     assert [line for line in lines if len(line) > 100] == []
     assert outcome.stdout.count("CNN") == 1
     assert [line.count("±") for line in lines if re.search(r"\d ± \d", line)] == [4] * 6
