@@ -233,9 +233,9 @@ def _chart_curves(
         reasons = "; ".join([*chart.notes, *advice])
         raise ValueError(f"no run has two values of {metric} to draw a line through: {reasons}")
     for text in advice:
-        warnings.warn(text, ExperimentWarning, stacklevel=5)
+        warnings.warn(text, ExperimentWarning, stacklevel=6)
     if any(explain_missing_axis(cell, x) for cell in cells) and chart.notes:
-        warnings.warn(f"not drawn over {x}: {'; '.join(chart.notes)}", stacklevel=5)
+        warnings.warn(f"not drawn over {x}: {'; '.join(chart.notes)}", stacklevel=6)
     return replace(chart, cells=cells) if has_named_panels else chart
 
 
@@ -245,7 +245,7 @@ def _chart_costs(results: Results, metric: str, x: str, request: _Request, style
         raise ValueError(f"no complete run has final values of both {metric} and {x}")
     if len(cells) < len(results.cells):
         missing = format_count(len(results.cells) - len(cells), "cell")
-        warnings.warn(f"not drawn: {missing} without final values of {metric} and {x}", stacklevel=5)
+        warnings.warn(f"not drawn: {missing} without final values of {metric} and {x}", stacklevel=6)
     return chart_costs(cells, request.choose_panels(cells, styles, parts), metric, x, results.directory)
 
 
