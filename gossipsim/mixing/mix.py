@@ -494,7 +494,7 @@ class Mix(MixState):
             self.used.add("attack")
         average = Average(self.world, X, taking_part, weights, combine)
         self.averaged = True
-        if self._update_from_server is None or not self._can_defer:
+        if not self._served or not self._can_defer:
             return average.through_server(self.world.collectives)
 
         # After `serve_participants_only`, the mean stays on one process. The others get the server's state from
@@ -609,18 +609,19 @@ class Mix(MixState):
             x: The server's model (d,).
             state: Its further vectors.
         """
+        self._served = (X, x, *state)
 
-        def update() -> None:
-            assert self._server_rank is not None
-            for vector in (x, *state):
-                self.world.collectives.broadcast(vector, self._server_rank)
-            if self._working is None:
-                X[:] = x
-            else:  # within a round: the participants keep the results of their local steps
-                X[:] = torch.where(self.world.hosting(self._working), X, x)
-            self._server_rank = None
-
-        self._update_from_server = update
+    def _update_from_server(self) -> None:
+        """Brings the server's state to all processes, and its model to the idle nodes. Collective."""
+        assert self._server_rank is not None
+        X, x, *state = self._served
+        for vector in (x, *state):
+            self.world.collectives.broadcast(vector, self._server_rank)
+        if self._working is None:
+            X[:] = x
+        else:  # within a round: the participants keep the results of their local steps
+            X[:] = torch.where(self.world.hosting(self._working), X, x)
+        self._server_rank = None
 
     def defer(self, update: Callable[[], None]) -> None:
         """Runs a collective update now, or delays it until the next record. A newer update replaces a delayed one."""

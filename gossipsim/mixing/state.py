@@ -123,7 +123,7 @@ class MixState:
 
     # Updates that can wait for `catch_up`; see `Mix.defer` and `Mix.serve_participants_only`.
     _deferred: Callable[[], None] | None = field(default=None, init=False, repr=False)
-    _update_from_server: Callable[[], None] | None = field(default=None, init=False, repr=False)
+    _served: tuple[torch.Tensor, ...] = field(default=(), init=False, repr=False)  # the rows, and the server's vectors
     _server_rank: int | None = field(default=None, init=False, repr=False)  # None: all ranks have the server's state
     _working: Mask | None = field(default=None, init=False, repr=False)  # the nodes between from_server and to_server
 
