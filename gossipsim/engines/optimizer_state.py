@@ -14,11 +14,15 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.objects.optimizers import list_parameters
+from gossipsim.utils.allocator import release_freed_memory
 from gossipsim.utils.stacked_state import stack_entries, unstack_entry
 from gossipsim.utils.trees import Tree, is_tree
 
 BUILT_IN_PACKAGES = ("torch", "gossipsim")
 """Packages whose optimizers keep all state in `state` and `param_groups`. Others may also use attributes."""
+
+_MIN_RELEASED_BYTES = 1 << 20
+"""Returning less memory to the system takes longer than copying it."""
 
 
 def optimizer_to_tree(optimizer: torch.optim.Optimizer, row: int | None = None) -> Tree:
@@ -44,17 +48,21 @@ def optimizer_to_tree(optimizer: torch.optim.Optimizer, row: int | None = None) 
 
 
 def restore_optimizer(optimizer: torch.optim.Optimizer, trees: Sequence[Tree], *, stacked: bool = False) -> None:
-    """Restores states returned by :func:`optimizer_to_tree`: a single one, or one per row if parameters are stacked."""
+    """Restores states returned by :func:`optimizer_to_tree`: a single one, or one per row if parameters are stacked.
+
+    The optimizer takes over the state of its parameters, so the trees cannot be used again.
+    """
     if has_own_state_dict(optimizer):
         optimizer.load_state_dict(trees[0])
         return
     keys: dict[int | str, Any] = dict(enumerate(list_parameters(optimizer)))
     optimizer.state.clear()
-    for key, entries in trees[0]["state"].items():
-        state = entries
+    for key in list(trees[0]["state"]):
         if stacked:
-            by_row = [tree["state"][key] for tree in trees]
-            state = {name: stack_entries(name, [own[name] for own in by_row], keys[key]) for name in entries}
+            # Copies of the dicts, which may belong to another optimizer.
+            state = _stack_states([dict(tree["state"].pop(key)) for tree in trees], keys[key])
+        else:
+            state = trees[0]["state"][key]
         optimizer.state[keys.get(key, key)] = state
     for group, values in zip(optimizer.param_groups, trees[0]["groups"], strict=True):
         group.update(values)
@@ -65,6 +73,16 @@ def restore_optimizer(optimizer: torch.optim.Optimizer, trees: Sequence[Tree], *
     entries = ((p, value) for p, state in optimizer.state.items() if isinstance(p, Tensor) for value in state.values())
     if any(isinstance(value, Tensor) and value.dim() and value.device != p.device for p, value in entries):
         optimizer.load_state_dict(optimizer.state_dict())  # moves a state that was loaded to the CPU
+
+
+def _stack_states(by_row: list[dict[str, Any]], p: Tensor) -> dict[str, Any]:
+    """Moves the states of the rows of a parameter into one, entry by entry, so only one entry exists twice."""
+    state = {}
+    for name in list(by_row[0]):
+        state[name] = stack_entries(name, [entries.pop(name) for entries in by_row], p)
+        if p.nbytes >= _MIN_RELEASED_BYTES:
+            release_freed_memory()  # the next entry does not fit into the gaps that single rows leave
+    return state
 
 
 SCHEDULED_SETTINGS = frozenset({"lr", "initial_lr", "momentum", "betas"})

@@ -6,7 +6,8 @@ continues in the loop with the state of all nodes. An engine that was requested 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
@@ -133,12 +134,12 @@ class EngineSupervisor:
             mean_size = float(self._world.all_gather(sizes, self._world.nodes).mean())
             state["sample_gradients"] = round(state["gradient_evals"] * mean_size)
         if self.compiled is not None and state["fast"] and not state["layers"]:
-            self._use_choice(self._select(layers=False))
+            self._select_again(layers=False)
         if self._requested == "auto":
             if state["switch"]:
                 self._use_loop(state["switch"])
             elif self._name in COMPILED_ENGINES and not state.get(self._name):
-                self._use_choice(self._select(compiled=False))
+                self._select_again(compiled=False)
             if self._name not in COMPILED_ENGINES and not self.engine.can_load(trees):
                 self._use_loop("the nodes differ in their buffers or step counts")
         counts = (state["gradient_evals"], state["sample_gradients"]) if self._world.rank == 0 else (0, 0)
@@ -156,10 +157,24 @@ class EngineSupervisor:
     def _use_choice(self, choice: Choice) -> None:
         self.engine, self._name, self._reason, self.compiled, self._compiled_code = choice
 
+    def _select_again(self, **exclusions: bool) -> None:
+        with self._keep_rows():
+            self._use_choice(self._select(**exclusions))
+
+    @contextmanager
+    def _keep_rows(self) -> Iterator[None]:
+        """A context for building an engine, which writes the initial model to the rows."""
+        rows = self._context.X.clone()
+        yield
+        self._context.X[:] = rows
+
     def _use_loop(self, reason: str) -> None:
-        """Selects the loop. Individual nodes stay, since a strategy may hold them. Others return to their start."""
+        """Selects the loop. Individual nodes stay, since a strategy may hold them. Others keep only their rows."""
         self.engine.stop_compiling()
-        loop = LoopEngine(self._context) if self.engine.shares_models else self.engine
+        loop = self.engine
+        if loop.shares_models:
+            with self._keep_rows():
+                loop = LoopEngine(self._context)
         self._use_choice(Choice(loop, "loop", reason))
         self._switch_reason = reason
 
@@ -171,11 +186,10 @@ class EngineSupervisor:
         """
         if self._requested != "auto":
             raise ValueError(f"{spell_setting('trainer.params.engine')}: {format_refusal(reason, self._requested)}")
-        X, previous = self._context.X, self.engine
-        rows = X.clone()
+        previous = self.engine
         self._use_loop(f"{reason} (from step {self._context.finiteness.step})")
         if self.engine is not previous:
-            X[:], self.engine.gradient_evals = rows, previous.gradient_evals
+            self.engine.gradient_evals = previous.gradient_evals
             self.engine.sample_gradients = previous.sample_gradients
             states = previous.node_states()  # batches stay where they are, since bits depend on their alignment
             self.load_node_states(

@@ -50,7 +50,7 @@ from gossipsim.nodes.sample import StepSample
 from gossipsim.nodes.stepping import StepLedger
 from gossipsim.utils.aliases import warn_deprecated
 from gossipsim.utils.streams import draws, generator, stream_key
-from gossipsim.utils.trees import Tree
+from gossipsim.utils.trees import FindTarget, Tree
 from gossipsim.world import World
 
 if TYPE_CHECKING:
@@ -666,6 +666,9 @@ class Nodes:
 
     def node_states(self) -> list[Tree]:
         return self._states.read_nodes()
+
+    def list_state_targets(self) -> list[FindTarget]:
+        return self._states.list_targets()
 
     def load_state_dict(self, shared: Tree, trees: Sequence[Tree]) -> None:
         self._states.load(shared, trees)

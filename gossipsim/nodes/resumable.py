@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
+
+import torch
 
 from gossipsim.nodes.hosted import HostedModels
 from gossipsim.nodes.kept import KeptState
 from gossipsim.nodes.stepping import StepLedger
-from gossipsim.utils.trees import Tree
+from gossipsim.utils.trees import FindTarget, Tree, TreePath
 
 
 class StateSaver:
@@ -57,9 +60,20 @@ class StateSaver:
             tree["outer"] = self._kept.node_optimizers[k].state_dict()
         return tree
 
+    def list_targets(self) -> list[FindTarget]:
+        """Lets a checkpoint be read straight into the rows of each hosted node. :meth:`load` must follow."""
+        return [partial(self._find_row, k) for k in range(len(self._context.X))]
+
+    def _find_row(self, k: int, path: TreePath, dtype: torch.dtype, shape: Sequence[int]) -> torch.Tensor | None:
+        match path:
+            case ("x",):
+                return self._context.X[k]
+            case ("state", str(name)):
+                return self._kept.provide_rows(name, shape[0], dtype)[k]
+        return None
+
     def load(self, shared: Tree, trees: Sequence[Tree]) -> None:
         """Restores states returned by :meth:`read_shared` and :meth:`read_nodes`."""
-        # The engine comes first: if it is replaced, the new one resets the rows.
         self._supervisor.restore_engine(shared, trees)
         self._ledger.clock.load_counters(shared)
         self._context.finiteness.step = self._ledger.clock.step + 1

@@ -197,7 +197,7 @@ class ActiveRun:
         nodes = self.nodes
         self._start_strategy(EmptySchedule({}, None, Snapshots(0, 0)))
         shared = broadcast_state(nodes.world, checkpoint.shared)
-        self.load_state_dict(shared, scatter_state(nodes.world, checkpoint.nodes))
+        self.load_state_dict(shared, scatter_state(nodes.world, checkpoint.nodes, nodes.list_state_targets()))
         with nodes.at_averages():
             before = nodes.X.clone()
         nodes.step_clock.total = steps

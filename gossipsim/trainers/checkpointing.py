@@ -35,7 +35,7 @@ from gossipsim.trainers.resume_check import Records, ResumeCheck, shows_training
 from gossipsim.trainers.timing import RunTimer
 from gossipsim.utils.omissions import omit_unsaveable
 from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable
-from gossipsim.world import PeerLost
+from gossipsim.world import PeerLost, release_freed_memory
 from gossipsim.world.launcher import Emit
 from gossipsim.world.pieces import exhausting
 
@@ -104,6 +104,8 @@ class Checkpointing:
     def resume(self, run: Resumable) -> bool:
         """Restores the newest checkpoint. Returns False if there is none. Call it before the first round."""
         is_restored = self._restore(run)
+        if is_restored:
+            release_freed_memory()
         self._polls = Polls(run.nodes.world.transport, run.mix.round, light=self._light)
         return is_restored
 
@@ -116,7 +118,9 @@ class Checkpointing:
         if not world.agree(checkpoint is not None)[0]:
             return False
         shared = broadcast_state(world, None if checkpoint is None else checkpoint.shared)
-        node_states = scatter_state(world, None if checkpoint is None else checkpoint.nodes)
+        stored_nodes = None if checkpoint is None else checkpoint.nodes
+        del checkpoint  # frees the bytes of the shared state, which can hold several models of a server
+        node_states = scatter_state(world, stored_nodes, run.nodes.list_state_targets())
 
         doubts = find_doubts(shared, world.size)
         is_exact = run.nodes.X.is_cpu and run.nodes.recipe.engine != "stacked" and not self._folder.has_other_platform()

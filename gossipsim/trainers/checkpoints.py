@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from itertools import chain
+from itertools import chain, zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -30,9 +30,18 @@ from gossipsim.results import (
     write_json,
 )
 from gossipsim.utils.spelling import spell_value
-from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable, flatten_tree, unflatten_tree, view_bytes
+from gossipsim.utils.trees import (
+    FindTarget,
+    PackedTrees,
+    Tree,
+    Unsaveable,
+    flatten_tree,
+    read_tree,
+    unflatten_tree,
+    view_bytes,
+)
 from gossipsim.world import World
-from gossipsim.world.pieces import PIECE_BYTES, Bytes, collect_bytes, distribute_bytes
+from gossipsim.world.pieces import PIECE_BYTES, Bytes, collect_bytes, open_share
 
 # Checkpoints of a run: the folder `checkpoint` with its two newest states, and when the next one is due.
 #
@@ -353,15 +362,21 @@ def broadcast_state(world: World, packed: PackedTrees | None) -> Tree:
     return unflatten_tree(skeleton, row, world.device)
 
 
-def scatter_state(world: World, states: NodeStates | None) -> list[Tree]:
-    """Scatters the trees of all N nodes from rank 0. Returns those of the hosted nodes. Collective."""
+def scatter_state(world: World, states: NodeStates | None, targets: Sequence[FindTarget] = ()) -> list[Tree]:
+    """Scatters the trees of all N nodes from rank 0. Returns those of the hosted nodes. Collective.
+
+    Args:
+        targets: For each hosted node, finds the tensors to overwrite. Default: all tensors are new.
+    """
     header = [] if states is None else [states.skeletons, states.which, states.sizes]
     skeletons, which, sizes = json.loads(world.broadcast_text(json.dumps(header)))
-    share = distribute_bytes(world.transport, [] if states is None else states.pieces, _sum_by_rank(world, sizes))
-    rows = torch.split(share, [sizes[node] for node in world.hosted])
-    return [
-        unflatten_tree(skeletons[which[node]], row, world.device) for node, row in zip(world.hosted, rows, strict=True)
-    ]
+    trees = []
+    with open_share(world.transport, [] if states is None else states.pieces, _sum_by_rank(world, sizes)) as share:
+        for node, find_target in zip_longest(world.hosted, targets):
+            end = share.position + sizes[node]
+            trees.append(read_tree(skeletons[which[node]], share.read_into, world.device, find_target))
+            share.read(end - share.position)  # format 1 pads its rows
+    return trees
 
 
 def _sum_by_rank(world: World, sizes: Sequence[int]) -> list[int]:

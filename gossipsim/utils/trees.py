@@ -12,7 +12,7 @@ import functools
 import json
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,6 +23,12 @@ from numpy.typing import NDArray
 Tree = Any
 Numbers = torch.Tensor | np.generic
 CPU = torch.device("cpu")
+
+TreePath = tuple[int | str, ...]
+"""The keys and indices that lead to a part of a tree."""
+
+FindTarget = Callable[[TreePath, torch.dtype, Sequence[int]], torch.Tensor | None]
+"""Returns the existing tensor that receives the one with this path, type and shape. None: a new one."""
 
 MAX_INT64 = (1 << 63) - 1
 
@@ -65,41 +71,77 @@ def unflatten_tree(skeleton: str, row: torch.Tensor, device: torch.device) -> Tr
     Args:
         device: Device for tensors that were on an accelerator.
     """
-    offset = 0
+    unread = row
 
-    def read_tensor(dtype: torch.dtype, shape: Sequence[int]) -> torch.Tensor:
-        nonlocal offset
-        nbytes = math.prod(shape) * dtype.itemsize
-        values = row[offset : offset + nbytes].clone().view(dtype).view(tuple(shape))
-        offset += nbytes
-        return values
+    def read_into(out: torch.Tensor) -> None:
+        nonlocal unread
+        out.copy_(unread[: len(out)])
+        unread = unread[len(out) :]
 
-    def build_subtree(part: list[Any]) -> Tree:
+    return read_tree(skeleton, read_into, device)
+
+
+def read_tree(
+    skeleton: str,
+    read_into: Callable[[torch.Tensor], None],
+    device: torch.device,
+    find_target: FindTarget | None = None,
+) -> Tree:
+    """Rebuilds a tree tensor by tensor, without holding its row.
+
+    Args:
+        read_into: Fills a uint8 vector with the next bytes of the row.
+        device: Device for tensors that were on an accelerator.
+    """
+    return _TreeReader(read_into, device, find_target).read(_parse_skeleton(skeleton), ())
+
+
+@dataclass(frozen=True)
+class _TreeReader:
+    """A class, because a recursive closure is a reference cycle, which would keep the bytes and the targets alive."""
+
+    read_into: Callable[[torch.Tensor], None]
+    device: torch.device
+    find_target: FindTarget | None
+
+    def read(self, part: list[Any], path: TreePath) -> Tree:
         tag, *rest = part
         if tag == "tensor":
-            dtype, shape, accelerated = rest
-            values = read_tensor(getattr(torch, dtype), shape)
-            return values.to(device) if accelerated else values
+            return self._read_tensor(path, getattr(torch, rest[0]), rest[1], accelerated=rest[2])
         if tag == "array":
-            return read_tensor(getattr(torch, rest[0]), rest[1]).numpy()
+            return self._read_new(getattr(torch, rest[0]), rest[1]).numpy()
         if tag in _SCALAR_DTYPES:
-            return read_tensor(_SCALAR_DTYPES[tag], ()).item()
+            return self._read_new(_SCALAR_DTYPES[tag], []).item()
         if tag in ("dict", "counter"):
-            pairs = {key: build_subtree(value) for key, value in rest[0]}
+            pairs = {key: self.read(value, (*path, key)) for key, value in rest[0]}
             return Counter(pairs) if tag == "counter" else pairs
         if tag in ("list", "tuple"):
-            parts = [build_subtree(value) for value in rest[0]]
+            parts = [self.read(value, (*path, k)) for k, value in enumerate(rest[0])]
             return tuple(parts) if tag == "tuple" else parts
         return rest[0]
 
-    return build_subtree(_parse_skeleton(skeleton))
+    def _read_tensor(self, path: TreePath, dtype: torch.dtype, shape: list[int], *, accelerated: bool) -> torch.Tensor:
+        target = None if self.find_target is None else self.find_target(path, dtype, shape)
+        if target is None or target.dtype != dtype or list(target.shape) != shape:
+            values = self._read_new(dtype, shape)
+            return values.to(self.device) if accelerated else values
+        if target.is_cpu and target.is_contiguous():
+            self.read_into(target.view(-1).view(torch.uint8))
+        else:
+            target.copy_(self._read_new(dtype, shape))
+        return target
+
+    def _read_new(self, dtype: torch.dtype, shape: list[int]) -> torch.Tensor:
+        values = torch.empty(math.prod(shape) * dtype.itemsize, dtype=torch.uint8, device=CPU)
+        self.read_into(values)
+        return values.view(dtype).view(shape)
 
 
 _SCALAR_DTYPES = {"float": torch.float64, "int": torch.int64}
 _parse_skeleton = functools.lru_cache(maxsize=256)(json.loads)
 
 
-def _build_skeleton(tree: Tree, numbers: list[Numbers], path: tuple[int | str, ...]) -> list[Any]:
+def _build_skeleton(tree: Tree, numbers: list[Numbers], path: TreePath) -> list[Any]:
     if isinstance(tree, np.generic):
         tree = tree.item()
     if tree is None or isinstance(tree, bool | str):

@@ -55,24 +55,45 @@ def distribute_bytes(transport: Transport, parts: Iterable[Bytes], sizes: Sequen
         sizes: The number of bytes of each rank.
     """
     share = torch.empty(sizes[transport.rank], dtype=torch.uint8)
-    own_pieces = [share[start : start + PIECE_BYTES] for start in range(0, len(share), PIECE_BYTES)]
-    if transport.rank == 0:
-        reader = _Reader(parts)
-        for piece in own_pieces:
-            piece.copy_(torch.from_numpy(reader.read(len(piece))))
-        pieces = ((rank, torch.from_numpy(reader.read(size))) for rank, size in _list_remote_pieces(sizes))
-    else:
-        pieces = ((0, piece) for piece in own_pieces)
-    deque(_move_pieces(transport, pieces, sends=transport.rank == 0), maxlen=0)
-    _hold_gpus_back(transport, sizes)
+    with open_share(transport, parts, sizes) as reader:
+        reader.read_into(share)
     return share
+
+
+@contextmanager
+def open_share(transport: Transport, parts: Iterable[Bytes], sizes: Sequence[int]) -> Iterator[PieceReader]:
+    """Like :func:`distribute_bytes`, but the share arrives while it is read. Collective.
+
+    The block must not communicate: rank 0 serves the other ranks after its own block.
+    """
+    pieces = _stream_share(transport, parts, sizes)
+    with exhausting(pieces):
+        yield PieceReader(pieces)
+
+
+def _stream_share(transport: Transport, parts: Iterable[Bytes], sizes: Sequence[int]) -> Iterator[Bytes]:
+    own_sizes = _list_piece_sizes(sizes[transport.rank])
+    if transport.rank == 0:
+        reader = PieceReader(parts)
+        yield from map(reader.read, own_sizes)
+        pieces = ((rank, torch.from_numpy(reader.read(size))) for rank, size in _list_remote_pieces(sizes))
+        deque(_move_pieces(transport, pieces, sends=True), maxlen=0)
+    else:
+        buffers = ((0, torch.empty(size, dtype=torch.uint8)) for size in own_sizes)
+        for received in _move_pieces(transport, buffers, sends=False):
+            yield received.numpy()
+    _hold_gpus_back(transport, sizes)
+
+
+def _list_piece_sizes(total: int) -> list[int]:
+    return [min(PIECE_BYTES, total - start) for start in range(0, total, PIECE_BYTES)]
 
 
 def _list_remote_pieces(sizes: Sequence[int]) -> Iterator[tuple[int, int]]:
     """The rank and the size of each piece that travels."""
     for rank in range(1, len(sizes)):
-        for start in range(0, sizes[rank], PIECE_BYTES):
-            yield rank, min(PIECE_BYTES, sizes[rank] - start)
+        for size in _list_piece_sizes(sizes[rank]):
+            yield rank, size
 
 
 def _move_pieces(transport: Transport, pieces: Iterable[tuple[int, Tensor]], *, sends: bool) -> Iterator[Tensor]:
@@ -119,17 +140,22 @@ def regroup_bytes(parts: Iterable[Bytes], size: int) -> Iterator[Bytes]:
     >>> [piece.tolist() for piece in regroup_bytes(np.split(np.arange(7, dtype=np.uint8), [1, 1, 6]), 3)]
     [[0, 1, 2], [3, 4, 5], [6]]
     """
-    reader = _Reader(parts)
+    reader = PieceReader(parts)
     while len(piece := reader.read(size)):
         yield piece
 
 
-class _Reader:
-    """Reads consecutive parts like one file."""
+class PieceReader:
+    """Reads consecutive parts like one file.
+
+    Attributes:
+        position: The number of bytes read so far.
+    """
 
     def __init__(self, parts: Iterable[Bytes]) -> None:
         self._parts = iter(parts)
         self._unread: Bytes = np.empty(0, np.uint8)
+        self.position = 0
 
     def read(self, size: int) -> Bytes:
         """A copy of the next `size` bytes; fewer at the end."""
@@ -141,4 +167,12 @@ class _Reader:
             size -= len(part)
             part = following
         self._unread = part[size:]
-        return np.concatenate([*taken, part[:size]])
+        piece = np.concatenate([*taken, part[:size]])
+        self.position += len(piece)
+        return piece
+
+    def read_into(self, out: Tensor) -> None:
+        """Fills a uint8 vector with the next bytes, a piece at a time."""
+        for start in range(0, len(out), PIECE_BYTES):
+            piece = out[start : start + PIECE_BYTES]
+            piece.copy_(torch.from_numpy(self.read(len(piece))))

@@ -119,3 +119,21 @@ def test_failed_write_of_a_checkpoint_takes_all_pieces(tmp_path, monkeypatch):
     with pytest.raises(OSError, match="No space"), exhausting(states.pieces):
         CheckpointFolder(tmp_path, "key").write(Checkpoint(1, 1, PackedTrees.of([1]), states))
     assert unsent == []
+
+
+def test_state_is_read_tensor_by_tensor(monkeypatch):
+    monkeypatch.setattr(pieces, "PIECE_BYTES", 8)
+    stored = torch.arange(12.0).view(3, 4)
+    states = gather_state(World(1), [list(stored)])
+    unread = list(states.pieces)
+    states = NodeStates(states.skeletons, states.which, states.sizes, (unread.pop(0) for _ in range(6)))
+    restored = torch.zeros(3, 4)
+    unread_bytes = []
+
+    def find_target(path, dtype, shape):
+        unread_bytes.append(sum(map(len, unread)))
+        return restored[path]
+
+    scatter_state(World(1), states, [find_target])
+    assert unread_bytes == [48, 32, 16]
+    assert torch.equal(restored, stored)
