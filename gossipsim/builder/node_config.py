@@ -52,6 +52,7 @@ def build_node_config(objects: RunObjects, facts: Facts) -> NodeConfig:
         privacy=objects.trainer.privacy if isinstance(objects.trainer, SupervisedTrainer) else None,
         names_step_size="step_size" in run.optimizer["params"],
         fork_problem=run.fork_problem,
+        drops_messages=LOSSY_LINKS in facts.settings,
     )
 
 
@@ -69,9 +70,12 @@ def _find_single_node_reason(objects: RunObjects, facts: Facts) -> str | None:
     algorithm = objects.algorithm
     specs = filter(None, (objects.run.optimizer, objects.run.optimizer.get("schedule")))
     links = spell_setting("network.links")
+    has_absences = False
+    if algorithm.links is not None and LOSSY_LINKS in facts.settings:
+        has_absences = algorithm.links.present(0, algorithm.nodes, algorithm.seed) is not None
     reasons = {
         f"with {algorithm.name} nodes miss steps": not algorithm.claims.full_participation,
-        f"{links} lose messages or nodes, which then miss steps": LOSSY_LINKS in facts.settings,
+        f"{links} have absent nodes, which miss steps": has_absences,
         'optimizer_state is "mixed"': facts.config.mixes_state,
         "each node has a copy of the optimizer": any(get_class_attribute(spec, "is_copied") for spec in specs),
     }

@@ -137,6 +137,7 @@ def _describe_settings(recipe: NodeConfig, on_gpu: bool) -> DescribedFeatures:
         Feature.BF16: recipe.bf16 and 'precision is "bf16"',
         Feature.SOFT_TARGETS: recipe.loss is not None and "label smoothing or mixup changes the loss",
         Feature.SINGLE_NODES: recipe.loop_only,
+        Feature.DROPS: recipe.drops_messages and "the links drop messages",
         Feature.SHARD_GRADIENTS: recipe.shard_gradients,
         Feature.UNSTACKED_TASK: recipe.unstacked,
         Feature.ACCUMULATION: recipe.accumulate > 1 and "accumulate is above 1",

@@ -121,6 +121,7 @@ class NodeConfig:
         shard_gradients: Why the run needs gradients on whole shards, or None.
         names_step_size: Whether the optimizer was given a `step_size`.
         fork_problem: Why forked workers cannot read the data; None if they can.
+        drops_messages: Whether the links lose messages.
     """
 
     model: Callable[[], nn.Module]
@@ -148,6 +149,7 @@ class NodeConfig:
     shard_gradients: str | None = None
     names_step_size: bool = False
     fork_problem: str | None = None
+    drops_messages: bool = False
 
     @property
     def has_loaders(self) -> bool:

@@ -26,6 +26,8 @@ class Feature(Enum):
     )
     LOADERS = "DataLoaders, whose batches vary in size"
     SINGLE_NODES = "nodes that miss steps, mixed optimizer state, or an optimizer that is copied for each node"
+    # Drops do not affect gradients. An engine omits them if its rounding would change the bits of stored runs.
+    DROPS = "links that drop messages"
     SHARD_GRADIENTS = "`sarah`"
     UNSTACKED_TASK = "a task that cannot be stacked, such as a sparse table"
     BF16 = '`precision: "bf16"`'
@@ -106,7 +108,7 @@ COMPILED = Support(
 
 COMPILED_LOOP = Support(
     COMPILED.always
-    | {Feature.SINGLE_NODES, Feature.SHARD_GRADIENTS, Feature.CLIPPING}
+    | {Feature.SINGLE_NODES, Feature.DROPS, Feature.SHARD_GRADIENTS, Feature.CLIPPING}
     | {Feature.OPTIMIZER_PER_NODE, Feature.INEXACT_OPTIMIZER},
     on_request=COMPILED.on_request | {Feature.WRAPPED_STEP},
 )
@@ -144,7 +146,7 @@ FUNCTIONS = Support({Feature.SHARD_GRADIENTS, Feature.INEXACT_OPTIMIZER})
 """Of the inexact optimizers, it takes only those that call the user's oracle for each row."""
 
 STACKED = Support(
-    {Feature.AUGMENTATION, Feature.INTEGER_BUFFERS},
+    {Feature.AUGMENTATION, Feature.INTEGER_BUFFERS, Feature.DROPS},
     on_request={
         Feature.INEXACT_OPTIMIZER,
         Feature.FORWARD_HOOKS,
@@ -156,8 +158,8 @@ STACKED = Support(
 )
 
 STACKED_ON_GPU = Support(
-    STACKED.always
+    (STACKED.always - {Feature.DROPS})
     | {Feature.LOADERS, Feature.BF16, Feature.SOFT_TARGETS, Feature.CLIPPING}
     | {Feature.FLOAT_BUFFERS, Feature.INEXACT_OPTIMIZER},
-    on_request=STACKED.on_request,
+    on_request=STACKED.on_request | {Feature.DROPS},
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -206,3 +207,24 @@ def test_stacked_engine_raises_if_a_strategy_excludes_nodes() -> None:
     some = torch.arange(6).numpy() < 3
     with nodes.only(some), pytest.raises(ValueError, match=r"set trainer\.params\.engine to .loop."):
         nodes.grad()
+
+
+def _config_with_links(engine: str, **links: Any) -> dict[str, Any]:
+    config = _config(LOGISTIC, "gossipsim.models.LogisticRegression", engine=engine)
+    config["network"]["links"] = helpers.spec("gossipsim.network.Links", **links)
+    return config
+
+
+def test_stacked_nodes_with_drops_have_the_bits_of_the_loop(tmp_path: Path) -> None:
+    configs = [_config_with_links(engine, drop=0.3) for engine in ("loop", "stacked")]
+    loop, stacked = (gossipsim.run(config, workflow=tmp_path, processes=1, new=True).runs[0] for config in configs)
+    assert stacked.summary["params_sha256"] == loop.summary["params_sha256"]
+
+
+def test_auto_stacks_nodes_with_drops_but_not_with_absences(monkeypatch: pytest.MonkeyPatch) -> None:
+    trial = SimpleNamespace(speedup=2.0, exact_losses=True)  # a real one depends on the clock
+    monkeypatch.setattr("gossipsim.engines.plans.try_stacking", lambda *_: trial)
+    assert _nodes(_config_with_links("auto", drop=0.3)).engine.name == "stacked"
+    nodes = _nodes(_config_with_links("auto", drop=0.3, absences=[{"nodes": [1], "leave": 2}]))
+    assert nodes.engine.name == "loop"
+    assert "absent nodes" in nodes.engine_choice
