@@ -47,7 +47,7 @@ from gossipsim.network.spectrum import (
     restore_float32_sums,
     spectrum,
 )
-from gossipsim.network.topologies import Graph, build_directed, build_undirected, number_nodes
+from gossipsim.network.topologies import Graph, build_directed, build_undirected, complete, number_nodes
 from gossipsim.network.weights import EdgeWeights, Lazy, MetropolisHastings, Own, Weights, graph_to_adjacency
 from gossipsim.spec.topologies import PACKAGE, find_topology_family
 from gossipsim.utils.spelling import spell_setting
@@ -384,6 +384,8 @@ class Network:
 
     @cached_property
     def _component_sizes(self) -> list[int]:
+        if _is_complete(self._union):
+            return [self.nodes]
         _, labels = connected_components(graph_to_adjacency(self._union), directed=True, connection="strong")
         return sorted(np.bincount(labels).tolist(), reverse=True)
 
@@ -411,6 +413,8 @@ class Network:
         if self.name in _WEIGHTED_BUILT_INS or isinstance(self._base_weights, EdgeWeights):
             return []
         graph = self._read_raw_graph(0)
+        if not any(any(neighbors.values()) for _, neighbors in graph.adjacency()):  # far faster than listing the edges
+            return []
         entries = (entry for *_, data in graph.edges(data=True) for entry in data.items())
         names = sorted({name for name, value in entries if isinstance(value, Real) and value != 1}, key=str)
         if not names or self._uses_attributes(graph, names):
@@ -666,8 +670,21 @@ def _list_node_names(graph: Graph, numbers: dict[Hashable, int]) -> list[str]:
 
 def _normalize_graph(graph: Graph, numbers: dict[Hashable, int]) -> Graph:
     """The graph with renumbered nodes, without self-loops, duplicate edges and attributes."""
+    if not graph.is_directed() and _is_complete(graph) and _is_in_order(graph, numbers):
+        return complete(len(numbers))
     build = build_directed if graph.is_directed() else build_undirected
     return build(len(numbers), ((numbers[u], numbers[v]) for u, v in graph.edges() if u != v))
+
+
+def _is_complete(graph: Graph) -> bool:
+    """Whether every node sends to all others, and not to itself."""
+    return all(len(neighbors) == len(graph) - 1 and node not in neighbors for node, neighbors in graph.adjacency())
+
+
+def _is_in_order(graph: Graph, numbers: dict[Hashable, int]) -> bool:
+    """Whether a complete graph lists its nodes and their neighbors by number. Draws of edges depend on that order."""
+    nodes = sorted(numbers, key=numbers.__getitem__)
+    return all(list(neighbors) == nodes[:k] + nodes[k + 1 :] for k, (_, neighbors) in enumerate(graph.adjacency()))
 
 
 def _restore_attributes(normalized: Graph, graph: Graph, numbers: dict[Hashable, int]) -> Graph:
@@ -697,6 +714,8 @@ def _is_user_code(part: object) -> bool:
 
 def _find_stray_entry(W: Matrix, graph: Graph) -> tuple[int, int] | None:
     """A nonzero entry (i, j) of W although j does not send to i, or None."""
+    if _is_complete(graph):
+        return None
     listeners = dict(graph.adjacency())
     receivers = np.repeat(np.arange(W.shape[0]), np.diff(W.indptr))
     entries = zip(receivers.data, W.indices.data, strict=True)  # Python integers, without a list of them
@@ -704,9 +723,9 @@ def _find_stray_entry(W: Matrix, graph: Graph) -> tuple[int, int] | None:
 
 
 def _find_max_degree(graph: Graph) -> int:
-    """The largest degree; for directed graphs the larger of in- and out-degree."""
-    A = graph_to_adjacency(graph)
-    return int(max(A.sum(axis=0).max(), A.sum(axis=1).max()))
+    """The largest degree of a normalized graph; for directed graphs the larger of in- and out-degree."""
+    sides = (graph.pred, graph.succ) if isinstance(graph, nx.DiGraph) else (graph.adj,)
+    return max(len(neighbors) for side in sides for neighbors in side.values())
 
 
 @dataclass(frozen=True)

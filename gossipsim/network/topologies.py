@@ -62,7 +62,16 @@ def federated_star(n: PositiveInt) -> Graph:
 @checked
 def complete(n: PositiveInt) -> Graph:
     """The complete graph: all nodes exchange with each other, and one round gives the exact mean."""
-    return build_undirected(n, itertools.combinations(range(n), 2))
+    # Filling in the neighbors node by node is several times as fast as adding millions of edges.
+    graph = build_undirected(n, ())
+    nodes = list(graph)
+    attributes = np.empty((n, n), dtype=object)  # both directions of an edge share one dict
+    for node, neighbors in graph.adjacency():
+        attributes[node, node + 1 :] = [{} for _ in range(node + 1, n)]
+        attributes[node + 1 :, node] = attributes[node, node + 1 :]
+        neighbors.update(zip(nodes, attributes[node].tolist(), strict=True))
+        del neighbors[node]
+    return graph
 
 
 @checked
