@@ -408,6 +408,7 @@ def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
 
 MORE_SAMPLES_HINT = (
     "give every node at least two samples (min_samples of the partition, or fewer nodes), set batch_size to 2 or more, "
+    "set drop_last=True if a DataLoader ends with a batch of one, "
     "or use GroupNorm, which normalizes each sample by itself"
 )
 """The remedy for BatchNorm on a single sample."""

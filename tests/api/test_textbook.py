@@ -163,3 +163,11 @@ def test_l2_corresponds_to_c_of_scikit_learn():
             weights = weights[[2, 3, 5]] - weights[[0, 1, 4]]
         reference = linear_model.LogisticRegression(C=3, fit_intercept=False, tol=1e-10).fit(inputs, LABELS.numpy())
         np.testing.assert_allclose(weights, reference.coef_[0], atol=1e-6)
+
+
+@pytest.mark.slow
+def test_last_batch_of_one_names_drop_last_with_local_epochs():
+    loaders = [DataLoader(TensorDataset(X[:n], Y[:n]), batch_size=4) for n in (8, 9)]
+    strategy = gs.strategies.FedAvg(local_epochs=1)
+    with pytest.raises(Exception, match="drop_last=True"):
+        gs.train(net(nn.BatchNorm1d(4)), gs.per_node(loaders), strategy=strategy, steps=2, on_error="raise")
