@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from markupsafe import Markup
 
 from gossipsim.config.names import format_phases
-from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.report.figures.partition import Placement
 from gossipsim.report.labels import join_labels
 from gossipsim.report.page import svg
@@ -19,6 +18,7 @@ from gossipsim.results.columns import format_budget
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY
 from gossipsim.results.recorded_run import has_one_node
 from gossipsim.spec import is_spec
+from gossipsim.spec.build import iter_specs
 from gossipsim.utils.containers import get_nested, group_by
 
 MAX_DRAWINGS = 16
@@ -129,7 +129,8 @@ def _may_have_own_data(run: Run) -> bool:
     """Whether "IID" could mislead. It is also stored if each node has its own objective, or the user's own data set."""
     if get_nested(run.spec, "partition.class") != "gossipsim.data.IID":
         return False
-    is_built_in = all(not path.startswith("gossipsim.given.") for path in iter_class_paths(run.spec.get("task")))
+    paths = [str(spec["class"]) for spec in iter_specs(run.spec.get("task"))]
+    is_built_in = not any(path.startswith("gossipsim.given.") for path in paths)
     return not (is_built_in and run.summary.get("class_histogram"))
 
 
