@@ -48,7 +48,6 @@ from gossipsim.results.metrics import PERSONAL_SPREAD
 from gossipsim.results.run_record import RunRecord
 from gossipsim.spec import BuildError, build, importing_from, is_spec
 from gossipsim.spec.locate import locate_or_none
-from gossipsim.tasks.node_files import PLACEHOLDER
 from gossipsim.tasks.special_tokens import set_special_tokens
 from gossipsim.tasks.table import Standardization, TableTask
 from gossipsim.tasks.tokenizers import load_tokenizer
@@ -70,7 +69,7 @@ from gossipsim.trainers.interface import TrainerConfig
 from gossipsim.trainers.node_arrays import read_rows
 from gossipsim.utils.sharing import is_peft_model
 from gossipsim.world import World
-from gossipsim.world.hosting import Hosting
+from gossipsim.world.hosting import PLACEHOLDER, Hosting
 
 LABELS_FILE = "labels.json"
 """The names of the classes, in the order of the outputs."""
