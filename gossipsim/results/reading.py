@@ -82,7 +82,7 @@ from gossipsim.results.selection import (
     select_cells,
 )
 from gossipsim.results.states import RESULT_STATES
-from gossipsim.results.targets import name_cost_column, target_columns
+from gossipsim.results.targets import name_cost_column, parse_cost, target_columns
 from gossipsim.results.versions import describe_version_differences
 from gossipsim.results.within_round import infer_marks
 from gossipsim.utils.containers import group_by, split_names
@@ -466,6 +466,8 @@ class Results:
         read = Run.value if metric else _read_default_score
         values = [(value, run) for run in runs if (value := read(run, name)) is not None]
         if not values:
+            if runs and parse_cost(name) is not None:
+                find_metric(name, runs)  # its error says how to declare the target
             raise ValueError(f"no complete run has {name!r}; there are {', '.join(self.metrics)}")
         if metric is None and len(values) > 1 and "test" in name.split("_"):
             remedy = "add a validation set, or take each run's own model, as in results.runs[0].model()"

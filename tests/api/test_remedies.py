@@ -265,6 +265,8 @@ def test_slips_with_results_lead_to_their_remedies():
     results = train(name="study")
     with pytest.raises(ValueError, match=re.escape('targets={"train_loss": [5]}')):
         results.to_markdown(["steps_to_train_loss_5"])
+    with pytest.raises(ValueError, match="target is not declared"):
+        results.best("steps_to_train_loss_5")
     assert train(name="study", targets={"train_loss": [5]}).runs[0].value("steps_to_train_loss_5") == 0
     command = read_usage_error("export", "workflow/study", "-o", "model.pt").partition(": gossipsim ")[2]
     assert CliRunner().invoke(app, command).exit_code == 0
