@@ -12,6 +12,7 @@ Reading
     labels              their labels
     cell_names          short names of cells
     matching            selects runs by their settings
+    hints               the remedies for common slips
     networks            the network that a run has used
 
 One number per run
