@@ -179,13 +179,9 @@ def is_sigmoid_classifier(loss: Call, output: object, target: object) -> bool:
         return False
     if not output.is_floating_point() or not output.numel() == target.numel() == len(target):
         return False
-    labels = target.reshape(output.shape).to(output)
-    if not (((labels == 0) | (labels == 1)) & (output >= 0) & (output <= 1)).all():
-        return False
-    # -log(1/4) is twice -log(1/2), whatever the weights and the reduction. The tolerance allows for log(p + eps).
-    at_half = _try_as_float(loss, torch.full_like(labels, 0.5), target.clone())
-    at_quarter = _try_as_float(loss, 0.75 - 0.5 * labels, target.clone())
-    return at_half > 0 and math.isclose(at_quarter, 2 * at_half, rel_tol=1e-3)
+    # A trial of the user's own loss could change its state, and with it the results.
+    is_cross_entropy = isinstance(loss.function, nn.BCELoss) or loss.function is functional.binary_cross_entropy
+    return is_cross_entropy and bool(((target == 0) | (target == 1)).all())
 
 
 def compute_default_metric(

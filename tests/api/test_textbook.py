@@ -82,7 +82,8 @@ def test_manual_predicts_new_rows():
         (nn.BCELoss(), 0.9 * LABELS, False),
         (nn.BCEWithLogitsLoss(), LABELS, False),
         (nn.MSELoss(), LABELS, False),
-        (nn.L1Loss(), LABELS, False),
+        (nn.functional.binary_cross_entropy, LABELS, True),
+        (lambda p, y: pytest.fail("an own loss may have state"), LABELS, False),
     ],
 )
 def test_sigmoid_classifier_is_recognized_by_its_loss_and_labels(loss, target, expected):
