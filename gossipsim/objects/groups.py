@@ -123,8 +123,10 @@ def _link(callbacks: Sequence[Any], functions: Sequence[Any], models: Sequence[A
     model_parts = {id(part) for model in models if isinstance(model, nn.Module) for part in _list_parts(model)}
     reach = _find_reach(callbacks, functions, models, model_parts)
     of_problem = _find_reachable(tuple(problem), model_parts)
-    reach.functions.update(of_problem)
     copied = _find_copied(members)
+    # The problem's own noise continues from run to run, as without callbacks. Rewinding it would make all seeds equal.
+    of_problem = {key: value for key, value in of_problem.items() if key in copied or not isinstance(value, GENERATORS)}
+    reach.functions.update(of_problem)
     shared = _select_shared(reach, copied, members, model_parts)
 
     variables = _note_variables(reach.callbacks.values(), [*reach.functions.values(), *reach.models.values()])
@@ -132,7 +134,10 @@ def _link(callbacks: Sequence[Any], functions: Sequence[Any], models: Sequence[A
     handles = _find_handles([*callbacks, *referents])
     linked_objects.update(shared | handles)
     _before_each_run.extend([*_note_state(shared.values()), *variables])
-    _after_last_run.extend(_note_state(_select_restored(shared, copied | _find_copied(problem))))
+    _after_last_run.extend(_note_state(_select_restored(shared, copied)))
+    # A list in an object of the problem may be a log, such as the path of the iterates.
+    in_problem = _select_restored(shared, _find_copied(problem))
+    _after_last_run.extend(_note_state(value for value in in_problem if not isinstance(value, list)))
 
     # An array that only functions refer to counts as data, not as state.
     with_callbacks = shared.keys() & reach.callbacks.keys()

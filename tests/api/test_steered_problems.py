@@ -90,3 +90,23 @@ def test_callback_that_only_reads_lists_no_correction():
     callbacks = [lambda run: {"center": centers[0]}]
     (run,) = minimize(**make_problem("grad", lambda: centers[0]), callbacks=callbacks).runs
     assert not read_stored_run(run.directory).corrections
+
+
+class NoisyProblem:
+    def __init__(self):
+        self.generator = np.random.default_rng(0)
+        self.path = []
+
+    def f(self, x):
+        return (x**2).sum() / 2
+
+    def grad(self, x):
+        return x + self.generator.normal(size=1)
+
+
+def test_logging_callback_keeps_its_log_and_the_noise_of_the_seeds():
+    problem = NoisyProblem()
+    callbacks = [lambda run: problem.path.append(run.step)]
+    first, second = minimize(functions=problem.f, grad=problem.grad, callbacks=callbacks, seeds=[0, 1]).runs
+    assert first.parameters() != second.parameters()
+    assert problem.path == list(range(STEPS + 1))
