@@ -175,7 +175,7 @@ NEUTRAL = {
     **dict.fromkeys(("on_error", "name", "new", "track"), "it decides what is done with runs"),
     **dict.fromkeys(("input", "target", "tokenizer", "max_length"), "it reads data, before any strategy"),
     "seeds": "a method without random draws has one result",
-    **dict.fromkeys(("targets", "figures", "within"), "they are read from the records afterwards"),
+    **dict.fromkeys(("targets", "figures", "rank_by", "within"), "they are read from the records afterwards"),
     "selection": "it decides which runs there are",
     "schedule_every": "it is part of the schedule",
 }
