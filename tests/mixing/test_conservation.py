@@ -71,7 +71,7 @@ def test_mean_may_move_by_32_rounding_errors(width: int, multiple: float, fails:
 
 
 def test_plain_gossip_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossipsim.mixing.exchange.combine_rows", lambda plan, X, arriving, out: out.zero_())
+    monkeypatch.setattr("gossipsim.mixing.exchange.Exchange._combine", lambda self, mixed: mixed.zero_())
     mix = Mix(World(4), _network("ring", 4))
     mix(torch.ones(4, 1))
     with pytest.raises(MeanMoved):
