@@ -33,7 +33,7 @@ def is_running(results: Results) -> bool:
     if is_locked(results.directory):
         return True
     # The user's own loop holds no lock. The runs of a copy have no launcher.
-    running = (run for run in results.runs if run.status == "running")
+    running = (run for run in results.runs if run.own_loop and run.status == "running")
     return any(RunRecord.read_or_empty(run.directory).launcher for run in running)
 
 
