@@ -177,7 +177,7 @@ TIMED = {"compute": 1.0}
         (spec("gossipsim.strategies.FedAvg", local_steps=2), UNTIL | {"eval_every": 3}, None, ["round_ends"]),
         (spec("gossipsim.strategies.FedAvg", local_steps=2), UNTIL | {"eval_every": 4}, None, []),
         (spec("gossipsim.strategies.FedAvg", local_steps=2), {"eval_every": 3}, None, []),
-        ("gossipsim.strategies.Scaffnew", {"patience": 2}, None, ["round_ends"]),
+        ("gossipsim.strategies.Scaffnew", {"patience": 2}, None, ["round_ends", "exact_rounding"]),
         ("gossipsim.strategies.GradientTracking", UNTIL, TIMED, []),
         ("tests.clock.methods.EndsWithGradient", UNTIL, None, ["round_ends"]),
         ("tests.clock.methods.WritesRows", UNTIL, TIMED, []),
