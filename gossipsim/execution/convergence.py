@@ -8,7 +8,7 @@ from typing import Any
 from gossipsim.results import Results, Run
 from gossipsim.results.convergence import get_measure
 from gossipsim.results.negative_errors import CAUSES, ends_negative
-from gossipsim.results.setbacks import ends_worse, format_losses
+from gossipsim.results.setbacks import FEASIBILITY_TOLERANCE, ends_worse, format_losses
 
 FUNCTION_TASK = "gossipsim.tasks.FunctionTask"
 
@@ -49,11 +49,18 @@ def warn_about_negative_errors(results: Results) -> list[str]:
     # The warning about convergence already explains the gaps of an oracle that maximizes.
     unexplained = [run for run in reported if not (_needs_warning(run) and _has_mostly_negative_gaps(run))]
     for error, causes in CAUSES.items():
-        values = [run.last[error] for run in unexplained if run.status == "complete" and ends_negative(run, error)]
+        values = [run.last[error] for run in unexplained if _has_suspicious_sign(run, error)]
         if values:
             subject = "the run" if len(reported) == 1 else f"{len(values)} of {len(reported)} runs"
             return [f"{subject} ended with a negative {error} ({min(values):.3g}): {causes}"]
     return []
+
+
+def _has_suspicious_sign(run: Run, error: str) -> bool:
+    """A correct program with an inexact oracle has negative gaps, too. So these need a violation of the set."""
+    if run.status != "complete" or not ends_negative(run, error):
+        return False
+    return error != "fw_gap" or run.last.get("feasibility", 0.0) > FEASIBILITY_TOLERANCE
 
 
 def _needs_warning(run: Run) -> bool:

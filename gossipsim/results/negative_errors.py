@@ -6,7 +6,7 @@ from gossipsim.results.recorded_run import RecordedRun, read_epsilon
 
 CAUSES = {
     "suboptimality": "the optimum may be too high, or the point may be outside of the feasible set",
-    "fw_gap": "the point may be outside of the feasible set, or the oracle may not minimize",
+    "fw_gap": "the oracle may be inexact, or the point may be outside of the feasible set",
 }
 """The errors that can be negative, with the likely causes. All other errors are norms."""
 

@@ -80,6 +80,13 @@ def test_figures_do_not_draw_it_as_zero():
     assert "≤ 0" in [label.get_text() for label in results.plot("suboptimality", x="step").get_yticklabels()]
 
 
+@pytest.mark.parametrize("violation", [{}, {"feasibility": 0.5}], ids=["inexact oracle", "outside"])
+def test_negative_gap_warns_only_outside_of_the_set(violation):
+    results = make_results(make_run({"fw_gap": 9.0}, {"fw_gap": -0.4} | violation))
+    assert bool(warn_about_negative_errors(results)) == bool(violation)
+    assert "oracle may be inexact" in results.to_markdown(["fw_gap"])
+
+
 def bowl(x):
     return ((x - 1) ** 2).sum() / 2 + 3
 
