@@ -121,7 +121,8 @@ def test_bash_block_has_valid_commands(block: Block, clone: Path) -> None:
         command = group.commands[name]  # type: ignore[attr-defined]
         command.make_context(name, list(arguments))
         for before, word in itertools.pairwise(["", *arguments]):
-            if word.endswith(".json") and before not in ("-o", "--output"):
+            is_output = before in ("-o", "--output") or word.startswith("workflow/")
+            if word.endswith(".json") and not is_output:
                 assert (clone / word).is_file(), word
         if name in QUICK and not any(word.startswith("workflow/") for word in arguments):
             done = CliRunner().invoke(app, [name, *arguments])
