@@ -45,6 +45,8 @@ def format_dotted_path(path: Path) -> str:
 def format_error_line(error: BaseException) -> str:
     """The message of an error, without line breaks."""
     message = " ".join(str(error).split())
+    if isinstance(error, MemoryError) and type(error).__module__.startswith("numpy"):  # it only describes its array
+        return f"needs more memory than is free ({message})"
     return message or ("needs more memory than is free" if isinstance(error, MemoryError) else "")
 
 
