@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +11,7 @@ import torch
 from torch import Tensor
 
 import gossipsim
-from gossipsim.mixing import Mix, kernel
+from gossipsim.mixing import Exchange, Mix
 from gossipsim.nodes import Nodes
 from gossipsim.results import Run
 from gossipsim.strategies import LocalThenGossip
@@ -130,13 +129,13 @@ def test_changing_rows_during_an_exchange_fails_the_run(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", [1, 2])
 def test_damaged_message_is_detected(tmp_path: Path, processes: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    combine: Callable[..., None] = kernel.combine_rows
+    combine = Exchange._combine
 
-    def damaged(plan: Any, X: Tensor, arriving: Any, out: Tensor) -> None:
-        combine(plan, X, arriving, out)
-        out[0, 0] += 1e-3
+    def damaged(exchange: Exchange, mixed: Tensor) -> None:
+        combine(exchange, mixed)
+        mixed[0, 0] += 1e-3
 
-    monkeypatch.setattr("gossipsim.mixing.exchange.combine_rows", damaged)
+    monkeypatch.setattr(Exchange, "_combine", damaged)
     run = run_of(tmp_path, processes, strategy="LocalThenGossip")
     assert run.status == "failed"
     assert "did not preserve the mean" in str(run.error)
