@@ -28,7 +28,7 @@ class Forgetful(EXTRA):
 
     def round(self, nodes, mix):
         super().round(nodes, mix)
-        nodes.rows("half_disagreement").zero_()
+        nodes.rows("exact_correction").zero_()
 """
 
 
