@@ -9,7 +9,10 @@ import numpy as np
 import pytest
 
 from gossipsim import strategies
+from gossipsim.builder.build import collect_warnings
+from gossipsim.builder.probe import probe
 from gossipsim.compression import TopK
+from gossipsim.config import plan
 from gossipsim.strategies.strategy import claims_of
 from gossipsim.testing.laws import parts_of
 from gossipsim.testing.rounds import states
@@ -69,3 +72,22 @@ def test_four_times_the_steps_do_not_leave_the_optimum(name):
         assert errors[-1] < len(errors)
     else:  # an error below one last digit over lr gives a step that rounding loses
         assert max(errors[600:]) < 2 / lr
+
+
+@pytest.mark.parametrize(
+    ("name", "nodes", "options", "is_warned"),
+    [
+        ("MoTEF", 3, {}, True),
+        ("BEER", 3, {}, True),
+        ("MoTEF", 1, {}, False),
+        ("MoTEF", 3, {"dtype": "float64"}, False),
+        ("MoTEF", 3, {"steps": 999}, False),
+        ("MoTEF", 3, {"batch_size": 2}, False),
+        ("GradientTracking", 3, {}, False),
+    ],
+)
+def test_long_and_precise_run_of_motef_warns_in_float32(name, nodes, options, is_warned):
+    task = spec("gossipsim.tasks.LogisticTask", samples=30, dim=2)
+    trainer = FULL_BATCHES | {"dtype": "float32", "steps": 1000} | options
+    (run,) = plan(config(task, nodes=nodes, strategy=spec(f"gossipsim.strategies.{name}"), trainer=trainer)).runs
+    assert any("drifts" in str(issue) for issue in collect_warnings(*probe(run))) == is_warned
