@@ -45,7 +45,7 @@ def tune(*values: Any) -> Tune[Any]:
     """Candidate values for a parameter of an optimizer, of its feasible set, or of a strategy.
 
     It can be `lr` or `step_size`, a keyword of a partial, or one of the params of a spec, at any depth. The option
-    `selection` of :func:`train` and :func:`minimize` says how the best value is chosen.
+    `selection` of :func:`train` and :func:`minimize` sets how the best value is chosen.
 
     The rules of `selection={"widen": k}`:
 
@@ -76,11 +76,11 @@ _LIST_REMEDIES = {
     "optimizer": "; gs.optim.Muon includes AdamW for its other parameters, and gs.Decentralized takes a list",
     "mixing": "; for a matrix per round, pass a topology with the methods graph(round) and matrix(round)",
 }
-"""A list of these may mean that one run uses all of them."""
+"""Hints for arguments whose list may be meant for a single run, not for a sweep."""
 
 
 def refuse_misplaced_choices(arguments: Mapping[str, object]) -> None:
-    """Refuses lists of parts, candidates of a whole argument, and choices that an object has received as values."""
+    """Refuses a list of parts, `tune` as a whole argument, and a `sweep` or `tune` inside a built object."""
     for argument, passed in arguments.items():
         if isinstance(passed, list) and _is_list_of_parts(argument, passed):
             remedies = _LIST_REMEDIES.get(argument, "") + advise_sweep()
@@ -109,7 +109,7 @@ class Grid(dict[str, Any]):
     """The swept values: path in the configuration -> its entry of `grid`."""
 
     def register(self, path: str, value: Any, convert: Callable[[Any], Any] | None = None) -> Any:
-        """Returns the value, or the first one of a sweep, which is recorded."""
+        """Returns the converted value. A sweep is recorded in the grid, and its first value is returned."""
         convert = convert or (lambda option: option)
         if not isinstance(value, Sweep):
             return convert(unfold(value))
@@ -167,7 +167,7 @@ def convert_named(value: Any, convert: Callable[[Any], Any]) -> Any:
 
 
 def as_factory(value: Any) -> Any:
-    """An object that creates a model or an optimizer when it is called, as a function. Other values are unchanged."""
+    """Wraps a callable object that creates a model or an optimizer in a partial. Other values are unchanged."""
     if isinstance(value, NamedValue):
         return convert_named(value, as_factory)
     is_factory = isinstance(value, type | functools.partial) or inspect.isroutine(value)
@@ -181,12 +181,12 @@ def split_name(value: Any) -> tuple[Any, str | None]:
 
 
 def replace_none(value: Any, default: Any) -> Any:
-    """The value, or the default for None. That keeps the name that None has in a sweep."""
+    """The value, or the default for None. The default keeps the name that None has in a sweep."""
     return convert_named(value, lambda option: option or default)
 
 
 def instantiate_partial(value: Any) -> Any:
-    """The instance for a partial of a class that a spec cannot express. It would be called like a function."""
+    """Instantiates a partial of a class that a spec cannot express, which would be called like a function."""
     is_of_class = isinstance(value, functools.partial) and isinstance(value.func, type)
     return value() if is_of_class and find_object_paths(to_spec(value)["class"]) else value
 

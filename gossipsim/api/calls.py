@@ -1,4 +1,4 @@
-"""The path that :func:`train` and :func:`minimize` share: their common options, and the launch of the experiment."""
+"""The code that :func:`train` and :func:`minimize` share: their common options, and the launch of the experiment."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class SharedOptions(TypedDict, total=False):
 
     Network:
         topology: Communication graph: a networkx graph, an adjacency matrix, a path, a function of the number of
-            nodes, or a name such as "ring". The graphs of a list take turns.
+            nodes, or a name such as "ring". A list of graphs is used in rotation.
         mixing: Mixing matrix, its file, a function of the graph, or a name like "Uniform". None: Metropolis-Hastings.
             A matrix also defines the graph and the number of nodes, unless they are given.
         compression: Compressor for the messages, such as `gs.compression.TopK(0.1)`. None: no compression.
@@ -72,28 +72,28 @@ class SharedOptions(TypedDict, total=False):
     Runs:
         seeds: Random seeds, such as `range(5)`. Every combination of swept values has one run per seed.
         selection: How the values of :func:`tune` are selected, such as `{"metric": "val_loss", "seeds": [100],
-            "widen": 3}`. With "seeds", the candidates run on those, and only the winners on `seeds`. "widen" is the
-            number of values that may be added to a parameter whose smallest or largest value wins.
+            "widen": 3}`. With "seeds", the candidates run on these tuning seeds, and only the winners run on `seeds`.
+            "widen" is the number of values that may be added to a parameter whose smallest or largest value wins.
         budget: Length of each run as a cost: `{"sim_time": 600}` in seconds on the `links`, `{"bytes_sent": 1e9}` by
-            all nodes, or both. A run takes all rounds that fit. Given `steps` or `epochs` are a further limit.
-            `eval_every` then counts steps, and defaults to about 20 evaluations at ends of rounds.
+            all nodes, or both. A run takes all rounds that fit. `steps` or `epochs`, if set, also limit the run. With a
+            budget, `eval_every` counts steps, and defaults to about 20 evaluations at the ends of rounds.
         until: Targets, such as `{"train_loss": 0.1}`. A run stops at the first evaluation that reaches all of them.
-        callbacks: Functions of the run that return further metrics, or objects with methods of
+        callbacks: Functions of the run that return additional metrics, or objects with methods of
             :class:`gossipsim.trainers.Callback`.
         overrides: Any other keys of the configuration, as {dotted path: value}.
 
     Execution:
         device: "cpu", "cuda", a GPU such as "cuda:1", or "auto". None: the CPU, or the device of `x0`.
-        engine: How gradients are computed: "loop", "stacked", "closed" or "fast". None or "auto": the fastest that
-            supports the run.
+        engine: How gradients are computed: "loop", "stacked", "closed" or "fast". None or "auto": the fastest engine
+            that supports the run.
         processes: Processes per run: a number, "nodes" (one per node) or "auto" (min(nodes, cores)).
-        jobs: Runs that are executed at the same time, in forked processes: a number, or "auto" (one per core). Neither
-            `processes` nor `jobs` changes the results.
+        jobs: Concurrent runs, in forked processes: a number, or "auto" (one per core). Neither `processes` nor `jobs`
+            changes the results.
         on_error: With "record", a run that fails gets the status "failed" and a warning, and the others continue. With
             "raise", the first failure ends the call with its exception.
         name: Name of the experiment, whose results go to `workflow/<name>`. None: the name of the script.
         new: Whether to train again even if identical runs have stored results.
-        track: Trackers that get the records of the runs that are trained: "tensorboard", "wandb", "trackio", or a list.
+        track: Experiment trackers that log newly trained runs: "tensorboard", "wandb", "trackio", or a list.
     """
 
     topology: Sweepable[TopologyLike]
@@ -235,7 +235,7 @@ class Call:
         return network
 
     def add_shared_options(self, config: dict[str, Any]) -> None:
-        """Adds the options of the network and the trainer. Those that are not given stay out of the keys of runs."""
+        """Adds the options of the network and the trainer. Unset options stay out of the keys of runs."""
         network = config["network"]
         trainer = config["trainer"]["params"]
         for name, section, path, convert in (
@@ -252,7 +252,7 @@ class Call:
                 section[path.rpartition(".")[2]] = self.grid.register(path, self.options[name], convert)
 
     def launch(self, config: dict[str, Any], warnings: Mapping[str, bool]) -> Results:
-        """Runs the experiment, after the warnings about its arguments that apply."""
+        """Prints the warnings that apply to the arguments, then runs the experiment."""
         given = self.options
         for message, applies in warnings.items():
             if applies and is_main_process():
@@ -284,7 +284,7 @@ class Call:
 
 @contextmanager
 def begin_call(options: SharedOptions, arguments: Arguments) -> Iterator[Call]:
-    """The context of a call: errors name its `arguments`, and the process is afterwards as it was."""
+    """The context of a call: errors name its `arguments`, and the state of the process is restored afterwards."""
     render = functools.partial(render_for_python, arguments=arguments)
     call = Call(options, render)
     with preserve_process(), use_spelling(CALL_SPELLING), render_errors(render, call.options["on_error"]):

@@ -1,4 +1,4 @@
-"""The forms in which code for federated learning keeps its clients: partitions by client, LEAF's files, own weights.
+"""Client formats of federated learning: partitions by client, LEAF's files, and initial weights per client.
 
 Source: Caldas et al., LEAF: A Benchmark for Federated Settings, arXiv 1812.01097. Its JSON files have the entries
 "users" and "user_data", which maps each user to {"x": [...], "y": [...]}.
@@ -52,7 +52,7 @@ def order_by_clients(arguments: Mapping[str, Any]) -> dict[str, PerNode]:
     """The arguments with an entry per named client, in the order of the nodes. A task matches its own sets.
 
     Raises:
-        ConfigError: One has other clients than the training data or the partition.
+        ConfigError: An argument names different clients than the training data or the partition.
     """
     train = arguments["train"]
     if isinstance(train, PerNode):
@@ -70,7 +70,7 @@ def order_by_clients(arguments: Mapping[str, Any]) -> dict[str, PerNode]:
 
 
 def count_file_nodes(params: Mapping[str, Any]) -> int | None:
-    """The number of nodes of a task with `{node}` in its path: its own `nodes`, or that of the files. Collective."""
+    """Node count of a task with `{node}` in its path: its `nodes`, or else the number of files. Collective."""
     pattern = params.get("path", params.get("train"))
     if not isinstance(pattern, str | PathLike) or not is_per_node_path(fspath(pattern)):
         return None
@@ -139,7 +139,7 @@ def collect_node_weights(initial: PerNode, nodes: Any) -> NodeWeights:
     """The initial weights of each node, from modules, state dicts or files.
 
     Raises:
-        ConfigError: They do not fit the number of nodes, or cannot be read.
+        ConfigError: The weights do not match the number of nodes, or cannot be read.
     """
     if not isinstance(nodes, int):
         raise ConfigError(["initial: weights per node need a fixed number of nodes"])

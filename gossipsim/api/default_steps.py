@@ -1,7 +1,7 @@
 """The default learning rate of :func:`gossipsim.minimize`: 0.5/L for the curvature L at x0, if trial steps confirm it.
 
 The curvature at one point misleads in two ways. A hinge loss has none at x0, so the rate is too large. At a kink, such
-as that of |x| at zero, it is unbounded, so the rate is too small. Steps of centralized gradient descent show both.
+as |x| at zero, the curvature is unbounded, so the rate is too small. Centralized gradient steps reveal both cases.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ STEP_FACTOR = 0.5
 """The default learning rate times L. PG-EXTRA on a ring is stable up to 2/3, NIDS up to 2."""
 
 BLACK_BOX_RATE = 1e-3
-"""The default learning rate for functions without a gradient: that of torch's SGD."""
+"""The default learning rate for functions without a gradient, as in torch's SGD."""
 
 POWER_ITERATIONS = 20
 
 TRIAL_STEPS, LAST_STEPS = 20, 4
-"""Steps of a trial, and those at its end whose worst loss is its result. Too large a rate makes the loss zigzag."""
+"""Steps per trial, and the final steps whose worst loss is its result. Too large a rate makes the loss zigzag."""
 
 RATIO, MAX_CANDIDATES = 4, 14
 """Factor between the rates that are tried, and their number."""
@@ -122,7 +122,7 @@ def _get_result(losses: list[float]) -> float:
 
 
 def _round_rate(lr: float) -> float:
-    """Two digits, which are the same on every machine."""
+    """Rounds to two digits, which are the same on every machine."""
     return float(f"{lr:.2g}")
 
 

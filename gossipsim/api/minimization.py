@@ -88,14 +88,14 @@ def minimize(
         functions: A list with f_i(x) of each node, or one function for all. They are written in torch, or in numpy if
             `grad` is given.
         x0: Starting point of all nodes, a vector or a matrix, or :func:`~gossipsim.per_node` with one for each. The run
-            computes in its type, float32 or float64.
+            uses its dtype, float32 or float64.
 
     Problem:
         grad: The gradients, in the same form as `functions`. True: the functions return (value, gradient). None:
             autograd. Functions without a gradient need a strategy of your own that only calls `nodes.loss`.
         data: A list with the samples of each node: an array, or a tuple or dict of arrays. Functions are then called as
             f(x, batch), or as f(x, *batch) if they take that many arguments, and return the mean over the batch.
-        nodes: Number of nodes if no argument is a list. None: follows from the graph, and is otherwise 1.
+        nodes: Number of nodes if no argument is a list. None: the size of the graph if it has one, otherwise 1.
         constraint: Feasible set: one of :mod:`gossipsim.optim.constraints`, a linear minimization oracle
             g -> argmin <g, v>, or an object with the method `lmo(g)`, `project(x)`, or both.
         regularizer: One of :mod:`gossipsim.optim.regularizers`, a function `prox(x, step)`, or an object with that
@@ -113,20 +113,22 @@ def minimize(
             steps show that this is too large or too small.
         step_size: Step size of Frank-Wolfe, such as `"1/(t+1)**0.75"`. None: 2/(t+2) from t = 0, or the rule of the
             strategy's paper.
-        schedule: A rule of the step k = 0, 1, ... that multiplies the rate, such as `lambda k: 1 / (k + 1) ** 0.5`.
-            Or a function or class that creates an lr_scheduler from an optimizer, which steps after every step.
+        schedule: A learning-rate multiplier as a function of the step k = 0, 1, ..., such as
+            `lambda k: 1 / (k + 1) ** 0.5`. Or a function or class that creates an lr_scheduler from an optimizer. The
+            scheduler advances after every step.
         steps: Local steps per node. The default does not limit a `budget`.
         tol: Tolerance for convergence. A run stops at the first evaluation at which its measure of optimality and the
-            nodes' distance from their mean are at most `tol`. None: it takes all steps.
+            nodes' distance from their mean are at most `tol`. None: no early stopping.
         batch_size: Samples of `data` per node and step. None: all.
         eval_every: Steps between evaluations, "auto" for about 20, or "log" for ten per decade. None: only the first
             and the last state.
-        targets: Values of metrics, such as `{"distance": 1e-8}`. The results have the steps and bytes that each run
-            needs to reach them. Unlike `tol`, they do not stop a run.
-        figures: Figures for the report, as in a file. The first one opens the report, and tables have its metric.
-        rank_by: The quantity that decides tables, the headline, the first figure, tuning and `best()`: a metric, or a
+        targets: Target values of metrics, such as `{"distance": 1e-8}`. The results report the steps and bytes that
+            each run needs to reach them. Unlike `tol`, targets do not stop a run.
+        figures: Figures for the report, as in a configuration file. The first figure opens the report, and tables
+            include its metric.
+        rank_by: The ranking criterion for tables, the headline, the first figure, tuning and `best()`: a metric, or a
             cost such as "steps_to_suboptimality_1e-6".
-        within: The settings in which compared cells must agree: ["topology"] marks the best method on each graph.
+        within: Settings held fixed when cells are compared: ["topology"] marks the best method on each graph.
             [] lets all cells compete. None: inferred from the sweep.
 
     Returns:
@@ -226,7 +228,7 @@ def _choose_default_steps(call: Call) -> int | None:
 
 
 def _is_built_in_strategy(strategy: Any) -> bool:
-    """Whether it is one of ours, or the default. These all take gradients."""
+    """Whether a strategy is built in, as the default is. All built-in strategies need gradients."""
     if strategy is None:
         return True
     path = expand_short_name("strategy", to_full_spec(strategy))["class"]
@@ -292,7 +294,7 @@ class _Methods:
         return f"gossipsim.strategies.{'DeFW' if 'constraint' in self.task_params and uses_lmo else 'GradientTracking'}"
 
     def _choose_optimizer(self, strategy: Spec) -> str:
-        """A strategy that works with either kind of step gets projected ones if `lr` is given and the set allows it."""
+        """The default optimizer. If the strategy and the set allow both kinds of step, `lr` selects projection."""
         from gossipsim.strategies import claims_of
 
         if "constraint" not in self.task_params:

@@ -70,7 +70,7 @@ def find_repeated_function(name: str, functions: Any) -> list[str]:
 
 
 def _list_references(function: FunctionType) -> list[int]:
-    """The addresses of its code and its variables."""
+    """The ids of a function's code and variables."""
     cells = function.__closure__ or ()
     return [id(value) for value in (function.__code__, function.__globals__, *cells, *list_defaults(function))]
 
@@ -95,7 +95,7 @@ def _is_noisy(problem: Problem, node: int) -> bool:
 
 
 def _compare_slopes(problem: Problem, node: int) -> float | None:
-    """The slope by `grad` over that by central differences, at a random point; None unless they clearly differ."""
+    """Ratio of the slope from `grad` to the central difference at a random point; None unless they clearly differ."""
     x0, eps = problem.x0, torch.finfo(problem.x0.dtype).eps
     scale = float(x0.abs().max()) or 1.0
     for distance in (scale, 0.01 * scale):  # far from x0 all terms matter, but the point may be outside the domain

@@ -26,7 +26,7 @@ DEFAULT_OPTIMIZER = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentu
 
 
 def choose_optimizer(optimizer: Any, schedule: Any, lr: Any) -> Any:
-    """The optimizer, or its default. A scheduler object only works with its own one."""
+    """The optimizer, or its default. A scheduler object only works with its own optimizer."""
     scheduler, _ = split_name(schedule)
     if not is_scheduler(scheduler):
         chosen = ["momentum"] if lr is not None else ["momentum", "lr"]
@@ -68,7 +68,7 @@ def optimizer_to_spec(optimizer: Any, lr: Any, models: list[Any], users: list[An
 
 
 def _optimizer_to_partial(optimizer: Any, models: list[Any], users: list[Any]) -> functools.partial[Any] | None:
-    """An optimizer of torch as its class and settings, if that is known to be the same. All engines can use these."""
+    """A torch optimizer as its class and settings, if known to be equivalent. All engines support this form."""
     from torch import nn
 
     from gossipsim.introspection.references import find_reachable
@@ -91,7 +91,7 @@ def _optimizer_to_partial(optimizer: Any, models: list[Any], users: list[Any]) -
 
 
 def add_schedule(optimizer: dict[str, Any], scheduler: Any, every: str | None) -> dict[str, Any]:
-    """The spec of an optimizer with a schedule. The label of a swept one becomes part of its name."""
+    """The spec of an optimizer with a schedule. The label of a swept schedule becomes part of its name."""
     value, label = split_name(scheduler)
     spec = optimizer | _schedule_to_spec(scheduler, every)
     if label is not None and (value is None or "name" in spec):  # otherwise the default name has it
@@ -152,7 +152,7 @@ def _list_parameter_names(function: object) -> list[str]:
     try:
         return list(inspect.signature(function).parameters)
     except ValueError:
-        # A partial with a keyword of `for_model`, or a misspelled one. Its keywords are checked like those of a spec.
+        # A partial with a keyword of `for_model`, or a misspelled one. Its keywords are checked like a spec's params.
         return _list_parameter_names(getattr(function, "func", None))[len(getattr(function, "args", ())) :]
 
 

@@ -78,8 +78,8 @@ class Problem:
         needs_gradient: Whether a strategy is known to take gradients. Otherwise the functions may be black boxes.
 
     Attributes:
-        starts: The start of all nodes, or of each, as tensors (1 or N, *shape).
-        x0: The first of them.
+        starts: The starting point, shared or per node, with shape (1 or N, *shape).
+        x0: The first starting point.
         params: The params that were given.
 
     Raises:
@@ -133,7 +133,7 @@ class Problem:
         return float(value.detach()), gradient
 
     def differentiate_mean(self, x: Tensor) -> tuple[float, Tensor]:
-        """The same for the mean of the functions. Noisy ones get the same draws in every call."""
+        """The value and the gradient of the mean function. Noisy functions get the same draws in every call."""
         with seeded(0, None, "trial"), torch.enable_grad():
             leaf = _make_leaf(x)
             value = torch.stack([objective(leaf) for objective in self._objectives]).mean()
@@ -171,7 +171,7 @@ class Problem:
 
     @cached_property
     def _needs_isolation(self) -> bool:
-        """Forks take long beside a small problem. With a GPU, a backward pass here would prevent later ones."""
+        """Forking is slow relative to a small problem. With a GPU, a backward pass here would prevent later forks."""
         oracles = [self.params.get("constraint"), self.params.get("regularizer")]
         code = read_code([[objective.parts for objective in self._objectives], oracles])
         has_generator = any(isinstance(value, GENERATORS) for value in code.objects.values())
@@ -224,7 +224,7 @@ class Problem:
         self.params |= {"functions": functions} | ({} if grad is None else {"grad": gradients})
 
     def _add_black_boxes(self, functions: list[Any], data: list[Any]) -> None:
-        """Takes functions that only have values."""
+        """Adds functions that have no gradient."""
         self.has_gradient = False
         adapted = [
             self._adapt(f"functions[{node}]", function, partial(_evaluate, x=self.x0, batch=batch))
@@ -290,7 +290,7 @@ class Problem:
         return SimpleNamespace(**adapted, **{name: getattr(owner, name) for name in _TRAITS if hasattr(owner, name)})
 
     def _follow_device(self, function: Any) -> Any:
-        """A metric or an oracle that works on the device of x0 and on that of the run. Objectives always do."""
+        """A metric or an oracle that works on both x0's device and the run's device. Objectives always do."""
         device = torch.device("meta") if self._changes_device else self.x0.device  # "meta" finds all tensors
         return FollowsDevice(function) if callable(function) and find_misplaced(function, device) else function
 

@@ -117,72 +117,75 @@ def train(
     """Trains a model on several nodes and returns the results.
 
     Arguments whose type is `Sweepable` can be a :func:`sweep`; all combinations are run. Built-in parts can be given by
-    name, such as "GradientTracking". The objects that are passed are not changed.
+    name, such as "GradientTracking". The objects that you pass are not modified.
 
     Args:
-        model: A module, or a class or function that creates one. All nodes start from the weights of a module. A class
-            or function gives different weights for each seed.
+        model: A module, or a class or function that creates one. Given a module, all nodes start from its weights. A
+            class or function gives different weights for each seed.
         train: Data set, DataLoader, (inputs, targets), DataFrame, path of a table, :func:`~gossipsim.per_node` of
             these, a file or folder in LEAF's format, or a task such as `gs.tasks.DigitsSupervisedTask`.
 
     Data:
-        test: Test data in any form of `train`, or a share of it such as 0.2.
+        test: Test data in any form that `train` accepts, or a fraction of the training data, such as 0.2.
         val: Validation data, in the same forms.
-        input: Name of the input in samples that are dicts, such as the entry that holds the text.
+        input: Key of the input if samples are dicts, such as the entry that holds the text.
         target: Target column of a table, or key or position of the target in samples.
-        collate: Function that makes a batch of a list of samples.
-        tokenizer: Tokenizer of transformers, or the name or folder of its model. Samples then have a "text" and
-            optionally a "label", or a "prompt" and a "completion". Paths are files of them: CSV, JSON Lines or Parquet.
+        collate: Function that merges a list of samples into a batch.
+        tokenizer: A transformers tokenizer, or the name or folder of its model. Samples then have a "text" and
+            optionally a "label", or a "prompt" and a "completion". Data files can be CSV, JSON Lines or Parquet.
         max_length: Maximum number of tokens per text. None: the limit of the tokenizer and the model.
 
     Objective:
         loss: Function (output, target) -> scalar. None: the model's own loss if it takes the `labels` of the samples,
             otherwise cross-entropy for classes and the mean squared error for numbers.
-        metrics: Name -> function (output, target) -> number, or a metric of torchmetrics. A task keeps its metrics.
-        training_step: Function (model, batch) that returns the loss, or a dict with "loss" and further metrics.
+        metrics: Name -> function (output, target) -> number, or a torchmetrics metric. A task's own metrics are
+            recorded, too.
+        training_step: Function (model, batch) that returns the loss, or a dict with "loss" and additional metrics.
 
     Training:
         optimizer: Optimizer, its class, or a function that creates it from the parameters. If the argument of that
             function is called `model`, it gets the model instead. None: SGD with lr=0.05 and momentum=0.9.
         lr: Learning rate, which overrides the one in `optimizer`. :func:`tune` selects the best of several.
-        schedule: A rule of the step k = 0, 1, ... that multiplies the rate, such as `lambda k: 1 / (k + 1) ** 0.5`.
-            Or an lr_scheduler, or a function or class that creates one from an optimizer.
+        schedule: A learning-rate multiplier as a function of the step k = 0, 1, ..., such as
+            `lambda k: 1 / (k + 1) ** 0.5`. Or an lr_scheduler, or a function or class that creates one from an
+            optimizer.
         schedule_every: When the schedule advances: every "epoch" or "step". Default: "epoch" for a scheduler, and
-            "step" for a rule. With `epochs`, a rule has no default.
+            "step" for a function of k. With `epochs`, a function of k has no default.
         epochs: Passes over the data. Default: 10, unless there is a `budget`.
         steps: Local steps per node, instead of `epochs`.
         batch_size: Batch size per node. Default: the DataLoader's, or 32. None: all samples of a node.
         initial: Initial weights: a module, or a state dict in a .pt or .safetensors file.
-            :func:`~gossipsim.per_node` of modules, state dicts or files gives each node its own.
+            :func:`~gossipsim.per_node` of modules, state dicts or files gives each node its own weights.
         augment: Data augmentation: a function (batch, generator) -> batch, or a list that is applied in order.
         label_smoothing: Weight of the uniform distribution in the targets of cross-entropy.
-        ema: Decay per step of a moving average of the parameters, which is evaluated, too.
+        ema: Per-step decay of an exponential moving average of the parameters, which is also evaluated.
 
     Nodes:
-        nodes: Number of nodes. None: follows from the data per node, the graph or the files of a path with `{node}`,
-            and is otherwise 8. One node pools the data of all clients.
+        nodes: Number of nodes. None: inferred from per-node data, the graph or the files of a path with `{node}`,
+            and otherwise 8. A single node pools the data of all clients.
         strategy: The decentralized algorithm: one of :mod:`gossipsim.strategies`, or your own, as a class or an object.
-        partition: Division of the samples among the nodes: one of :mod:`gossipsim.data` such as `Dirichlet(0.1)`, a
+        partition: How the samples are split among the nodes: one of :mod:`gossipsim.data` such as `Dirichlet(0.1)`, a
             function (labels, nodes, generator), or the indices of each node, as a list or as {client: indices}.
         personal: Parameters that each node trains but never sends, as shell patterns of their names: `["head.*"]`.
-        merge: Whether to average the present nodes once after the last step.
+        merge: Whether to average the models of the online nodes once after the last step.
         privacy: DP-SGD on every node, such as `{"noise_multiplier": 1.0, "max_grad_norm": 1.0, "delta": 1e-5}`.
         byzantine: Malicious nodes, such as `{"nodes": [2, 7], "attack": "sign_flip"}`. The attack can be a function.
-            `"on"` says what it forges: the "model" or the "update".
+            `"on"` selects what is forged: the "model" or the "update".
 
     Evaluation:
         eval_every: Epochs between evaluations (steps if `steps` is set), "auto" for about 20, or "log" for ten per
             decade. None: only the first and the last state. By default, an epoch's evaluation waits for the end of its
             round.
         eval_samples: Size of the subset of each data set that is evaluated during training. None: all samples.
-        last_eval_samples: The same for the last evaluation.
+        last_eval_samples: Like `eval_samples`, for the last evaluation.
         eval_batch_size: Samples per forward pass in evaluations. None: chosen from the data and the model.
-        targets: Values of metrics, such as `{"test_accuracy": [0.8, 0.9]}`. The results have the rounds, bytes and time
-            that each run needs to reach them. Unlike `until`, they do not stop a run.
-        figures: Figures for the report, as in a file. The first one opens the report, and tables have its metric.
-        rank_by: The quantity that decides tables, the headline, the first figure, tuning and `best()`: a metric, or a
-            cost such as "steps_to_suboptimality_1e-6". Validation data replace test data when something is chosen.
-        within: The settings in which compared cells must agree: ["topology"] marks the best method on each graph.
+        targets: Target values of metrics, such as `{"test_accuracy": [0.8, 0.9]}`. The results report the rounds, bytes
+            and time that each run needs to reach them. Unlike `until`, targets do not stop a run.
+        figures: Figures for the report, as in a configuration file. The first figure opens the report, and tables
+            include its metric.
+        rank_by: The ranking criterion for tables, the headline, the first figure, tuning and `best()`: a metric, or a
+            cost such as "steps_to_suboptimality_1e-6". Tuning and `best()` use validation data instead of test data.
+        within: Settings held fixed when cells are compared: ["topology"] marks the best method on each graph.
             [] lets all cells compete. None: inferred from the sweep.
         patience: Early stopping: a run stops after this number of evaluations without a better `watch` metric.
         watch: Metric for `patience`, `keep_best` and ReduceLROnPlateau. None: "val_loss", or else "train_loss". With
@@ -190,7 +193,7 @@ def train(
         keep_best: Whether to store the model of the best evaluation. None: only if `patience` is set.
         keep_nodes: Whether to store the model of every node. Default: True. False stores only their mean.
         monitor: "full", the default, averages all models for every record. "light" does so only at evaluations,
-            which saves traffic between machines. Training is the same.
+            which saves traffic between machines. Training is not affected.
 
     Returns:
         All runs with their metrics and models, including failed and diverged ones; see their status.
@@ -298,7 +301,7 @@ def _make_task_entry(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _convert_metric(metric: Any) -> Any:
-    """An entry of the experiment's `metrics`, which are computed besides those of the task."""
+    """An entry of the experiment's `metrics`, which are computed in addition to the task's metrics."""
     if isinstance(metric, str | Mapping):
         return metric
     if not hasattr(getattr(metric, "func", metric), "update"):
@@ -317,7 +320,7 @@ def _list_models(model: Any, optimizer: Any) -> list[Any]:
 
 
 def _count_nodes(arguments: Mapping[str, Any], call: Call) -> int | None:
-    """The number of nodes that the other arguments imply; None if swept graphs differ in it."""
+    """The number of nodes that the other arguments imply; None if swept graphs differ in size."""
     from gossipsim.api.clients import count_file_nodes, list_shards
 
     listed = [arguments[name].data for name in ("train", "initial") if _is_per_node(arguments[name])]
@@ -460,7 +463,7 @@ def _names_class(data: object) -> bool:
 
 
 def _is_task(data: object) -> bool:
-    """Whether data is a task, its class, or a partial of that."""
+    """Whether data is a task, its class, or a partial of its class."""
     return hasattr(getattr(data, "func", data), "loss_fn")
 
 

@@ -27,7 +27,7 @@ Sweepable: TypeAlias = T | Sweep[T]
 """A value, or a :func:`gossipsim.sweep` of such values."""
 
 SpecLike: TypeAlias = str | Mapping[str, Any]
-"""A part as in a configuration: the name of a built-in one, a class path, or {"class": ..., "params": {...}}."""
+"""A part as in a configuration: the name of a built-in part, a class path, or {"class": ..., "params": {...}}."""
 
 Function: TypeAlias = Callable[..., Any]
 
@@ -35,7 +35,7 @@ FilePath: TypeAlias = str | PathLike[str]
 
 
 class Array(Protocol):
-    """A tensor, an array of numpy, a sparse matrix or a DataFrame."""
+    """A tensor, a numpy array, a sparse matrix or a DataFrame."""
 
     @property
     def shape(self) -> Any: ...
@@ -55,7 +55,7 @@ class Task(Protocol):
 
 
 class Scheduler(Protocol):
-    """A learning-rate scheduler of torch."""
+    """A torch learning-rate scheduler."""
 
     @property
     def get_last_lr(self) -> Function: ...
@@ -71,7 +71,7 @@ class Strategy(Protocol):
 
 
 class Graph(Protocol):
-    """A graph of networkx, or a time-varying topology with the method `graph(round)`."""
+    """A networkx graph, or a time-varying topology with the method `graph(round)`."""
 
     @property
     def graph(self) -> Any: ...

@@ -7,12 +7,12 @@ it does not import torch, and trains nothing.
 Reading
     reading             an experiment as `Results`
     cells               runs, and the cells of their seeds
-    recorded_run        what metrics read of a run
+    recorded_run        the interface through which metrics read a run
     coordinates         the settings of a cell
-    labels              their labels
+    labels              labels of swept values
     cell_names          short names of cells
     matching            selects runs by their settings
-    hints               the remedies for common slips
+    hints               hints for common mistakes
     networks            the network that a run has used
 
 One number per run
@@ -20,35 +20,35 @@ One number per run
     run_metrics         reads any metric of a run
     targets             the cost of a target
     convergence         the verdict of `gs.minimize`
-    arrival             when an error has reached rounding
+    arrival             the evaluation at which a run has converged
     negative_errors     errors that are below zero by more than rounding
     statistics          means, intervals and tests over seeds
 
 The verdict on a sweep
-    lead                the metric that ranks
+    lead                the primary metric
     rivals              the cells that compete
-    contest             their ranking and its doubts
-    races               the ranking by the cost of one accuracy
+    contest             the ranking of rivals, and its significance
+    races               the ranking by the cost to reach an accuracy
     rank_by             the quantity that the user ranks by
     effects             the tests of a swept setting
     selection           the winners of tuning
-    frontier            quality over a cost
+    frontier            the Pareto frontier of quality and cost
     baselines           each method against a baseline
     comparison          two experiments, cell by cell
 
 Caveats
-    caveats             those of every view
+    caveats             the caveats that every view shows
     differences         what else differs between two cells
     budgets             budgets that were not spent
     short_rounds        a shorter last round
     within_round        evaluations within a round
     running_statistics  averaged statistics of BatchNorm
     setbacks            runs that end worse than they began
-    versions            other versions of libraries
+    versions            differing versions of libraries
     run_warnings        merges the warnings of runs
 
 Tables
-    tables              results.csv and its relatives
+    tables              results.csv, results_mean.csv and exports
     columns             columns for the terminal
     long_format         one row per number
 

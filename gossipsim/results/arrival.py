@@ -28,15 +28,15 @@ from gossipsim.utils.containers import get_nested
 POINT_ROUNDING = 500
 """Rounding error of an iterate or its gradient, in machine epsilons.
 
-A step below the last digit is lost, which leaves about the condition number.
+A step below the last digit has no effect, which leaves an error of about the condition number.
 """
 
 _FINEST_DISTANCE = math.sqrt(ROUNDING * math.ulp(1.0))
-"""A loss in float64 separates no closer points, so an optimum is known no better. Relative to the size of x."""
+"""The smallest distance that a float64 loss resolves, relative to the size of x. No optimum is known more precisely."""
 
 _RESOLVED_SHARE = 1e-10
 """A loss that resolves this share of the first error hides no bias that matters. Otherwise, the distance must confirm
-an arrival. It is not always asked, since it stays large if there are several solutions."""
+convergence. It is not always checked, since it stays large if there are several solutions."""
 
 
 class Accuracy(NamedTuple):
@@ -65,7 +65,7 @@ def find_arrival(run: RecordedRun) -> Record | None:
 
 
 def _is_at_local_minimum(run: RecordedRun) -> bool:
-    """Whether its gradient vanishes, although it is far from the known optimum."""
+    """Whether a run's gradient vanishes, although it is far from the known optimum."""
     is_stationary = any(is_at_rounding(run, measure, run.last) for measure in MEASURES)
     if not is_stationary:
         return False
@@ -135,9 +135,9 @@ def _has_met_stopping_rule(run: RecordedRun, record: Record) -> bool:
 
 
 def choose_accuracy(runs: Sequence[RecordedRun], error: str) -> Accuracy | None:
-    """A power of ten that all converged runs reach, well above rounding. None if there is none below their start.
+    """A power of ten that all converged runs reach, well above rounding. None unless it is below their start.
 
-    It depends only on their arrivals, so further steps do not change it.
+    It depends only on the evaluations at which the runs converged, so further steps do not change it.
     """
     accuracy = _choose_value(runs, error)
     if error != "suboptimality":

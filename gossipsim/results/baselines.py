@@ -116,7 +116,7 @@ def _subtract(
 
 
 def _find_baselines(cells: Sequence[Cell], baseline: Mapping[str, Any]) -> tuple[list[Cell], list[str]]:
-    """The cells that have all of its values, and the paths of the settings that it names."""
+    """The cells that match `baseline`, and the paths of the settings that it names."""
     if not isinstance(baseline, Mapping) or not baseline:
         raise ValueError(f"baseline must name a setting and its value, like {{'strategy': 'gossip'}}, got {baseline!r}")
     runs = [run for cell in cells for run in cell.runs]
@@ -141,13 +141,13 @@ def _list_conditions(cells: Sequence[Cell], named: Sequence[str]) -> list[str]:
 
 
 def _agree(a: Cell, b: Cell, paths: Sequence[str]) -> bool:
-    """Whether two cells agree in these settings, apart from those that only one of them has."""
+    """Whether two cells agree in these settings, ignoring settings that only one cell has."""
     first, second = (cell.runs[0].labeled_values | cell.labels for cell in (a, b))
     return all(first[path] == second[path] for path in paths if path in first and path in second)
 
 
 def _label_cells(cells: Sequence[Cell]) -> dict[int, dict[str, Any]]:
-    """The columns that distinguish the cells, by the identity of each."""
+    """The columns that distinguish the cells, keyed by `id(cell)`."""
     grid = build_grid(cells)
     titles = {name: name for name in COMPONENTS if grid.count([name]) > 1}
     for path in grid.varying:

@@ -11,7 +11,7 @@ _OTHER_ENDS = ("steps", "epochs", "until", "patience", "tol", "callbacks")
 """The options of the trainer that can end a run before its budget does."""
 
 _SPARE_ROUNDS = 2
-"""A budget is unspent if this many average rounds would still fit. With jitter, the next one may have been longer."""
+"""A budget is unspent if this many average rounds would still fit. With jitter, the next round may have been longer."""
 
 
 def read_budget(cell: Cell) -> dict[str, float]:

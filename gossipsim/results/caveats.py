@@ -37,7 +37,7 @@ def list_caveats(
 
     Args:
         shown: The metrics and counters of the view.
-        with_disparities: False if the view lists them for each pair of cells.
+        with_disparities: False if the view already lists the disparities of each pair of cells.
         stated: The costs and the reasons of doubts that a headline has stated.
     """
     caveats = [_explain_unspent_budgets(cells), _explain_all_to_all(cells, shown), _explain_statistics(cells, shown)]
@@ -58,7 +58,7 @@ def list_caveats_on_values(cells: Sequence[Cell], shown: Collection[str]) -> lis
 
 
 def _join_parts(parts: Sequence[str], rest: str) -> str:
-    """Joins texts about one cell each. `rest` follows the number of those that are left out."""
+    """Joins texts about one cell each. `rest` follows the number of omitted cells."""
     if len(parts) > _MAX_NAMED_CELLS:
         parts = [*parts[:_MAX_NAMED_CELLS], f"{len(parts) - _MAX_NAMED_CELLS} {rest}"]
     return "; ".join(parts)
@@ -108,7 +108,7 @@ def _explain_edges(cells: Sequence[Cell]) -> str:
 
 
 def _explain_sparse_evaluations(cells: Sequence[Cell], shown: Collection[str]) -> str:
-    """Names the two cheapest cells of the first race that its evaluations do not decide."""
+    """Names the first pair of leading cells whose costs the evaluations are too sparse to separate."""
     raced = [name for name in shown if is_error(get_metric(cells, name).field) or find_cost_race(cells, name)]
     error = next(iter(raced), None)
     if error is None:
@@ -197,11 +197,11 @@ def _explain_statistics(cells: Sequence[Cell], shown: Collection[str]) -> str:
 
 
 def _explain_disparities(cells: Sequence[Cell], metrics: Collection[str]) -> str:
-    """The extremes of all that differs between rivals, besides their labels and these metrics."""
+    """The range of everything that differs between rivals, besides their labels and these metrics."""
     visible = [*build_grid(cells).paths, *metrics]
     if (cost := parse_cost(find_rank_by(cells) or "")) and cost.name in metrics:  # the totals in its unit add nothing
         visible.append("bytes_sent" if cost.unit == "bits" else COST_COUNTERS[cost.unit])
-    if counter := find_budget_counter(cells):  # whole rounds never fill it exactly, and a large rest has its own caveat
+    if counter := find_budget_counter(cells):  # whole rounds never fill it exactly, and a large gap has its own caveat
         visible.append(counter)
     widest: dict[str, tuple[_Value, _Value]] = {}
     for rivals in group_rivals(cells).values():
@@ -222,7 +222,7 @@ def _explain_disparities(cells: Sequence[Cell], metrics: Collection[str]) -> str
 
 
 def _find_extremes(cells: Sequence[Cell], besides: Collection[str]) -> Iterator[tuple[str, tuple[_Value, _Value]]]:
-    """The lowest and the highest value of each count that differs; of other things, two values."""
+    """The lowest and the highest value of each count that differs; for other disparities, two values."""
     names = _name_cells(cells)
     complete = [index for index, cell in enumerate(cells) if cell.complete] or [0]
     # Small differences are not listed, so a cell in the middle could hide an extreme.

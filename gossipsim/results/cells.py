@@ -54,23 +54,23 @@ OWN_LOOP_TRAINER = "gossipsim.own_loop.OwnLoop"
 
 @dataclass(frozen=True)
 class Run:
-    """One training, with its records.
+    """One training run: its configuration, status and recorded metrics.
 
     Attributes:
         directory: The folder of the run.
-        seed: Its random seed.
+        seed: The random seed.
         labels: Display names of its task, model, optimizer and cell.
-        swept: Its values by swept path.
+        swept: The values of the swept settings, by dotted path.
         status: "complete", "diverged", "failed", "interrupted", "running", or "missing" if it has never started.
-        error: Why it has failed, or None.
-        tuned: For a candidate: "optimizer", its name without the tuned values, and these as "params". Those of the
-            strategy have a prefix: "strategy.gamma".
+        error: Details of the failure, or None.
+        tuned: For a tuning candidate, a dict: "optimizer" is the method's name, and "params" has the tuned values.
+            Parameters of the strategy have a prefix: "strategy.gamma".
         spec: The resolved configuration.
-        history: The records of the evaluations.
+        history: One record per evaluation.
         steps: The records of steps.jsonl.
         timing: The records of timing.jsonl.
         summary: The contents of summary.json.
-        doubts: Descriptions of its files that have changed since they were written.
+        doubts: A message for each file that is damaged, or has changed since it was written.
         modes: The directions of metrics, as given by the experiment and the task.
         revision: The revision of the code that trained it, which identifies its corrections; 0 if it has none.
         stage: For a candidate, if `selection` has seeds: "tuning" if the run only selects the winner, "final" for the
@@ -79,9 +79,9 @@ class Run:
         candidates: For a run in `winners`, the number of candidates of its method.
         tuning_seeds: For a run in `winners`, the seeds on which it was selected.
         targets: The target values of its experiment, by metric.
-        within: The settings in which its rivals agree with it; None if they are inferred.
+        within: The settings held fixed when cells are compared; None if they are inferred.
         edges: For a run in `winners`, the tuned parameters whose value is the "smallest" or the "largest" one tried.
-        rank_by: The quantity that decides its experiment; None if it is inferred.
+        rank_by: The ranking criterion of its experiment; None if it is inferred.
         changed_files: The files that differ from its manifest, each with `name`, `problem` and `is_missing`.
     """
 
@@ -124,17 +124,17 @@ class Run:
 
     @property
     def own_loop(self) -> bool:
-        """Whether `gs.Decentralized.log` has written its records."""
+        """Whether `gs.Decentralized.log` recorded this run."""
         return bool(self.spec.get("trainer", {}).get("class") == OWN_LOOP_TRAINER)
 
     @cached_property
     def labeled_values(self) -> dict[str, Any]:
-        """Its swept values for tables and figures: parts, lists and named values as a label with their `value`."""
+        """The swept values for tables and figures. Parts, lists and named values become labels with a `value`."""
         return {path: Label.of(path, value, self.swept_labels.get(path)) for path, value in self.swept.items()}
 
     @property
     def method_labels(self) -> dict[str, str]:
-        """Its labels without the tuned values."""
+        """The run's labels without the tuned values."""
         return self.labels | {"optimizer": self.tuned["optimizer"]} if self.tuned else self.labels
 
     @property
@@ -145,7 +145,7 @@ class Run:
 
     @cached_property
     def tuned_columns(self) -> dict[str, Any]:
-        """Its tuned values for `where`. Each is also `tuned_<name>`, its column if a metric has the same name."""
+        """The tuned values for `where`. Each has the alias `tuned_<name>`, in case a metric has the same name."""
         values = {name: Label.of(name, value) for name, value in self.tuned_values.items()}
         return values | {f"tuned_{name}": value for name, value in values.items()}
 
@@ -159,11 +159,11 @@ class Run:
         return verdict
 
     def metric(self, name: str) -> Metric:
-        """What a name means for this run."""
+        """Resolves the name of a metric for this run."""
         return resolve_metric(name, is_recorded=name in self.recorded)
 
     def value(self, metric: str) -> float | None:
-        """Its value of any metric that a table accepts, such as "best_val_loss"; None if it has none."""
+        """The run's value of any metric that a table accepts, such as "best_val_loss"; None if it has none."""
         return self.metric(metric).read(self)
 
     def mode(self, metric: str) -> Mode | None:
@@ -176,27 +176,27 @@ class Run:
 
     @cached_property
     def target_costs(self) -> dict[str, float]:
-        """The costs of the targets that it has reached, by their names in tables."""
+        """The costs of the targets that the run has reached, by column name."""
         return get_target_costs(self, add_targets(self.targets, list_deciding_names(self.rank_by)))
 
     @cached_property
     def arrival(self) -> Mapping[str, Any] | None:
-        """The evaluation at which its error has reached the level of rounding, or `tol` or `until`; otherwise None."""
+        """The evaluation at which the run converged, to rounding error or by `tol` or `until`; None if it did not."""
         return find_arrival(self)
 
     @cached_property
     def recorded(self) -> Collection[str]:
-        """Names of the numbers in its history, in the order in which they first appear."""
+        """Names of the metrics in the run's history, in the order in which they first appear."""
         return dict.fromkeys(name for record in self.history for name, value in record.items() if is_number(value))
 
     @cached_property
     def graph_replacement(self) -> str | None:
-        """What its strategy has used instead of the graph: "server", "all nodes" or "no links"; otherwise None."""
+        """What the strategy used instead of the graph: "server", "all nodes" or "no links"; otherwise None."""
         return name_graph_replacement(self.spec.get("strategy") or {}, self.summary.get("over", "graph"))
 
     @property
     def graph_properties(self) -> dict[str, Any]:
-        """The properties of its graph and its weights. Without a graph, there is only the number of nodes."""
+        """Properties of the graph and its weights. Without a graph, only the number of nodes."""
         properties = self.summary.get("network") or {}
         if properties and self.graph_replacement is not None:
             return {"nodes": properties.get("nodes")}
@@ -213,7 +213,7 @@ class Run:
         return replace(coordinates, graph_replacement=self.graph_replacement)
 
     def is_lost(self, metric: str | None = None) -> bool:
-        """Whether it has diverged, raised an error, or ended without the metric, as when it misses a target.
+        """Whether the run diverged, raised an error, or ended without the metric, as when it misses a target.
 
         Such seeds tend to be the worst ones, so the mean of the others would be too good. A run is not lost if it is
         unfinished, was killed, or failed on a full disk.
@@ -235,15 +235,16 @@ class Run:
         return rows
 
     def model(self, node: int | None = None, *, best: bool = False) -> Any:
-        """The trained model, a ``torch.nn.Module`` in evaluation mode: the mean of present nodes, or one node's own.
+        """The trained model, a ``torch.nn.Module`` in evaluation mode: the mean of online nodes, or one node's model.
 
         Imports the class of the model, builds it as for the run, and loads the stored parameters. A strategy's
         `server_model` replaces the mean. With `personal`, or if nodes never communicate, no node has the mean, and a
         warning says so. The model of a `TableTask` with `standardize` takes standardized rows.
 
         Args:
-            best: The model of the best evaluation instead of the last one. Needs `keep_best` or `patience`. Single
-                nodes are available with a `server_model`, `personal` or absences, or if nodes never communicate.
+            best: The model of the best evaluation instead of the last one. Needs `keep_best` or `patience`. The best
+                models of single nodes are available with a `server_model`, `personal` or absences, or if nodes never
+                communicate.
 
         Raises:
             FileNotFoundError: if the run has no result, or comes from the user's own loop.
@@ -256,12 +257,12 @@ class Run:
     ) -> Path:
         """Writes the :meth:`model` to a new folder, with its tokenizer and label names, and returns that folder.
 
-        A model of peft becomes an adapter, and models of transformers and timm a folder that they load. Other models
+        A peft model is saved as an adapter, and a transformers or timm model in its library's format. Other models
         become a state dict in model.safetensors. The adapters of :class:`gossipsim.models.LoRA` are always merged.
         For a standardized table, standardization.json has the `columns`, `shift` and `scale`.
 
         Args:
-            merged: Add the adapters of peft to the weights of the base, and write the whole model.
+            merged: Merge the peft adapters into the base weights, and write the whole model.
 
         Raises:
             FileExistsError: if the folder is not empty.
@@ -271,7 +272,7 @@ class Run:
         return path
 
     def frames(self) -> list[dict[str, Any]]:
-        """The snapshots of single nodes in nodes.jsonl; [] without the file."""
+        """The per-node snapshots in nodes.jsonl; [] without the file."""
         return read_jsonl(self.directory / "nodes.jsonl")
 
     @cached_property
@@ -302,7 +303,7 @@ class Run:
 
     @property
     def ends_within_round(self) -> bool:
-        """Whether it is complete, and its last steps were not followed by an exchange."""
+        """Whether the run is complete, and its last steps were not followed by an exchange."""
         marks = (record.get(WITHIN_ROUND) for record in reversed(self.history) if "step" in record)
         return self.status == "complete" and bool(next(marks, False))
 
@@ -365,7 +366,7 @@ class Cell:
 
     @property
     def tuned(self) -> dict[str, Any] | None:
-        """For a candidate: "optimizer", its name without the tuned values, and its "params"."""
+        """For a tuning candidate, a dict with the method's name ("optimizer") and the tuned values ("params")."""
         return self.runs[0].tuned
 
     @property
@@ -436,7 +437,7 @@ def build_grid(cells: Iterable[Cell]) -> Grid:
 
 
 def get_metric(cells: Iterable[Cell], name: str) -> Metric:
-    """What a name means for these cells."""
+    """Resolves the name of a metric for these cells."""
     return resolve_metric(name, is_recorded=any(name in run.recorded for cell in cells for run in cell.runs))
 
 
@@ -479,7 +480,7 @@ def is_measured(cells: Sequence[Cell], metric: str) -> bool:
 
 
 def find_rank_by(cells: Sequence[Cell], *, to_choose: bool = False) -> str | None:
-    """The `rank_by` of some cells, if they have measured it. `to_choose` takes validation data for test data."""
+    """The `rank_by` of some cells, if they have measured it. `to_choose` replaces test by validation data."""
     name = cells[0].runs[0].rank_by if cells else None
     if name is None:
         return None
@@ -577,14 +578,14 @@ def _describe_reported_model(runs: Iterable[Run]) -> str:
 
 
 def _count_evaluated_nodes(run: Run, prefix: str) -> tuple[int, int]:
-    """The number of nodes in the "local" or "own" metrics of a run, and that of its honest nodes."""
+    """The number of nodes in the "local" or "own" metrics of a run, and the number of honest nodes."""
     count, honest = read_local_nodes(run.spec)
     # In a run without this field, both kinds of metrics cover the same nodes.
     return run.summary.get("evaluated_nodes", {}).get(prefix, count), honest
 
 
 def read_local_nodes(spec: Mapping[str, Any]) -> tuple[int, int]:
-    """The number of nodes in the `local_` metrics of a run with this configuration, and that of its honest nodes."""
+    """The number of nodes in the `local_` metrics of a run with this spec, and the number of honest nodes."""
     honest = get_nested(spec, "network.nodes", 1) - len(get_nested(spec, "network.byzantine.nodes", ()))
     return count_local_nodes(honest, get_nested(spec, "trainer.params.local_eval", True)), honest
 

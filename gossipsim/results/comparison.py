@@ -32,11 +32,11 @@ class CellPair:
 
     Attributes:
         change: B minus A in the metric; None if one of them has no value.
-        same_bits, shared: seeds with bitwise identical final parameters, out of those with a result in both.
+        same_bits, shared: seeds with bitwise identical final parameters, and seeds with a result in both experiments.
         incomplete: seeds that have a value in A but not in B (diverged, failed, ...).
         mode: direction of the metric; None if unknown, and then only an incomplete seed counts as worse.
         classes: part -> its class in A and in B, if they differ: one label then stands for two methods.
-        declined: whether the mean is worse by more than the tolerance, or only A has a finite one.
+        declined: whether the mean is worse by more than the tolerance, or only A has a finite mean.
         unchanged: whether both have the same seeds, and each has kept its value within the tolerance.
         p_holm: p-value of "the difference is within the tolerance", with Holm's correction for all tested cells.
         cells: the cell of A and the cell of B.
@@ -68,7 +68,7 @@ class CellPair:
 
     @property
     def checked(self) -> bool:
-        """Whether it has a test, or needs none: its values are unchanged, or all seeds agree that it is not worse."""
+        """Whether the pair was tested, or needs no test: it is unchanged, or all seeds agree that B is not worse."""
         is_constant = self.change is not None and self.change.untested == "no variance"
         return self.p_holm is not None or self.unchanged or (is_constant and not self.declined)
 
@@ -132,7 +132,7 @@ class ExperimentComparison:
 def compare_experiments(
     a: Results, b: Results, metric: str, tolerance: float = 0.0, *, allow_subset: bool = False
 ) -> ExperimentComparison:
-    """Matches the winners of both, and tests whether they differ by more than `tolerance`."""
+    """Matches the winners of both experiments, and tests whether they differ by more than `tolerance`."""
     cells_a = _index_cells(a)
     cells_b = _index_cells(b)
     common = [labels for labels in cells_a if labels in cells_b]

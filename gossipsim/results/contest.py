@@ -59,7 +59,7 @@ class Doubt(NamedTuple):
 
 @dataclass(frozen=True)
 class Ranking:
-    """Rivals by one metric. For an error, converged cells come first, by their cost.
+    """Rivals, ranked by one metric. For an error, converged cells come first, by their cost.
 
     For the cost of an error or of `rank_by`, the cells that miss the target follow, by the target's metric.
 
@@ -75,7 +75,7 @@ class Ranking:
 
     @cached_property
     def race(self) -> Race | None:
-        """The accuracy whose cost ranks the best cell; None unless that has arrived."""
+        """The accuracy whose cost ranks the best cell; None unless that cell has converged or met the target."""
         race = choose_race(self.section or self.cells, self.metric)
         if race is None or not self.has_direction or all(race.read_cost(cell) is None for cell in self.cells):
             return None
@@ -146,7 +146,7 @@ class Ranking:
         return "tie" if gap is not None and gap.undecided else ""
 
     def _compare_with_best(self, cell: Cell) -> Comparison | None:
-        """The best cell minus another, in what ranks them. None if only the best has arrived."""
+        """The best cell minus another, in the ranking quantity. None if a cost ranks only the best cell."""
         if self.race is None:
             return compare(self.best, cell, self.final_metric)
         return compare(self.best, cell, self.race.cost) if self.has_arrived(cell) else None
@@ -159,7 +159,7 @@ class Ranking:
         return list(filter(None, map(self._find_doubt, (*self.ranked[1:], *unranked))))
 
     def list_doubts_beyond(self, line: Collection[Cell]) -> list[Doubt]:
-        """The doubts that the best cell's line leads. It may do so, although its best point is uncertain."""
+        """The doubts about rivals on other lines. A line may lead even if its best point is uncertain."""
         on_line = set(map(id, line))
         return [doubt for doubt in self.doubts if id(doubt.cell) not in on_line]
 
@@ -252,7 +252,7 @@ class Ranking:
 
 
 class Contest:
-    """The cells of a view by one metric.
+    """The cells of a view, ranked by one metric.
 
     Args:
         rivals: The groups that a view's own figure or baseline asks for. Default: the cells of each condition.
@@ -291,7 +291,7 @@ class Contest:
         return len(self._by_cell[id(cell)]) > 1
 
     def get_ranking(self, cell: Cell, beside: Collection[Cell] = ()) -> Ranking:
-        """A cell with its rivals. A shared baseline has those that it stands `beside`, or else any that it beats."""
+        """The ranking of a cell. A shared baseline prefers the ranking of the cells `beside` it, then one it wins."""
         rankings = self._by_cell[id(cell)]
         if len(rankings) == 1:
             return rankings[0]
@@ -300,7 +300,7 @@ class Contest:
         return min(near or rankings, key=lambda ranking: (not ranking.is_best(cell), ranking.is_clear))
 
     def list_caveats(self, shown: Collection[str] = (), stated: Collection[str] = ()) -> list[str]:
-        """What a reader must know beside the verdict, in a view that has these further metrics."""
+        """The caveats of the verdict, for a view that also shows these metrics."""
         return list_caveats(self.cells, [self.metric, *shown], stated=stated)
 
 

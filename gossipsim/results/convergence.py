@@ -34,7 +34,7 @@ Of 3000 least squares problems with features up to eight decades apart, 1e-4 mis
 """
 
 GRADIENT_DECAY = 0.25
-"""Largest ratio of the gradient to that at half of the run. A direction of low curvature keeps it near 1."""
+"""Largest ratio of the last gradient to the gradient at mid-run. A direction of low curvature keeps it near 1."""
 
 ROUNDING = 16
 """Rounding error of a loss, in machine epsilons."""
@@ -64,11 +64,11 @@ def _read(record: Record, name: str | None) -> float:
 
 @dataclass(frozen=True)
 class Evidence:
-    """What a complete run is judged by.
+    """The data from which a complete run gets its verdict.
 
     Attributes:
         history: Its evaluations.
-        size: The larger one of the norms of the first and the last mean.
+        size: The norm of the first or the last mean, whichever is larger.
         epsilon: Machine epsilon of its parameters.
         has_objective: Whether `train_loss` is the whole objective. It lacks a regularizer whose value is unknown.
         tol: The user's tolerance, which replaces the default criteria.

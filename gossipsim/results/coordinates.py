@@ -1,7 +1,7 @@
-"""The coordinates of a cell: each setting with its value and its label. A :class:`Grid` relates those of many cells.
+"""The coordinates of a cell: each setting with its value and its label. A :class:`Grid` relates many cells.
 
-The texts that name cells in tables, legends and the terminal are made from these. The stored label of a cell, such as
-"nodes=8, topology=ring", only identifies it, and stands in if its settings equal those of another cell.
+The texts that name cells in tables, legends and the terminal are made from coordinates. The stored label of a cell,
+such as "nodes=8, topology=ring", only identifies it, and stands in if another cell has the same settings.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ class Coordinate:
 
     Attributes:
         label: The value as text, or the name that the user has given it.
-        short_label: The same for legends and titles, with long lists and texts cut off.
-        has_unit: Whether the labels are those of a budget, such as "3 MB".
+        short_label: The label for legends and titles, with long lists and texts cut off.
+        has_unit: Whether the labels show a budget with its unit, such as "3 MB".
     """
 
     value: Any
@@ -100,7 +100,7 @@ class Coordinates(Mapping[str, str]):
         return replace(self, labels={name: label for name, label in self.items() if name in names})
 
     def drop_units(self) -> Coordinates:
-        """The same with budgets labeled as the configuration has them."""
+        """A copy with budgets labeled as the configuration has them."""
         swept = dict(self.swept)
         for path, coordinate in swept.items():
             if coordinate.has_unit:
@@ -131,7 +131,7 @@ class Grid:
         return path if short in LABELS else short
 
     def resolve(self, name: str) -> str:
-        """The path for a full or a short name. Raises ValueError with the names there are."""
+        """The path for a full or a short name. Raises ValueError with the valid names."""
         paths = {self.shorten(path): path for path in (*LABELS, *self.paths)} | {path: path for path in self.paths}
         if name not in paths:
             raise ValueError(f"{name!r} is not an axis of this experiment; there are {', '.join(paths)}")
@@ -140,8 +140,8 @@ class Grid:
     def locate(self, cell: Coordinates, path: str) -> Coordinate | None:
         """The place of a cell on an axis; None if it does not have that setting.
 
-        A cell without a graph stands under what it has used, such as "server". Only if a sweep repeats it for every
-        graph does each copy stay beside the cells on that graph, as their baseline.
+        A cell without a graph is listed under the network that it used, such as "server". Only if a sweep repeats it
+        for every graph does each copy stay beside the cells on that graph, as their baseline.
         """
         if path in cell.labels:
             return Coordinate(cell[path], cell[path], cell[path])

@@ -1,4 +1,4 @@
-"""Removes the files that are made from an experiment's runs, before these or their names change."""
+"""Removes the files that are made from an experiment's runs, before the runs or their names change."""
 
 from contextlib import suppress
 from pathlib import Path

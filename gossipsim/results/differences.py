@@ -84,7 +84,7 @@ def list_disparities(a: Cell, b: Cell, besides: Collection[str] = ()) -> list[Di
 
 
 def _compare_networks(a: Cell, b: Cell, specs: Sequence[Mapping[str, Any]]) -> Iterator[Disparity]:
-    """Such as a server and a ring."""
+    """The disparity between two kinds of network, such as a server and a ring."""
     first, second = a.coordinates.graph_replacement, b.coordinates.graph_replacement
     if first != second:
         graphs = [_format_setting(get_nested(spec, TOPOLOGY)) for spec in specs]

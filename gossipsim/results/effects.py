@@ -15,7 +15,7 @@ from gossipsim.results.contest import Doubt, Ranking
 from gossipsim.results.statistics import LEVEL, ROUNDING, Comparison, compare, compute_anova_p, take_logarithms
 
 MAX_EXTREMES = 8
-"""Of many values, only this many of the best and of the worst are tested, since pairs grow quadratically."""
+"""Only this number of best values and of worst values are tested, since the number of pairs grows quadratically."""
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class PairTests:
     Attributes:
         margins: The pairs whose means differ, largest first.
         pairs: The number of all pairs.
-        cells: The number of cells in them.
+        cells: The number of cells in these pairs.
         p_values: For each context, the p-value of "all values are equal".
         has_clear_winners: Whether in each context, the best value is significantly better than each of the others.
     """

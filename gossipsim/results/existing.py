@@ -55,11 +55,11 @@ class StoredRun:
     """A run that an experiment has, according to resolved.json and its run.json.
 
     Attributes:
-        deciding: the inputs of its key. If the run has not begun: that of another seed, or {}.
+        deciding: the inputs of its key. A run that has not started takes them from another seed, or has {}.
         tuned, stage, swept_labels: as in :class:`~gossipsim.results.Run`.
         listed: whether resolved.json lists it.
-        fingerprint: see :mod:`gossipsim.builder.fingerprints`. If the run has not begun: that of another seed.
-        revision: see :mod:`gossipsim.compat.revisions`. If the run has not begun: that of another seed.
+        fingerprint: see :mod:`gossipsim.builder.fingerprints`. Taken from another seed if the run has not started.
+        revision: see :mod:`gossipsim.compat.revisions`. Taken from another seed if the run has not started.
         lacks: the corrections that are known to affect it, but that it does not have.
         source, platform: digests of the gossipsim and the machine that have trained it; None in earlier releases.
     """
@@ -83,7 +83,7 @@ class StoredRun:
 
     @property
     def corrections(self) -> list[str]:
-        """The corrections that its fingerprint lists. It also has all those up to its revision."""
+        """The corrections that its fingerprint lists. The run also has all corrections up to its revision."""
         return list((self.fingerprint or {}).get("corrections", ()))
 
     @cached_property
@@ -93,11 +93,11 @@ class StoredRun:
 
     @property
     def cell_fields(self) -> dict[str, Any]:
-        """What determines its cell. Runs from before and after a correction have one key, but must not be averaged."""
+        """The fields that identify its cell. A correction keeps the key, but old and new runs must not be averaged."""
         return self.deciding | {"lacks": list(self.lacks)} if self.lacks else self.deciding
 
     def to_named_cell(self) -> NamedCell:
-        """Its cell."""
+        """The cell of this run."""
         return NamedCell(self.labels, self.swept, self.cell_fields, self.tuned, swept_labels=self.swept_labels)
 
     def with_cell_labels(self, cell: NamedCell) -> StoredRun:
@@ -106,12 +106,12 @@ class StoredRun:
 
 
 def digest_cell(key_fields: Mapping[str, Any]) -> str:
-    """Digest of what determines runs that differ only in their seed."""
+    """Digest of the key fields without the seed, which identifies a cell."""
     return hash_json({name: value for name, value in key_fields.items() if name != "seed"})
 
 
 def read_stored_runs(experiment: Path) -> list[StoredRun]:
-    """The runs listed in resolved.json, then those found on disk that are not listed."""
+    """The runs listed in resolved.json, then the unlisted runs on disk."""
     try:
         listed = {experiment / entry["directory"]: entry for entry in read_json(experiment / "resolved.json")["runs"]}
     except (OSError, ValueError, KeyError, TypeError):
@@ -176,7 +176,7 @@ class RunAssignment:
 
     Attributes:
         runs: the plan's runs, with labels that no other cell has.
-        places: the directory of each of them.
+        places: the directory of each run.
         others: runs of other configurations, labeled likewise.
         swept: paths in which cells differ.
         outdated: runs with earlier code of the user or with unknown data, which leave the experiment, with the reason.
@@ -304,7 +304,7 @@ def _build_default_directories(runs: Sequence[RunSpec], experiment: Path) -> lis
 
 
 def _assign_directories(runs: Sequence[RunSpec], defaults: Sequence[Path], stored: Sequence[StoredRun]) -> list[Path]:
-    """The directory of each run: where its key is stored, else next to the other seeds of its cell, else at home."""
+    """The directory of each run: where its key is stored, else next to its cell's other seeds, else the default."""
     if not stored:
         return list(defaults)
     keys = {stored_run.directory: stored_run.key for stored_run in stored}
@@ -349,7 +349,7 @@ class _DirectoryAllocator:
         return directories.pop(0)
 
     def claim_free(self, default: Path, cell: str) -> Path:
-        """A free directory in a folder that no other cell uses: where its cell is already, else at home."""
+        """A free directory in a folder that no other cell uses: where its cell is already, else the default."""
         folders = [folder for folder, cells in self._cells_by_folder.items() if cells == {cell}]
         folder = default.parent if default.parent in folders or not folders else folders[0]
         name, suffix = folder.name, 1
@@ -392,9 +392,9 @@ _ABSENT = "\0absent"
 class NamedCell:
     """A cell with its labels, its swept values, and the specs that determine it ({} if unknown).
 
-    ``tuned`` is that of a candidate, as in :class:`~gossipsim.results.Run`. The labels of ``planned`` cells take
-    precedence over those of stored cells with the same method. ``object_names`` has the display names of Python objects
-    by class path, which the specs lack.
+    ``tuned`` describes a candidate, as in :class:`~gossipsim.results.Run`. The labels of ``planned`` cells take
+    precedence over the labels of stored cells with the same method. ``object_names`` has the display names of Python
+    objects by class path, which the specs lack.
     """
 
     labels: Mapping[str, str]
@@ -422,7 +422,7 @@ class NamedCell:
 def name_cells(cells: Sequence[NamedCell], swept: Sequence[str]) -> tuple[list[NamedCell], list[str]]:
     """The cells with labels and swept values that make all of them differ, and the swept paths.
 
-    If classes share a display name, the later one gets a number. So does a cell whose specs equal those of another, for
+    If classes share a display name, the later one gets a number. So does a cell with the same specs as another, for
     example if only the contents of an input file differ.
 
     Args:
@@ -748,7 +748,7 @@ def read_configurations(experiment: Path) -> dict[str, str]:
 
 
 def digest_plan_metadata(plan: Plan, key: str) -> str:
-    """Digest of what a configuration says about its results without determining them: names, targets, gates, ..."""
+    """Digest of the parts of a configuration that do not affect its results: names, targets, gates, ..."""
     rows = [_run_to_row(run, Path(), Path()) for run in plan.first_stage.runs]
     return _digest_metadata(_build_resolved_json(plan, key, plan.swept, rows), plan.document)
 

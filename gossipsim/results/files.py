@@ -21,7 +21,7 @@ TEMPORARY_SUFFIX = ".tmp"
 """Suffix of files that are being written."""
 
 LAST_USED = "last_used.txt"
-"""File of a workflow with the name of the experiment that the last call has used, unless that is the newest."""
+"""File of a workflow with the name of the experiment that the last call has used, unless it is the newest."""
 
 _MAX_RECORD_BYTES = 1 << 24  # bytes; no record is longer
 _MAX_NAME_BYTES = 100  # bytes; file systems allow 255, but a path has six of these parts
@@ -209,7 +209,7 @@ def find_experiments(workflow: Path) -> list[Path]:
 
 
 def mark_as_last_used(experiment: Path) -> None:
-    """Makes an experiment the one that the name of its workflow stands for. The newest one needs no file for that.
+    """Makes the workflow's name refer to this experiment. The newest experiment needs no marker file.
 
     Raises:
         CannotWrite: naming the file.

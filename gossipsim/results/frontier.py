@@ -1,4 +1,4 @@
-"""Quality over a cost: the frontier of the baselines, and the entries that compete with it.
+"""Quality against cost: the Pareto frontier of the baselines, and the entries that compete with it.
 
 In joined results, the first experiment has the baselines. The cells of the other experiments are the *entries*.
 """
@@ -23,7 +23,7 @@ def read_cost(cell: Cell, cost: str) -> float | None:
 
 
 def choose_cost(cells: Sequence[Cell]) -> str:
-    """What these cells pay with: simulated time if all have a clock, otherwise bytes. One node needs no links."""
+    """The cost of these cells: simulated time if all have a clock, otherwise bytes. One node needs no links."""
     linked = [cell for cell in cells if cell.complete and not has_one_node(cell.complete[0])] or cells
     return "sim_time" if all(read_cost(cell, "sim_time") for cell in linked) else "bytes_sent"
 
@@ -31,7 +31,7 @@ def choose_cost(cells: Sequence[Cell]) -> str:
 def list_frontier(cells: Sequence[Cell], metric: str, cost: str) -> list[tuple[float, Cell]]:
     """The cells that are better than all cheaper ones, with their costs in ascending order.
 
-    Cells that have lost seeds or a negative error do not count. Neither do any if the metric has no direction.
+    Cells that have lost seeds or a negative error do not count. The frontier is empty if the metric has no direction.
     """
     points = []
     for cell in cells:
@@ -54,7 +54,7 @@ def list_frontier(cells: Sequence[Cell], metric: str, cost: str) -> list[tuple[f
 def find_rival(entry: Cell, baselines: Sequence[Cell], metric: str) -> Cell | None:
     """The best baseline that sends no more bytes than an entry, or else the cheapest.
 
-    The validation set chooses it, if there is one.
+    The baseline is chosen on the validation set, if there is one.
     """
     of_validation = metric.replace("test_", "val_")
     if all(cell.values(of_validation) for cell in baselines if cell.complete):

@@ -1,4 +1,4 @@
-"""Remedies for common slips in asking for results."""
+"""Hints for common mistakes in loading and plotting results."""
 
 from __future__ import annotations
 

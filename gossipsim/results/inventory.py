@@ -29,14 +29,14 @@ _OBJECT_DIGEST = re.compile(r"(?<=_[0-9a-f]{6})[0-9a-f]+$")
 
 @dataclass
 class StoredExperiment:
-    """What the folder of an experiment says about it.
+    """Summary of an experiment, read from its folder.
 
     Attributes:
         state: "running", "complete", "failed" (a run has failed), "unfinished" or "damaged".
         states: State of a run -> number of runs.
         settings: Dotted path -> its distinct values in the runs, each under its `repr`.
-        open_sections: Those in which runs that have not started can have further values.
-        problem: Why it is damaged.
+        open_sections: The sections in which runs that have not started can have further values.
+        problem: Why the experiment counts as damaged.
     """
 
     folder: Path
@@ -68,7 +68,7 @@ class StoredExperiment:
 
 def find_all_experiments(folder: Path) -> Iterator[Path]:
     """The folder if it is an experiment, and otherwise the experiments at any depth below it."""
-    visited: set[str] = set()  # links can form a circle
+    visited: set[str] = set()  # links can form a cycle
 
     def visit(path: Path) -> Iterator[Path]:
         if os.path.realpath(path) in visited:
@@ -177,7 +177,7 @@ def _flatten_spec(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple
 
 
 def find_differing_settings(experiments: Sequence[StoredExperiment]) -> dict[str, str]:
-    """Dotted path -> short name of each setting in which experiments differ. Those with the most variants lead."""
+    """Dotted path -> short name of each setting in which experiments differ, the most varied setting first."""
     readable = [experiment for experiment in experiments if experiment.settings]
     counts = {}
     for path in dict.fromkeys(path for experiment in readable for path in experiment.settings):

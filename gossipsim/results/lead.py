@@ -1,7 +1,7 @@
-"""The numbers with which all views open: what the nodes have, and what it has cost.
+"""The leading metrics of all views: the quality of the nodes' models, and its cost.
 
-A metric such as `test_accuracy` belongs to the average of all models. If the nodes end apart, none of them has that
-model, and no byte was counted for it. The nodes' own models then come first.
+A metric such as `test_accuracy` belongs to the average of all models. If the nodes' final models differ, no node has
+that model, and no byte was counted for it. The nodes' own models then come first.
 
 Each node's own test data leads only if a cell sets `personal`, if all cells are isolated, or if the first figure names
 it. So a baseline without communication does not change the data on which the other cells are ranked.
@@ -40,7 +40,7 @@ from gossipsim.results.rivals import group_rivals
 from gossipsim.results.run_metrics import APART_TOLERANCE
 
 MAX_TERMINAL_METRICS = 4
-"""Besides the nodes' models and the cost."""
+"""Maximum number of metrics in the terminal, besides the score of the nodes' models and the cost."""
 
 WIDE_COST_RATIO = 3.0
 """Costs differ widely from this factor on. It is above 2, which tracking pays for its second message."""
@@ -48,11 +48,11 @@ WIDE_COST_RATIO = 3.0
 
 @dataclass(frozen=True)
 class Lead:
-    """The first metrics of some cells.
+    """The leading metrics of some cells.
 
     Attributes:
-        metric: The one that ranks them; None if they have none.
-        averaged: The same for the averaged model, if `metric` is that of the nodes' models.
+        metric: The metric that ranks the cells; None if they have none.
+        averaged: The same metric of the averaged model, if `metric` scores the nodes' models.
         cost: "sim_time" or "bytes_sent", if it differs widely.
         note: A line on the model that was scored, if it needs one.
         target: The cost of the first target that a cell has reached, such as "bytes_to_val_accuracy_0.9".
@@ -62,7 +62,7 @@ class Lead:
         own_data: The metric of each node's own test data, if it only stands beside isolated cells.
         races: The accuracy that ranks the converged cells of each task and model, or the target of `rank_by`.
         rank_by: The user's quantity, if it leads. For a cost, `metric` is the metric of its target.
-        of_nodes: The score of the nodes' own models, if `rank_by` names the averaged model and they end apart.
+        of_nodes: The score of the nodes' own models, if `rank_by` names the averaged model and the scores differ.
     """
 
     metric: str | None
@@ -207,7 +207,7 @@ def choose_metric(runs: Sequence[Run], groups: Sequence[Sequence[Run]] = ()) -> 
 
 
 def choose_primary_metric(names: Sequence[str], runs: Sequence[Run]) -> str | None:
-    """The one of these recorded metrics that ranks some runs."""
+    """Chooses the recorded metric that ranks some runs."""
     if not prefers_own_data(runs):
         names = [name for name in names if name != PERSONAL_SPREAD]
     return select_primary_metric(names, runs[0].modes)
@@ -255,6 +255,6 @@ def choose_wide_cost(cells: Sequence[Cell]) -> str | None:
 
 
 def measure_cost_ratio(cells: Sequence[Cell], cost: str) -> float:
-    """The highest cost over the lowest. A cell without any, such as training alone, is a control and does not count."""
+    """Ratio of the highest cost to the lowest. A cell without a cost, such as training alone, is only a control."""
     prices = [price for cell in cells if (price := read_cost(cell, cost))]
     return max(prices, default=1.0) / min(prices, default=1.0)

@@ -113,7 +113,7 @@ class HeldLocks(ExitStack):
         self._directories: set[Path] = set()
 
     def hold(self, directory: Path) -> None:
-        """Takes the exclusive lock, unless it has that already. Raises as :func:`lock_experiment`."""
+        """Takes the exclusive lock, unless it is already held. Raises as :func:`lock_experiment`."""
         if directory not in self._directories:
             self.enter_context(lock_experiment(directory))
             self._directories.add(directory)

@@ -32,7 +32,7 @@ class Match(IntEnum):
 
 
 def resolve_setting(name: str, runs: Sequence[Run]) -> str:
-    """The full name of a setting. Raises ValueError with the names there are."""
+    """The full name of a setting. Raises ValueError with the valid names."""
     paths = list(dict.fromkeys(path for run in runs for path in run.coordinates.swept))
     tuned = dict.fromkeys(column for run in runs for column in run.tuned_columns)
     names = dict(zip(shorten_paths(paths), paths, strict=True))
@@ -55,10 +55,10 @@ def resolve_within(names: Iterable[str], runs: Sequence[Run]) -> list[str]:
 
 
 def select_runs(runs: Sequence[Run], name: str, wanted: Any) -> list[Run]:
-    """The runs with a value. If some have it as their label, those that only share its class are left out.
+    """The runs with a value. An exact label takes precedence over a class name.
 
     Raises:
-        ValueError: if no run has the setting or the value. The message lists those there are.
+        ValueError: if no run has the setting or the value. The message lists the valid choices.
     """
     path = resolve_setting(name, runs)
     matches = [_match(run, path, wanted) for run in runs]

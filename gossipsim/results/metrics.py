@@ -110,16 +110,16 @@ HEADLINE_METRICS = (
     *("suboptimality", "fw_gap", "distance", "train_loss"),
     *(*GRADIENT_MEASURES, "epsilon", "consensus", "bytes_sent"),
 )
-"""Follow the scores in the table that ends a run; measures of optimality only in place of `suboptimality`."""
+"""Columns after the scores in a run's final table. Measures of optimality appear only without `suboptimality`."""
 
 MAIN_METRICS = ("train_loss", "suboptimality", "distance", "consensus", "fw_gap")
-"""Follow the ranking metric in tables for papers and in plots against cost."""
+"""Metrics that follow the ranking metric in tables for papers and in plots against cost."""
 
 CURVE_METRICS = (
     *(*PRIMARY_METRICS, "consensus", *GRADIENT_MEASURES),
     *("fw_gap", "feasibility", "feasibility_worst", "epsilon"),
 )
-"""Have a plot of their own, before metrics of the user."""
+"""Metrics that get their own plot, ahead of the user's metrics."""
 
 COLUMN_METRICS = (
     "epsilon",
@@ -139,7 +139,7 @@ COLUMN_METRICS = (
     "projections",
     "sim_time",
 )
-"""Follow the held-out metrics in the table of the report."""
+"""Columns that follow the held-out metrics in the table of the report."""
 
 COST_AXES = (
     *("round", "bytes_sent", "sim_time", "sample_gradients", "gradient_evals", "lmo_calls", "projections"),
@@ -155,7 +155,7 @@ MEAN_SQUARE_DISTANCE = "mean_square_distance"
 """(1/N) sum ||x_i - x*||^2, computed from recorded metrics."""
 
 PERSONAL_SPREAD = "personal_spread"
-"""Only runs with `personal` record it, and those whose nodes never communicate, so that all parameters are personal.
+"""Only runs with `personal` record it, and runs whose nodes never communicate, so that all parameters are personal.
 
 No node has their averaged model. :mod:`gossipsim.results.lead` decides whether each node's own test data leads.
 """
@@ -282,7 +282,7 @@ def mode_of(recorded: str, said: Modes | None = None) -> Mode | None:
 
 @lru_cache(maxsize=1024)
 def is_cost(recorded: str) -> bool:
-    """Whether the name is that of the cost of a target.
+    """Whether a name denotes the cost of a target.
 
     >>> is_cost("rounds_to_val_accuracy_0.9"), is_cost("val_accuracy")
     (True, False)

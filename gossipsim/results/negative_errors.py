@@ -1,4 +1,4 @@
-"""Errors below zero. Rounding explains small ones; a larger one shows that the error does not measure the run."""
+"""Errors below zero. Rounding explains small negative values; larger ones make the error meaningless for the run."""
 
 from gossipsim.results.convergence import ROUNDING
 from gossipsim.results.metrics import RELATIVE, is_finite

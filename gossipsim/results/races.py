@@ -1,4 +1,4 @@
-"""A race to an accuracy: its cost ranks the cells that have converged or reached a target, ahead of all others."""
+"""Ranks cells by their cost to reach an accuracy. Cells that have converged or reached a target come first."""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -58,9 +58,9 @@ class Race:
         )
 
     def _list_tie_breaks(self, cell: Cell) -> list[float]:
-        """The mean errors of a cell: one evaluation before it has the accuracy, then with it, and at its end.
+        """The mean errors of a cell: one evaluation before it reaches the accuracy, on reaching it, and at the end.
 
-        The first one can be the common start. Without a target, the later ones show only rounding, and are left out.
+        The first error can be the common start. Without a target, the others show only rounding, and are left out.
         """
         error = self.accuracy.error
         sign = -1 if cell.mode(error) == "max" else 1
@@ -72,7 +72,7 @@ class Race:
         return [sign * fmean(values) for values in zip(*seeds, strict=True)]
 
     def is_too_close(self, best: Cell, second: Cell) -> bool:
-        """Whether the second of two arrived cells may have been cheaper, between two of its evaluations."""
+        """Whether `second` may have reached the accuracy more cheaply than `best`, between two of its evaluations."""
         counter = COST_COUNTERS[self.unit]
         lowest_costs = []
         for before, after in map(self._find_crossing, second.complete):
@@ -81,7 +81,7 @@ class Race:
         return fmean(lowest_costs) < (self.read_cost(best) or 0.0)
 
     def _find_crossing(self, run: Run) -> tuple[Record, Record]:
-        """The first evaluation with the accuracy, after the one before it."""
+        """The last evaluation before the accuracy is reached, and the first one that reaches it."""
         records = select_round_ends(run.history_with_costs)
         metric, value = find_target(self.cost, run.targets) or self.accuracy  # a name has only six digits
         field = find_field(run, metric)
@@ -91,7 +91,7 @@ class Race:
 
 
 def choose_race(cells: Sequence[Cell], metric: str) -> Race | None:
-    """The race by which views rank the cells of one task and model; None if the metric's mean ranks them."""
+    """The accuracy whose cost ranks the cells of one task and model; None if the metric's mean ranks them."""
     if race := find_cost_race(cells, metric):
         return race
     race = choose_error_race(cells, metric)
@@ -101,7 +101,7 @@ def choose_race(cells: Sequence[Cell], metric: str) -> Race | None:
 
 
 def find_cost_race(cells: Sequence[Cell], metric: str) -> Race | None:
-    """The race whose cost a metric names, if that is the cost of an error or of `rank_by`."""
+    """The accuracy whose cost a metric names, if that is the cost of an error or of `rank_by`."""
     cost = parse_cost(metric)
     if cost is None or not cells or get_metric(cells, metric).source != "target":
         return None
@@ -114,7 +114,7 @@ def find_cost_race(cells: Sequence[Cell], metric: str) -> Race | None:
 
 
 def _separate_from_stalled(race: Race, cells: Sequence[Cell]) -> Race:
-    """The race to a finer accuracy, if a cell ends below its accuracy without converging.
+    """Switches to a finer accuracy if a cell ends below the current accuracy without converging.
 
     Otherwise one method would "reach 1e-4" while another "stays at 3e-6". Such a bias is common in float32.
     """
@@ -136,10 +136,10 @@ def _separate_from_stalled(race: Race, cells: Sequence[Cell]) -> Race:
 
 
 def choose_error_race(cells: Sequence[Cell], metric: str) -> Race | None:
-    """The race of converged cells. None unless the metric is an error, and a cell has converged.
+    """The accuracy that ranks converged cells. None unless the metric is an error, and a cell has converged.
 
-    Its accuracy is the user's first target for an error, if all arrived runs reach that. Cells with different values of
-    `tol` or `until` have no race, since the loosest one would set the accuracy.
+    It is the user's first target for an error, if all converged runs reach that target. Cells with different values of
+    `tol` or `until` are not ranked by cost, since the loosest value would set the accuracy.
     """
     resolved = get_metric(cells, metric)
     if resolved.source not in ("last", "best") or not is_error(resolved.field):
@@ -167,7 +167,7 @@ def _read_stopping_rule(run: Run) -> str | None:
 
 
 def list_races(cells: Sequence[Cell], metric: str) -> list[Race]:
-    """The different races of all tasks and models."""
+    """The distinct accuracies that rank the cells of all tasks and models."""
     races = (choose_race(members, metric) for members in group_by(cells, get_task_and_model).values())
     return list(dict.fromkeys(filter(None, races)))
 

@@ -1,4 +1,4 @@
-"""`rank_by`: the quantity that decides a study, by its name in tables."""
+"""`rank_by`: the ranking criterion of a study, by its name in tables."""
 
 from collections.abc import Sequence
 
@@ -22,7 +22,7 @@ def name_without_test_data(metric: str) -> str:
 
 
 def list_deciding_names(rank_by: str | None) -> list[str]:
-    """The quantity that ranks, and its counterpart that selects."""
+    """The ranking criterion, and its validation counterpart for selection."""
     return [rank_by, name_without_test_data(rank_by)] if rank_by else []
 
 

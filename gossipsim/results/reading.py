@@ -105,14 +105,14 @@ class Results:
     Attributes:
         directory: The folder of the experiment.
         runs: All runs.
-        swept: The swept paths.
+        swept: The dotted paths of the swept settings.
         targets: Target values by metric.
         selection: How the candidates of tuned optimizers are selected.
         report: The report.html that the command has written, or None.
         figures: The figures of the configuration, with their published points.
         sources: The original results, after `where` or a join; [] for a whole experiment.
-        within: The paths of the settings in which compared cells must agree; None if they are inferred.
-        rank_by: The quantity that decides tables, the headline, tuning and :meth:`best`; None if it is inferred.
+        within: The paths of the settings held fixed when cells are compared; None if they are inferred.
+        rank_by: The ranking criterion for tables, the headline, tuning and :meth:`best`; None if it is inferred.
     """
 
     directory: Path
@@ -141,12 +141,12 @@ class Results:
 
     @cached_property
     def metrics(self) -> list[str]:
-        """Names of the recorded numbers, in the order in which they first appear."""
+        """Names of the recorded metrics, in the order in which they first appear."""
         return list(dict.fromkeys(name for run in self.runs for name in run.recorded))
 
     @cached_property
     def cells(self) -> list[Cell]:
-        """Runs that differ only in their seed, grouped."""
+        """The cells: groups of runs that differ only in their seed."""
         groups = group_by(self.runs, lambda run: tuple(run.labels.values()))
         return [Cell(runs[0].labels, runs[0].swept, runs) for runs in groups.values()]
 
@@ -193,7 +193,7 @@ class Results:
         Args:
             labels: A label, or a list of labels to choose from, for "task", "model", "optimizer", "cell", "seed",
                 "status", or a swept or tuned setting. An optimizer's name stands for all its candidates. If no run
-                has the label, it names a class, such as "SGD".
+                has the label, it is matched as a class name, such as "SGD".
 
         Raises:
             ValueError: for a setting or a label that no run has, and if no run is left.
@@ -294,52 +294,53 @@ class Results:
     ) -> Any:
         """Plots a metric over the epochs, or another counter, and returns the matplotlib axes.
 
-        Without a metric, it draws the first figure of the report. The report shows the call of each further figure.
-        Fonts, sizes and a color cycle follow `matplotlib.rcParams`.
+        Without a metric, it draws the first figure of the report. The report shows the call that draws each of the
+        other figures. Fonts, sizes and a color cycle follow `matplotlib.rcParams`.
 
         Each line is the mean over the seeds of a cell; its band is one standard deviation. The legend also lists the
         cells without a line, with the reason. Curves over rounds, bytes and time leave out evaluations within a round,
         and warn if too few remain.
 
         If `x` is a swept setting, the plot shows final values: a dot per seed, and the mean with one standard
-        deviation. Over a number, a line joins the means of each method. Seeds without a value are stated at their cell,
-        as in "2/3 diverged". Over other values, so are seeds far beyond the axis. Cells that do not have that setting
-        are horizontal lines.
+        deviation. For a numeric setting, a line joins the means of each method. Seeds without a value are noted at
+        their cell, as in "2/3 diverged". For a categorical setting, outliers far beyond the axis are noted, too. Cells
+        without that setting are drawn as horizontal lines.
 
         - A curve uses the evaluations that all seeds have. If their costs differ, or their rounds end at different
           steps, each seed is interpolated linearly instead.
         - On a logarithmic axis, values that are zero up to rounding are drawn at `≈ 0`. Bars and bands are drawn
           equally long above and below the mean.
-        - If the nodes start apart, the consensus figure has a dotted line for mixing alone. It shrinks by SLEM² per
-          round.
-        - A linear axis leaves out the untrained model if that would take most of it.
+        - If the nodes start from different points, the consensus figure has a dotted line for mixing alone. It shrinks
+          by SLEM² per round.
+        - A linear axis leaves out the untrained model if its value would take up most of the axis.
         - Markers that coincide are drawn as rings around each other.
-        - A hollow marker is the mean of a cell with lost seeds.
+        - A hollow marker is the mean of a cell in which some seeds diverged, raised an error or lack the metric.
         - With `final=True`, a line joins strategies whose names agree up to a comma or a parenthesis.
 
         Args:
-            metric: any metric of a table, such as "test_accuracy". One with a single value per run, such as
-                "best_val_loss", implies `final`.
-            x: a counter, such as "step", "sample_gradients", "lmo_calls", "projections", "bits" or "seconds";
+            metric: Any metric that tables accept, such as "test_accuracy". A metric with a single value per run, such
+                as "best_val_loss", implies `final`.
+            x: A counter, such as "step", "sample_gradients", "lmo_calls", "projections", "bits" or "seconds";
                 or a swept setting as in :meth:`where`, such as "strategy" or "optimizer"; or a property of the graph,
                 "spectral_gap" or "max_degree".
-            ax: axes on which all lines are drawn, without panels; None creates a figure. Earlier lines stay in view and
-                in the legend, and the new ones get other colors and names.
-            best_so_far: draw the best value of each seed up to each point.
-            panels: a swept setting, such as "strategy", or several, to get a panel per value. True chooses them as the
+            ax: Axes on which all lines are drawn, without panels; None creates a figure. Earlier lines stay in view and
+                in the legend, and new lines get different colors and names.
+            best_so_far: Draw the best value of each seed up to each point.
+            panels: A swept setting, such as "strategy", or several, to get a panel per value. True chooses them as the
                 report does.
-            candidates: draw all candidates of tuned methods, instead of their :attr:`winners`. `x` may then be a
+            candidates: Draw all candidates of tuned methods, instead of their :attr:`winners`. `x` may then be a
                 tuned parameter.
-            final: draw a point per cell, at the final values of the metric and of the counter `x`, such as
-                "bytes_sent". A gray line is the frontier: the best value within each budget. In joined results, it
-                covers the first experiment, and the cells of the other experiments are stars.
-            colors: a swept setting, to get a color per value. Other curves then differ in their pattern. Or a dict
+            final: Draw a point per cell, at the final values of the metric and of the counter `x`, such as
+                "bytes_sent". A gray line is the Pareto frontier: the best value within each budget. In joined results,
+                it covers the first experiment, and the cells of the other experiments are stars.
+            colors: A swept setting, to get a color per value. Curves of one color then differ in line style. Or a dict
                 of colors by label, such as `{"gossip": "black"}`. A label is a value of a setting, or a legend's entry.
             records: "steps" draws a curve from steps.jsonl.
-            figure: instead of a metric, the name of one of the experiment's `figures`, or a dict with their keys.
+            figure: Instead of a metric, the name of one of the experiment's `figures`, or a dict that describes a
+                figure.
 
         Returns:
-            The `Axes`. With `panels`, the first panel. The others share its limits, and are in `ax.figure.axes`.
+            The `Axes`. With `panels`, the first panel. The other panels share its limits, and are in `ax.figure.axes`.
 
         Raises:
             ValueError: for a metric or a counter that no run has recorded, or panels of a setting that is not swept.
@@ -348,27 +349,28 @@ class Results:
         return get_hook("Results.plot")(self, metric, x, ax, colors=colors, records=records, figure=figure, **options)
 
     def protocol(self) -> str:
-        """A paragraph on the tuning: values tried, candidates, metric, seeds and winners; "" without any."""
+        """A paragraph on the tuning: values tried, candidates, metric, seeds and winners; "" if nothing is tuned."""
         return str(get_hook("Results.protocol")(self))
 
     def compare(self, metric: str, baseline: Baseline) -> Any:
         """Compares each of the :attr:`winners` with the baseline that has the same swept settings, paired by seed.
 
         Args:
-            metric: Any metric of a table: a final value, a best value, or the cost of a target. "test_accuracy" is
-                that of the averaged model, and "local_test_accuracy_mean" that of the nodes' own models.
-            baseline: Its labels, as in :meth:`where`, such as ``{"strategy": "gossip"}``. In joined results,
-                "frontier" compares each cell of the later experiments with the best cell of the first that sends no
-                more bytes, or else with the cheapest. The validation set chooses that cell, and the column `baseline`
-                has its labels.
+            metric: Any metric that tables accept: a final value, a best value, or the cost of a target. "test_accuracy"
+                scores the averaged model, and "local_test_accuracy_mean" scores the nodes' own models.
+            baseline: The labels of the baseline, as in :meth:`where`, such as ``{"strategy": "gossip"}``. In joined
+                results, "frontier" compares each cell of the later experiments with the best cell of the first
+                experiment that sends no more bytes, or else with the cheapest. That cell is chosen on the validation
+                set, and the column `baseline` has its labels.
 
         Returns:
             A ``pandas.DataFrame`` with a row per cell other than the baselines: the swept settings, `difference`
             (method minus baseline), its 95% interval from `low` to `high`, `p`, `p_holm` (corrected for all tested
             rows), the number of seeds `n`, `lost_seeds`, which have no value in one of the two cells, and `differs`.
-            That text names what else differs between the two, such as steps, bytes or candidates, with both values.
-            Interval and p-values are NaN with one seed, without variance, or if a seed has diverged or raised.
-            Errors that span decades are tested in logarithms, and also have `factor`, `factor_low` and `factor_high`.
+            `differs` lists other differences between the two cells, such as steps, bytes or candidates, with both
+            values. Interval and p-values are NaN with one seed, without variance, or if a seed has diverged or raised.
+            Errors that span orders of magnitude are tested on a log scale, and also have `factor`, `factor_low` and
+            `factor_high`.
 
         Raises:
             ValueError: for an unknown metric, setting or label, or if several baselines fit a cell.
@@ -391,13 +393,14 @@ class Results:
         """The table of the :attr:`winners` that `gossipsim table` prints, as a ``tabular`` for booktabs.
 
         Args:
-            metrics: Metrics, columns of results.csv, "spectral_gap" or "max_degree". Default: the main ones.
+            metrics: Metrics, columns of results.csv, "spectral_gap" or "max_degree". Default: the main metrics.
             rows: The settings in the rows, with `columns`. Default: "optimizer".
-            columns: The settings in the columns, for a table of one metric. The first of two groups the columns.
+            columns: The settings in the columns, for a table of one metric. With two settings, the first one groups the
+                columns.
             percent: Show accuracies and other scores in percent.
             spread: The value after ±: "std", or "ci95" for half the 95% confidence interval.
             baseline: Show the differences of :meth:`compare`. With `columns`, they follow the table of means.
-            within: The settings in which compared cells must agree: ["topology"] marks the best method on each graph.
+            within: Settings held fixed when cells are compared: ["topology"] marks the best method on each graph.
                 [] lets all cells compete. Default: `within` of the experiment, or else inferred from the sweep.
 
         Raises:
@@ -443,13 +446,14 @@ class Results:
     def best(self, metric: str | None = None) -> Run:
         """The complete run with the best final value of a metric, among the :attr:`winners`.
 
-        If the metric is an error, or tables lead with one, the cells that have converged rank first, by their cost.
-        With `rank_by`, the default is the best run of the best cell, with validation data in place of test data.
+        When ranking by an error such as `suboptimality`, converged cells come first, ordered by their cost. This also
+        applies by default if tables lead with an error. With `rank_by`, the default is the best run of the best cell,
+        with validation data in place of test data.
 
         Args:
-            metric: default: a held-out accuracy if there is one (validation first), else a loss. It is that of
-                the averaged model, even if tables lead with the nodes' own models. These count for all runs if one
-                sets `personal`, and otherwise only for runs whose nodes never communicate.
+            metric: The metric to rank by. Default: a held-out accuracy (validation first), or else a loss. The default
+                scores the averaged model, even if tables lead with the nodes' own models. It scores the nodes' own
+                models in all runs if any run sets `personal`, and otherwise only in runs whose nodes never communicate.
 
         Raises:
             ValueError: if no complete run has the metric, or its direction is unknown.
@@ -615,7 +619,7 @@ class Results:
 def load(directory: Path | str, *others: Path | str, assume_equal: bool = False) -> Results:
     """Reads the results of an experiment. For a workflow directory, it reads the experiment that was used last.
 
-    Files of a run that are damaged are left out. A :class:`ChangedResult` warning and :attr:`Run.doubts` list them,
+    Damaged files of a run are skipped. A :class:`ChangedResult` warning and :attr:`Run.doubts` list them,
     with all other files that have changed since they were written. Weights above 1 MiB are checked only by their size
     until they are used.
 
@@ -645,7 +649,7 @@ def load(directory: Path | str, *others: Path | str, assume_equal: bool = False)
         All runs of the experiment, as the original call returned them.
 
     Raises:
-        FileNotFoundError: if `directory` is none of these.
+        FileNotFoundError: if `directory` is not an experiment, a workflow or an archive.
         ValueError: if resolved.json is damaged, an archive is refused, or joined experiments select the winner of
             one method by different rules.
 
@@ -673,7 +677,7 @@ def _read_default_score(run: Run, metric: str) -> float | None:
 def _select_best(metric: Metric, values: Sequence[tuple[float, Run]]) -> Run:
     runs = [run for _, run in values]
     mode = metric.mode(runs[0].modes)
-    if mode is None and metric.field not in COUNTERS:  # of a cost, the least is best
+    if mode is None and metric.field not in COUNTERS:  # for a cost, lower is better
         raise ValueError(
             f"it is unknown whether higher or lower {metric.name} is better; set `metrics` in the configuration"
         )
@@ -770,7 +774,7 @@ def _keep_rank_by(runs: list[Run], parts: Sequence[Results]) -> list[Run]:
 
 
 def _keep_selection_rules(runs: list[Run], parts: Sequence[Results]) -> list[Run]:
-    """The joined runs. If their experiments select by different rules, each candidate carries its own in `tuned`.
+    """The joined runs. If their experiments select by different rules, each candidate carries its rule in `tuned`.
 
     Raises:
         ValueError: if the candidates of one method have different rules.
@@ -815,7 +819,7 @@ def resolve_experiment(directory: Path | str) -> Path:
     """The experiment in `directory`: itself, or if it is a workflow, the one that was used last. Unpacks an archive.
 
     Raises:
-        FileNotFoundError: if it is neither.
+        FileNotFoundError: if `directory` is neither an experiment nor a workflow.
     """
     path = find_builtin_results(str(directory)) if str(directory).startswith(RESULTS_PREFIX) else Path(directory)
     if _wait_for_listing(path):
@@ -864,7 +868,7 @@ def find_enclosing_experiment(path: Path) -> Path | None:
 
 
 def _read_runs(experiment: Path, entries: Sequence[Mapping[str, Any]], declared_modes: Modes) -> list[Run]:
-    """A file can seem damaged while a launcher writes or moves it, so doubts must then survive a second reading."""
+    """A file can seem damaged while a launcher writes or moves it, so such runs are read a second time."""
     runs = [_read_run(experiment, entry, declared_modes) for entry in entries]
     doubtful = [index for index, run in enumerate(runs) if run.doubts]
     if doubtful and (is_locked(experiment) or any(run.status == "running" for run in runs)):
@@ -925,7 +929,7 @@ def _drop_stale_worst(
 
 
 class _RunFileReader:
-    """Reads the files of a run; `damaged` describes those that cannot be read."""
+    """Reads the files of a run; `damaged` describes the files that cannot be read."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory

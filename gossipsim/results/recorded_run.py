@@ -1,4 +1,4 @@
-"""What metrics and targets read of a run. :class:`~gossipsim.results.Run` documents the members."""
+"""The interface through which metrics read a run. :class:`~gossipsim.results.Run` documents the members."""
 
 import math
 import re
@@ -62,14 +62,14 @@ def sets_personal(run: RecordedRun) -> bool:
 
 
 def is_isolated(run: RecordedRun) -> bool:
-    """Whether it has several nodes that never communicate."""
+    """Whether a run has several nodes that never communicate."""
     if PERSONAL_SPREAD in run.last and not sets_personal(run):
         return True
     return run.graph_replacement == NO_LINKS and not has_one_node(run) and not run.last.get("bytes_sent")
 
 
 def read_epsilon(run: RecordedRun) -> float:
-    """The machine epsilon of its parameters; NaN if it is unknown."""
+    """The machine epsilon of a run's parameters; NaN if it is unknown."""
     return _EPSILONS.get(get_nested(run.spec, "trainer.params.dtype", "float32"), math.nan)
 
 
@@ -99,7 +99,7 @@ def find_field(run: RecordedRun, metric: str) -> str:
 
 
 def _find_held_field(run: RecordedRun, field: str) -> str:
-    """The run lacks this field if its nodes end apart, and only their average was evaluated."""
+    """The field of a `held_` metric. A run lacks it if its nodes disagree, and only their average was evaluated."""
     of_nodes = f"local_{field}_mean"
     if "server" in (run.graph_replacement, run.summary.get("reported_model")):
         return field

@@ -1,6 +1,6 @@
-"""Which cells compete: those that agree in all conditions.
+"""Rivals: the cells that compete with each other, because they agree in all conditions.
 
-The user names the *conditions* in `within`. By default, they are what is given to a user, as are the data, the links
+The user names the *conditions* in `within`. By default, they are what a user cannot choose, such as the data, the links
 and the budget. All other settings are a choice. A sweep that this default misreads gets `within`, and no further rule.
 """
 
@@ -137,7 +137,7 @@ def read_condition(cells: Sequence[Cell], grid: Grid, path: str) -> list[str]:
     labels = [_read_label(cell, grid, path) for cell in cells]
     if path != TOPOLOGY and not path.startswith(f"{TOPOLOGY}."):
         return labels
-    # A cell that uses no graph only has one if a grid repeats it for each graph.
+    # A cell that uses no graph only has a topology if a grid repeats it for each graph.
     methods = [_identify_without_graph(cell, grid) for cell in cells]
     counts = Counter(methods)
     for index, cell in enumerate(cells):

@@ -6,7 +6,7 @@
     held_test_accuracy              the final value of the server's model, or else the mean over the nodes' models
     rounds_to_val_accuracy_0.9      the cost of a target
     train_seconds, tokens_seen      counters that are derived from other records
-    relative_distance               the final value over the initial one
+    relative_distance               the final value divided by the initial value
     spectral_gap, network.slem      a property of the graph
 
 A recorded name always means its own record, even if it has one of these forms.
@@ -52,7 +52,7 @@ Source = Literal["last", "best", "best validation", "target", "network", "held"]
 Unit = Literal["bytes", "seconds", ""]
 
 APART_TOLERANCE = 1e-3
-"""The nodes' value and that of the averaged model count as one number within this fraction: 0.1 points at most."""
+"""The scores of the nodes' models and the averaged model count as equal within this fraction: 0.1 points at most."""
 
 _OPTIMUM_TOLERANCE = 1e-6
 """Optima are computed numerically, so two spellings of one set give the same value only within this fraction."""
@@ -78,7 +78,7 @@ class Metric:
     source: Source = "last"
 
     def label(self, sample: str = "") -> str:
-        """Its name in tables and plots. `sample` names the nodes that it covers, if not all."""
+        """The metric's name in tables and plots. `sample` names the nodes that it covers, if not all."""
         return format_label(self.name, sample)
 
     @property
@@ -115,7 +115,7 @@ class Metric:
 
     @property
     def measured_field(self) -> str:
-        """Its field, but for the cost of a target, the metric that has this target."""
+        """The metric's field; for the cost of a target, the metric that has this target."""
         if self.source == "target":
             return self.name.partition("_to_")[2].rpartition("_")[0]
         return self.field
@@ -153,7 +153,7 @@ class Metric:
         return known.is_ranked and known.kind != "counter" and self.is_comparable(runs)
 
     def read(self, run: RecordedRun) -> float | None:
-        """Its value for a run; None if the run has none."""
+        """The metric's value for a run; None if the run has none."""
         field = find_field(run, self.field)
         match self.source:
             case "last":
@@ -175,7 +175,7 @@ class Metric:
 
 @lru_cache(maxsize=1024)
 def resolve_metric(name: str, *, is_recorded: bool = False) -> Metric:
-    """The meaning of a name.
+    """Resolves the name of a metric.
 
     >>> resolve_metric("best_val_loss")
     Metric(name='best_val_loss', field='val_loss', source='best')
@@ -206,7 +206,7 @@ def find_metric(name: str, runs: Sequence[RecordedRun]) -> Metric:
     """The metric that a user has asked for.
 
     Raises:
-        ValueError: if these runs cannot have it. The message lists those that they have.
+        ValueError: if these runs cannot have it. The message lists the available metrics.
     """
     recorded = dict.fromkeys(field for run in runs for field in run.recorded)
     known = [*recorded, *list_derived_counters(runs), *GRAPH_PROPERTIES]
@@ -279,7 +279,7 @@ def _read_at_best_validation(run: RecordedRun, metric: str) -> float | None:
     their own models follows their mean on the common set.
 
     Raises:
-        ValueError: if a complete run has the test metric, but not that of the validation set.
+        ValueError: if a complete run has the test metric, but not the validation metric.
     """
     prefix = "ema_" * metric.startswith("ema_")
     base = get_base_metric(metric)

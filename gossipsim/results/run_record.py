@@ -1,4 +1,4 @@
-""":class:`RunRecord` reads and writes run.json: what a run is, its state, and the code that has trained it."""
+""":class:`RunRecord` reads and writes run.json: a run's configuration, its state, and the code that has trained it."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class RunRecord:
 
     @property
     def revision(self) -> int:
-        """Without the field, it is the oldest."""
+        """The revision of the code; 0, the oldest, if the field is missing."""
         revision = self.fields.get("revision")
         return revision if isinstance(revision, int) else 0
 

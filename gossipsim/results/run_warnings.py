@@ -87,7 +87,7 @@ def describe_projection(distance: float, *, is_maximum: bool = False) -> str:
 
 
 def _name_cells(concerned: Sequence[Settings], cells: Sequence[Settings]) -> str:
-    """Names some of the cells by the settings that tell them from the others; "" if there are no others."""
+    """Names some of the cells by the settings that distinguish them from the others; "" if there are no others."""
     paths = list(dict.fromkeys(path for cell in cells for path in cell))
     short = dict(zip(paths, shorten_paths(paths), strict=True))
     identities = {frozenset(cell.items()) for cell in concerned}

@@ -1,8 +1,8 @@
 """Rivals of which only some average the running statistics of BatchNorm.
 
-A server averages them. Over a graph, each node keeps those of its own shard, and is tested with them on all classes.
-So the nodes' models can differ by several points although their parameters are equal. The averaged model has the mean
-of the statistics under every strategy.
+A server averages them. Over a graph, each node keeps the statistics of its own shard, and is tested with them on all
+classes. So the nodes' models can differ by several points although their parameters are equal. The averaged model has
+the mean of the statistics under every strategy.
 """
 
 from collections.abc import Iterable

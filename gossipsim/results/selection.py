@@ -3,13 +3,14 @@
 Compares the candidates of one optimizer in one task, model and cell by the mean of the metric at the end of the run, or
 of the cost of a target, over complete seeds. Candidates with fewer seeds that diverged, failed, are missing or missed
 the target always rank first. Ties go to the lower validation loss, and then to the first listed. The test set is never
-used, and the selection is not repeated for the report: test results are those of the candidate selected here.
+used, and the selection is not repeated for the report: test results come from the candidate selected here.
 
-If the metric is an error, the candidates that have converged rank first, by their cost of one accuracy. Ties go to
-fewer steps, and then to the lower error one evaluation earlier. A cost in `rank_by` ranks the candidates that reach its
-target in the same way. If none does, the target's metric selects.
+If the metric is an error, the candidates that have converged rank first, by their cost to reach one accuracy. Ties go
+to fewer steps, and then to the lower error one evaluation earlier. A cost in `rank_by` ranks the candidates that reach
+its target in the same way. If none does, the target's metric selects.
 
-If `selection` has seeds, only the runs on those select, and only the winner's runs on the experiment's seeds are shown.
+If `selection` has seeds, the winner is selected on these seeds alone, and only the winner's runs on the experiment's
+seeds are shown.
 """
 
 from __future__ import annotations
@@ -86,8 +87,8 @@ class Candidate:
 class Selection:
     """The ``candidates`` of a method, compared by ``metric``. ``chosen`` is the winner; None if none has a value.
 
-    ``race`` has the accuracy whose cost has decided, if the winner has it. ``is_close`` says that its evaluations
-    were too sparse to separate it from the next candidate.
+    If the winner was chosen by its cost to reach an accuracy, ``race`` holds that accuracy. ``is_close`` is true if the
+    evaluations were too sparse to separate the winner from the next candidate.
     """
 
     task: str
@@ -163,7 +164,7 @@ def read_tuned_number(value: object) -> float | None:
 
 
 def select_cells(cells: Sequence[Cell], selections: Sequence[Selection]) -> list[Cell]:
-    """The untuned cells and the standing one of each selection, in order. Values of tuning seeds are never shown."""
+    """The untuned cells and the `standing` cell of each selection, in order. Tuning seeds are never shown."""
     shown = {
         id(selection.candidates[0].cell): selection.standing
         for selection in selections
@@ -307,7 +308,7 @@ def _set_rank_by(cell: Cell, rank_by: str | None) -> Cell:
 
 
 def _choose_rule(cells: Sequence[Cell], metric: str | None, default: str | None) -> tuple[str | None, Race | None]:
-    """The metric that selects among some candidates, and the race that precedes it. `metric` is the user's choice."""
+    """The selection metric, and the accuracy whose cost takes precedence over it. `metric` is the user's choice."""
     if metric is None:
         metric = find_rank_by(cells, to_choose=True)
         if metric is not None and (race := find_cost_race(cells, metric)):
@@ -321,7 +322,7 @@ def _choose_rule(cells: Sequence[Cell], metric: str | None, default: str | None)
 
 
 def _run_race(cells: Sequence[Cell], race: Race | None) -> list[int]:
-    """The indices of the candidates that have finished a race with all seeds, the cheapest first."""
+    """The indices of the candidates that have reached the accuracy with all seeds, the cheapest first."""
     if race is None or get_ranking_mode([cell for cell in cells if cell.runs], race.cost) is None:
         return []
     indices = {id(cell): k for k, cell in enumerate(cells)}
@@ -332,7 +333,7 @@ def _run_race(cells: Sequence[Cell], race: Race | None) -> list[int]:
 def _choose_default_metric(cells: Sequence[Cell]) -> str | None:
     """The first of SELECTION_METRICS that was recorded; a task's own scores come after accuracy.
 
-    With `personal`, it is that of the nodes' own models.
+    With `personal`, the metric scores the nodes' own models.
     """
     metrics = list_recorded_metrics(cells)
     scores = [name for name in metrics if name.startswith("val_") and cells[0].mode(name) == "max"]

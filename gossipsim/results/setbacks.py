@@ -14,7 +14,7 @@ Noise raises the loss of a pretrained model, too, and several times if it is nea
 """
 
 MIN_RISE_BETWEEN_SUBSETS = 0.5
-"""The same if the two evaluations have different samples."""
+"""The smallest rise that counts if the two evaluations have different samples."""
 
 FEASIBILITY_TOLERANCE = 1e-5
 """A start that is projected onto its set is feasible only up to rounding."""

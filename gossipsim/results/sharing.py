@@ -38,7 +38,7 @@ def is_running(results: Results) -> bool:
 
 
 def format_progress(results: Results) -> str:
-    """How far a running sweep is."""
+    """The progress of a running sweep, as text."""
     ended = sum(run.status in FINAL_STATES for run in results.runs)
     text = f"{ended} of {len(results.runs)} runs have ended"
     if results.selection.get("seeds") or results.selection.get("widen"):
@@ -126,7 +126,7 @@ def _collect_run(run: Run, names: list[str]) -> dict[str, list[dict[str, Any]]]:
 
 
 def _name_folders(runs: list[Run]) -> list[str]:
-    """A folder for each run. The stored ones can spell out a path, or coincide between joined experiments."""
+    """A folder for each run. Stored folders can spell out a path, or coincide between joined experiments."""
     names = {}
     for label in LABELS:
         texts = list(dict.fromkeys(run.labels[label] for run in runs))

@@ -1,6 +1,6 @@
 """The states of a run, and the transitions between them. run.json holds the state; only the lock holder changes it.
 
-    missing       no run.json, or that of another run
+    missing       no run.json, or the run.json of another run
     running       in progress; run.json names the launcher
     complete      a result; manifest.json has the digests of its files
     diverged      also a result

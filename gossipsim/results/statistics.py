@@ -54,8 +54,8 @@ class Comparison:
         lost_seeds: number of seeds without a value in one of the cells, for example because they diverged.
         untested: why there is no test: "one seed only", "no variance" or "lost seeds"; otherwise "".
         dof: degrees of freedom of the test.
-        factor: for errors that span decades, the geometric mean of the first over that of the second; otherwise None.
-            `p` then tests their logarithms.
+        factor: for errors that span orders of magnitude, the ratio of the geometric means, first to second; otherwise
+            None. `p` then tests their logarithms.
         factor_low: lower end of the factor's 95% confidence interval; None without a test.
         factor_high: its upper end.
     """
@@ -80,7 +80,7 @@ class Comparison:
 
     @property
     def undecided(self) -> bool:
-        """Whether the interval contains 0, or that of the factor 1; False without an interval."""
+        """Whether the confidence interval contains 0 (or 1, for a factor); False without an interval."""
         if self.factor_low is not None and self.factor_high is not None:
             return self.factor_low <= 1 <= self.factor_high
         return self.low is not None and self.high is not None and self.low <= 0 <= self.high
@@ -127,10 +127,10 @@ def compare(a: Sample, b: Sample, metric: str) -> Comparison | None:
         The comparison, or None if a cell has no value, or a value that is not finite. There is no p-value with one
         seed, without variance, or if a seed has diverged, raised an error or ended without the metric. For two winners
         of tuning, seeds that were only used for tuning are left out. If all seeds differ by the same amount, the test
-        is Welch's. Positive errors, such as `suboptimality`, are tested in logarithms if they span a factor of ten.
+        is Welch's. Positive errors, such as `suboptimality`, are tested on a log scale if they span a factor of ten.
 
     Warns:
-        ExperimentWarning: if the metric refers to a feasible set, and the two cells have different ones.
+        ExperimentWarning: if the metric refers to a feasible set, and the two cells have different sets.
     """
     runs = [getattr(sample, "runs", ()) for sample in (a, b)]
     values = [dict(sample.values(metric)) for sample in (a, b)]

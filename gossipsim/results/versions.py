@@ -1,4 +1,4 @@
-"""Warns if joined experiments were run with other versions of torch or numpy."""
+"""Warns if joined experiments were run with different versions of torch or numpy."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -43,7 +43,7 @@ def advise_on_axis(cells: Sequence[Cell], axis: str) -> list[str]:
 
 
 def advise_on_targets(cells: Sequence[Cell], targets: Collection[str]) -> list[str]:
-    """A message if their costs can exceed those of runs that were started with targets."""
+    """A warning if the costs of targets may be higher than in runs that were started with these targets."""
     if not targets:
         return []
     problem = "targets: costs may be too high, since too few evaluations of the stored runs are at the end of a round"
@@ -125,7 +125,7 @@ def _find_round_length(run: Run, *, from_records: bool = True) -> int | None:
 def infer_marks(run: Run) -> list[Record]:
     """The history with the marks that follow from the spec, and from the steps and rounds of the records.
 
-    Runs of revision 0 have none. A later one has its own, except in a first part that it has resumed from revision 0.
+    Runs of revision 0 store no marks. Later runs do, except in a first part that they resumed from revision 0.
     """
     history = run.history
     has_rounds = bool(history) and all(isinstance(record.get("round"), int) for record in history)
