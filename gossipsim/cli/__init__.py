@@ -10,7 +10,7 @@ from itertools import pairwise, takewhile
 from typing import Annotated, Any, TextIO
 
 import typer
-from typer.core import TyperCommand
+from typer.core import TyperCommand, TyperGroup
 
 from gossipsim.cli.commands.checks import bench, check, replay, reproduce
 from gossipsim.cli.commands.experiments import plan, run, slurm, watch
@@ -20,7 +20,24 @@ from gossipsim.cli.commands.tools import doctor, new, schema, topology
 from gossipsim.execution.terminal import exit_on_interrupt, run_app
 from gossipsim.utils.debugger import support_debugger
 
+
+def _hide_flag_types(params: list[Any]) -> list[Any]:
+    """Removes the `<bool>` that typer shows after a flag, which suggests that the flag takes a value."""
+    for param in params:
+        if getattr(param, "is_flag", False):
+            param.metavar = ""
+    return params
+
+
+class _CommandGroup(TyperGroup):
+    """The program itself, whose flags are shown like the flags of its commands."""
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        return _hide_flag_types(super().get_params(ctx))
+
+
 app = typer.Typer(
+    cls=_CommandGroup,
     add_completion=False,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
@@ -47,6 +64,9 @@ def common(
 
 class CommandWithHints(TyperCommand):
     """A command that adds the remedy to errors of usage, if it takes a configuration and `--set`."""
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        return _hide_flag_types(super().get_params(ctx))
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         words = list(args)  # the parser empties its list

@@ -6,20 +6,55 @@
 from __future__ import annotations
 
 import difflib
+import json
 import os
 from pathlib import Path
 
 from gossipsim.files.paths import resolve_spelling
+from gossipsim.utils.containers import group_by
 
 MAX_SUGGESTIONS = 3
 """Number of names suggested in an error."""
 
 RESULTS_PREFIX = "builtin:"
 
+FIRST_EXPERIMENTS = ("pruning", "quickstart", "first_sweep", "mnist_cnn")
+"""The experiments that a new user should try first."""
+
+FOLDER_HEADINGS = {
+    "experiments": "More examples and studies",
+    "sweeps": "Sweeps and tuning",
+    "papers": "Reproductions of papers",
+}
+"""The heading of each folder with experiments, in the order of the listing."""
+
 
 def list_builtin_experiments() -> dict[str, Path]:
     """Name -> file of all built-in experiments, sorted by name."""
     return _list_shipped_files("*/*.json")
+
+
+def group_builtin_experiments() -> dict[str, list[Path]]:
+    """Heading -> files of the built-in experiments: first the ones to start with, then the rest by folder."""
+    remaining = list_builtin_experiments()
+    first_files = [remaining.pop(name) for name in FIRST_EXPERIMENTS if name in remaining]
+    groups = {"Start here (configs/experiments)": first_files}
+    folders = group_by(remaining.values(), lambda file: file.parent.name)
+    for folder in dict.fromkeys([*FOLDER_HEADINGS, *folders]):
+        heading = FOLDER_HEADINGS.get(folder, "Other experiments")
+        groups[f"{heading} (configs/{folder})"] = folders.get(folder, [])
+    return groups
+
+
+def read_description(file: Path) -> str:
+    """The `description` of an experiment file; empty if it has none or cannot be read."""
+    try:
+        document = json.loads(file.read_bytes())
+    except (OSError, ValueError):  # users keep their own drafts in the folders of a clone
+        return ""
+    if not isinstance(document, dict):
+        return ""
+    return str(document.get("description") or "")
 
 
 def find_builtin_results(text: str) -> Path:

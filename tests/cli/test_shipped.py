@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -21,6 +24,60 @@ ROOT = Path(__file__).parents[2]
 def test_every_experiment_of_the_checkout_has_a_name() -> None:
     files = list(ROOT.glob("configs/*/*.json"))
     assert sorted(list_builtin_experiments().values()) == sorted(files), "two of them share a name"
+
+
+def test_run_without_a_name_describes_every_experiment(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    outcome = place.call("run")
+    assert outcome.code == 2
+    assert outcome.errors[0].startswith("expected an experiment file")
+    assert max(map(len, [*outcome.out.splitlines(), *outcome.errors])) <= 80
+    listed = []
+    for section in outcome.out.strip().split("\n\n"):
+        heading, *entries = re.split(r"\n  (?=\S)", section)
+        folder = ROOT / heading.partition("(")[2].removesuffix(")")
+        for entry in entries:
+            name, *words = entry.split()
+            file = folder / f"{name}.json"
+            assert json.loads(file.read_text())["description"].startswith(" ".join(words))
+            assert words[-1].endswith((".", "?")), name
+            listed.append(file)
+    assert [file.stem for file in listed[:2]] == ["pruning", "quickstart"]
+    assert sorted(listed) == sorted(ROOT.glob("configs/*/*.json"))
+
+
+@pytest.mark.parametrize("text", ["{", "[]", "{}"])
+def test_draft_in_a_clone_is_listed_by_name(place: Workplace, monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    draft = place.folder / "mine" / "draft.json"
+    draft.parent.mkdir()
+    draft.write_text(text)
+    monkeypatch.setattr("gossipsim.config.shipped.list_builtin_experiments", lambda: {"draft": draft})
+    assert "(configs/mine)\n  draft\n" in place.call("run").out
+
+
+def test_description_changes_no_key(place: Workplace) -> None:
+    place.write("plain.json", config())
+    place.write("described.json", config(description="A sentence."))
+    assert [run.key for run in plan("described").runs] == [run.key for run in plan("plain").runs]
+
+
+@pytest.mark.parametrize("command", ["", *(command.name for command in app.registered_commands)])
+def test_help_shows_no_type_for_flags(place: Workplace, command: str) -> None:
+    text = place.call(*command.split(), "--help").out
+    assert "--help" in text
+    assert "bool" not in text.lower()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("arguments", "code", "expected"), [([], 2, "Start here"), (["--help"], 0, "--dry-run")])
+def test_runner_prints_list_and_help_without_torch(arguments: list[str], code: int, expected: str) -> None:
+    command = [sys.executable, "-X", "importtime", "-m", "gossipsim.runner", *arguments]
+    process = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert process.returncode == code
+    assert expected in process.stdout
+    assert "<bool>" not in process.stdout
+    assert "typer" in process.stderr.split()
+    assert "torch" not in process.stderr.split()
 
 
 def test_local_file_takes_precedence_over_builtin_name(place: Workplace) -> None:

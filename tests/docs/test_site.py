@@ -71,6 +71,14 @@ def test_site_builds_and_fetches_nothing(site: Path) -> None:
         )
 
 
+def test_index_of_configs_is_up_to_date_and_links_to_every_experiment(generate: ModuleType) -> None:
+    text = (ROOT / "configs/README.md").read_text()
+    assert text == generate.builtin_experiments(), "run `python docs/generate.py`"
+    targets = {ROOT / "configs" / link for link in re.findall(r"\]\((.+?)\)", text)}
+    assert targets >= set(ROOT.glob("configs/*/*.json"))
+    assert [target for target in targets if not target.exists()] == []
+
+
 @pytest.mark.slow
 def test_generated_pages_are_up_to_date(generate: ModuleType) -> None:
     for name, text in generate.pages().items():

@@ -33,6 +33,7 @@ from gossipsim.cli.commands.arguments import (
     exit_with_error,
     report_errors,
 )
+from gossipsim.cli.commands.listing import print_builtin_experiments
 from gossipsim.execution.launch import launch, make_plan
 from gossipsim.execution.options import (
     Options,
@@ -110,13 +111,12 @@ def run(
     2 bad usage or configuration, 130 interrupted.
     """
     with exit_on_error(ValueError):
-        if (config is None) == (config_option is None):
-            from gossipsim.config.shipped import list_builtin_experiments
-
-            raise ValueError(
-                "expected an experiment file or the name of a built-in experiment: "
-                + ", ".join(list_builtin_experiments())
-            )
+        if config is None and config_option is None:
+            if is_main_process() and not as_json:
+                print_builtin_experiments()
+            raise ValueError("expected an experiment file or a built-in name, as in: gossipsim run pruning")
+        if config is not None and config_option is not None:
+            raise ValueError("expected an experiment file or name either as CONFIG or with --config, not both")
         if as_json and not dry_run:
             raise ValueError("--json requires --dry-run; for results, use `gossipsim export`")
         if debug and processes is None:

@@ -1,9 +1,11 @@
-"""The command `list`."""
+"""The command `list`, and the list of built-in experiments that `run` prints."""
 
 from __future__ import annotations
 
 import json
+import re
 import shutil
+import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -23,6 +25,9 @@ _HEADINGS = ("folder", "date", "state", "runs", "size")
 _MAX_PADDED_SHARE = 0.3
 """Folders are aligned up to this share of the width, so that one long name leaves room in the other lines."""
 
+_DESCRIPTION_COLUMN = 22
+"""Descriptions of built-in experiments start here. The few longer names get a line of their own."""
+
 
 def list_(
     folder: Annotated[Path, typer.Argument(help="Folder to search for experiments.")] = Path("workflow"),
@@ -41,12 +46,14 @@ def list_(
     by_name = group_by(experiments, lambda experiment: experiment.name)
     differing = {name: find_differing_settings(namesakes) for name, namesakes in by_name.items()}
     if as_json:
-        typer.echo(json.dumps([_to_json(each, differing[each.name]) for each in experiments], indent=2))
+        records = [_to_json(experiment, differing[experiment.name]) for experiment in experiments]
+        typer.echo(json.dumps(records, indent=2))
     elif not experiments:
         typer.echo(f"{folder} has no experiments")
     else:
-        rows = [_HEADINGS, *(_format_columns(each, folder) for each in experiments)]
-        settings = [["settings"], *(_format_settings(each, differing[each.name]) for each in experiments)]
+        rows = [_HEADINGS, *(_format_columns(experiment, folder) for experiment in experiments)]
+        settings = [["settings"]]
+        settings += [_format_settings(experiment, differing[experiment.name]) for experiment in experiments]
         typer.echo("\n".join(_fit_lines(rows, settings, shutil.get_terminal_size().columns)))
 
 
@@ -109,3 +116,28 @@ def _join_within(words: Sequence[str], width: int) -> str:
         if cell_len(text) <= width:
             return text
     return ""
+
+
+def print_builtin_experiments() -> None:
+    """Prints the built-in experiments by folder, each with the first sentence of its description."""
+    from gossipsim.config.shipped import group_builtin_experiments, read_description
+
+    width = max(shutil.get_terminal_size().columns, 2 * _DESCRIPTION_COLUMN)
+    for heading, files in group_builtin_experiments().items():
+        typer.secho(make_printable(heading), bold=True)
+        for file in files:
+            for line in _format_builtin_experiment(file.stem, read_description(file), width):
+                typer.echo(make_printable(line))
+        typer.echo()
+
+
+def _format_builtin_experiment(name: str, description: str, width: int) -> list[str]:
+    first_sentence = re.split(r"(?<=[.?]) ", description)[0]
+    indent = " " * _DESCRIPTION_COLUMN
+    lines = textwrap.wrap(
+        first_sentence, width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False
+    )
+    label = f"  {name}  "
+    if not lines or len(label) > _DESCRIPTION_COLUMN:
+        return [label.rstrip(), *lines]
+    return [label + lines[0][len(label) :], *lines[1:]]
