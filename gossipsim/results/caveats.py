@@ -31,28 +31,32 @@ class _Value(NamedTuple):
 
 
 def list_caveats(
-    cells: Sequence[Cell], shown: Collection[str], *, with_disparities: bool = True, stated: Collection[str] = ()
+    cells: Sequence[Cell], metrics: Collection[str], *, with_disparities: bool = True, stated: Collection[str] = ()
 ) -> list[str]:
     """The sentences that every view of these cells has beside its verdict.
 
     Args:
-        shown: The metrics and counters of the view.
+        metrics: The metrics and counters of the view.
         with_disparities: False if the view already lists the disparities of each pair of cells.
         stated: The costs and the reasons of doubts that a headline has stated.
     """
-    caveats = [_explain_unspent_budgets(cells), _explain_all_to_all(cells, shown), _explain_statistics(cells, shown)]
+    caveats = [
+        _explain_unspent_budgets(cells),
+        _explain_all_to_all(cells, metrics),
+        _explain_statistics(cells, metrics),
+    ]
     caveats.append(_explain_edges(cells))
     if "sparse evaluations" not in stated:
-        caveats.append(_explain_sparse_evaluations(cells, shown))
+        caveats.append(_explain_sparse_evaluations(cells, metrics))
     if with_disparities:
-        caveats += [_explain_disparities(cells, [*shown, *stated]), explain_short_rounds(cells)]
-    return [*list_caveats_on_values(cells, shown), *filter(None, caveats)]
+        caveats += [_explain_disparities(cells, [*metrics, *stated]), explain_short_rounds(cells)]
+    return [*list_caveats_on_values(cells, metrics), *filter(None, caveats)]
 
 
-def list_caveats_on_values(cells: Sequence[Cell], shown: Collection[str]) -> list[str]:
+def list_caveats_on_values(cells: Sequence[Cell], metrics: Collection[str]) -> list[str]:
     """The caveats that concern single values. They also hold if each cell is compared with its earlier self."""
-    caveats = [_explain_cut_rounds(cells, shown), _explain_setbacks(cells), *_explain_negative_errors(cells, shown)]
-    if any(divides_test_set(cells, metric) for metric in shown):
+    caveats = [_explain_cut_rounds(cells, metrics), _explain_setbacks(cells), *_explain_negative_errors(cells, metrics)]
+    if any(divides_test_set(cells, metric) for metric in metrics):
         caveats.append("Own test data: the test set was divided by class, in each node's proportions.")
     return list(filter(None, caveats))
 
@@ -64,9 +68,9 @@ def _join_parts(parts: Sequence[str], rest: str) -> str:
     return "; ".join(parts)
 
 
-def _explain_cut_rounds(cells: Sequence[Cell], shown: Collection[str]) -> str:
+def _explain_cut_rounds(cells: Sequence[Cell], metrics: Collection[str]) -> str:
     cut = [name for _, name in _name_affected(cells, lambda cell: cell.ends_within_round)]
-    if not cut or (shown and all(get_metric(cells, metric).is_summary for metric in shown)):
+    if not cut or (metrics and all(get_metric(cells, metric).is_summary for metric in metrics)):
         return ""
     caveat = "†: ends within a round, before its exchange."
     if len(cut) == len(cells):
@@ -83,8 +87,8 @@ def _explain_setbacks(cells: Sequence[Cell]) -> str:
     return f"Worse than the start: {_join_parts(sorted(parts), 'more')}." if parts else ""
 
 
-def _explain_negative_errors(cells: Sequence[Cell], shown: Collection[str]) -> Iterator[str]:
-    fields = {get_metric(cells, metric).measured_field.removeprefix(RELATIVE) for metric in shown}
+def _explain_negative_errors(cells: Sequence[Cell], metrics: Collection[str]) -> Iterator[str]:
+    fields = {get_metric(cells, metric).measured_field.removeprefix(RELATIVE) for metric in metrics}
     for error, causes in CAUSES.items():
         if error not in fields:
             continue
@@ -107,9 +111,9 @@ def _explain_edges(cells: Sequence[Cell]) -> str:
     return f"Tuning ended at the edge of a grid, so better values may exist: {_join_parts(sorted(parts), 'more')}."
 
 
-def _explain_sparse_evaluations(cells: Sequence[Cell], shown: Collection[str]) -> str:
+def _explain_sparse_evaluations(cells: Sequence[Cell], metrics: Collection[str]) -> str:
     """Names the first pair of leading cells whose costs the evaluations are too sparse to separate."""
-    raced = [name for name in shown if is_error(get_metric(cells, name).field) or find_cost_race(cells, name)]
+    raced = [name for name in metrics if is_error(get_metric(cells, name).field) or find_cost_race(cells, name)]
     error = next(iter(raced), None)
     if error is None:
         return ""
@@ -152,11 +156,11 @@ def _explain_unspent_budgets(cells: Sequence[Cell]) -> str:
     return f"The budget did not end all runs: {spent}. Steps, epochs or early stopping ended them first."
 
 
-def _explain_all_to_all(cells: Sequence[Cell], shown: Collection[str]) -> str:
+def _explain_all_to_all(cells: Sequence[Cell], metrics: Collection[str]) -> str:
     charged = list(filter(_pays_all_to_all, cells))
     if len(charged) in (0, len(cells)):
         return ""
-    shows_cost = any(get_metric(cells, name).field in _NETWORK_COSTS for name in shown)
+    shows_cost = any(get_metric(cells, name).field in _NETWORK_COSTS for name in metrics)
     if not (shows_cost or any(map(read_budget, charged)) or choose_wide_cost(cells)):
         return ""
     return (
@@ -175,9 +179,9 @@ def _pays_all_to_all(cell: Cell) -> bool:
     return is_plain and get_nested(spec, "network.nodes", 1) > 2
 
 
-def _explain_statistics(cells: Sequence[Cell], shown: Collection[str]) -> str:
+def _explain_statistics(cells: Sequence[Cell], metrics: Collection[str]) -> str:
     """Gives the best averaged model of either kind, under the first condition that has both."""
-    for rivals, metric in itertools.product(group_rivals(cells).values(), shown):
+    for rivals, metric in itertools.product(group_rivals(cells).values(), metrics):
         averaged = find_fair_metric(rivals, metric)
         if averaged is None or not all(cell.values(averaged) for cell in rivals if read_statistics(cell)):
             continue

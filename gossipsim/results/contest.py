@@ -299,9 +299,9 @@ class Contest:
         near = [ranking for ranking in rankings if not neighbors.isdisjoint(map(id, ranking.cells))]
         return min(near or rankings, key=lambda ranking: (not ranking.is_best(cell), ranking.is_clear))
 
-    def list_caveats(self, shown: Collection[str] = (), stated: Collection[str] = ()) -> list[str]:
+    def list_caveats(self, other_metrics: Collection[str] = (), stated: Collection[str] = ()) -> list[str]:
         """The caveats of the verdict, for a view that also shows these metrics."""
-        return list_caveats(self.cells, [self.metric, *shown], stated=stated)
+        return list_caveats(self.cells, [self.metric, *other_metrics], stated=stated)
 
 
 def doubt_comparison(cell: Cell, comparison: Comparison) -> Doubt:

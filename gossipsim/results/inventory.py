@@ -181,7 +181,7 @@ def find_differing_settings(experiments: Sequence[StoredExperiment]) -> dict[str
     readable = [experiment for experiment in experiments if experiment.settings]
     counts = {}
     for path in dict.fromkeys(path for experiment in readable for path in experiment.settings):
-        variants = {(frozenset(each.settings.get(path, ())), each.has_all_values(path)) for each in readable}
+        variants = {(frozenset(stored.settings.get(path, ())), stored.has_all_values(path)) for stored in readable}
         for (ours, _), (theirs, is_whole) in itertools.permutations(variants, 2):
             # Runs that have not started may add the missing values, but hardly if there is no common one so far.
             if ours - theirs and (is_whole or (theirs and ours.isdisjoint(theirs))):

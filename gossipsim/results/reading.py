@@ -554,7 +554,9 @@ class Results:
         further = [name for name in select_terminal_metrics(cells, lead)[1:] if name not in lead.essential]
         optional = {lead.name_column(name, self.runs): name for name in further}
         columns = [replace(column, is_optional=column.title in optional) for column in columns]
-        hidden = [optional[each.title] for each in columns if each.is_optional and not is_shown(each, columns, width)]
+        hidden = [
+            optional[column.title] for column in columns if column.is_optional and not is_shown(column, columns, width)
+        ]
         errors = [[f"{run.status}: {run.error['message']}" for run in cell.runs if run.error] for cell in cells]
         notes = [*dict.fromkeys(texts[0] for texts in errors if texts), *self._list_notes(hidden)]
         wrapper = textwrap.TextWrapper(width, break_long_words=False, break_on_hyphens=False)
