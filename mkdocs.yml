@@ -124,6 +124,8 @@ nav:
       - reference/commands.md
       - reference/metrics.md
       - reference/ranking.md
+      - reference/result_rules.md
+      - reference/reuse_rules.md
       - reference/compatibility.md
       - reference/systems.md
       - reference/earlier_versions.md
