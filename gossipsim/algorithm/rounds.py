@@ -1,6 +1,6 @@
 """The rounds of a strategy: its local steps and its exchange, among the nodes that are online.
 
-This is the loop's inner part, and the same for every caller: the trainer, `Decentralized` and dry runs. They get a
+This is the body of the training loop, shared by all callers: the trainer, `Decentralized` and dry runs. They get a
 :class:`RoundRunner` from `Algorithm.start`, and call `run_round` until the step clock has reached their last step.
 """
 
@@ -24,7 +24,7 @@ from gossipsim.strategies.server_buffers import ServerBuffers
 from gossipsim.strategies.strategy import Strategy, claims_of
 
 UNCOUNTED_MEAN = "uncounted mean"
-"""Among the used operations: `nodes.mean` within a round, which averages without any traffic."""
+"""Marks a call of `nodes.mean` within a round, which averages without counting any traffic."""
 
 
 def connect(
@@ -34,7 +34,7 @@ def connect(
     compressor: Compressor | None,
     byzantine: Byzantine | None = None,
 ) -> Mix:
-    """The exchange between these nodes. If computing takes simulated time, they pay for their work. Collective."""
+    """Builds the `Mix` of these nodes, and charges their work to its clock if compute time is simulated. Collective."""
     compress = None if compressor is None else nodes.make_compression(compressor)
     mix = Mix(nodes.world, network, links, nodes.recipe.seed, compress, byzantine=byzantine)
     if mix.clock is not None and mix.clock.computes:
@@ -51,8 +51,8 @@ class RoundRunner:
 
     Attributes:
         strategy: The strategy as it was given.
-        name: The name of its class.
-        state: Saves and restores its attributes.
+        name: The strategy's class name.
+        state: Saves and restores the strategy's attributes.
         draws: Watches the global random generators.
     """
 
@@ -67,9 +67,9 @@ class RoundRunner:
         nodes.step_clock.strategy_name = self.name
         self.used_earlier: list[str] | None = []  # the operations before the run was resumed; None if they are unknown
         mix.server_buffers = ServerBuffers(nodes)
-        if mix.compress is None:  # compressed messages cannot be added on their way
+        if mix.compress is None:  # compressed messages cannot be summed by an all-reduce
             mix.server_collective = claims_of(self.strategy).server_collective
-        # A user's own loop runs within the rounds, and the global generators stay its own.
+        # A user's own loop runs within the rounds, and keeps control of the global generators.
         self._seeds_draws = self.draws.is_enabled and nodes.engine.get_users_model() is None
         with self._seed_draws(-1):
             self._personalized.init(nodes, mix)
@@ -79,7 +79,7 @@ class RoundRunner:
         return self.draws.seed(self.nodes, round_) if self._seeds_draws else nullcontext()
 
     def run_round(self) -> None:
-        """Runs one round of the strategy on the nodes that are online; without any, the round passes idle.
+        """Runs one round of the strategy on the nodes that are online. If all are offline, the round is idle.
 
         Raises:
             OutOfSteps: The run has ended within the round.
@@ -105,20 +105,20 @@ class RoundRunner:
         nodes.step_clock.end_round()
 
     def _run_strategy(self) -> None:
-        """Calls the strategy's `round`, and ends its step if the round is one."""
+        """Calls the strategy's `round`, and ends the step if the whole round counts as one step."""
         nodes = self.nodes
         clock = nodes.step_clock
 
-        # A strategy that never calls `apply` shows its steps only by writing to the rows.
+        # If a strategy never calls `apply`, a write to the rows is the only sign of a step.
         mark = None if clock.knows_stepping else RowsMark(nodes)
 
-        nodes.used.discard("mean")  # of `init` or a callback
+        nodes.used.discard("mean")  # ignore calls from `init` or from a callback
         is_watched = self.draws.is_due()
         if is_watched or self._seeds_draws:
             watching = self.draws.watch(nodes) if is_watched else nullcontext()
             with self._seed_draws(self.mix.round), watching:
                 self._personalized.round(nodes, self.mix)
-        else:  # even empty contexts show in the time of a small model's round
+        else:  # even empty contexts measurably slow down the round of a small model
             self._personalized.round(nodes, self.mix)
         if "mean" in nodes.used:
             nodes.used.add(UNCOUNTED_MEAN)
@@ -131,7 +131,7 @@ class RoundRunner:
             nodes.end_step()
 
     def list_used_operations(self) -> set[str] | None:
-        """The operations so far that give a setting its effect. None after a checkpoint that does not list them."""
+        """The operations used so far, for finding ignored settings. None if the resumed checkpoint lacks the list."""
         if self.used_earlier is None:
             return None
         used = {*self.used_earlier, *self.nodes.used, *self.mix.used, *getattr(self.mix.compress, "used", ())}

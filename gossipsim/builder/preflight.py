@@ -43,7 +43,7 @@ from gossipsim.world.memory import limit_memory
 
 
 class CheckedPlan(NamedTuple):
-    """A plan with what its checks have found out.
+    """A plan, completed with the findings of its checks.
 
     Its runs have the settings that their objects imply, and the values of formulas such as "T_max": "=steps".
     Runs with a budget keep these formulas.
@@ -55,7 +55,7 @@ class CheckedPlan(NamedTuple):
 
 @dataclass(frozen=True)
 class _CheckedRun:
-    """A completed run. The last fields are the same for all seeds, so only the first seed of a cell needs them."""
+    """A run with its implied settings. The optional fields are only set for the first seed of a cell."""
 
     run: RunSpec
     warnings: Sequence[Issue]
@@ -70,7 +70,7 @@ def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
     """Probes and checks every run. The given plan is unchanged.
 
     Args:
-        earlier: The runs of the last check, if these join them. The data that it has loaded is then used again.
+        earlier: The runs of the previous check, if this plan adds to them. Their loaded data is then reused.
 
     Raises:
         ConfigError: listing the errors of all cells.
@@ -138,7 +138,7 @@ def _complete_plan(plan: Plan, outcomes: Sequence[_CheckedRun], fork_problem: st
 
 
 def _list_expected_warnings(outcomes: Sequence[_CheckedRun]) -> Iterator[str]:
-    """Next to the published method, a variant of it is a deliberate control."""
+    """Warnings to suppress: if the published method is also in the plan, its variant is a deliberate control."""
     published = {outcome.run.strategy["class"] for outcome in outcomes if outcome.is_as_published}
     for outcome in outcomes:
         if outcome.run.strategy["class"] in published:
@@ -160,10 +160,11 @@ def _warn_about_selection(plan: Plan) -> Iterator[Issue]:
 
 
 class _RunChecker:
-    """Checks runs in order. The further seeds of a cell only get the checks that depend on the seed.
+    """Checks runs in order. After the first seed of a cell, it repeats only the checks that depend on the seed.
 
     Attributes:
-        fork_problem: The first reason why forks cannot read the data. It counts for all runs, which may share it.
+        fork_problem: The first reason why forks cannot read the data. It applies to all runs, since they may share the
+            data.
     """
 
     def __init__(self, plan: Plan) -> None:

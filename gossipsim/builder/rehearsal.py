@@ -4,10 +4,10 @@ Traffic and simulated time are counted by the code that counts them in a run, so
 A rehearsal has all nodes in one process, with the least detail that works:
 
     shapes       rows without values, which take no memory. A strategy that reads a value fails.
-    values       rows that follow a stand-in objective; see :mod:`gossipsim.engines.rehearsal`. Only for small runs.
+    values       rows that follow a dummy objective; see :mod:`gossipsim.engines.rehearsal`. Only for small runs.
     optimizers   the same with each node's optimizer, and so with the real learning rates.
 
-It depends only on the run, so all ranks get the same result without a message.
+A rehearsal depends only on the run, so all ranks get the same result without communicating.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class RehearsalFailed(Exception):
 
 
 class RunRefused(Exception):
-    """A director has found that a run makes no sense. More detail would not change that."""
+    """The rehearsal has shown that a run is invalid. A higher level of detail would not change that."""
 
 
 class Rehearsal:
@@ -85,7 +85,7 @@ class Rehearsal:
 
 
 class _Outcome(NamedTuple):
-    """The result of one attempt, of which one field is set. It returns from a fork as JSON."""
+    """The result of one attempt. Exactly one field is set. A forked process returns it as JSON."""
 
     findings: Sequence[Any] = ()
     refusal: str | None = None
@@ -93,7 +93,7 @@ class _Outcome(NamedTuple):
 
 
 def rehearse(objects: RunObjects, facts: Facts, purpose: str, direct: Director) -> Sequence[Any]:
-    """The findings of `direct`. Runs that must have the same ones for this `purpose` share them.
+    """Returns the findings of `direct`. They are cached, and shared by runs that are equivalent for this `purpose`.
 
     Raises:
         RehearsalFailed, RunRefused: with the reason.
@@ -124,7 +124,7 @@ def rehearse(objects: RunObjects, facts: Facts, purpose: str, direct: Director) 
 
 
 def compute_rehearsal_key(run: RunSpec) -> str:
-    """A text that is equal for runs that differ only in their seed and the size of their steps."""
+    """A cache key shared by runs that differ only in their seed and step size."""
     params = {name: value for name, value in run.optimizer["params"].items() if name not in ("lr", "step_size")}
     specs = select_specs(run, "model", "trainer", "network", "strategy", "partition")
     return cache_key(strip_names([specs, run.optimizer["class"], params]))
@@ -145,7 +145,8 @@ def read_final_costs(runner: RoundRunner, *, merges: bool) -> Costs:
 def _may_depend_on_seed(algorithm: Algorithm) -> bool:
     """False only for built-in parts whose costs involve neither random numbers nor the sizes of the shards.
 
-    With a small model, the clock takes a third of a run, so a rehearsal for every seed would not be cheap.
+    With a small model, the simulated clock takes a third of the run time, so a rehearsal for every seed would not be
+    cheap.
     """
     if has_user_code([algorithm.strategy_spec, algorithm.network_spec]):
         return True
@@ -160,7 +161,7 @@ def _may_depend_on_seed(algorithm: Algorithm) -> bool:
 
 
 def _list_details(objects: RunObjects, facts: Facts, entries: int) -> list[Detail]:
-    """The details to try, in order."""
+    """The levels of detail to try, in order."""
     pays_for_closures = facts.optimizer.needs_closure and objects.algorithm.links is not None
     needs_optimizers = pays_for_closures or facts.config.mixes_state
     if entries > MAX_DRY_RUN_ENTRIES:
@@ -215,7 +216,7 @@ def _build_rehearsal_nodes(objects: RunObjects, facts: Facts, detail: Detail) ->
         nodes = RehearsalNodes(world, data.task, config, data.shards, train)
 
     def find_shared_buffers() -> list[str]:
-        """Only a real pass shows which buffers travel with a model."""
+        """Finds the buffers that are sent with a model, which requires a real pass through the model."""
         real_nodes, _ = build_nodes(objects, config, [0], objects.models.device)
         return real_nodes.shared_buffers
 

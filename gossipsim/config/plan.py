@@ -100,17 +100,18 @@ def plan(
     seeds: Sequence[int] | None = None,
     allow: Sequence[str] = (),
 ) -> Plan:
-    """Reads and checks a configuration, and lists its runs. Writes nothing, and builds only graphs that set the size.
+    """Reads and checks a configuration, and lists its runs. Writes nothing.
 
-    `overrides` maps dotted paths to values and is applied first; an override of a swept path ends that sweep,
-    and one below a swept path holds in every cell. `seeds` replaces those of the configuration. Class paths are
-    limited to those that begin with one of `allow`, where there are any, and to gossipsim's parts.
+    `overrides` maps dotted paths to values and is applied first. An override of a swept path removes that sweep, and an
+    override below a swept path applies to every cell. `seeds` replaces the configured seeds. A graph is built only if
+    it determines the number of nodes. If `allow` is not empty, a class path must start with one of its prefixes or name
+    a part of gossipsim.
 
-    That limit and the import path stay in effect, so that the parts of the runs can be built: until the next plan, or
-    the end of the enclosing :func:`gossipsim.caller.preserve_process`.
+    That restriction and the import path stay in effect, so that the parts of the runs can be built. They last until the
+    next plan, or the end of the enclosing :func:`gossipsim.caller.preserve_process`.
 
     Raises:
-        ConfigError: with every mistake that was found.
+        ConfigError: listing all errors.
     """
     overrides = lift_from_overrides(overrides or {})
     if isinstance(config, Mapping):
@@ -150,7 +151,7 @@ def plan_algorithm(document: Mapping[str, Any]) -> tuple[Spec, dict[str, Any]]:
     """Reads and checks the sections "strategy" and "network" as :func:`plan` does, and returns them as in a run.
 
     Raises:
-        ConfigError: with every mistake that was found.
+        ConfigError: listing all errors.
 
     >>> strategy, network = plan_algorithm({"strategy": "GradientTracking", "network": {"nodes": 4}})
     >>> strategy["class"], network["topology"]["class"]
@@ -395,13 +396,13 @@ class _Planner(_SectionPlanner):
         return effective.value
 
     def explain_single_seed(self) -> Iterator[str]:
-        """A line of the header for `--seeds 5`, which is often meant as five seeds."""
+        """A note in the header about `--seeds 5`, which is often meant as five seeds."""
         if self.seeds is not None and len(self.seeds) == 1 and self.seeds[0] > 1:
             (seed,) = self.seeds
             yield f"--seeds {seed} is the single seed {seed}; for {seed} seeds, pass --seeds 0:{seed}"
 
     def apply_overrides(self) -> None:
-        """Applies the overrides to the document. Those below a swept path are applied to the cells."""
+        """Applies the overrides to the document. Overrides below a swept path are applied to the cells."""
         document = self.document
         document.value = copy.deepcopy(document.original)
         overrides = {**self.overrides}
@@ -509,7 +510,7 @@ class _Planner(_SectionPlanner):
 
         paired: dict[str, list[Any]] = {}
         for axis in self.read_axes("zip", taken=grid):
-            # The settings that are paired with an optimizer tell it from its namesakes.
+            # The settings that are paired with an optimizer distinguish it from others with the same name.
             if axis.path == "optimizer" and all(map(_has_given_name, axis.values)):
                 paired[axis.path] = axis.values
             else:
@@ -517,12 +518,12 @@ class _Planner(_SectionPlanner):
         paired = broadcast_formulas(paired)
 
         lengths = {len(values) for values in paired.values()}
-        if len(lengths) > 1:  # the check of the shape reports it
+        if len(lengths) > 1:  # `check_shape` reports it
             return grid, {}
         return grid, paired
 
     def read_axes(self, section: str, taken: Container[str]) -> Iterator[_Axis]:
-        """Yields the valid entries of "grid" or "zip". Reports bad paths; the check of the shape reports bad values."""
+        """Yields the valid entries of "grid" or "zip". Reports bad paths; `check_shape` reports bad values."""
         entries = self.document.value.get(section)
         if not isinstance(entries, dict):
             return
@@ -545,7 +546,7 @@ class _Planner(_SectionPlanner):
         return _Axis(path, values)
 
     def label_value(self, location: tuple[str, str, int], label: str, value: Any) -> Any:
-        """Returns a swept value. A spec gets its label as its name; that of any other value is recorded."""
+        """Returns a swept value. A spec gets its label as its name; other labels go into `value_labels`."""
         has_class_paths = is_spec_path(location[1])
         if label == format_swept_value(value, has_class_paths):
             return value
@@ -585,7 +586,7 @@ class _Planner(_SectionPlanner):
         return accepted
 
     def build_cells(self, grid: dict[str, list[Any]], paired: dict[str, list[Any]]) -> list[_Cell]:
-        """All cells. Invalid ones are only used for their errors."""
+        """All cells. Invalid cells are built only to collect their errors."""
         cell_count = count_cells(grid, paired)
         run_count = cell_count * self.count_runs_per_cell(self.task_entries)
         built_cells = []
@@ -600,7 +601,7 @@ class _Planner(_SectionPlanner):
                 [assignment for assignment in assignments if assignment.parts[0] in SECTION_ADAPTERS]
             )
             if isinstance(sections["network"], dict) and sections["network"].get("nodes") is None:
-                sections["network"]["nodes"] = next(iter(list_sizes()), None)  # as in a ring beside a graph file
+                sections["network"]["nodes"] = next(iter(list_sizes()), None)  # e.g. a ring swept with a graph file
             listed = Component.as_listed("strategy", sections["strategy"], origins.anchor(("strategy",)))
             listed = replace(listed, assigned=origins.list_assigned("strategy"))
             strategies = strategy_budget.expand([listed])
@@ -677,7 +678,7 @@ class _Planner(_SectionPlanner):
         return [(seed, ("selection", "seeds", i), "tuning") for i, seed in enumerate(tuning_seeds)]
 
     def hash_own_code(self, specs: object) -> dict[str, str]:
-        """The parts of the user's own modules that some specs need."""
+        """Digests of the user's code that these specs depend on."""
         paths = frozenset(iter_class_paths(specs))
         if paths not in self.own_code:
             self.own_code[paths] = OwnCode(paths, list_own_folders())
@@ -689,7 +690,7 @@ def _has_given_name(spec: object) -> bool:
 
 
 def _split_cells(all_cells: list[_Cell]) -> tuple[list[_Cell], list[list[Combination]]]:
-    """The cells and their combinations. Those that skip a swept setting move to a later cell without it, once."""
+    """The cells and their combinations. A combination that ignores a swept setting gets one cell without it."""
     cells = []
     combinations = []
     baseline_cells: dict[str, _Cell] = {}
@@ -714,8 +715,9 @@ def _split_cells(all_cells: list[_Cell]) -> tuple[list[_Cell], list[list[Combina
 
 
 def _label_cells(all_cells: list[_Cell], combinations: list[list[Combination]], swept: list[str]) -> list[str]:
-    """``lr=0.1, topology=ring``. A whole task, model or optimizer has a label of its own and appears here only if
-    that is not enough to tell all runs apart.
+    """The label of each cell, such as ``lr=0.1, topology=ring``.
+
+    A swept task, model or optimizer has its own label. It appears here only if the runs would otherwise be ambiguous.
     """
     for paths in ([path for path in swept if path not in COMPONENT_ADAPTERS], swept):
         short = dict(zip(paths, shorten_paths(paths), strict=True))

@@ -41,7 +41,7 @@ UNFIT_BATCH = -1
 """Replaces the checksum of a batch in :meth:`Engine.describe_batches`."""
 
 COMPILED_ENGINES = ("closed", "fast")
-"""The engines that equal PyTorch only up to rounding. A checkpoint therefore says whether one of them wrote it."""
+"""The engines that match PyTorch only up to rounding. A checkpoint therefore records whether one of them wrote it."""
 
 
 class Engine(ABC):
@@ -52,14 +52,14 @@ class Engine(ABC):
     Attributes:
         name: "loop", "stacked", "closed", "fast" or "functions".
         is_layout_invariant: Whether results for a node depend on that node alone, on every process.
-            Then :meth:`compute_objectives` need not be compared with those of one node after the other.
+            Then :meth:`compute_objectives` need not be compared with a node-by-node evaluation.
         shares_models: Whether several nodes share a model and an optimizer, so there are no individual nodes.
         autograd_reason: Why a compiled engine has used autograd for a hosted node, or None.
         separation_reason: Why each node of an engine with compiled layers has a model of its own, or None.
         gradient_evals: Gradients evaluated so far, over the hosted nodes.
-        sample_gradients: The sum of their batch sizes.
+        sample_gradients: The total number of samples in these gradients.
         optimizers: Optimizers of one or more nodes each.
-        schedulers: Their lr_schedulers, without None.
+        schedulers: The learning rate schedulers of the optimizers that have one.
     """
 
     name: str
@@ -84,10 +84,10 @@ class Engine(ABC):
 
     @abstractmethod
     def draw_batches(self, rows: Sequence[int]) -> None:
-        """Gives those of these nodes that have no batch their next one."""
+        """Draws the next batch for each of these nodes that has none."""
 
     def require_lasting_batches(self) -> None:  # noqa: B027  most engines have nothing to do
-        """Raises ValueError if a batch that was drawn in one round cannot serve a step of the next one."""
+        """Raises ValueError if a batch that was drawn in one round cannot be used in the next round."""
 
     @abstractmethod
     def compute_gradients(
@@ -114,13 +114,13 @@ class Engine(ABC):
 
     @abstractmethod
     def read_pass_states(self, rows: Sequence[int]) -> list[PassState]:
-        """The present state of these nodes, in the same format for all engines."""
+        """The current state of these nodes, in the same format for all engines."""
 
     @abstractmethod
     def write_pass_states(self, rows: Sequence[int], states: Sequence[PassState]) -> None:
         """Restores states returned by :meth:`read_pass_states`."""
 
-    # What strategies and evaluations read.
+    # Values for strategies and evaluations.
 
     @abstractmethod
     def losses(self) -> torch.Tensor:
@@ -143,7 +143,7 @@ class Engine(ABC):
 
         Args:
             max_samples: Maximum number of samples per node and forward pass.
-            G: Receives their gradients, (n, d).
+            G: Output for the gradients of the objectives, (n, d).
         """
         return None
 
@@ -160,7 +160,7 @@ class Engine(ABC):
         """The model that a user's own loop trains; None in a run."""
         return None
 
-    # Checkpoints, and the change to another engine.
+    # Checkpoints, and switching to another engine.
 
     @abstractmethod
     def node_states(self) -> list[Tree]:
@@ -173,9 +173,10 @@ class Engine(ABC):
     # Only engines that declare the corresponding features in `support` need to override these.
 
     def compute_outputs(self, rows: torch.Tensor, inputs: torch.Tensor, max_samples: int) -> torch.Tensor | None:
-        """The model's outputs (m, samples, ...) at some rows (m, d), with its own bits in batches of `max_samples`.
+        """The model's outputs (m, samples, ...) at the given rows (m, d).
 
-        None if the engine is no faster at this than the model.
+        They are bitwise identical to calling the model in batches of `max_samples`. Returns None if the engine is no
+        faster than the model.
         """
         return None
 
@@ -186,13 +187,14 @@ class Engine(ABC):
     def describe_batches(self, ahead: int = 0) -> torch.Tensor:
         """Draws the current batches of shared, compiled models, and describes them: (n, 2 + ahead) float64.
 
-        Each such node has its batch size before the augmentation. Checksums of the shapes and types after it follow,
-        for the current batch and `ahead` further ones. A batch that the engine cannot take has UNFIT_BATCH.
+        A node's row starts with its batch size before augmentation. The other entries are checksums of the shapes and
+        dtypes after augmentation, for the current batch and the next `ahead` batches. UNFIT_BATCH marks a batch that
+        the engine does not support.
         """
         return torch.empty(0, 2 + ahead, dtype=torch.float64)
 
     def can_load(self, trees: Sequence[Tree]) -> bool:
-        """Whether the states of the nodes are equal in all that the engine stores only once."""
+        """Whether the nodes agree on all the state that the engine stores only once."""
         return True
 
     def separate_nodes(self, reason: str) -> None:  # noqa: B027  most engines have nothing to do
@@ -203,10 +205,10 @@ class Engine(ABC):
 
 
 class PassState(NamedTuple):
-    """A copy of what a forward and a backward pass change in a node, apart from its random streams.
+    """A copy of the state that a forward and a backward pass change in a node, apart from its random streams.
 
     Attributes:
-        loss: Its last loss, if any. On a GPU it can be a tensor.
+        loss: The node's last loss, if any. On a GPU it can be a tensor.
         unused: Indices of the parameters without a gradient.
         attributes: See :func:`~gossipsim.engines.node.read_attributes`.
     """
@@ -228,7 +230,7 @@ class EngineContext:
         train: The whole training set, on the device.
         batches: Data order of the nodes.
         finiteness: First non-finite step of the nodes.
-        closure_calls: Gradients that the optimizers have asked for, by position of the node, until they are charged.
+        closure_calls: Number of closure calls by each node's optimizer that have not been charged yet, by position.
         guard: Decides whether an exception of the user's code counts as divergence.
     """
 
@@ -251,7 +253,7 @@ class EngineContext:
         return NonTorchRngs()
 
     def borrow_rngs(self) -> AbstractContextManager[object]:
-        """The context for :meth:`seed_late_draws`. A seed lasts until the outermost one ends, or until the next."""
+        """The context for :meth:`seed_late_draws`. A seed lasts until the next seed or the outermost exit."""
         return self.non_torch_rngs if self.recipe.user_code else nullcontext()
 
     def seed_late_draws(self, k: int) -> None:
@@ -281,9 +283,9 @@ class EngineContext:
 
     @cached_property
     def has_fixed_batches(self) -> bool:
-        """Whether every batch of a node is its whole, unchanged shard. Engines then keep it."""
+        """Whether every batch of a node is its whole, unchanged shard. Engines then cache the batch."""
         recipe = self.recipe
-        if recipe.plain_loop or recipe.has_loaders:  # the user's code may return other samples each time
+        if recipe.plain_loop or recipe.has_loaders:  # the user's code may return different samples each time
             return False
         return recipe.batch_size is None and recipe.augment is None
 
@@ -299,8 +301,8 @@ class EngineContext:
         return BatchReader(self.task, self.train, self.batches, self.streams, recipe.accumulate, recipe.fork_problem)
 
     def count_samples(self, k: int, inputs: torch.Tensor | None) -> int:
-        """The samples of a batch of the k-th node. An augmentation may change their number, which does not count."""
-        is_in_epoch = self.batches.min_last_batch is not None  # whose last batch is short
+        """The batch size of the k-th node, ignoring samples that an augmentation adds or removes."""
+        is_in_epoch = self.batches.min_last_batch is not None  # the last batch of a local epoch can be short
         is_counted = self.recipe.augment is None or (is_in_epoch and not self.augment.custom)
         if inputs is None or not is_counted:
             return int(self.batches.sizes[k])
@@ -337,7 +339,7 @@ class EngineContext:
 def compute_loss(
     task: Any, loss_fn: Callable[..., Any] | None, model: nn.Module, inputs: torch.Tensor, targets: torch.Tensor
 ) -> torch.Tensor:
-    """The loss of a result of :meth:`~gossipsim.data.splits.Split.read_batch`. `loss_fn` replaces that of the task."""
+    """The loss on a batch from :meth:`~gossipsim.data.splits.Split.read_batch`. `loss_fn` overrides the task's loss."""
     if Problem(task).loads_batches:
         # The inputs are only the indices of the samples, and the targets are the seeds of their transforms.
         return cast(torch.Tensor, task.batch_loss(model, inputs.cpu(), int(targets[0])))

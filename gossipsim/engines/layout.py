@@ -1,4 +1,4 @@
-"""The place of a model's parameters in a row, and the alignment of rows.
+"""The layout of a model's parameters in a row, and the alignment of rows.
 
 Strategies and mixing see a node as a row of d numbers, while its model and its optimizer see parameters. Both are the
 same memory: each parameter is a view into the row, so neither a step nor an exchange converts anything.
@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from gossipsim.utils.torch_private import get_storage_address
 
 ALIGNMENT = 64
-"""Alignment in bytes, the same as that of torch's allocator."""
+"""Alignment in bytes, matching torch's allocator."""
 
 _PLAIN_TENSOR_TYPES = (Tensor, nn.Parameter)
 
@@ -36,7 +36,7 @@ class RowLayout:
     """
 
     def __init__(self, model: nn.Module) -> None:
-        parameters = dict(model.named_parameters())  # has a tied parameter only once
+        parameters = dict(model.named_parameters())  # lists a tied parameter only once
         self.names = [name for name, p in parameters.items() if p.requires_grad]
         self.shapes = [p.shape for p in list_trainable_parameters(model)]
         self.slices: list[slice] = []
@@ -93,7 +93,7 @@ def allocate_padded(shape: Sequence[int], like: torch.Tensor, *, gap: bool = Fal
     """
     n = shape[0]
     size = math.prod(shape[1:])
-    # The allocator aligns the first part. The others are aligned if their distance is a multiple of the unit.
+    # The allocator aligns the first part. The others are aligned if the stride is a multiple of the unit.
     unit = max(1, ALIGNMENT // like.element_size())
     stride = (size + unit - 1) // unit * unit
     if gap and stride == size:
@@ -128,7 +128,7 @@ def is_aligned(X: torch.Tensor) -> bool:
     return True
 
 
-# The state beside a row: buffers and frozen parameters.
+# State outside the row: buffers and frozen parameters.
 
 
 @torch.no_grad()
@@ -154,7 +154,7 @@ def have_same_values(a: Tensor, b: Tensor) -> bool:
 
 
 def find_unequal(values: Mapping[str, Tensor], others: Iterable[Mapping[str, Tensor]]) -> set[str]:
-    """The names of the tensors that have other values in any of `others`. Waits for a GPU at most once."""
+    """The names of the tensors whose values differ in any of `others`. Synchronizes with a GPU at most once."""
     unequal: set[str] = set()
     on_gpu = []
     for other in others:

@@ -1,15 +1,15 @@
-"""The engine "loop", for every model and optimizer: an ordinary PyTorch step of one node after the other.
+"""The engine "loop", for every model and optimizer: an ordinary PyTorch step for each node in turn.
 
     for each node:
         loss = loss_fn(model(inputs), targets)     _compute_loss_terms
         loss.backward()                            _backpropagate
         optimizer.step()                           _step_optimizer
 
-This engine defines the results. A single node gets the bits of that plain loop, and the other engines are tested
-against it. The rest of the file keeps three things true, whatever the user's code does: parameters are views into the
-rows, a node draws only from its own random streams, and an error names its node.
+This engine defines the results. A single node is bitwise identical to that plain loop, and the other engines are tested
+against it. The rest of the file maintains three invariants, whatever the user's code does: parameters are views into
+the rows, a node draws only from its own random streams, and an error names its node.
 
-The engines for privacy, for a user's own loop and for faster kernels are subclasses that replace single steps.
+The engines for privacy, for a user's own loop and for faster kernels are subclasses that override parts of the step.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class LoopEngine(Engine):
         self.optimizers = [node.optimizer for node in self._nodes]
         schedulers = {id(node.scheduler): node.scheduler for node in self._nodes if node.scheduler is not None}
         self.schedulers = list(schedulers.values())  # the nodes of a subclass can share one
-        self._step_rngs = NonTorchRngs()  # apart from the model's, which a closure seeds within the step
+        self._step_rngs = NonTorchRngs()  # separate from the model's generators, which a closure seeds
 
         # The user's loss may refer to the original model. For each node, it must refer to that node's copy.
         self._tasks: dict[int, Any] = {}  # by the id of the model
@@ -100,7 +100,7 @@ class LoopEngine(Engine):
     # Parameters as views into a row.
 
     def _bind_to_row(self, node: Node, row: torch.Tensor) -> None:
-        """Makes the parameters views into a row. They stay the same objects, so the optimizer still knows them."""
+        """Makes the parameters views into a row. They stay the same objects, so the optimizer still refers to them."""
         node.views = self._get_views(row)
         node.places = [view.data_ptr() for view in node.views]
         for p, view in zip(node.parameters, node.views, strict=True):
@@ -135,7 +135,7 @@ class LoopEngine(Engine):
                 self._get_batch(k)
 
     def _get_batch(self, k: int) -> tuple[Tensor, Tensor]:
-        """The node's batch. It draws its next one if it has none."""
+        """The node's current batch, drawn on first use."""
         node = self._nodes[k]
         if node.batch is None:
             node.batch = self._context.load_next_batch(k)
@@ -147,12 +147,12 @@ class LoopEngine(Engine):
         self, rows: Sequence[int], points: torch.Tensor | None, G: torch.Tensor, keep_losses: bool
     ) -> None:
         if points is not None:
-            points = aligned(points)  # so that a point gives the same bits there as in X
+            points = aligned(points)  # aligned like X, so that the gradients are bitwise identical
         with self._context.borrow_rngs():  # the backward pass continues the draws of the forward pass
             for k in rows:
                 node = self._nodes[k]
                 with AttachNodeId(node.id):
-                    # The parameters become views into the other point for a moment, and X stays as it is.
+                    # Temporarily bind the parameters to the given point. X does not change.
                     if points is not None:
                         self._bind_to_row(node, points[k])
                     try:
@@ -173,7 +173,7 @@ class LoopEngine(Engine):
             p.grad = None  # autograd would add to it
         self._backpropagate(k)
 
-        # A row has no place for "no gradient". It gets zeros, and `unused` lets the step tell them from real ones.
+        # A row cannot represent a missing gradient. Write zeros, and list the parameter in `unused` for the step.
         node.unused = []
         gradients = []
         for index, p in enumerate(node.parameters):
@@ -189,7 +189,7 @@ class LoopEngine(Engine):
         context.add_noise([k], [out])
 
     def _backpropagate(self, k: int) -> None:
-        """Adds the node's gradient on its batch to `p.grad`, and notes the loss."""
+        """Adds the node's gradient on its batch to `p.grad`, and records the loss."""
         context = self._context
         total_loss = 0.0
         for tensors, gradients, loss in self._compute_loss_terms(k):
@@ -223,7 +223,7 @@ class LoopEngine(Engine):
             loss = self._call_as_node(k, self._compute_loss, node.model, inputs, targets)
             yield LossTerm([loss], None, loss)
         elif context.loss_is_mean:
-            # Each micro-batch counts by its share of the samples, since the last one can be smaller.
+            # Each micro-batch is weighted by its share of the samples, since the last one can be smaller.
             for micro_inputs, micro_targets in zip(inputs.chunk(parts), targets.chunk(parts), strict=True):
                 loss = self._call_as_node(k, self._compute_loss, node.model, micro_inputs, micro_targets)
                 loss = loss / (len(inputs) / len(micro_inputs))
@@ -245,7 +245,7 @@ class LoopEngine(Engine):
         task: Any = self._tasks.get(id(model), context.task)
         loss: torch.Tensor
         if context.reader.loaded:
-            # A worker has loaded the samples. They serve once, because a `training_step` may change them.
+            # A worker has loaded the samples. They are used only once, because a `training_step` may change them.
             seed = int(targets[0])
             loss = task.batch_loss(model, inputs, seed, context.reader.loaded.pop(seed, None))
         else:
@@ -269,7 +269,7 @@ class LoopEngine(Engine):
         self.sample_gradients += self._count_samples(k)
 
     def _count_samples(self, k: int) -> int:
-        """The samples of the node's last gradient."""
+        """The number of samples in the node's last gradient."""
         batch = self._nodes[k].batch
         inputs = None if batch is None else batch[0]
         return self._context.count_samples(k, inputs)
@@ -314,13 +314,13 @@ class LoopEngine(Engine):
                         elif not p.grad.is_contiguous() and not p.grad.is_sparse:
                             p.grad = p.grad.contiguous()  # the bits of matrix products depend on strides
                     if node.unused and self._context.recipe.every_state:
-                        # Mixing the states of optimizers requires that all nodes have one for every parameter.
+                        # Mixing the states of optimizers requires that all nodes have a state for every parameter.
                         for index in node.unused:
                             node.parameters[index].grad = torch.zeros_like(node.parameters[index])
 
                     self._step_if_finite(k)
                     for p in node.parameters:
-                        p.grad = None  # returns the memory before the next backward pass asks for it
+                        p.grad = None  # frees the memory before the next backward pass
                 self._count_gradient(k)
         if keep_losses:
             self._read_losses()
@@ -352,21 +352,22 @@ class LoopEngine(Engine):
     def _step_if_finite(self, k: int) -> None:
         """Steps the node's optimizer with the parameters' `grad`.
 
-        Most optimizers pass non-finite gradients on to the row. Those that would raise instead do not get them.
+        Most optimizers pass non-finite gradients on to the row. Optimizers that would raise an error never receive such
+        gradients.
         """
         gradients = []
         if self._needs_finite:
             gradients = [p.grad for p in self._nodes[k].parameters if p.grad is not None]
         if not gradients:
             self._step_optimizer(k)
-        elif self._on_gpu:  # where `is_finite` would wait for the result
+        elif self._on_gpu:  # `is_finite` would force a GPU sync
             with mask_non_finite([gradient[None] for gradient in gradients], self._context.X[k : k + 1]):
                 self._step_optimizer(k)
         elif is_finite(gradients):
             self._step_optimizer(k)
         else:
             self._context.finiteness.mark_non_finite([k])
-            self._context.X[k] = math.nan  # marks it as non-finite for good
+            self._context.X[k] = math.nan  # the node stays non-finite from now on
 
     def _step_optimizer(self, k: int) -> None:
         """Clips the gradients and calls `optimizer.step`, which updates the row through the parameters."""
@@ -390,7 +391,7 @@ class LoopEngine(Engine):
 
     @contextmanager
     def _use_step_streams(self, k: int) -> Iterator[None]:
-        """A context in which an optimizer and its hooks draw from the node's streams. A closure uses the model's."""
+        """Makes an optimizer and its hooks draw from the node's streams. A closure uses the model's stream."""
         node = self._nodes[k]
         streams = self._context.streams
         is_from_torch = type(node.optimizer).__module__.partition(".")[0] == "torch"
@@ -438,13 +439,13 @@ class LoopEngine(Engine):
         return torch.from_numpy(np.array(entries, dtype=np.float64).reshape(-1, 3))
 
     def _detach_loss(self, loss: torch.Tensor) -> Any:
-        """A loss as a float. On a GPU it stays a tensor until it is recorded, because reading it would wait."""
+        """A loss as a float. On a GPU it stays a tensor until it is recorded, to avoid a sync."""
         if self._on_gpu:
             return loss.detach().double().reshape(())
         return loss.item()
 
     def _record_loss(self, k: int, loss: float | torch.Tensor) -> None:
-        """Notes the node's last loss, and whether it is finite. A tensor waits for :meth:`_read_losses`."""
+        """Records the node's last loss, and whether it is finite. A tensor is deferred to :meth:`_read_losses`."""
         if isinstance(loss, torch.Tensor):
             self._unread_losses[k] = loss
             return
@@ -453,7 +454,7 @@ class LoopEngine(Engine):
             self._context.finiteness.mark_non_finite([k])
 
     def _diverge_or_raise(self, error: Exception, k: int, result: Tensor) -> None:
-        """Raises the error of the user's code, unless the node has blown up. Then its loss and `result` become NaN."""
+        """Re-raises an error from the user's code. If the node has diverged, sets its loss and `result` to NaN."""
         node = self._nodes[k]
         context = self._context
         self._read_losses()
@@ -473,7 +474,7 @@ class LoopEngine(Engine):
         if not unread:
             return
         self._unread_losses = {}
-        losses = torch.stack(list(unread.values())).tolist()  # waits once for all nodes
+        losses = torch.stack(list(unread.values())).tolist()  # one GPU sync for all nodes
         for k, loss in zip(unread, losses, strict=True):
             self._record_loss(k, loss)
 
@@ -516,9 +517,9 @@ class LoopEngine(Engine):
         inputs, targets = node.batch
         parts = context.recipe.accumulate
         task = self._tasks.get(id(node.model), context.task)
-        call = partial(LoopEngine._call_as_node, self, k)  # not that of a subclass, which may use other kernels
+        call = partial(LoopEngine._call_as_node, self, k)  # bypass an override, which may use other kernels
 
-        # Validation has the loss of the task, without the recipe's training loss and without the regularizer.
+        # Validation uses the task's loss, without the recipe's training loss and without the regularizer.
         compute = self._compute_loss if is_training else partial(compute_loss, task, None)
         if parts == 1:
             yield call(compute, node.model, inputs, targets)
@@ -559,7 +560,7 @@ class LoopEngine(Engine):
             restore_buffers(self._get_model(k), state.buffers)
             restore_attributes(self._get_model(k), state.attributes)
 
-    # The state beside the rows, and checkpoints.
+    # State outside the rows, and checkpoints.
 
     def write_learning_rates(self, out: torch.Tensor) -> None:
         for k, node in enumerate(self._nodes):
@@ -593,7 +594,7 @@ class LoopEngine(Engine):
             self._skip_unused_seeds()
 
     def _skip_unused_seeds(self) -> None:
-        """Advances the late draws by the steps that another engine has taken without seeding them."""
+        """Advances the `LATE_DRAWS` streams past the steps that another engine took without using them."""
         streams = self._context.streams
         for k, node in enumerate(self._nodes):
             if node.loss is not None and (LATE_DRAWS, k) not in streams.generators:

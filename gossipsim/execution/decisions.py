@@ -6,7 +6,8 @@
     extend   a shorter run has a checkpoint
     train    it starts from step 0
 
-The first that applies counts. Commands, scripts, torchrun and Slurm all ask :func:`decide`, which writes nothing.
+The first action that applies is taken. Commands, scripts, torchrun and Slurm all call :func:`decide`, which writes
+nothing.
 """
 
 from __future__ import annotations
@@ -34,12 +35,12 @@ Refused = Literal["result", "checkpoint", "shorter run", "shorter run elsewhere"
 
 @dataclass(frozen=True)
 class Decision:
-    """What happens to a run.
+    """The action chosen for a run, and the reason.
 
     Attributes:
-        source: For "copy", the result.
+        source: For "copy", the stored result to copy.
         refused: For "train", the stored work that cannot be used for this `reason`, if there is any.
-        turn: Runs with a lower number are executed earlier, and runs with equal numbers in the order of the plan.
+        turn: Execution order. Lower numbers run first, and ties keep the order of the plan.
     """
 
     entry: RunEntry
@@ -59,7 +60,7 @@ def decide(
         reuse: Whether all other experiments of the workflow are searched, and not only the unfinished ones.
         restart: Whether the experiment's own results and checkpoints are ignored.
         new: Whether no other experiment is searched.
-        debug: Whether locked experiments are passed over.
+        debug: Whether locked experiments are skipped.
     """
     is_fresh = new or (experiment.directory / FRESH).exists()
     others = [] if is_fresh else experiment.list_others()
@@ -105,14 +106,14 @@ def _find_copies(experiment: Experiment, entries: list[RunEntry], others: list[P
 
 
 def _take_over_results(experiment: Experiment, entries: list[RunEntry], others: list[Path]) -> dict[RunEntry, Decision]:
-    """Copies for the runs that have a valid result in an unfinished experiment."""
+    """Returns "copy" decisions for the runs that have a valid result in an unfinished experiment."""
     if not others or experiment.plan.runs[0].faults:  # faults only occur in training
         return {}
     unfinished = select_unfinished(others, [entry.run for entry in entries])
     if not unfinished or experiment.is_repetition():
         return {}
     available = _find_copies(experiment, entries, unfinished)
-    # Any experiment may have trained such a run again, and then its result counts.
+    # Another experiment may have retrained such a run. The newest result wins.
     remaining = [path for path in experiment.list_others() if path not in unfinished]
     return _find_copies(experiment, list(available), [*unfinished, *remaining])
 
@@ -153,14 +154,14 @@ def _find_changes(experiment: Experiment, entries: list[RunEntry]) -> dict[RunEn
 
 
 def put_failures_first(decisions: Sequence[Decision]) -> list[Decision]:
-    """The same decisions, with the first turn for failed runs."""
+    """The same decisions, with failed runs scheduled first."""
     return [replace(decision, turn=-1) if decision.entry.status() == "failed" else decision for decision in decisions]
 
 
 def put_errors_last(decisions: Sequence[Decision]) -> list[Decision]:
-    """The same decisions, with the last turns for runs that have raised an error, since an error ends a torchrun job.
+    """The same decisions, with runs that raised an error scheduled last, since an error ends a torchrun job.
 
-    The latest error goes last of all, so restarts try each of these runs.
+    The run with the most recent error goes last of all, so restarts try each of these runs.
     """
     pending = list_pending(decisions)
     raised = [entry for entry in pending if entry.has_raised()]

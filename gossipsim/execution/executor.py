@@ -28,7 +28,7 @@ from gossipsim.world.launcher import Emit
 
 
 class Observer(Protocol):
-    """Is notified of the progress of runs. A subclass ignores the events whose methods it leaves out."""
+    """Receives progress events from runs. By default, each event is ignored."""
 
     def started(self, entry: RunEntry) -> None:
         return
@@ -47,7 +47,7 @@ class Observer(Protocol):
 
 
 FindMore = Callable[[Sequence[RunEntry]], list[RunEntry]]
-"""The runs in progress -> further runs for cores that would be idle."""
+"""Given the runs in progress, returns additional runs for idle cores."""
 
 
 class Executor(Protocol):
@@ -57,7 +57,7 @@ class Executor(Protocol):
         """Number of ranks of a run."""
 
     def describe_route(self, run: RunSpec) -> str:
-        """How the rows of a run travel, and where they are, such as "gloo, cpu"."""
+        """The transport and the device of a run, such as "gloo, cpu"."""
 
     def execute(self, entries: list[RunEntry], observer: Observer, find_more: FindMore | None = None) -> None: ...
 
@@ -69,7 +69,7 @@ def simulate_run(run: RunSpec, directory: Path, transport: Transport, emit: Emit
     with record_inputs(run, directory, transport, by_rank=is_under_torchrun()) as save_inputs:
 
         def handle_message(message: dict[str, Any]) -> None:
-            if "saving" in message:  # a checkpoint must never be ahead of the record
+            if "saving" in message:  # a checkpoint must never be ahead of the record of inputs
                 save_inputs(message["durable"])
             else:
                 emit(message)
@@ -109,7 +109,7 @@ def begin_run(entry: RunEntry, observer: Observer, processes: int) -> None:
 
 
 def discard_resume(entry: RunEntry, observer: Observer, refutation: str) -> None:
-    """Makes the next attempt of a run start from step 0, and says why."""
+    """Makes the next attempt of a run start from step 0, and warns with the reason."""
     entry.checkpoints.clear()
     entry.replays.restarted.add(entry.run.key)
     mark_interrupted(entry)
@@ -119,8 +119,8 @@ def discard_resume(entry: RunEntry, observer: Observer, refutation: str) -> None
 def end_run(entry: RunEntry, observer: Observer, status: str, failure: Failure | None = None) -> None:
     """Writes the final status of a run, keeps its last checkpoint for longer runs, and notifies the observer.
 
-    If the status of a result cannot be written, the run has failed. If not even that can be written, run.json keeps the
-    status "running" of a process that will be dead.
+    If the status of a result cannot be written, the run has failed. If the failure cannot be written either, run.json
+    keeps the status "running", and readers find that its process is dead.
     """
     try:
         if failure is None or entry.status() == "running":
@@ -197,7 +197,7 @@ class ObserverGroup:
 
 
 class RunCollector(Observer):
-    """Collects the runs in the order of their start, and failures, even if run.json could not be written."""
+    """Collects the runs in the order they started, and their failures, even if run.json could not be written."""
 
     def __init__(self) -> None:
         self.directories: dict[RunSpec, Path] = {}
@@ -214,7 +214,8 @@ class RunCollector(Observer):
 class RunWarnings(Observer):
     """Passes on the warnings of runs in progress.
 
-    It warns about failed trial steps once a run has got further. Most such runs fail, and show the error themselves.
+    A warning about failed trial steps is delayed until the run gets past these steps, because most such runs fail and
+    show the error themselves.
     """
 
     def __init__(self, warn: Callable[[list[str]], None]) -> None:

@@ -1,4 +1,4 @@
-"""The way from a command or a call to its results.
+"""Takes an experiment from a command or a Python call to its results, in five steps.
 
     plan      options -> Plan            planning.py
     check     Plan -> CheckedPlan        planning.py
@@ -6,8 +6,8 @@
     execute   Decisions -> Execution     stage.py
     report    Execution -> Results       stage.py
 
-:func:`run` is the function for users, :func:`launch` the one behind every command. Heavy modules are imported inside
-functions: a misspelled file name is reported without importing torch.
+:func:`run` is the public function. It and the commands call :func:`launch`. Heavy modules are imported inside
+functions, so a misspelled file name is reported without importing torch.
 """
 
 from __future__ import annotations
@@ -69,23 +69,23 @@ def run(
     """Runs an experiment, shows its progress, and returns its results.
 
     Args:
-        config: Experiment file, name of a built-in experiment, or the content of a file as a dict or a
-            `DictConfig` of Hydra. A dict can hold Python objects in place of class paths.
-        overrides: Settings that replace those of the configuration, as {dotted path: value}.
-        allow: Prefixes of allowed class paths such as "torch.optim"; those of gossipsim are always allowed. Empty: all
-            class paths are allowed.
+        config: Experiment file, name of a built-in experiment, or the content of a file as a dict or a Hydra
+            `DictConfig`. A dict can hold Python objects in place of class paths.
+        overrides: Settings that override the configuration, as {dotted path: value}.
+        allow: Prefixes of allowed class paths such as "torch.optim". Classes in gossipsim are always allowed. Empty:
+            all class paths are allowed.
 
     Execution:
         processes: Processes per run: a number, "nodes" (one per node) or "auto" (min(nodes, cores)). 1 runs in this
             process, where `breakpoint()` works.
-        jobs: Runs that are executed at the same time: a number, or "auto". See :func:`gossipsim.train`.
-        on_error: "record" continues after a failed run, and warns. "raise" ends the call with its exception.
+        jobs: Concurrent runs: a number, or "auto". See :func:`gossipsim.train`.
+        on_error: "record" continues after a failed run, and warns. "raise" re-raises the run's exception.
         new: Whether to train again even if identical runs have stored results.
 
     Output:
         workflow: Output directory, overriding the config's `workflow`.
         report: Whether to make plots and report.html, too. `gossipsim report DIR` makes them later.
-        track: Trackers that get the records of the runs that are trained: "tensorboard", "wandb", "trackio", or a list.
+        track: Experiment trackers that log the newly trained runs: "tensorboard", "wandb", "trackio", or a list.
 
     Returns:
         All runs of the experiment, including failed and diverged ones; see their status.
@@ -145,16 +145,17 @@ def launch(
     """Runs an experiment on processes of this machine or, under torchrun, on the ranks of the job.
 
     Args:
-        console: Where progress and warnings are printed. None: nowhere.
+        console: Console for progress and warnings. None prints nothing.
         planned: Return value of :func:`make_plan`, if the caller has it already. Without it, warnings are also issued
-            as Python warnings, unless the process is that of a command.
+            as Python warnings, except on the command line.
         everywhere: Whether every rank of a torchrun job returns the results. False: only rank 0, others return None.
 
     Raises:
         ConfigError: The configuration is invalid. All errors are listed, and nothing has been written.
         CannotWrite: if the tables cannot be written.
         KeyboardInterrupt: after Ctrl-C, once the runs in progress have been saved.
-        Exception: that of the first failed run, if `options.raises`. Under torchrun, a failure ends the job instead.
+        Exception: the error of the first failed run, if `options.raises`. Under torchrun, a failure ends the job
+            instead.
     """
     console = console or Console(quiet=True)
     with preserve_process():
@@ -202,7 +203,7 @@ def make_plan(options: Options) -> CheckedPlan:
 
 
 def _run_stage(stage: Stage, plan: Plan) -> tuple[Plan, Results]:
-    """Decides, executes and reports. The plan of a study may have grown afterwards."""
+    """Decides, executes and reports. For a tuned study, the returned plan may contain additional runs."""
     from gossipsim.execution.torchrun_job import announce_runs
 
     with ExitStack() as lock:
@@ -216,19 +217,19 @@ def _run_stage(stage: Stage, plan: Plan) -> tuple[Plan, Results]:
 
 
 def _run_on_all_ranks(stage: Stage, plan: Plan, *, everywhere: bool) -> tuple[Plan, Results | None]:
-    """Runs a stage. Under torchrun, rank 0 does that, and the other ranks only execute."""
+    """Runs a stage. Under torchrun, rank 0 takes all three steps, and the other ranks only execute the runs."""
     if not is_under_torchrun():
         return _run_stage(stage, plan)
     from gossipsim.execution.experiment import Experiment
     from gossipsim.world.failure import ResumeRefuted
 
-    # Before a GPU is taken, and on all ranks, which would otherwise time out waiting for one.
+    # Run the trials before claiming a GPU, and on all ranks, so that no rank times out waiting for another.
     Experiment.run_trials(plan, stage.evidence, exp_id=stage.options.exp_id)
 
     while True:
         try:
             return _join_and_run(stage, plan, everywhere=everywhere)
-        except ResumeRefuted:  # its checkpoints are gone, so that happens once per run
+        except ResumeRefuted:  # the run's checkpoints were removed, so this happens at most once per run
             stage = stage.with_options(new=False, skip_existing=True)
 
 
@@ -238,7 +239,7 @@ def _join_and_run(stage: Stage, plan: Plan, *, everywhere: bool) -> tuple[Plan, 
     from gossipsim.execution.torchrun_job import follow_rank_0, join_ranks
 
     with join_ranks(plan) as (ranks, is_restarted):
-        if is_restarted:  # after the death of a rank, the experiment is continued
+        if is_restarted:  # a rank died, so resume the experiment
             stage = stage.with_options(new=False, skip_existing=True)
         results = None
         if ranks.rank == 0:

@@ -63,9 +63,9 @@ class LocalExecutor:
         jobs: Concurrent runs: a number, or "auto" (as many as there are cores or GPUs for their ranks). If `processes`
             is "auto", too, each run has one rank.
         in_process: Whether runs with one rank are executed in this process if `jobs` is 1, so that `breakpoint()`
-            works. If this process cannot fork, it executes all runs itself, which is the only such case on a GPU.
+            works. If this process cannot fork, it executes all runs itself. Otherwise, GPU runs are always forked.
         raises: Whether the first failed run raises its exception, once it is recorded. Runs in progress are then ended.
-        cores: The cores that "auto" divides. None: all that this process may use.
+        cores: Number of cores available to "auto". None: all cores that this process may use.
     """
 
     processes: int | str = "auto"
@@ -83,7 +83,7 @@ class LocalExecutor:
         return 1 if self.runs_in_process(run) else self._count_forked(run)
 
     def describe_route(self, run: RunSpec) -> str:
-        """How the rows of a run travel, and where they are, such as "gloo, cpu"."""
+        """The transport and the device of a run, such as "gloo, cpu"."""
         return describe_local_route(self.count(run), _choose_device(run))
 
     def _count_forked(self, run: RunSpec) -> int:
@@ -109,7 +109,7 @@ class LocalExecutor:
         return list(problems)
 
     def count_requested(self, runs: list[RunSpec]) -> int:
-        """The most processes that the options demand for some runs, without those that "auto" would add."""
+        """The largest number of processes that the options explicitly request for these runs. "auto" counts as 1."""
         jobs = 1 if self.jobs == "auto" else int(self.jobs)
         ranks = [1 if self.processes == "auto" else self._count_forked(run) for run in runs]
         return max((jobs * count for count in ranks), default=1)
@@ -120,7 +120,7 @@ class LocalExecutor:
         return (is_alone and not is_gpu(_choose_device(run))) or not self._can_fork(run)
 
     def together(self, entries: list[RunEntry]) -> list[RunEntry]:
-        """Sorts runs so that those that can share ranks, and those with the same data, follow each other."""
+        """Groups the runs that can share ranks, and within each group, the runs with the same data."""
         by_ranks = group_by(entries, lambda entry: (self.count(entry.run), _choose_device(entry.run)))
         by_data = [group_by(same_ranks, lambda entry: task_key(entry.run)) for same_ranks in by_ranks.values()]
         return [entry for groups in by_data for same_data in groups.values() for entry in same_data]
@@ -186,7 +186,7 @@ class LocalExecutor:
 
 
 def find_fork_problem(run: RunSpec) -> str | None:
-    """Why a run must stay in this process; None if forked ones can execute it."""
+    """Why a run must stay in this process; None if forked processes can execute it."""
     if handle := link_run_objects(run).local_handle:
         return f"a callback holds a {handle}, which only works in this process"
     return run.fork_problem
@@ -197,7 +197,7 @@ def _choose_device(run: RunSpec) -> str:
 
 
 def count_required_gpus(run: RunSpec, processes: int | str) -> int:
-    """The least number of GPUs on which a run can start."""
+    """The minimum number of GPUs on which a run can start."""
     device = str(run.trainer["params"].get("device", "cpu"))
     if device != "cuda":
         return list_gpus(device)[0] + 1 if is_gpu(device) else 0
@@ -268,7 +268,7 @@ class _RankPool:
             self._entries.append(entry)
 
     def begin(self, entry: RunEntry, size: int) -> None:
-        """Starts a run on idle ranks or new ones. A run that cannot be started has failed."""
+        """Starts a run on idle ranks or new ones. A run that cannot be started is marked as failed."""
         try:
             self._observer.started(entry)
             begin_run(entry, self._observer, size)
@@ -286,7 +286,7 @@ class _RankPool:
             raise
 
     def ask_to_stop(self) -> None:
-        """Asks all ranks to stop. The timeout is suspended once all of them have started to."""
+        """Asks all ranks to stop. The timeout is suspended once all ranks have begun stopping."""
         for group in self.active:
             if not group.asked_to_stop:
                 group.ranks.ask_to_stop()
@@ -295,7 +295,7 @@ class _RankPool:
             self._request.grant()
 
     def poll(self) -> list[RunEntry]:
-        """Waits up to 0.1 s for messages and forwards them. Finishes ended runs, and returns those that start again."""
+        """Waits up to 0.1 s for messages and forwards them. Finishes ended runs, and returns the runs to restart."""
         restarted = []
         wait_for_ranks([group.ranks for group in self.active], timeout=0.1)
         for group in list(self.active):
@@ -321,7 +321,7 @@ class _RankPool:
             self._idle.pop().ranks.stop()
 
     def _acquire_group(self, entry: RunEntry, size: int) -> _RankGroup:
-        """Returns ranks for a run. Idle ranks that do not fit are ended: runs that could use them follow each other."""
+        """Returns ranks for a run. Unsuitable idle ranks are stopped, since runs that share ranks are adjacent."""
         device = _choose_device(entry.run)
         data = task_key(entry.run)
         while self._idle:

@@ -55,8 +55,8 @@ class Execution:
     """The outcome of executing the pending runs.
 
     Attributes:
-        plan: That of the stage, with the further runs of a study that idle cores have taken.
-        failures: Failed runs by directory, including those whose run.json could not be written.
+        plan: The stage's plan, plus any later runs of a study that were started early on idle cores.
+        failures: Failed runs by directory, including runs whose run.json could not be written.
     """
 
     plan: Plan
@@ -65,11 +65,11 @@ class Execution:
 
 @dataclass(frozen=True)
 class Stage:
-    """The steps, with what they share.
+    """The three steps and their shared state.
 
     Attributes:
-        ranks: Those of the torchrun job. None: the runs are executed by this process or its forks.
-        locks: Keep the experiment locked between stages. None: each stage releases it, as cluster jobs need.
+        ranks: The torchrun executor. None: the runs are executed by this process or its forks.
+        locks: Locks held between stages. None: each stage releases the experiment's lock, as cluster jobs require.
     """
 
     options: Options
@@ -84,7 +84,7 @@ class Stage:
         return replace(self, options=replace(self.options, **changes))
 
     def load_finished(self, plan: Plan) -> Results | None:
-        """The results of the newest experiment that has all runs, if they may be reused. It is not locked."""
+        """The reusable results of the newest experiment that has all runs, or None. Takes no lock."""
         if not self.options.reuse or Experiment.choose_directory(plan, self.evidence) is not None:
             return None
         directory = Experiment.find_finished(plan, self.evidence)
@@ -122,7 +122,7 @@ class Stage:
         )
 
     def decide(self, experiment: Experiment) -> list[Decision]:
-        """Decides on each run, copies the results that can be reused, and says so."""
+        """Decides what to do with each run, copies reusable results, and prints how many were reused."""
         options = self.options
         self.warnings.watch_report(experiment.directory)
         decisions, warnings = prepare_runs(
@@ -139,7 +139,7 @@ class Stage:
         return decisions
 
     def _print_reuse(self, counts: Mapping[Path, int], total: int, plan: Plan) -> None:
-        """Says how many runs are not trained, even in a call that prints no progress."""
+        """Prints how many runs are reused, even in a call that prints no progress."""
         sources = ", ".join(map(str, counts))
         untracked = ", which are not tracked" if self.options.track else ""
         text = f"reusing {sum(counts.values())} of {total} runs: results of {sources}{untracked}"
@@ -151,7 +151,7 @@ class Stage:
             print_plain(self.console, f"{text}; --new trains again")
 
     def execute(self, plan: Plan, experiment: Experiment, decisions: Sequence[Decision]) -> Execution:
-        """Executes the pending runs. If that is cut short, the tables still get the results so far."""
+        """Executes the pending runs. After an error or an interrupt, it still writes the tables of finished runs."""
         pending = list_pending(decisions)
         executor, layout = self._choose_executor(experiment.plan, pending)
         self._print_start(experiment, decisions, executor, layout)
@@ -179,14 +179,14 @@ class Stage:
         return Execution(ahead.plan, executed.failures)
 
     def _choose_executor(self, plan: Plan, pending: Sequence[RunEntry]) -> tuple[Executor, str | None]:
-        """Also returns the line about the layout, if one was chosen."""
+        """Returns the executor, and a line that describes the process layout if it was chosen automatically."""
         if self.ranks is not None:
             return self.ranks, None
         jobs, layout, cores = choose_layout([entry.run for entry in pending], self.options)
         executor = LocalExecutor(self.options.processes, jobs, raises=self.options.raises, cores=cores)
         is_forked = not all(map(executor.runs_in_process, plan.runs))
         if is_forked and (len(plan.runs) > 1 or executor.count(plan.runs[0]) > _FEW_RANKS):
-            # Some engines import it. Once here is faster than in every rank.
+            # Some engines import this module. Importing it before the fork is faster than in every rank.
             import_module("torch.fx.experimental.symbolic_shapes")
         return executor, layout
 
@@ -197,7 +197,7 @@ class Stage:
         if pending or not experiment.plan.has_next_stage:
             self.header.print(self.console, experiment, pending, executor, new=self.options.new or self.options.reuse)
         if changes := describe_changes(decisions):
-            is_quiet_call = self.console.quiet and self.options.reuse  # it also prints the line about reuse
+            is_quiet_call = self.console.quiet and self.options.reuse  # such a call also reports reuse
             print_plain(make_console() if is_quiet_call else self.console, changes)
         for line in describe_unextended(decisions, "shorter run elsewhere"):
             print_plain(self.console, line)
@@ -235,7 +235,7 @@ class Stage:
 
 def begin_launch(plan: Plan, options: Options, console: Console, warnings: WarningReporter) -> Stage:
     """The first stage of a checked plan."""
-    if plan.runs[0].faults:  # they are not part of the key, and only occur in training
+    if plan.runs[0].faults:  # injected faults are not part of the key, and only occur in training
         options = replace(options, reuse=False)
     evidence = gather_evidence(plan) if options.reuse and not is_under_torchrun() else Evidence()
     return Stage(options, console, warnings, evidence)

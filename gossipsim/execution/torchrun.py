@@ -68,14 +68,14 @@ CHUNK_BYTES = 1 << 22
 """Bytes per message, so that neither memory nor the time of one exchange grows with a file."""
 
 EXPERIMENT_FILES = ("resolved.json", "config.json", "env.json", "results.csv", "report.html")
-"""The files of an experiment that are copied, besides those of its runs."""
+"""The files of an experiment that are copied, in addition to the files of its runs."""
 
 Listing = dict[str, tuple[int, str]]
 """Path within the experiment -> size, and for JSON files their SHA-256. Manifests cover the other files."""
 
 
 class TorchrunExecutor:
-    """Executes runs as one rank of a torchrun job. All ranks execute the same runs, rank 0 writes the files."""
+    """Executes runs as one rank of a torchrun job. All ranks execute the same runs; rank 0 writes the files."""
 
     SECONDS_FOR_FIRST_REPORT = 5.0
     SECONDS_FOR_OTHER_REPORTS = 1.0
@@ -93,11 +93,11 @@ class TorchrunExecutor:
         return json.loads(self.world.broadcast_text(json.dumps(value)))
 
     def count(self, run: RunSpec) -> int:
-        """Number of ranks of a run: all of the job."""
+        """Number of ranks of a run: every rank of the job."""
         return self.transport.size
 
     def describe_route(self, run: RunSpec) -> str:
-        """How the rows of a run travel, and where they are, such as "gloo, cpu"."""
+        """The transport and the device of a run, such as "gloo, cpu"."""
         return describe_job_route(self.transport)
 
     def execute(self, entries: list[RunEntry], observer: Observer, find_more: FindMore | None = None) -> None:
@@ -107,7 +107,7 @@ class TorchrunExecutor:
 
         Raises:
             KeyboardInterrupt: after a signal to any rank. A run in progress has been saved and marked as interrupted.
-            ResumeRefuted: on all ranks, if a run must start again. They need new connections for that.
+            ResumeRefuted: on all ranks, if a run must start again. The ranks must then reconnect.
         """
         with single_thread_mode(), self._stop_on_signal() as request:
             for entry in entries:
@@ -118,7 +118,7 @@ class TorchrunExecutor:
             raise KeyboardInterrupt
 
     def _execute_run(self, entry: RunEntry, observer: Observer, request: StopRequest) -> bool:
-        """Returns whether the job stops after this run, the same on all ranks."""
+        """Returns whether the job stops after this run. All ranks return the same value."""
         if self.rank == 0:
             observer.started(entry)
         with self._fail_job_on_error(entry, observer, request):
@@ -127,7 +127,7 @@ class TorchrunExecutor:
             self.agree(None)  # from here on, the run's directory exists
             emit = partial(self._forward, observer, entry, request)
             status = simulate_run(entry.run, entry.directory, self.transport, emit)
-            self.world.all_gather_text("finished")  # torchrun takes a rank that exits early for successful
+            self.world.all_gather_text("finished")  # torchrun would treat a rank's early exit as success
         if self.rank == 0:
             end_run(entry, observer, status)
         with self._fail_job_on_error(entry, observer, request):
@@ -179,7 +179,7 @@ class TorchrunExecutor:
                 request.grant()
 
     def _record_abort(self) -> None:
-        """Tells the other ranks that a signal ends this one. The run has failed only if a rank has failed or died."""
+        """Notifies the other ranks that a signal is ending this rank. The run fails only if a rank failed or died."""
         own = Failure("a signal has ended the job", rank=self.rank, secondary=True, is_stop=True)
         dead = self._list_dead_ranks()
         if dead:
@@ -197,12 +197,12 @@ class TorchrunExecutor:
             entry.mark("failed", self._locate_cause(cause, entry))
 
     def _list_dead_ranks(self) -> list[int]:
-        """The ranks of this machine that have ended without posting why."""
+        """The ranks of this machine that exited without posting a reason."""
         ended = [rank for rank, pid in enumerate(self._processes) if shares_torchrun_agent(rank) and has_ended(pid)]
         return self._failures.select_silent(ended) if ended else []
 
     def _fail_job(self, entry: RunEntry, observer: Observer, error: BaseException, request: StopRequest) -> NoReturn:
-        """Records a failure and ends the job, unless it only refutes a resume."""
+        """Records a failure and ends the job, unless the failure only invalidates a resumed checkpoint."""
         failure = Failure.of(error, self.rank)
         self._failures.post(failure)
         if (refutation := self._failures.find_cause(failure).refutation) is not None:
@@ -233,11 +233,12 @@ class TorchrunExecutor:
     def _report_loss(self, entry: RunEntry, observer: Observer, lost: PeerLost, request: StopRequest) -> None:
         """Reports the failure that has led to the loss of a peer. The rank that failed first gets to report first.
 
-        If it is dead or does not see the run's directory, a rank that has noticed the loss records it, or rank 0.
+        If that rank is dead or cannot access the run's directory, rank 0 or a rank that noticed the loss records the
+        failure.
         """
         is_remote = lost.peer is not None and not shares_torchrun_agent(lost.peer)
         request.wait(0 if lost.hopeless or is_remote else self.SECONDS_FOR_FIRST_REPORT)
-        time.sleep(0.1 * min(self.rank, 10))  # not all ranks at the same time
+        time.sleep(0.1 * min(self.rank, 10))  # stagger the ranks
         patience = 0 if lost.process else self.SECONDS_FOR_OTHER_REPORTS
         if lost.has_timed_out and self.transport.uses_network:
             patience += NETWORK_FIRST_SECONDS
@@ -260,7 +261,7 @@ class TorchrunExecutor:
             report_to_torchrun(first)
 
     def _locate_cause(self, failure: Failure, entry: RunEntry) -> Failure:
-        """A failure with the rank and node that caused it: for the loss of a peer, those of the peer."""
+        """Adds the rank and node that caused a failure. If a peer was lost, they are the peer's rank and node."""
         size = self.transport.size
         if failure.peer is not None:
             return replace(failure, rank=failure.peer, node=find_only_node(entry.run, size, failure.peer))
@@ -271,7 +272,7 @@ class TorchrunExecutor:
 
 
 def require_same_runs(world: World, runs: Sequence[RunSpec]) -> None:
-    """Compares the runs of every rank with those of rank 0. Collective.
+    """Compares the runs of every rank with the runs of rank 0. Collective.
 
     Raises:
         ConfigError: on every rank, naming the first rank that differs, and its settings, files, modules or objects.
@@ -380,7 +381,7 @@ def _create_temporary_folder() -> Path:
 
 
 def _broadcast_file(world: World, path: Path, size: int, *, stores: bool) -> None:
-    """Sends rank 0's file `path` to all ranks. Those that `stores` is set for write it to their own `path`."""
+    """Sends rank 0's file `path` to all ranks. Ranks with `stores` set write it to their own `path`."""
     with ExitStack() as stack:
         source = stack.enter_context(path.open("rb")) if world.rank == 0 else None
         target = None

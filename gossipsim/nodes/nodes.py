@@ -3,7 +3,7 @@
 `X` (n, d) holds the parameters of the n hosted nodes, one contiguous row per node. The parameters of node k's model are
 views into row k, so an in-place update by its optimizer changes the row, and neighbors receive that row.
 
-The first two operations are all that most strategies need: `grad` and `apply`. With `mix`, they are a whole method:
+Most strategies need only two operations, `grad` and `apply`. Together with `mix`, they form a complete method:
 
     nodes.apply(nodes.grad())
     nodes.X[:] = mix(nodes.X)
@@ -73,14 +73,14 @@ class Nodes:
         X: The parameters (n, d). The models are views into them, so assign in place: `nodes.X[:] = ...`.
         ids: The IDs of the hosted nodes, a range within 0, ..., N - 1. Row k belongs to node `ids[k]`.
         step: Optimizer steps per node so far.
-        acting: Boolean mask (N,) of the nodes that take part at present; see :meth:`only`.
+        acting: Boolean mask (N,) of the nodes that currently participate; see :meth:`only`.
         batch_size: Samples per node and step. None if a batch is the node's whole shard.
         shapes: The shapes of the parameters in a row.
-        sets: The feasible set of each parameter; None for one without.
+        sets: The feasible set of each parameter; None for an unconstrained parameter.
         shared_buffers: The names of the buffers that are sent with a model. These are the persistent, non-personal
             buffers that training changes. Under `Decentralized`, only the statistics of normalization layers.
-        buffer_width: The number b of their entries.
-        buffer_bytes: Their size in a message, in their own types.
+        buffer_width: The total number b of entries in the shared buffers.
+        buffer_bytes: The size of the shared buffers in a message, each in its own dtype.
     """
 
     step: int = _delegate("step_clock.step")
@@ -120,7 +120,7 @@ class Nodes:
         self._keys = None if streams is None else context.keys
         self._shard_sizes = torch.tensor([len(shard) for shard in shards], dtype=torch.float64).unsqueeze(1)
 
-        # A hook of the trainer: whether the loss of the given step will be read. Reading a loss makes a GPU wait.
+        # A hook of the trainer: whether the loss of the given step will be read. Reading a loss forces a GPU sync.
         self.keeps_loss: Callable[[int], bool] = lambda _: True
 
     def __len__(self) -> int:
@@ -130,7 +130,7 @@ class Nodes:
         return self._models.iterate_nodes()
 
     @property
-    def X(self) -> torch.Tensor:  # noqa: N802  the field's name for a matrix
+    def X(self) -> torch.Tensor:  # noqa: N802  the usual notation for a matrix
         return self._rows
 
     @X.setter
@@ -193,7 +193,7 @@ class Nodes:
         self.end_step()
 
     def descend(self) -> None:
-        """`apply(grad())`: a plain local step of every node, with the same bits but faster."""
+        """`apply(grad())`: a plain local step of every node, bitwise identical but faster."""
         ledger = self._ledger
         if ledger.sample.differentiated:  # the shortcut is only for the first gradient of a sample
             self.apply(self.grad())
@@ -211,7 +211,7 @@ class Nodes:
         """Returns the number of local steps to take, as in `for _ in range(nodes.limit_steps(5))`.
 
         It is `count`, except in the last round of a run whose length is given in epochs. That round can be shorter,
-        so that it still has its exchange.
+        so that it still ends with an exchange.
         """
         return self.step_clock.limit_steps(count)
 
@@ -226,12 +226,12 @@ class Nodes:
     def repeat_epochs(self, step: Callable[[], None], epochs: int) -> torch.Tensor:
         """Calls `step` for each batch of `epochs` passes over each node's own shard. Collective.
 
-        Nodes that have finished take no part in further calls. All of it counts as one step of the run. The last batch
-        of a pass can be smaller. If it is a single sample and the model has running statistics, it joins the batch
-        before it. A DataLoader keeps its own batches.
+        Nodes that have finished take no part in further calls. Together, the calls count as one step of the run. The
+        last batch of a pass can be smaller. If it is a single sample and the model has running statistics, it joins the
+        batch before it. A DataLoader keeps its own batches.
 
         Returns:
-            The number of batches of each hosted node, (n, 1); 0 for those that do not take part.
+            The number of batches of each hosted node, (n, 1); 0 for nodes that do not take part.
 
         Raises:
             ValueError: Under `Decentralized`, where your loop has the data.
@@ -291,8 +291,8 @@ class Nodes:
             data: "batch", "shard" or "val"; see :meth:`loss`.
 
         Raises:
-            ValueError: As for :meth:`loss`. Also if V does not have the shape of X, if the gradient is a function of
-                the user instead of autograd, and under `Decentralized`.
+            ValueError: As for :meth:`loss`. Also if V does not have the shape of X, if the gradient comes from a user's
+                function instead of autograd, and under `Decentralized`.
         """
         return self._ledger.answer(self.objective.build_query("hvp", data, at, V))
 
@@ -352,8 +352,8 @@ class Nodes:
         As in the optimizer, it is multiplied by `lr` and its schedule. `apply` and `end_step` advance t.
 
         Args:
-            default: The strategy's own rule of t, for runs without a `step_size` or with one that needs more than t.
-                Default: 2/(t+2).
+            default: The strategy's own step size as a function of t, for runs without a `step_size` or with one that
+                needs more than t. Default: 2/(t+2).
         """
         oracles = self.oracles
         if oracles.open_loop_rule is not None and self.has_given_step_size:
@@ -374,7 +374,7 @@ class Nodes:
         """State of the algorithm: a named matrix (n, d) like X, or (n, width), initially zero.
 
         Args:
-            dtype: Its type, for the first call. Default: that of X.
+            dtype: Data type, used by the first call. Default: the dtype of X.
         """
         return self._kept.provide_rows(name, self.layout.d if width is None else width, dtype)
 
@@ -384,7 +384,7 @@ class Nodes:
         It belongs to no node, so absent nodes do not affect it.
 
         Args:
-            dtype: Its type, for the first call. Default: that of X.
+            dtype: Data type, used by the first call. Default: the dtype of X.
         """
         return self._kept.provide_vector(name, self.layout.d if width is None else width, dtype)
 
@@ -398,17 +398,17 @@ class Nodes:
     def write_buffers(self, B: torch.Tensor) -> None:
         """Sets the `shared_buffers` of the nodes that take part to their rows of B (n, b), or all to one row (b,).
 
-        Buffers of integers get the nearest integer.
+        Values for integer buffers are rounded.
 
         Raises:
-            ValueError: B has another shape.
+            ValueError: B has the wrong shape.
         """
         shape = (len(self), self.buffer_width)
         if B.shape not in (shape, shape[1:]):
             raise ValueError(f"write_buffers: B must be {shape} or {shape[1:]}, not {tuple(B.shape)}")
         if not self.shared_buffers:
             return
-        if B.ndim == 2 and not B.is_cuda:  # stacked nodes have common buffers on a CPU
+        if B.ndim == 2 and not B.is_cuda:  # stacked nodes share their buffers on a CPU
             self._models.supervisor.require_individual_nodes()
         rows = self._ledger.list_acting_rows()
         for k, buffers in zip(rows, self.engine.select_buffers(rows, self.shared_buffers), strict=True):
@@ -419,7 +419,7 @@ class Nodes:
 
         Args:
             make: Builds the optimizer of a model.
-            server: A single one for the :meth:`server` instead.
+            server: Build a single optimizer for the :meth:`server` instead.
         """
         optimizers = self._kept.server_optimizers if server else self._kept.node_optimizers
         count = 1 if server else len(self)
@@ -440,8 +440,8 @@ class Nodes:
     def split(self, X: torch.Tensor) -> dict[str, torch.Tensor]:
         """The parameters in rows X (n, d), as {name: view (n, *shape)}. Writing to a view changes X.
 
-        The names and their order are those of `named_parameters()`, without frozen parameters. Further leading
-        dimensions stay: (n, k, d) gives views (n, k, *shape).
+        The names and their order match `named_parameters()`, without frozen parameters. Extra leading dimensions are
+        preserved: (n, k, d) gives views (n, k, *shape).
 
         Raises:
             ValueError: The last dimension of X is not d.
@@ -455,13 +455,13 @@ class Nodes:
     # Random numbers
 
     def rand(self, name: str, *shape: int, shared: bool = False) -> torch.Tensor:
-        """Uniform random numbers in [0, 1), (n, *shape), with the type and the device of X.
+        """Uniform random numbers in [0, 1), (n, *shape), with the dtype and device of X.
 
         They depend only on the seed, the node, the round and `name`. A second call with the same name in a round
         returns the same numbers, so give each draw its own name, such as `f"direction {step}"`. `init` is in round 0.
 
         Args:
-            shared: The same numbers on all nodes.
+            shared: Draw the same numbers on all nodes.
         """
         numbers = self._draw(np.random.Generator.random, f"rand/{name}", shape, shared)
         return numbers.clamp_(max=1 - torch.finfo(numbers.dtype).eps / 2)  # rounding to the type of X can give 1
@@ -488,7 +488,7 @@ class Nodes:
         return numbers
 
     def uniform(self, purpose: str, index: int) -> NDArray[np.float64]:
-        """A random number in [0, 1) for each of all N nodes, (N,), which depends on the seed, `purpose` and `index`.
+        """A random number in [0, 1) for each of the N nodes, (N,), which depends on the seed, `purpose` and `index`.
 
         Identical on every rank. For random choices of an algorithm, such as participation and pairing.
         """
@@ -524,13 +524,13 @@ class Nodes:
                 is a whole step, which the others miss. The strategy then advances the simulated clock itself.
 
         Raises:
-            ValueError: The mask has another shape.
+            ValueError: The mask has the wrong shape.
         """
         world = self.world
         if isinstance(chosen, torch.Tensor):
             chosen = chosen.cpu().numpy()
         if chosen.shape == (world.nodes,):
-            # With one node on several processes, its host cannot tell the two kinds apart. So all take the same path.
+            # With one node on several processes, its host cannot tell (n,) from (N,), so all ranks take the same path.
             if world.nodes > 1 or world.size == 1:
                 return self._ledger.restrict(chosen, events=events)
             chosen = chosen[: len(self)]
@@ -553,14 +553,14 @@ class Nodes:
         return bool((self._share_flags("any", flags) & self.acting).any())
 
     def _share_flags(self, operation: str, flags: Mask | torch.Tensor) -> Mask:
-        """The flags of the hosted nodes -> those of all nodes."""
+        """Gathers the flags (n,) of the hosted nodes into a mask (N,) of all nodes."""
         hosted = torch.as_tensor(flags, device="cpu")
         if hosted.shape != (len(self),):
             raise ValueError(f"{operation}: expected ({len(self)},), a flag per hosted node, not {tuple(hosted.shape)}")
         return self.world.share_numbers(hosted.bool()[:, None])[:, 0].astype(bool)
 
     def samples(self) -> NDArray[np.float64]:
-        """The number of training samples of each of all N nodes, (N,). Collective."""
+        """The number of training samples of each of the N nodes, (N,). Collective."""
         sizes: NDArray[np.float64] = self.world.all_gather(self._shard_sizes, self.world.nodes)[:, 0].numpy()
         return sizes
 
@@ -579,7 +579,7 @@ class Nodes:
     # Compression
 
     def compress(self, X: torch.Tensor, compressor: Compressor, shapes: Shapes | None = None) -> Compressed:
-        """The messages of the rows X (n, width) with the strategy's own compressor; see `mix.compress`.
+        """Compresses the rows X (n, width) with the strategy's own compressor; see `mix.compress`.
 
         Args:
             shapes: Shapes of the parameters in X, if it has only some of them.

@@ -30,7 +30,7 @@ StreamStates = dict[int, dict[str, Tensor]]
 
 
 class _Effects(NamedTuple):
-    """All that an oracle may change in one node."""
+    """The state that an oracle may change in one node."""
 
     state: PassState
     not_finite_since: int
@@ -41,14 +41,14 @@ class StepSample:
     """Calls the engine, so that all oracles of a step see one sample.
 
     Attributes:
-        differentiated: The positions of the nodes whose current sample has had its first gradient.
+        differentiated: The positions of the nodes that have computed a gradient on their current sample.
     """
 
     def __init__(self, context: EngineContext, supervisor: EngineSupervisor) -> None:
         self._context = context
         self._supervisor = supervisor
         self.differentiated: Collection[int] = ()
-        self._starts: StreamStates = {}  # before the first gradient
+        self._starts: StreamStates = {}  # the stream states before the first gradient
         self._stand_ins: dict[int, tuple[int, _Effects]] = {}  # with the round of the call
 
     def compute_gradients(self, rows: Sequence[int], points: Tensor | None, G: Tensor, keep_losses: bool) -> None:
@@ -57,7 +57,7 @@ class StepSample:
             self._compute_first_gradients(rows, points, G, keep_losses)
             return
 
-        # Under `nodes.only`, some nodes can have had their first gradient, and others not.
+        # Under `nodes.only`, it is possible that only some nodes have computed their first gradient.
         first = [k for k in rows if k not in self.differentiated]
         further = [k for k in rows if k in self.differentiated]
         if first or not further:
@@ -77,7 +77,7 @@ class StepSample:
                 self._keep_stand_ins(rows, used_streams, round_)
 
     def _keep_stand_ins(self, rows: Sequence[int], used_streams: StreamStates, round_: int) -> None:
-        """Makes the call that has just ended the stand-in of each node for which it is the step's first call."""
+        """Saves the effects of the last call as the stand-in, for each node that had no earlier call in this step."""
         first = [k for k in rows if k not in self.differentiated and not self._has_stand_in(k, round_)]
         if not first:
             return
@@ -124,7 +124,7 @@ class StepSample:
         self._stand_ins = {}
 
     def _has_stand_in(self, k: int, round_: int) -> bool:
-        """Calls of earlier rounds do not count: they have followed the previous step."""
+        """Whether node k has a stand-in from this round. Calls in earlier rounds belong to the previous step."""
         return k in self._stand_ins and self._stand_ins[k][0] == round_
 
     def _compute_first_gradients(
@@ -132,7 +132,7 @@ class StepSample:
     ) -> None:
         self.drop_stand_ins(rows)
 
-        # Copying all streams in every step would be slow, so each is copied when the gradient first asks for it.
+        # Copying all streams in every step would be slow, so each is copied when the gradient first uses it.
         streams = self._context.streams
         streams.on_use = self._note_start
         try:
@@ -156,7 +156,7 @@ class StepSample:
 
     @contextmanager
     def _undo_effects(self, rows: Sequence[int]) -> Iterator[StreamStates]:
-        """A context in which these nodes repeat their draws, and after which they are as before.
+        """A context in which these nodes repeat their draws. Their state is restored on exit.
 
         Yields the streams that have been used in it, with their previous states.
         """
@@ -180,7 +180,7 @@ class StepSample:
             self._write_effects(rows, restored)
 
     def _read_effects(self, rows: Sequence[int]) -> list[_Effects]:
-        """The present state of these nodes, without streams."""
+        """The current state of these nodes, without streams."""
         states = self._supervisor.engine.read_pass_states(rows)
         since = self._context.finiteness.since.tolist()
         return [_Effects(state, since[k], {}) for k, state in zip(rows, states, strict=True)]

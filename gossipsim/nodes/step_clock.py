@@ -1,7 +1,7 @@
-"""What a step and a round are. The trainer, `Decentralized` and dry runs all follow this clock.
+"""Counts the steps and rounds of a run. The trainer, `Decentralized` and dry runs all follow this clock.
 
-A strategy does not announce its steps, so the clock follows its calls. A *gradient* is `grad` on the batch. A *query*
-is `loss`, `hvp`, or `grad` on other data. `descend` is a gradient and `apply`.
+A strategy does not announce its steps, so the clock infers them from its calls. A *gradient* is `grad` on the batch. A
+*query* is `loss`, `hvp`, or `grad` on other data. `descend` is a gradient and `apply`.
 
     phase       gradient    query                           lmo, prox   apply, end_step     end of the round
     BETWEEN     OPEN        UNDECIDED if this round has     OPEN        a step              .
@@ -10,8 +10,8 @@ is `loss`, `hvp`, or `grad` on other data. `descend` is a gradient and `apply`.
     OPEN        .           .                               .           a step              a step if rounds are steps
     CLOSING     .           .                               .           the run ends        the run ends
 
-A step leads to BETWEEN. The loop that drives the rounds sees it only when the strategy turns to the next one, because
-an exchange may still follow. After the last step of the run, that turn ends the run, or leads to CLOSING.
+A step leads to BETWEEN. The loop that drives the rounds sees a step only when the strategy starts the next one, because
+an exchange may still follow. After the last step, starting another one ends the run, or leads to CLOSING.
 """
 
 from __future__ import annotations
@@ -33,16 +33,16 @@ class OutOfSteps(Exception):
 
 
 class Phase(Enum):
-    """The place of the nodes within a step."""
+    """The progress of the nodes within a step."""
 
     BETWEEN = auto()  # no oracle has been called since the last step
-    UNDECIDED = auto()  # a query has followed `apply`: it serves the exchange, unless another step follows
+    UNDECIDED = auto()  # a query has followed `apply`: it belongs to the exchange, unless another step follows
     OPEN = auto()  # the next step has begun
     CLOSING = auto()  # a gradient has followed the last step of the run, and is expected to end its round
 
 
 class Stepping(Enum):
-    """How a strategy takes its steps, as far as its rounds have shown it."""
+    """How a strategy takes its steps, as observed in its rounds so far."""
 
     UNKNOWN = auto()
     INITIALIZING = auto()  # its rounds with an oracle have only filled its state
@@ -51,7 +51,7 @@ class Stepping(Enum):
 
 
 class StepWatcher(Protocol):
-    """Looks at the rows before and after the local steps. Events of asynchronous methods are not shown to it."""
+    """Observes the rows before and after local steps. It is not called for the events of asynchronous methods."""
 
     def before_oracle(self) -> None:
         """Runs before each gradient or query of a step."""
@@ -66,17 +66,18 @@ class StepClock:
     Attributes:
         step: Local steps per node so far.
         round: The number of the current round, from 0.
-        total: Steps of the run. Early stopping lowers it.
-        last_exchange: The step at which the last round ends early, with its exchange. Infinite if that round is cut.
+        total: Total number of steps. Early stopping lowers it.
+        last_exchange: The step at which the last round ends early, with its exchange. Infinite if that round is cut off
+            before its exchange.
         is_within_round: Whether a round has begun and not ended. It stays true if the run ends within a round.
         has_applied: Whether the optimizers have stepped since this clock was created.
         closing_steps: The steps after which a round is expected to end with a gradient, or None.
-        strategy_name: Its name in messages.
-        warning: Why the steps of the first rounds may not be the intended ones, or None.
-        between_steps: Hook that runs when the strategy turns from one step to the next. The trainer records there.
-        begin_closing: Hook that runs instead before CLOSING. It returns a function that undoes all changes since then.
-            Without this hook, any gradient after the last step ends the run.
-        check_early_batch: Hook that runs before a step whose batch a query of an earlier round has drawn.
+        strategy_name: The strategy's name, for messages.
+        warning: A warning that the steps of the first rounds may be miscounted, or None.
+        between_steps: Hook that runs when the strategy starts the next step. The trainer writes its records in it.
+        begin_closing: Hook that replaces `between_steps` before CLOSING. It returns a function that undoes all changes
+            since then. Without this hook, any gradient after the last step ends the run.
+        check_early_batch: Hook that runs before a step whose batch was drawn by a query in an earlier round.
     """
 
     def __init__(self) -> None:
@@ -96,9 +97,9 @@ class StepClock:
         self.begin_closing: Callable[[], Callable[[], None]] | None = None
         self.check_early_batch: Callable[[], None] = _do_nothing
 
-        self._is_step_unseen = False  # by `between_steps`
-        self._first_step = 0  # of this round
-        self._is_shortened = False  # only the last round can be
+        self._is_step_unseen = False  # whether `between_steps` has yet to run for the last step
+        self._first_step = 0  # the step count at the start of this round
+        self._is_shortened = False  # only the last round can be shortened
         self._applied_round: int | None = None
         self._has_early_batch = False
         self._idle_rounds = 0
@@ -143,8 +144,8 @@ class StepClock:
             self.watcher.before_oracle()
 
     def _turn_to_next_step(self) -> None:
-        # After the last step, a gradient either begins a further step or belongs to the end of the round. Only the
-        # future could tell, so the previous round decides.
+        # After the last step, a gradient either begins a further step or belongs to the end of the round. That is not
+        # known yet, so assume that this round behaves like the previous one.
         is_closing = False
         if self.step >= self.total and self.closing_steps is not None:
             is_closing = self._is_shortened or self.step - self._first_step == self.closing_steps
@@ -157,14 +158,14 @@ class StepClock:
             raise OutOfSteps
 
     def defer_query(self) -> bool:
-        """Returns whether a query leaves it undecided that a step has begun. Otherwise it counts as a gradient."""
+        """Returns True if it is still unknown whether this query starts a step. Otherwise it counts as a gradient."""
         if self.phase is Phase.BETWEEN and self._applied_round == self.round:
             self.phase = Phase.UNDECIDED
             self._has_early_batch = False
         return self.phase is Phase.UNDECIDED
 
     def note_set_oracle(self) -> None:
-        """Notes a call of `lmo` or `prox`. It needs no batch, so it does not turn to the next step."""
+        """Notes a call of `lmo` or `prox`. It needs no batch, so it does not start the next step."""
         if self.phase is Phase.BETWEEN:
             self.phase = Phase.OPEN
 
@@ -174,10 +175,10 @@ class StepClock:
         self._applied_round = self.round
 
     def end_update(self, acting: int) -> None:
-        """Counts an update of the rows of this number of nodes.
+        """Counts an update in which `acting` nodes took part.
 
         Raises:
-            OutOfSteps: It has followed the last step, and has been undone.
+            OutOfSteps: The update came after the last step, and was undone.
         """
         if self.phase is Phase.CLOSING:
             self._undo_closing()
@@ -204,7 +205,7 @@ class StepClock:
 
     @contextmanager
     def count_events(self, per_step: int) -> Iterator[None]:
-        """A context in which this number of updates of single nodes is a step. With 0, every update is one."""
+        """A context in which `per_step` single-node updates count as one step. With 0, every update is a step."""
         previous = self._events_per_step
         self._events_per_step = per_step
         try:
@@ -231,11 +232,11 @@ class StepClock:
 
     @property
     def knows_stepping(self) -> bool:
-        """Whether the strategy has shown how it takes its steps."""
+        """Whether it is known how the strategy takes its steps."""
         return self.stepping in (Stepping.BY_ROUND, Stepping.BY_CALL)
 
     def is_round_a_step(self, only_initializes: Callable[[], bool]) -> bool:
-        """Learns from a round that the strategy has just finished. Returns whether the caller must end a step for it.
+        """Classifies the round that just finished. Returns whether the caller must count it as a step.
 
         Args:
             only_initializes: Whether the strategy keeps state and has left the rows alone. Called only while
@@ -265,13 +266,13 @@ class StepClock:
         return True
 
     def end_round(self) -> None:
-        """Ends a round that has had its exchange, or that all nodes have missed.
+        """Ends a round after its exchange, or a round in which all nodes were offline.
 
         Raises:
             ValueError: The run would never end.
         """
         self.is_within_round = False
-        if self.phase is Phase.UNDECIDED:  # the query has served the exchange
+        if self.phase is Phase.UNDECIDED:  # the query belonged to the exchange
             self.phase = Phase.BETWEEN
             self._has_early_batch = True
         steps = self.step - self._first_step
@@ -305,7 +306,7 @@ class StepClock:
         }
 
     def load_stepping(self, state: Tree) -> None:
-        """Restores a result of :meth:`read_stepping`. With an empty one, the next rounds decide again."""
+        """Restores a result of :meth:`read_stepping`. If it is empty, the stepping is inferred again."""
         if state.get("are_steps") is None:
             self.stepping = Stepping.INITIALIZING if state.get("has_initialized") else Stepping.UNKNOWN
         else:

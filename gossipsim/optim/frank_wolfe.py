@@ -6,7 +6,7 @@ x stays feasible, as a convex combination of feasible points. With gamma_0 = 1 t
 ``x.lerp_(v, gamma)``, which gives exactly v for gamma = 1. One node: the cited methods.
 
 On polytopes this is slow if the optimum lies in a face: f - f* ~ 1/t. The variants represent x as a combination of
-vertices (the active set) and also remove weight from bad ones. With a closed-loop step size they
+vertices (the active set) and also remove weight from bad vertices. With a closed-loop step size they
 converge linearly for strongly convex f.
 
 Source: Frank and Wolfe, Naval Research Logistics Quarterly 3, 1956; Jaggi, Revisiting Frank-Wolfe, ICML 2013. Away and
@@ -17,11 +17,11 @@ Zink, ICML 2017, arXiv 1610.05120.
 Notes:
     In a network, averages of feasible parameters are feasible. Local steps followed by gossip converge to the wrong
     point if the nodes' data differ, even on a complete graph, because the oracle sees only local gradients. Combined
-    with gradient tracking they converge to the right one (DeFW: Wai et al., IEEE Transactions on Automatic Control 62,
+    with gradient tracking they converge to the optimum (DeFW: Wai et al., IEEE Transactions on Automatic Control 62,
     2017, arXiv 1612.01216).
 """
 
-# Where to read. The base classes in constrained.py have what all Frank-Wolfe methods share.
+# Where to read. The base classes in constrained.py hold the code that all Frank-Wolfe methods share.
 #
 #     the options       `FrankWolfe`, below
 #     the loop          `ConstrainedOptimizer.step` calls `FrankWolfe._update` for each parameter group
@@ -58,7 +58,7 @@ class FrankWolfe(RuledOptimizer):
 
     The variants keep an active set over the parameters of a group, as one vector, in `state_dict`. If x was changed
     between two steps, as by gossip, the active set is reset to x as its only atom: x stays feasible, and the next step
-    is one of plain Frank-Wolfe.
+    is a plain Frank-Wolfe step.
 
     Args:
         params: Tensors or parameter groups.
@@ -67,12 +67,12 @@ class FrankWolfe(RuledOptimizer):
         step_size: "2/(t+2)" or "agnostic", "1/(t+1)" or "harmonic", "1/(t+2)", another formula of t = 0, 1, ..., a
             number in (0, 1], a function of t, or a rule such as ShortStep(L), Backtracking() or LineSearch(); see
             :mod:`~gossipsim.optim.step_sizes`.
-        lr: Factor of the step size. gamma is clipped to [0, gamma_max].
+        lr: Multiplier of the step size. gamma is clipped to [0, gamma_max].
         variant: "vanilla"; "away": steps away from the worst atom if they promise more progress; "pairwise": moves
             weight from the worst atom to the vertex; "blended_pairwise": pairwise steps within the active set if they
             promise as much progress as the vertex. The last three require polytopes.
-        lazy: Whether to skip the oracle if an atom promises at least half the gap at its last call. `fw_gap` is then
-            only a lower bound. Requires polytopes.
+        lazy: Whether to skip the oracle if an atom promises at least half the gap from the last oracle call. `fw_gap`
+            is then only a lower bound. Requires polytopes.
 
     Raises:
         ValueError: For an argument out of range, a set that is not a polytope although one is required, a rule that
@@ -130,11 +130,11 @@ class FrankWolfe(RuledOptimizer):
 
     @property
     def needs_closure(self) -> bool:
-        """Whether a rule evaluates the objective."""
+        """Whether a step-size rule evaluates the objective."""
         return any(rule is not None and rule.needs_closure for rule in self._rules)
 
     def _step_in_active_set(self, block: Block) -> None:
-        """A step of a variant."""
+        """One step of a variant that keeps an active set."""
         members = block.members
         x, g = _flatten_tensors([member.x for member in members]), _flatten_tensors([member.g for member in members])
         active = ActiveSet.at(x, block.memory)
@@ -215,8 +215,8 @@ class Turn:
     """A direction d within an active set.
 
     Attributes:
-        toward: Index of the atom to go to, or None.
-        away: Index of the atom to leave, or None.
+        toward: Index of the atom to move toward, or None.
+        away: Index of the atom to move away from, or None.
         progress: -<g, d>, the first-order decrease of the objective.
     """
 
@@ -243,7 +243,7 @@ class ActiveSet:
         memory |= {"atoms": self.atoms, "weights": self.weights, "x": x}
 
     def point(self) -> Tensor:
-        """x (d,)."""
+        """The point x (d,): the weighted sum of the atoms."""
         return self.weights @ self.atoms
 
     def add(self, v: Tensor) -> int:
@@ -272,7 +272,7 @@ class ActiveSet:
         return weight / float(rest.sum())
 
     def shift(self, turn: Turn, gamma: float) -> None:
-        """Moves weight between atoms, and removes those with weight 0."""
+        """Moves weight between atoms, and removes atoms with weight 0."""
         drops_atom = gamma >= self.gamma_max(turn)
         weights = self.weights * (1 + gamma * ((turn.toward is None) - (turn.away is None)))
         if turn.toward != turn.away:

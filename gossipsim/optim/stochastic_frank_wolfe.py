@@ -49,11 +49,11 @@ class StochasticFrankWolfe(RuledOptimizer):
         constraint: Feasible set for all parameters, a list with one set per parameter, or a function of
             (name, shape).
         lr: Learning rate. gamma is `lr` times the factor of `rescale`, clipped to [0, 1].
-        momentum: Weight beta of the old value in [0, 1); 0 disables momentum. Or "4/(t+8)^(2/3)", which is 1 - beta_t
-            in step t = 0, 1, ...
-        rescale: Factor of the learning rate. "diameter": 1/D for a set with L2 diameter D; "gradient": ||d||/||x - v||;
-            None: 1.
-        step_size: A rule as for :class:`~gossipsim.optim.frank_wolfe.FrankWolfe`, except those that evaluate the
+        momentum: Weight beta of the previous estimate in [0, 1); 0 disables momentum. Or "4/(t+8)^(2/3)", which is 1 -
+            beta_t in step t = 0, 1, ...
+        rescale: Multiplier of the learning rate. "diameter": 1/D for a set with L2 diameter D; "gradient": ||d||/||x -
+            v||; None: 1.
+        step_size: A rule as for :class:`~gossipsim.optim.frank_wolfe.FrankWolfe`, except rules that evaluate the
             objective. It replaces `lr` and `rescale`; schedulers then change a factor that starts at 1.
         estimator: "momentum", "nesterov" or "storm", for all groups. "storm" needs a closure and evaluates the gradient
             twice per step.
@@ -137,7 +137,7 @@ class StochasticFrankWolfe(RuledOptimizer):
             state["previous"] = x
 
     def _get_beta(self, group: dict[str, Any]) -> float:
-        """The weight beta_t of the old value."""
+        """The weight beta_t of the previous estimate."""
         if group["momentum"] != DECREASING_MOMENTUM:
             return float(group["momentum"])
         t = self.state[group["params"][0]].get("t", 0)
@@ -178,7 +178,7 @@ def rescale_lr(group: dict[str, Any], member: Member, v: Tensor | None) -> Gamma
         return rescale_lr_for_set(group, member.one, member.shape)
     distances = member.norms(member.x - v)
     gammas = (float(group["lr"]) * member.norms(member.g) / distances).clamp(max=1).masked_fill(distances == 0, 0)
-    # A number is not rounded to 16 bits, and a CPU reads it for free.
+    # A Python float is not rounded to 16 bits, and on a CPU the conversion needs no sync.
     return float(gammas) if gammas.is_cpu and not member.stacked else gammas.to(v.dtype)
 
 

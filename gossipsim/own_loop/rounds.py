@@ -1,12 +1,13 @@
 """The rounds of a strategy as a coroutine, which pauses wherever the user's loop must continue.
 
 It pauses before the first gradient of each step, and between two rounds. After `optimizer.step()` the model therefore
-holds the row that the simulator has after that step, and a scheduler steps before the next round reads its rate.
+holds the row that the simulator has after that step, and a scheduler steps before the next round reads the learning
+rate.
 
 A paused coroutine cannot be saved. Its state within a round is the state at the start of the round, and a tape of the
-engine's results since then. Loading runs the round again on the tape.
+engine's results since then. Loading replays the round from the tape.
 
-A round of one step is not recorded. Until that step, its state is usually still that of its start.
+A round of one step is not recorded. Until that step, the state is usually unchanged since the round began.
 
 Nothing can be saved between the last step of a round and its end. If that step is known, the record is dropped before
 it. Strategies such as DiLoCo change their state only afterwards, so its copy-on-write clone never needs memory.
@@ -46,17 +47,17 @@ UNRESUMABLE = -1
 """The `resumes` of a saved round that cannot run again. The strategy then starts from the saved weights."""
 
 _SAMPLED_STEPS = 16
-"""The steps in which a strategy must declare fewer rounds to count as one with local steps."""
+"""A strategy is assumed to take local steps if it declares fewer rounds than steps over this many steps."""
 
 
 class Rounds:
-    """The strategy of one rank, from the model's present parameters on. Creating it is collective.
+    """The strategy of one rank, starting from the model's current parameters. Creating it is collective.
 
     Args:
-        swaps: Replace the exchanges that wait. The caller then decides when the run ends.
+        swaps: Asynchronous exchanges that replace the blocking ones. The caller then decides when the run ends.
 
     Attributes:
-        device_type: That of the node's row, such as "cuda".
+        device_type: The device type of the node's row, such as "cuda".
         request: The gradient that the strategy waits for; None between rounds.
         is_finished: Whether all steps have been taken.
         has_begun: Whether the strategy has run beyond its `init`.
@@ -100,10 +101,10 @@ class Rounds:
         rounds = rounds_within(self._strategy, _SAMPLED_STEPS, algorithm.seed)
         self.records = rounds not in (None, _SAMPLED_STEPS) or not algorithm.claims.full_participation
         self._start: Tree = None  # the state at the start of this round
-        self._start_counters: Tree = None  # the part of it that is cheap enough for every round
+        self._start_counters: Tree = None  # the part of that state that is cheap to save in every round
         self._start_versions: list[object] = []
         self._resumes = 0  # within this round
-        self._round_steps: int | None = None  # of the recorded round, if they are known
+        self._round_steps: int | None = None  # the number of steps in the recorded round, if known
         self._warned: set[str] = set()
         self._coroutine = greenlet(self._run_rounds)
         self._thread = threading.get_ident()
@@ -111,7 +112,7 @@ class Rounds:
         self.has_failed = False
 
     def resume(self, step: UserStep) -> None:
-        """Continues up to the next pause. `step` answers the present request."""
+        """Continues up to the next pause. `step` answers the current request."""
         if self.has_failed:
             raise RuntimeError("the strategy has failed with an earlier error; create a new Decentralized")
         if self._thread != threading.get_ident():
@@ -152,7 +153,7 @@ class Rounds:
             warn_caller([message])
 
     def _move_to_this_thread(self) -> None:
-        """A coroutine belongs to one thread. Between rounds it has no state, so another one can take its place."""
+        """Recreates the coroutine, which is tied to one thread. This works only between rounds."""
         if self._resumes:
             raise RuntimeError(
                 f"Decentralized has begun round {self.mix.round} in another thread; call the model and "
@@ -168,7 +169,7 @@ class Rounds:
         return bool(self.nodes.state_bytes()[0]) or hasattr(self._strategy, "state_dict")
 
     def correct_rows(self, corrections: Mapping[str, Tensor]) -> None:
-        """Adds vectors to the node's rows of these names, and to their record from the start of the round."""
+        """Adds vectors to the node's named rows, and to the copy of these rows from the start of the round."""
         rows = self.nodes.get_named_rows()
         for name, correction in corrections.items():
             add_correction(rows[name], correction)
@@ -185,7 +186,7 @@ class Rounds:
             self._coroutine.throw()
 
     def state_dict(self) -> dict[str, Tree]:
-        """The state of the algorithm, without the present row."""
+        """The state of the algorithm, without the current row."""
         if self._resumes and self.engine.tape.entries is not None and not self.has_failed:
             return {"start": self._start, "resumes": self._resumes, "tape": list(self.engine.tape.entries)}
         state = {"start": self._copy_state(), "resumes": 0, "tape": []}
@@ -262,7 +263,7 @@ class Rounds:
     def _drop_record(self) -> None:
         self._start = None
         self._round_steps = None
-        self.engine.tape.entries = None  # it may be filling
+        self.engine.tape.entries = None  # the tape may still be recording
         self.engine.tape = Tape()
 
     def _copy_state(self, clone: Callable[[Tensor], Tensor] = torch.clone) -> Tree:
@@ -284,7 +285,7 @@ class _GivenNode(NodeConfig):
 
 
 class _OwnNodes(Nodes):
-    """The user's node. Of the steps in one call of `repeat`, only the last one is recorded."""
+    """The user's node. Only the last step of each call of `repeat` is recorded."""
 
     def repeat(self, step: Callable[[], None], count: int) -> None:
         if count > 1:

@@ -1,4 +1,4 @@
-"""The arguments of :class:`~gossipsim.Decentralized`: their algorithm, its checks, and what all ranks must share."""
+"""Builds and checks the algorithm of :class:`~gossipsim.Decentralized`, and compares the settings of the ranks."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ from gossipsim.utils.spelling import use_spelling
 from gossipsim.utils.streams import seeded
 
 MAX_ASYMMETRY = 1e-12
-"""The difference between w_ij and w_ji that counts as rounding."""
+"""The largest difference between w_ij and w_ji that counts as a rounding error."""
 
 
 class Settings(NamedTuple):
@@ -86,8 +86,8 @@ class Setup(NamedTuple):
     """The user's model and optimizer, with their checked algorithm.
 
     Attributes:
-        optimizer: Several are one :class:`~gossipsim.own_loop.optimizers.OptimizerList`.
-        optimizer_name: Its class and its settings at the start.
+        optimizer: The optimizer. Several are joined in an :class:`~gossipsim.own_loop.optimizers.OptimizerList`.
+        optimizer_name: The optimizer's class and initial settings.
         personal: The parameters and buffers that never leave this rank.
     """
 
@@ -156,7 +156,7 @@ def _check_setup(
         for member in list_members(optimizer):
             name_parameters(member, model)
         facts = inspect_optimizer(optimizer, model)
-    left_out = facts.left_out  # the remedy differs from that of gs.train
+    left_out = facts.left_out  # reported separately, since gs.train suggests a different fix
     facts = replace(facts, left_out=(), itemsize=parameters.dtype.itemsize, personal=personal)
     if len(members := list_members(optimizer)) > 1:
         name = " + ".join(type(member).__name__ for member in members)
@@ -244,7 +244,7 @@ def _find_strategy_problems(algorithm: Algorithm, settings: Settings) -> Iterato
 
 
 def _find_delay_problems(algorithm: Algorithm, facts: OptimizerFacts, settings: Settings) -> Iterator[str]:
-    """The reasons against swaps that do not wait."""
+    """The reasons why these settings do not support asynchronous gossip (`max_age`)."""
     if not algorithm.claims.tolerates_delays:
         yield (
             f"{format_spec(algorithm.strategy_spec)} does not claim tolerates_delays, and late messages can make a "
@@ -269,7 +269,7 @@ def _find_delay_problems(algorithm: Algorithm, facts: OptimizerFacts, settings: 
 
 
 def _find_missing_oracle(strategy: object) -> str | None:
-    """One of `MISSING_ORACLES` that the user's methods name. The engine refuses other spellings at their first call."""
+    """An entry of `MISSING_ORACLES` that the user's methods mention. The engine rejects indirect uses at run time."""
     classes = [cls for cls in type(strategy).__mro__ if not cls.__module__.startswith("gossipsim.")]
     methods = [inspect.unwrap(method) for cls in classes for method in vars(cls).values() if inspect.isfunction(method)]
     for code in (code for method in methods for code in walk_code(method.__code__)):
@@ -297,7 +297,7 @@ def _warn_arguments(
 
 
 def describe_settings(setup: Setup) -> dict[str, list[str]]:
-    """Each setting as a list of texts. The first one that differs between two ranks is reported."""
+    """Each setting as a list of strings. The first string that differs between two ranks is reported."""
     model = setup.model
     network = setup.algorithm.network_spec
     specs = {"strategy": setup.algorithm.strategy_spec, "topology": network["topology"], "mixing": network["weights"]}
@@ -324,8 +324,8 @@ def drop_caches(tensors: list[str], model: nn.Module) -> list[str]:
 
 
 def _describe_spec(spec: Mapping[str, Any]) -> list[str]:
-    """The name of a part, and the checksum of all that defines it."""
-    spec = name_by_digest(spec)  # saved states have these texts
+    """The name of a part, and the checksum of its definition."""
+    spec = name_by_digest(spec)  # saved states contain these strings
     definition = to_canonical_json(strip_names(spec))
     for path in find_object_paths(spec):
         if identify_object(path.value).unknown:  # its path is random

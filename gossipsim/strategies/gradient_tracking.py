@@ -6,8 +6,8 @@
 
 G is the gradient at X before the update; in the first round Y = G(X_0), not mixed. mean(Y) = mean(G) at all times.
 Exact under heterogeneity, even for optimizers that normalize the direction, since they get the tracked mean.
-For these, prefer DeFW and DeMuon: atc with Y = W G(X_0) in the first round. Stable (equal curvature h, symmetric W) iff
-eta h < (1 + lambda_min)^2 / 2 (diging), eta h < min(2, (1 + lambda_min)^2 / (2 lambda_min^2)) (atc).
+For such optimizers, prefer DeFW and DeMuon: atc with Y = W G(X_0) in the first round. Stable (equal curvature h,
+symmetric W) iff eta h < (1 + lambda_min)^2 / 2 (diging), eta h < min(2, (1 + lambda_min)^2 / (2 lambda_min^2)) (atc).
 One node: Y - G_old + G is exactly G, and this is the plain optimizer.
 
 With `momentum` mu, M <- mu M + (1 - mu) G is tracked instead of G, from M = 0: for noisy gradients, as in DeMuon.
@@ -36,7 +36,7 @@ from gossipsim.spec import checked
 from gossipsim.spec.ranges import Momentum, PositiveInt
 from gossipsim.strategies.strategy import Claims
 
-# The pattern of a strategy with state. Y and G_old are rows of `nodes`, so checkpoints store them, and a run resumes
+# A template for a strategy with state. Y and G_old are rows of `nodes`, so checkpoints store them, and a run resumes
 # with any number of processes. The optimizer gets Y in place of a gradient, so the method works with any optimizer.
 
 Variant = Literal["diging", "semi", "atc"]
@@ -49,8 +49,8 @@ class GradientTracking:
     Args:
         variant: Order of mixing and update, see the formulas.
         momentum: Momentum mu of the tracked gradients. 0 tracks the gradients themselves.
-        sarah: Steps q between gradients on whole shards, for variance reduction. Default: all gradients are those of
-            batches.
+        sarah: Steps q between gradients on whole shards, for variance reduction. Default: only minibatch gradients are
+            used.
     """
 
     _mixes_first_gradient: ClassVar[bool] = False
@@ -74,14 +74,14 @@ class GradientTracking:
         )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        pass  # `nodes.rows` creates zeros on first use, and the first round has the first gradient
+        pass  # `nodes.rows` creates zeros on first use, and the first round computes the first gradient
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         X = nodes.X
         Y = nodes.rows("Y")
         G_old = nodes.rows("G_old")
 
-        # diging and semi mix the old Y, so it can travel while the gradients are computed.
+        # diging and semi mix the old Y, so it can be sent while the gradients are computed.
         exchange = None
         if mix.round > 0 and self.variant != "atc":
             exchange = mix.begin(Y)
@@ -94,7 +94,7 @@ class GradientTracking:
             M[:] = new_M
 
         # All updates of Y are in place, since each temporary is as large as all rows. G_old is subtracted first: for
-        # one node that leaves exactly zero, and Y gets the bits of G.
+        # one node that leaves exactly zero, and Y is bitwise equal to G.
         if mix.round == 0:
             Y[:] = G
             if self._mixes_first_gradient:
@@ -106,7 +106,7 @@ class GradientTracking:
             Y += G
             mix.update(Y)
         else:
-            if self.variant == "diging":  # X leaves only now, because a pass through the model may write to it
+            if self.variant == "diging":  # X is sent only now, because a pass through the model may write to it
                 mix.together(exchange, X, out=(Y, X))
             else:
                 exchange.finish(out=Y)
@@ -119,7 +119,7 @@ class GradientTracking:
             mix.update(X)
 
     def _estimate_sarah_gradient(self, nodes: Nodes, round_: int, V: torch.Tensor) -> torch.Tensor:
-        """The next estimate of SARAH, from the last one V."""
+        """SARAH's next gradient estimate, given the previous estimate V."""
         assert self.sarah is not None
         X_old = nodes.rows("X_old")
         if round_ % self.sarah == 0:

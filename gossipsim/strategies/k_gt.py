@@ -1,4 +1,4 @@
-"""K-GT: gradient tracking with local steps, whose drift a control variate corrects.
+"""K-GT: gradient tracking with local steps, using a control variate to correct their drift.
 
     y_i <- x_i;  y_i <- y_i - eta (g_i(y_i) + c_i)          local_steps times
     z_i  = mean over these steps of g_i(y_i) + c_i          = (x_i - y_i) / (local_steps eta) for SGD
@@ -14,7 +14,7 @@ Source: Liu, Lin, Koloskova and Stich, "Decentralized gradient tracking with loc
 
 Notes:
     For equal curvature h, a symmetric W, q = (1 - eta h)^local_steps and s = (1 - q)/(local_steps eta h), the error in
-    the space of W's eigenvalue w is multiplied per round by the roots of
+    the eigenspace of W's eigenvalue w is multiplied per round by the roots of
 
         z^2 - (w (1 - outer_lr (1 - q)) + 1 - (1 - w) s) z + w (1 - outer_lr (1 - q) - (1 - w) s)
 """

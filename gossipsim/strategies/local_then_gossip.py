@@ -19,8 +19,8 @@ from gossipsim.spec.ranges import PositiveInt
 from gossipsim.strategies.local_steps import Steps, choose_local_steps, steps_of, train_locally
 from gossipsim.strategies.strategy import Claims
 
-# The default strategy, and the pattern of all others: the formulas above, the claims that tests measure, and a round.
-# A matrix has one row per node that this process hosts. `nodes` computes, and only `mix` brings rows from elsewhere.
+# The default strategy, and a template for the others: formulas, claims that the tests measure, and a round.
+# A matrix has one row per node that this process hosts. `nodes` computes, and only `mix` communicates.
 
 
 @checked
@@ -56,7 +56,7 @@ class LocalThenGossip:
         )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        pass  # the rows and the optimizers are all the state, and `nodes` has both
+        pass  # the only state is the parameters and the optimizers, which `nodes` holds
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         steps = steps_of(self.local_steps, mix.round)

@@ -2,7 +2,7 @@
 
 A strategy needs no base class, only `init`, `round` and, optionally, `claims`. :mod:`gossipsim.algorithm.rounds` calls
 them. The strategy computes through :class:`~gossipsim.nodes.Nodes` and communicates through
-:class:`~gossipsim.mixing.Mix`, so it never learns how many processes there are.
+:class:`~gossipsim.mixing.Mix`, so it does not depend on the number of processes.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Characteristic = Callable[[float, float], Sequence[float]]
 class Strategy(Protocol):
     """A decentralized algorithm.
 
-    Keep state between rounds in `nodes.rows(name)` and `nodes.server(name)`. Checkpoints also have attributes that are
+    Keep state between rounds in `nodes.rows(name)` and `nodes.server(name)`. Checkpoints also store attributes that are
     numbers or tensors and identical on every rank. Any other state needs `state_dict()` and `load_state_dict(state)`.
 
     Take several local steps per round with `nodes.repeat` or `nodes.limit_steps`, so that the last epoch ends with an
@@ -60,15 +60,15 @@ class Claims:
     The defaults describe plain gossip: in each round, every node sends one row to each of its neighbors.
 
     Attributes:
-        exact: Whether it reaches the optimum of the mean objective under heterogeneous data, with a constant step size
-            and an optimizer that is linear in the gradient (SGD). None: unknown.
-        exact_lmo: The same for optimizers that normalize the direction (Frank-Wolfe, Muon, Scion).
+        exact: Whether the strategy reaches the optimum of the mean objective under heterogeneous data, with a constant
+            step size and an optimizer that is linear in the gradient (SGD). None: unknown.
+        exact_lmo: Like `exact`, for optimizers that normalize the direction (Frank-Wolfe, Muon, Scion).
         needs: Required properties of the graph and of W: "connected", "doubly_stochastic", "row_stochastic",
             "column_stochastic", "symmetric", "static" (the graph does not change), "tree", "reliable" (no dropped
             messages or absent nodes). A run without them is rejected.
         lambda_min: Lower bound on the smallest eigenvalue of W. Below it small steps diverge; the run gets a warning.
         sends: Rows that a node sends to each out-neighbor per round, after the first rounds.
-        numbers: Further numbers sent with these rows.
+        numbers: Number of extra scalars sent with these rows.
         compressor: Compressor that the strategy itself applies to its messages. None: uncompressed.
         by_samples: Whether nodes are weighted by their number of samples. `exact` refers to the mean over the nodes, so
             it is None if the method is exact for the mean over all samples.
@@ -79,8 +79,8 @@ class Claims:
             which nodes exchange rows with a server; "none" if nodes never communicate.
         collective: All-reduce algorithm. If `over` is "complete", None sends every row to all other nodes. If it is
             "server", an all-reduce among the online nodes replaces the server's messages in traffic and time.
-        messages: Number of messages per exchange, (nodes, directed edges) -> number. None: follows from `over`. If
-            rounds differ, the edges are their mean.
+        messages: Number of messages per exchange, (nodes, directed edges) -> number. None: follows from `over`. On a
+            time-varying graph, it receives the mean number of edges per round.
         random_traffic: Whether the number or the size of the messages varies; `messages` is then their expected number.
         single_node_update: The direction passed to the optimizer when N = 1: (state, gradient) -> (direction, new
             state), with a state that starts at zero. None: the gradient, as in plain training.
@@ -95,23 +95,24 @@ class Claims:
         fragments: Fragments of the model that are sent in turn. None: every exchange sends all parameters.
         sarah: Steps between two gradients on whole shards; 1 if that depends on the data. In between, differences of
             batch gradients are added up. None: every gradient is a batch gradient.
-        compresses_uplink: Whether it applies `network.compression` to its messages to a server, or to its all-reduce.
+        compresses_uplink: Whether the strategy applies `network.compression` to its messages to a server, or to its
+            all-reduce.
         keeps_feasible: Whether every node stays in the feasible set, if W is nonnegative and messages are exact. None:
             unknown.
-        exact_prox: Whether it reaches the optimum with a projection or a proximal operator. None: unknown.
-        oracle: "lmo" or "prox" if it calls this operation instead of `apply`, "gradient" if it updates the rows with
-            neither. It then takes at most the learning rate from the optimizer.
+        exact_prox: Whether the strategy reaches the optimum with a projection or a proximal operator. None: unknown.
+        oracle: "lmo" or "prox" if the strategy calls this operation instead of `apply`, "gradient" if it updates the
+            rows with neither. It then takes at most the learning rate from the optimizer.
         sends_atoms: Whether its messages to a server are results of `lmo`, in the shortest format of their sets.
-        count_sends: network -> `sends`, if that depends on the network.
+        count_sends: A function network -> `sends`, if the number of rows depends on the network.
         single_node_start: Replaces `single_node_update` in the first step. None: that step is like the others.
         attackable_uplink: Whether Byzantine nodes can forge their messages to its server.
-        tolerates_delays: Whether it converges if nodes do not wait for their messages, as with `max_age` of
+        tolerates_delays: Whether the strategy converges if nodes do not wait for their messages, as with `max_age` of
             `Decentralized`. It may then only mix `nodes.X` and `nodes.rows(name)`, and must write the result back.
-        server_model: The name of the vector of `nodes.server` that is the model to evaluate and store. None: that is
-            the mean of the nodes.
+        server_model: Name of the `nodes.server` vector that holds the model to evaluate and store. None: the mean of
+            the nodes is used.
     """
 
-    # Programs may give claims by position, so a new one goes to the end.
+    # Callers may pass claims by position, so add new fields at the end.
     exact: bool | None = None
     exact_lmo: bool | None = None
     needs: frozenset[str] = frozenset({"connected", "doubly_stochastic"})
@@ -147,10 +148,10 @@ class Claims:
     def count_message_bytes(
         self, shapes: Sequence[Size], itemsize: int, compressor: Compressor | None
     ) -> tuple[int, int]:
-        """The size of a node's message with these parameters, and of a server's answer.
+        """The sizes in bytes of a node's message and of a server's reply, for parameters of these shapes.
 
         Args:
-            compressor: The network's compressor. The strategy's own takes precedence.
+            compressor: The network's compressor. The strategy's own compressor takes precedence.
         """
         numbers = sum(shape.numel() for shape in shapes)
         dense_bytes = numbers * itemsize
@@ -159,7 +160,7 @@ class Claims:
         if compressor is not None:
             row_bytes = compressor.nbytes(numbers, itemsize, shapes)
 
-        # If only the way to a server is compressed, its answer has all entries.
+        # If only the uplink is compressed, the server's reply is dense.
         answer_bytes = row_bytes
         has_server = "server" in (self.over, self.collective)
         if has_server and (self.compresses_uplink or self.sends_atoms):
@@ -195,7 +196,7 @@ class Claims:
         return self.collective if self.over == "server" else None
 
     def with_compression(self) -> Claims:
-        """Returns the claims for compressed messages. Only a server can sum those."""
+        """Returns the claims for compressed messages. Only a server can sum such messages."""
         if self.compresses_uplink and (self.collective != "server" or self.server_collective is not None):
             return replace(self, collective=None)
         return self
@@ -215,7 +216,7 @@ class Claims:
         return rows_sent(self.collective, nodes)
 
     def parts(self, shapes: Sequence[Size]) -> list[Sequence[Size]]:
-        """The shapes of the parameters in each message, by round; then they start over."""
+        """The parameter shapes in the message of each round. The rounds cycle through this list."""
         if self.fragments is None:
             return [shapes]
         return [shapes[fragment.start : fragment.stop] for fragment in self.fragments.of(shapes)]
@@ -226,7 +227,7 @@ class Claims:
 
 
 def claims_of(strategy: Any) -> Claims:
-    """The claims of a strategy. A strategy of your own may have a dict, or none.
+    """The claims of a strategy. A custom strategy may declare them as a dict, or omit them.
 
     Raises:
         ValueError: for an unknown claim.
@@ -272,7 +273,7 @@ class Outer(Protocol):
 
 
 class OuterOfTorch(Protocol):
-    """An outer optimizer of torch: `make` builds it for a model, and old - new is its gradient."""
+    """A torch optimizer for the outer step: `make` builds it for a model, and old - new is its gradient."""
 
     @property
     def every(self) -> Steps: ...

@@ -1,4 +1,4 @@
-"""One run in progress: builds what the training loop works with, and collects its state for checkpoints."""
+"""One run in progress: builds the objects that the training loop needs, and collects their state for checkpoints."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class ActiveRun:
         shards = [components.shards[i].to(world.device) for i in world.hosted]
         self.nodes = Nodes(world, components.task, components.node_config, shards, train)
         self.nodes.guard.enable(list_trainable_parameters(self.nodes.template), self.nodes.X.dtype)
-        self.nodes.step_clock.closing_steps = steps_per_round(algorithm.strategy)  # until a round has shown them
+        self.nodes.step_clock.closing_steps = steps_per_round(algorithm.strategy)  # until a round is observed
         if trainer.shortens_last_round(world.nodes):
             self.nodes.step_clock.last_exchange = self._count_steps()
         self.mix = algorithm.connect(self.nodes)
@@ -155,14 +155,14 @@ class ActiveRun:
         )
 
     def _build_background_records(self) -> BackgroundRecords | None:
-        """None unless a network connects the nodes. Through shared memory, copies would cost more than waiting."""
+        """The background writer, if ranks use a network. With shared memory, waiting is cheaper than copying."""
         world = self.nodes.world
         if world.transport.group is None or world.nodes == 1:
             return None
         return BackgroundRecords(self.evaluator.reported, self.mix, world.transport.group.open_channel("records"))
 
     def flush_records(self) -> None:
-        """Writes the records that are still on their way."""
+        """Writes the pending records."""
         self._writer.flush()
 
     def _build_round_ends(self) -> RoundEnds:
@@ -193,7 +193,7 @@ class ActiveRun:
         return "diverged"
 
     def replay(self, checkpoint: Checkpoint, steps: int) -> tuple[Tensor, Tensor]:
-        """Trains from a checkpoint up to a step, without records. Returns the rows before and after that."""
+        """Trains from a checkpoint up to a step, without records. Returns the rows before and after training."""
         nodes = self.nodes
         self._start_strategy(EmptySchedule({}, None, Snapshots(0, 0)))
         shared = broadcast_state(nodes.world, checkpoint.shared)
@@ -226,7 +226,7 @@ class ActiveRun:
         self._held_parts = [PartState(held) for held in find_held_objects(holders)]
 
     def read_state(self) -> tuple[Tree, list[Tree]]:
-        """The state between two rounds: what all processes share, and each hosted node."""
+        """The state between two rounds: the state shared by all processes, and the state of each hosted node."""
         shared = self._read_shared()
         nodes = self.nodes.node_states()
         if self.callbacks.watcher is not None:
@@ -290,7 +290,7 @@ class ActiveRun:
 
 
 def _require_rehearsed_steps(budget: Budget, steps: int, world: World) -> None:
-    """Ranks with different steps would wait for each other forever. Collective."""
+    """Checks that the budget gives all ranks the same number of steps; otherwise they would deadlock. Collective."""
     if budget.rehearsed is None:
         raise ValueError("budget: only the trainer of the configuration can have one; set steps instead")
     with world.transport.meter.charge("monitoring"):

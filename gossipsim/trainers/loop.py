@@ -8,9 +8,9 @@ A strategy owns its round, so the steps within a round reach the loop through th
 runs the same loop on its own nodes. One node on one process is ordinary supervised training.
 
 The loop reads no option of the trainer. An option that acts after a step or an evaluation is a callback
-(run_callbacks.py). One that changes when records are written belongs to the schedule (record_schedule.py).
+(run_callbacks.py). An option that changes when records are written belongs to the schedule (record_schedule.py).
 
-Between machines, all ranks wait for each other at evaluations and checkpoints, and for these:
+Between machines, all ranks wait for each other at evaluations and checkpoints, and in these cases:
 
 - fields of `steps.jsonl` that run the model, such as `suboptimality`, and `consensus` and snapshots on GPUs;
 - a callback with `on_step`, since rank 0 decides after each step whether it has stopped the run;
@@ -38,7 +38,7 @@ class TrainingLoop:
     """Drives the rounds of one run. Its methods are collective. Bytes count as monitoring unless the strategy runs.
 
     Attributes:
-        finished_step: The last step that has had its callbacks and records.
+        finished_step: The last step whose callbacks have run and whose records are written.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class TrainingLoop:
             after_round: Saves a checkpoint if one is due, and returns whether to interrupt the run.
 
         Raises:
-            Diverged: A record has shown divergence, and the run is to stop.
+            Diverged: The run has diverged and must stop.
         """
         clock = self._clock
         charge_algorithm = self._meter.charge("algorithm")
@@ -119,8 +119,8 @@ class TrainingLoop:
             del nodes.keeps_loss  # the reference cycle would keep all rows in memory
 
     def _between_steps(self) -> None:
-        """Finishes a step when the strategy turns to the next one."""
-        if self.finished_step == self._clock.step:  # it has ended the previous round
+        """Finishes a step when the strategy starts the next one."""
+        if self.finished_step == self._clock.step:  # this step was finished with the previous round
             return
         if self._callbacks.merges_now():  # absent nodes would undo a merge within a round, so `train` does it
             return
@@ -128,7 +128,7 @@ class TrainingLoop:
             self._finish_step()
 
     def _begin_closing(self) -> Callable[[], None]:
-        """Lets the last round continue. If it takes a further step after all, it ends with the present rows."""
+        """Lets the last round continue. Returns a function that restores the rows if it takes an extra step."""
         with self._meter.charge("monitoring"):
             self._writer.keep_batch_loss()
         self.runner.mix.catch_up()
@@ -141,7 +141,7 @@ class TrainingLoop:
         return restore_rows
 
     def _needs_loss(self, step: int) -> bool:
-        """Whether the loss of the coming step may be recorded. Reading a loss makes a GPU wait."""
+        """Whether the loss of the next step may be recorded. Reading a loss forces a GPU sync."""
         if self._callbacks.of_user or self._round_ends.owes_evaluation:  # any step may end the run, or the round
             return True
         return self._schedule.needs_loss(step, self._clock.total)

@@ -54,7 +54,7 @@ class SupervisedTrainer(CheckedOptions):
         Resumes from the newest checkpoint of the run, if there is one.
 
         Args:
-            parts: The components of the run, or the :class:`gossipsim.builder.Parts` that a trainer of yours has got.
+            parts: The components of the run, or the :class:`gossipsim.builder.Parts` passed to a custom trainer.
 
         Returns:
             "complete", "diverged", or "interrupted" if a stop was requested.
@@ -63,7 +63,7 @@ class SupervisedTrainer(CheckedOptions):
             ResumeRefuted: The checkpoint lacks state that the run needs. The caller starts the run again.
         """
         components = parts
-        if not isinstance(parts, Components):  # the calling trainer may have another batch size
+        if not isinstance(parts, Components):  # the calling trainer may have a different batch size
             components = replace(parts.components, epoch_length=parts.count_epoch_steps(self))
         world = World(components.algorithm.nodes, transport)
         patience = 0.0 if components.run.faults else FLUSH_SECONDS  # injected faults expect earlier records on disk

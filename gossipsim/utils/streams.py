@@ -8,7 +8,7 @@ is hosted, on how many nodes there are, or on what another purpose has drawn. Wi
     draws, draw_by_key, ...      numbers that are a function of their arguments, so nothing is stored or sent
     global_stream, seeded, ...   contexts for code that draws from global generators, such as the user's model
 
-``torch.Generator.manual_seed`` keeps only the low 32 bits of a seed on the CPU, so that 77,000 streams would collide
+``torch.Generator.manual_seed`` keeps only the low 32 bits of a seed on the CPU, so 77,000 streams would collide
 with probability one half. The 624 words of the Mersenne Twister are therefore filled from a
 :class:`numpy.random.SeedSequence`, which has 128 bits of entropy.
 """
@@ -37,7 +37,7 @@ _MT_WORDS = 624
 _STATE_OFFSET = 24  # bytes before the words in torch's CPU generator state: seed, left, seeded, next
 _GOLDEN_GAMMA = np.uint64(0x9E3779B97F4A7C15)  # the increment of SplitMix64
 
-# The constants with which `SeedSequence.generate_state` expands its pool. numpy guarantees that they stay.
+# The constants with which `SeedSequence.generate_state` expands its pool. numpy guarantees that they are stable.
 _POOL_WORDS = 4
 _POOL_HASHES = np.cumprod([0x8B51F9DD] + [0x58F38DED] * _MT_WORDS, dtype=np.uint32)
 _POOL_MASKS = _POOL_HASHES[:-1].reshape(-1, _POOL_WORDS)
@@ -62,7 +62,7 @@ def derive_seed_sequence(seed: int, node: int | None, purpose: str) -> np.random
 
 @lru_cache(maxsize=256, typed=True)
 def stream_key(seed: int, node: int | None, purpose: str) -> tuple[int, int]:
-    """Two integers of 64 bits for one (seed, node, purpose)."""
+    """Two 64-bit integers for one (seed, node, purpose)."""
     first, second = derive_seed_sequence(seed, node, purpose).generate_state(2, np.uint64)
     return int(first), int(second)
 
@@ -93,7 +93,7 @@ def _build_initial_state(seed: int, node: int | None, purpose: str) -> torch.Ten
 def _words_to_state(words: NDArray[np.unsignedinteger[Any]]) -> torch.Tensor:
     """The state of a generator on the CPU with these 624 words of 32 bits."""
     words[0] = 1 << 31  # as numpy's MT19937 does: not all bits are zero
-    # torch has no way to pass the words, so they replace those in a valid state, where each takes 64 bits.
+    # torch has no way to pass the words, so overwrite them in a valid state, where each word takes 64 bits.
     state = torch.Generator().manual_seed(0).get_state()
     stored_words = state[_STATE_OFFSET : _STATE_OFFSET + 8 * _MT_WORDS].view(torch.int64)
     stored_words[:] = torch.from_numpy(words.astype(np.int64))
@@ -111,15 +111,15 @@ def draws(seed: int, purpose: str, index: int) -> np.random.Generator:
     >>> float(draws(0, "links", 7).random()) == float(draws(0, "links", 7).random())
     True
     """
-    # Philox can start anywhere. Draws advance the low words of its counter, so events never reach each other.
+    # Philox can start anywhere. Draws advance the low words of its counter, so events never overlap.
     bit_generator = np.random.Philox(key=stream_key(seed, None, purpose), counter=[0, 0, index, 0])
     return np.random.Generator(bit_generator)
 
 
 def draw_permutations(keys: Integers, passes: NDArray[np.integer[Any]], m: int) -> NDArray[np.int64]:
-    """A random order of m things for each of n streams, (n, m): a function of the stream's key, the pass and m.
+    """A permutation of m items for each of n streams, (n, m): a function of the stream's key, the pass and m.
 
-    Sorts m numbers of the stream's own SplitMix64 generator, of which the pass sets the start.
+    Sorts m numbers of the stream's own SplitMix64 generator. The pass determines the generator's starting point.
 
     Args:
         keys: results of :func:`stream_key`, (n, 2).
@@ -154,10 +154,10 @@ def _splitmix64(z: Integers) -> Integers:
 class global_stream:  # noqa: N801  used as a function, and entered for every gradient: a generator would be slower
     """Lets code that draws from torch's global generator (initialization, dropout) draw from `stream` instead.
 
-    The stream advances by what was drawn; the global generator is left as it was.
+    The stream advances by what was drawn; the global generator is restored on exit.
 
-    A stream on a GPU also covers draws on the CPU, as in `torch.randn(shape).to(device)`. They follow from its state,
-    and advance it by one number.
+    A stream on a GPU also covers draws on the CPU, as in `torch.randn(shape).to(device)`. These draws are derived from
+    the stream's state, and advance the stream by one number.
     """
 
     def __init__(self, stream: torch.Generator) -> None:
@@ -192,13 +192,13 @@ class global_stream:  # noqa: N801  used as a function, and entered for every gr
 
 @lru_cache(maxsize=256)  # the stream of a model that draws nothing keeps its state
 def _derive_cpu_state(gpu_state: bytes) -> torch.Tensor:
-    """The state of a generator on the CPU that follows from that of a stream on a GPU."""
+    """Derives the state of a CPU generator from the state of a GPU stream."""
     words = np.frombuffer(hashlib.shake_128(gpu_state).digest(4 * _MT_WORDS), "<u4").copy()
     return torch.Generator().set_state(_words_to_state(words)).get_state()
 
 
 class seed_non_torch_rngs:  # noqa: N801  as global_stream
-    """Seeds the global generators of numpy.random and random, and leaves them as they were.
+    """Seeds the global generators of numpy.random and random, and restores them on exit.
 
     This takes ten times as long as :class:`global_stream`.
     """
@@ -218,7 +218,7 @@ class seed_non_torch_rngs:  # noqa: N801  as global_stream
         random.setstate(self._outside_python)
 
     def drawn(self) -> bool:
-        """Within the block: whether anything has been drawn from them."""
+        """Within the block: whether anything has been drawn from the two generators."""
         current = get_bit_generator().state["state"]
         fresh = np.random.MT19937(self._seed).state["state"]
         if current["pos"] != fresh["pos"] or not np.array_equal(current["key"], fresh["key"]):
@@ -229,7 +229,7 @@ class seed_non_torch_rngs:  # noqa: N801  as global_stream
 class NonTorchRngs:
     """Borrows the global generators of numpy.random and random, for code that runs in every step.
 
-    The numbers are those of :class:`seed_non_torch_rngs`, in a fraction of its time. Blocks can be nested. Only the
+    It gives the same numbers as :class:`seed_non_torch_rngs`, in a fraction of the time. Blocks can be nested. Only the
     outermost one saves and restores the generators, so a block around all nodes pays for that once.
     """
 
@@ -265,7 +265,7 @@ class NonTorchRngs:
         np.bitwise_xor(words, words >> 16, out=self._words)
         self._state[0] = 1 << 31  # as numpy's MT19937 does
         self._state[_MT_WORDS] = _MT_WORDS - 1
-        set_bit_generator(self._numpy)  # drops a normal number that numpy has kept from its last pair
+        set_bit_generator(self._numpy)  # drops the Gaussian sample that numpy has cached from its last pair
         random.seed(seed)
 
     def has_changed(self) -> bool:
@@ -280,7 +280,7 @@ def draw_seed(stream: torch.Generator) -> int:
 
 @contextmanager
 def redirect_all_rngs(stream: torch.Generator) -> Iterator[None]:
-    """As :class:`global_stream`, also for numpy.random and random, which are seeded by a number from the stream."""
+    """Like :class:`global_stream`, but also for numpy.random and random, which are seeded from the stream."""
     # With a new seed for each block, the stream is all the state that a checkpoint needs.
     with seed_non_torch_rngs(draw_seed(stream)), global_stream(stream):
         yield
@@ -306,13 +306,13 @@ def seeded(seed: int, node: int | None, purpose: str) -> Iterator[None]:
 
 
 def _derive_other_seed(seed: int, node: int | None, purpose: str) -> int:
-    """The seed that :func:`seeded` gives to all generators except that of torch on the CPU."""
+    """The seed that :func:`seeded` gives to all generators except torch's CPU generator."""
     return stream_key(seed, node, f"{purpose}, elsewhere")[0]
 
 
 @contextmanager
 def _seed_gpus(seed: int) -> Iterator[None]:
-    """Seeds the global generators of the GPUs, if CUDA is in use, and leaves them as they were."""
+    """Seeds the global generators of the GPUs, if CUDA is in use, and restores them on exit."""
     generators: tuple[torch.Generator, ...] = ()
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         generators = torch.cuda.default_generators
@@ -327,7 +327,7 @@ def _seed_gpus(seed: int) -> Iterator[None]:
 
 
 def save_generators() -> Callable[[], None]:
-    """A function that gives the global generators of torch, numpy.random and random their present states."""
+    """Saves the global generators of torch, numpy.random and random. Returns a function that restores them."""
     states = torch.get_rng_state(), np.random.get_state(legacy=False), random.getstate()
 
     def restore() -> None:

@@ -38,7 +38,7 @@ VERTEX_KINDS: dict[type, int] = {
 }
 
 MAX_ENTRIES = 1 << 24
-"""Of a parameter. Up to here, float32 holds an index exactly."""
+"""Maximum parameter size. Up to this size, float32 represents every index exactly."""
 
 _DIRECTION = Address("direction")
 _NON_FINITE = Address("non_finite")

@@ -1,8 +1,8 @@
-"""The plots of an experiment: a figure per metric, in it a curve per cell (mean, band of one std over seeds).
+"""The plots of an experiment: one figure per metric, with one curve per cell (mean ± std over seeds).
 
-Figures come as PNG and PDF under ``plots/<task>/<model>/``, those of partitions under ``plots/<task>/``, those of
-networks under ``plots/``. Their captions are in the report. Drawing is most of what a report costs: a figure and its
-legend are made once for several metrics, and the curves in it replaced.
+Figures are saved as PNG and PDF under ``plots/<task>/<model>/``. Partition plots go under ``plots/<task>/``, and
+network plots under ``plots/``. The captions are in the report. Drawing takes most of a report's time, so a figure and
+its legend are reused for several metrics, and only the curves are replaced.
 """
 
 import hashlib
@@ -58,7 +58,7 @@ from gossipsim.results.rivals import METHODS
 
 MAX_METRICS = 14  # per task and model
 MAX_STEP_METRICS = 6
-_MINOR_AXES = ("step", "gradient_evals", "sample_gradients", "projections")  # with plots of two metrics only
+_MINOR_AXES = ("step", "gradient_evals", "sample_gradients", "projections")  # only two metrics are plotted
 _CURVES_PER_DRAWING = 3  # they share a frame, but cannot be divided among processes
 
 
@@ -69,7 +69,7 @@ def draw_plots(
     processes: int = 1,
     on_progress: OnProgress | None = None,
 ) -> list[Plot]:
-    """Draws all figures of an experiment, whatever the reader's own matplotlib settings are."""
+    """Draws all figures of an experiment, regardless of the user's matplotlib settings."""
     view = [metric or "", json.dumps(results.within)]
     worker = ["gossipsim.report.worker", str(results.directory), *view, digest_contents(results, provenance)]
     with open_drawings(results, provenance, metric) as drawings:
@@ -77,14 +77,14 @@ def draw_plots(
 
 
 def digest_contents(results: Results, provenance: Provenance) -> str:
-    """Tells a worker whether it has read the same results. A running experiment may have written more by then."""
+    """A digest with which a worker checks that it read the same results. A running experiment may have added more."""
     runs = [(run.key, run.status, dict(run.labels), len(run.history), len(run.steps)) for run in results.runs]
     return hashlib.sha256(ascii([runs, results.figures, results.targets, provenance]).encode()).hexdigest()
 
 
 @contextmanager
 def open_drawings(results: Results, provenance: Provenance, metric: str | None) -> Iterator[list[Drawing]]:
-    """A context with the settings of matplotlib, which has the same drawings in every process."""
+    """Configures matplotlib and yields the drawing jobs, which are the same in every process."""
     with mpl.rc_context(), warnings.catch_warnings():
         configure_matplotlib(collect_texts(results))
         warnings.filterwarnings("ignore", "Glyph .* missing")  # configure_matplotlib has warned
@@ -117,7 +117,7 @@ def _draw_comparisons(
     results: Results,
     requested: str | None,
 ) -> Iterator[Plot]:
-    """The final values of the cells of one task and model. Two of these figures can have the same file."""
+    """Plots the final values of the cells of one task and model. Two of these figures may share a file."""
     settings = list(results.swept)
     if not {*METHODS} & {*settings}:  # optimizers can be listed without a sweep
         settings.append("optimizer")
@@ -134,7 +134,7 @@ def _draw_comparisons(
 
 
 def _draw_setup(results: Results, provenance: Provenance) -> Iterator[Plot]:
-    """The partitions and the graphs."""
+    """Plots the data partitions and the graphs."""
     for placement in select_drawable(collect_placements(results)):
         title = "samples of each class at each node"
         plot = Plot(placement.task, "", "data", title, "", placement.png, format_caption(placement))
@@ -144,7 +144,7 @@ def _draw_setup(results: Results, provenance: Provenance) -> Iterator[Plot]:
 
 
 def _draw_tuning(results: Results, provenance: Provenance) -> Iterator[Plot]:
-    """The metric of the selection against each tuned parameter."""
+    """Plots the selection metric against each tuned parameter."""
     pairs = ((name, each.metric) for each in results.selections for name in each.standing.runs[0].tuned_values)
     for name, metric in dict.fromkeys(pairs):
         if metric is not None:
@@ -164,14 +164,14 @@ def _draw_metrics(
     main_axis: str,
     figures: Sequence[tuple[str, str, str, str]],
 ) -> Iterator[Plot]:
-    """Some of the curves that :func:`_plan_figures` lists for the cells of one task and model."""
+    """Draws a subset of the curves that :func:`_plan_figures` lists for the cells of one task and model."""
     labels = cells[0].labels
     plotted = [cell for cell in cells if cell.plotted]
     facets = choose_facets(plotted, styles, parts).share_baselines(plotted)
     groups, not_shown = limit_lines(group_lines(plotted, AxisPositions.for_curves(plotted), facets))
     visible_ids = {id(cell) for group in groups for _, cell in group.members}
     visible = [cell for cell in plotted if id(cell) in visible_ids]
-    frames: dict[tuple[object, ...], Frame] = {}  # by their cells: not every cell has every metric
+    frames: dict[tuple[object, ...], Frame] = {}  # keyed by the plotted cells: not every cell has every metric
     for section, metric, x, records in figures:
         curves = build_curves(visible, metric, x, records)
         drawn = [curve for curve in curves if curve is not None]
@@ -219,10 +219,10 @@ def _plan_figures(cells: Sequence[Cell], main_axis: str) -> Iterator[tuple[str, 
         yield "steps", metric, "step", "steps"
 
 
-# Rounds to a target against a swept number, on log axes: ``rounds_to_<metric>_<target>_vs_<path>``.
+# Rounds to a target against a swept numeric setting, on log axes: ``rounds_to_<metric>_<target>_vs_<path>``.
 #
-# Each point is a cell: the mean over its seeds with one standard deviation. Cells that differ only in the number
-# are fitted by cost = c number^slope (least squares of the logarithms).
+# Each point is a cell: the mean over its seeds with one standard deviation. Cells that differ only in that number
+# are fitted by cost = c number^slope (least squares in log-log space).
 
 
 def draw_costs(
@@ -234,7 +234,7 @@ def draw_costs(
     targets: Mapping[str, Sequence[float]],
     provenance: Provenance,
 ) -> Iterator[Plot]:
-    """A figure for each target and each swept number with enough values for a slope."""
+    """Draws a figure for each target and each swept numeric setting that has enough values to fit a slope."""
     labels, log = cells[0].labels, Axis(scale="log")
     for target in (f"{metric}_{value:g}" for metric, values in targets.items() for value in values):
         for path, short in zip(swept, shorten_paths(swept), strict=True):
