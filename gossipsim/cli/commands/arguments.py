@@ -1,4 +1,4 @@
-"""Arguments and options shared by several commands, and the report of their wrong usage."""
+"""Arguments and options shared by several commands, and the reporting of usage errors."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ CONFIG_HELP = "Experiment file, or name of a built-in experiment. `gossipsim run
 Config = Annotated[Path, typer.Argument(help=CONFIG_HELP, metavar="CONFIG")]
 
 Directory = Annotated[
-    Path, typer.Argument(help="Experiment directory (exp_0001), or a workflow directory for the one used last.")
+    Path, typer.Argument(help="Experiment directory (exp_0001), or a workflow directory for its last used experiment.")
 ]
 
-_PROCESSES_HELP = "Ranks per run: auto (min(nodes, cores)), nodes (one per node) or a number. Use 1 to debug."
+_PROCESSES_HELP = "Processes per run: auto (min(nodes, cores)), nodes (one per node) or a number. Use 1 to debug."
 
 Processes = Annotated[str, typer.Option(help=_PROCESSES_HELP)]
 
@@ -31,8 +31,8 @@ OptionalProcesses = Annotated[str | None, typer.Option(help=f"{_PROCESSES_HELP} 
 Jobs = Annotated[
     str | None,
     typer.Option(
-        help="Concurrent runs: a number or auto (cores / ranks per run). Default: 1 with --processes, otherwise the "
-        "fastest number that fits into memory."
+        help="Concurrent runs: a number or auto (cores / processes per run). Default: 1 with --processes, otherwise "
+        "the fastest choice that fits in memory."
     ),
 ]
 
@@ -41,7 +41,7 @@ Set = Annotated[
     typer.Option(
         "--set",
         metavar="A.B=V",
-        help="Value in JSON for a key of the config, e.g. trainer.params.epochs=3. Repeatable.",
+        help="Override a config key with a JSON value, e.g. trainer.params.epochs=3. Repeatable.",
     ),
 ]
 
@@ -61,7 +61,7 @@ Allow = Annotated[
     list[str] | None,
     typer.Option(
         metavar="PREFIX",
-        help="Allowed prefix of class paths, e.g. torch.optim. Others are errors, except gossipsim. Repeatable.",
+        help="Allow only gossipsim's classes and class paths with this prefix, e.g. torch.optim. Repeatable.",
     ),
 ]
 

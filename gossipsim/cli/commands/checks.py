@@ -25,7 +25,7 @@ def check(
     config: Annotated[
         Path | None,
         typer.Argument(
-            help="Experiment file or name with `gates`. Default: the built-in checks.",
+            help="File or name of an experiment with `gates`. Default: the built-in checks.",
             metavar="CONFIG",
             show_default=False,
         ),
@@ -120,15 +120,15 @@ def reproduce(
         Path | None, typer.Option("--output", "-o", help="Markdown page to write or update, with figures.")
     ] = None,
     workflow: Workflow = None,
-    repeats: Annotated[int, typer.Option(min=0, help="Further repetitions, with other run and data seeds.")] = 0,
-    select: Annotated[str, typer.Option(help="Only the claims that contain this text. Requires NAME.")] = "",
+    repeats: Annotated[int, typer.Option(min=0, help="Additional repetitions, with new run and data seeds.")] = 0,
+    select: Annotated[str, typer.Option(help="Check only claims that contain this text. Requires NAME.")] = "",
 ) -> None:
-    """Reproduce published results and compare: gossipsim reproduce extra
+    """Reproduce the results of published papers: gossipsim reproduce extra
 
-    All runs are started again. The table shows the published and the measured value of each claim, the latter with a
-    95% confidence interval if there are several seeds or a fit. PASS: the whole interval agrees with the paper; FAIL:
-    no part of it does; inconclusive: the verdict depends on the seeds. Exit codes: 0 no claim fails except known
-    failures, 1 a claim or a run failed, 2 bad usage or configuration, 130 interrupted.
+    Stored results are not reused. The table shows the published and the measured value of each claim. The measured
+    value has a 95% confidence interval if there are several seeds or a fit. PASS: the whole interval agrees with the
+    paper; FAIL: no part of it does; inconclusive: the verdict depends on the seeds. Exit codes: 0 no claim fails except
+    known failures, 1 a claim or a run failed, 2 bad usage or configuration, 130 interrupted.
     """
     from gossipsim.verification import papers
 
@@ -194,16 +194,19 @@ def _reproduce_papers(
 
 
 def replay(
-    folder: Annotated[Path, typer.Argument(help="The folder of `Decentralized(trace=...)`.", metavar="FOLDER")],
-    script: Annotated[Path, typer.Argument(help="The script of that run.", metavar="SCRIPT")],
+    folder: Annotated[
+        Path, typer.Argument(help="Trace folder written by `Decentralized(trace=...)`.", metavar="FOLDER")
+    ],
+    script: Annotated[Path, typer.Argument(help="Script that recorded the trace.", metavar="SCRIPT")],
     arguments: Annotated[
-        list[str] | None, typer.Argument(help="Its arguments in that run.", metavar="[ARGUMENTS]", show_default=False)
+        list[str] | None,
+        typer.Argument(help="Arguments that the script was run with.", metavar="[ARGUMENTS]", show_default=False),
     ] = None,
 ) -> None:
-    """Run all ranks of a traced script in one process, with the same bits: gossipsim replay trace train.py
+    """Replay all ranks of a traced script in one process, bit for bit: gossipsim replay trace train.py
 
-    The ranks take turns, so `breakpoint()` works. Exit code 1 names the first step that differs from the trace, or the
-    exception of a rank.
+    The ranks take turns, so `breakpoint()` works. If a step differs from the trace or a rank raises an exception, the
+    command reports it and exits with code 1.
     """
     if not script.is_file():
         exit_with_error(f"{script}: no such script")
@@ -228,7 +231,7 @@ def bench(
     output: Annotated[
         Path | None, typer.Option("-o", "--output", help="JSON file to write after every benchmark.")
     ] = None,
-    plot: Annotated[Path | None, typer.Option(help="File for a plot of the figures: .png, .pdf or .svg.")] = None,
+    plot: Annotated[Path | None, typer.Option(help="File for a plot of the measurements: .png, .pdf or .svg.")] = None,
     listing: Annotated[bool, typer.Option("--list", help="List the benchmarks and exit.")] = False,
 ) -> None:
     """Measure speed on this machine, compared with plain PyTorch loops: gossipsim bench --repeats 7"""

@@ -76,16 +76,14 @@ def run(
     exp_id: ExpId = None,
     new: New = False,
     no_skip_existing: Annotated[
-        bool, typer.Option("--no-skip-existing", help="Also re-run what already has results.")
+        bool, typer.Option("--no-skip-existing", help="Also repeat the runs that already have results.")
     ] = False,
     workflow: Workflow = None,
     device: Device = None,
     jobs: Jobs = None,
     track: Annotated[
         list[str] | None,
-        typer.Option(
-            metavar="TRACKER", help="Tracker that also gets the records: tensorboard, wandb or trackio. Repeatable."
-        ),
+        typer.Option(metavar="TRACKER", help="Also log to this tracker: tensorboard, wandb or trackio. Repeatable."),
     ] = None,
     allow: Allow = None,
     no_plots: Annotated[
@@ -106,9 +104,11 @@ def run(
 ) -> None:
     """Run an experiment: gossipsim run quickstart
 
-    Run the same command again to resume an interrupted experiment. To use the ranks of a torchrun job, start `python -m
-    gossipsim.runner --config CONFIG` with torchrun. Exit codes: 0 every run has a result, 1 a run or the report failed,
-    2 bad usage or configuration, 130 interrupted.
+    Without CONFIG, the built-in experiments are listed. To resume an interrupted experiment, repeat its command.
+
+    With torchrun: torchrun --standalone --nproc_per_node=8 -m gossipsim.runner --config CONFIG
+
+    Exit codes: 0 every run has a result, 1 a run or the report failed, 2 bad usage or configuration, 130 interrupted.
     """
     with exit_on_error(ValueError):
         if config is None and config_option is None:
@@ -216,10 +216,10 @@ def plan(
 ) -> None:
     """List the runs of an experiment and estimate their cost, without running them: gossipsim plan quickstart
 
-    Each row of the table is a cell: finished runs, nodes, λ2 and SLEM of the mixing matrix, model parameters, bytes
-    sent by all nodes per round and per run, rounds, memory per process (in addition to Python and torch), and time per
-    run. Times are measured on a few rounds of each kind of run, for up to 2 s each and 20 s in total. Nothing is
-    written.
+    The table has one row per cell (a combination of settings). It shows finished runs, nodes, λ2 and SLEM of the mixing
+    matrix, model parameters, bytes sent by all nodes per round and per run, rounds, memory per process (in addition to
+    Python and torch), and time per run. Times are measured on a few rounds of each kind of run, for up to 2 s each and
+    20 s in total. Nothing is written.
     """
     from gossipsim.config import ConfigError
 
@@ -260,10 +260,10 @@ def watch(
 ) -> None:
     """Show the progress of a running experiment: gossipsim watch workflow/quickstart
 
-    The display shows step, loss, leading metric and remaining time of the current runs, and the reason of each failure.
-    It is read from the experiment's files, so it also works on another machine with the same disk. The command exits
-    when every run is complete, diverged or failed; it exits with code 1 if runs remain but no process is executing
-    them. If the output is not a terminal, a line is printed whenever a run ends.
+    The display shows the step, loss, main metric and remaining time of each current run, and the reason for each
+    failure. It is read from the experiment's files, so it also works on another machine that shares the file system.
+    The command exits when every run is complete, diverged or failed; it exits with code 1 if runs remain but no process
+    is executing them. If the output is not a terminal, a line is printed whenever a run ends.
     """
     from gossipsim.results import resolve_experiment
 
@@ -336,20 +336,20 @@ def _render_snapshot(snapshot: Snapshot) -> RenderableType:
 
 def slurm(
     config: Config,
-    job_count: Annotated[int | None, typer.Option(min=1, help="Number of jobs that share the runs.")] = None,
+    job_count: Annotated[int | None, typer.Option(min=1, help="Number of jobs to split the runs over.")] = None,
     runs_per_job: Annotated[int | None, typer.Option(min=1, help="Runs per job (alternative to --job-count).")] = None,
     partition: Annotated[str | None, typer.Option(help="Slurm partition.")] = None,
     time: Annotated[
         str, typer.Option(help="Time limit per job (minutes or HH:MM:SS). Unfinished jobs are requeued.")
     ] = "60",
     cpus: Annotated[int, typer.Option(min=1, help="Cores per job.")] = 8,
-    gpus: Annotated[int, typer.Option(min=0, help="GPUs per job. With 0, runs on cuda get one per process.")] = 0,
+    gpus: Annotated[int, typer.Option(min=0, help="GPUs per job. With 0, CUDA runs get one GPU per process.")] = 0,
     executor: Annotated[
         Literal["slurm", "local"], typer.Option(help="Where jobs run: on Slurm, or in local processes.")
     ] = "slurm",
     processes: Processes = "auto",
     jobs: Annotated[
-        str, typer.Option(help="Concurrent runs within a job: a number or auto (cores / ranks per run).")
+        str, typer.Option(help="Concurrent runs within a job: a number or auto (cores / processes per run).")
     ] = "auto",
     set_: Set = None,
     seeds: Seeds = None,
@@ -358,13 +358,14 @@ def slurm(
     new: New = False,
     workflow: Workflow = None,
     device: Device = None,
-    wait: Annotated[bool, typer.Option("--wait", help="Wait for all jobs, then make tables and report.")] = False,
+    wait: Annotated[bool, typer.Option("--wait", help="Wait for all jobs, then build the report.")] = False,
 ) -> None:
     """Run an experiment as Slurm jobs: gossipsim slurm quickstart --runs-per-job 8 --time 02:00:00
 
-    Without --wait, run `gossipsim report DIR` once the jobs have ended, to make tables and report. Run the same command
-    again to submit the runs that still have no result. For a single run on several machines, use launch/slurm.sbatch.
-    If `selection` has seeds or widen, --wait is required: each stage is submitted when the previous one has ended.
+    Without --wait, run `gossipsim report DIR` once the jobs have ended, to build the tables and the report. Run the
+    same command again to submit the runs that still have no result. For a single run on several machines, use
+    launch/slurm.sbatch. If `selection` sets `seeds` or `widen`, --wait is required: each stage is submitted when the
+    previous one has ended.
     """
     with exit_on_error(ValueError):
         if job_count is not None and runs_per_job is not None:

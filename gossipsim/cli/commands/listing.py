@@ -35,8 +35,9 @@ def list_(
 ) -> None:
     """List the stored experiments: gossipsim list workflow
 
-    Each line has the folder below FOLDER, the date, the state (running, complete, failed, unfinished or damaged), the
-    number of runs (3/8: three have a result), the size, and the settings that differ between experiments of that name.
+    Each line shows an experiment's path within FOLDER, the date, the state (running, complete, failed, unfinished or
+    damaged), the number of runs (3/8: three have a result), the size, and the settings that differ between experiments
+    with the same name.
     """
     from gossipsim.results.inventory import find_all_experiments, find_differing_settings, read_stored_experiment
 
@@ -110,7 +111,7 @@ def _fit_lines(rows: Sequence[Sequence[str]], settings: Sequence[list[str]], wid
 
 
 def _join_within(words: Sequence[str], width: int) -> str:
-    """The first words that fit. None is cut, since half a number looks like another number."""
+    """The first words that fit. No word is cut, since half a number looks like another number."""
     for count in range(len(words), 0, -1):
         text = " ".join(words[:count]) + (" ..." if count < len(words) else "")
         if cell_len(text) <= width:

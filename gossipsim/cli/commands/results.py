@@ -26,13 +26,14 @@ if TYPE_CHECKING:
     from gossipsim.results.comparison import CellPair, ExperimentComparison
 
 AssumeEqual = Annotated[
-    bool, typer.Option("--assume-equal", help="Join seeds whose objects, code and files have equal names, unchecked.")
+    bool,
+    typer.Option("--assume-equal", help="Combine seeds, assuming that objects, code and files with equal names match."),
 ]
 Within = Annotated[
     str | None,
     typer.Option(
         metavar="AXIS,...",
-        help="Settings in which compared cells must agree; '' lets all compete. Default: the experiment's `within`.",
+        help="Compare only cells that share these settings; '' compares all. Default: the experiment's `within`.",
     ),
 ]
 
@@ -45,23 +46,23 @@ def report(
     as_json: Annotated[
         bool, typer.Option("--json", help="Print the paths of the report, plots and tables as JSON.")
     ] = False,
-    others: Annotated[list[Path] | None, typer.Argument(help="Further experiments to join with the first.")] = None,
+    others: Annotated[list[Path] | None, typer.Argument(help="More experiments to combine with the first.")] = None,
     output: Annotated[
         Path | None,
         typer.Option(
             "-o",
             "--output",
-            help="New folder for the report. Default: the experiment; for a .zip, a join or a running sweep, "
-            "a temporary folder.",
+            help="New folder for the report. Default: the experiment's folder; for a .zip, several experiments or a "
+            "running sweep, a temporary folder.",
         ),
     ] = None,
     assume_equal: AssumeEqual = False,
     metric: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Metric of the headline, the first table and the first figure.")
+        str | None, typer.Option(metavar="NAME", help="Metric for the headline, the first table and the first figure.")
     ] = None,
     within: Within = None,
 ) -> None:
-    """Make the tables, plots and report.html of an experiment again: gossipsim report workflow/quickstart/exp_0001"""
+    """Rebuild the tables, plots and report.html of an experiment: gossipsim report workflow/quickstart/exp_0001"""
     from gossipsim.execution.drawing import draw_report
     from gossipsim.report import write_readme
     from gossipsim.results import load, resolve_experiment, write_tables
@@ -134,7 +135,7 @@ def table(
         list[str] | None,
         typer.Option(
             metavar="AXIS=VALUE",
-            help="Filter: only cells with this value, or with AXIS!=VALUE, without it. Repeatable.",
+            help="Keep only cells with this value. AXIS!=VALUE excludes them instead. Repeatable.",
         ),
     ] = None,
     spread: Annotated[
@@ -145,10 +146,10 @@ def table(
     baseline: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="AXIS=VALUE", help="Test each method against this one, with Holm's correction. Repeatable."
+            metavar="AXIS=VALUE", help="Test each method against this baseline, with Holm's correction. Repeatable."
         ),
     ] = None,
-    others: Annotated[list[Path] | None, typer.Argument(help="Further experiments to join with the first.")] = None,
+    others: Annotated[list[Path] | None, typer.Argument(help="More experiments to combine with the first.")] = None,
     assume_equal: AssumeEqual = False,
     within: Within = None,
 ) -> None:
@@ -156,7 +157,7 @@ def table(
 
     By default, the table has a row per cell and a column per metric. With --columns, it shows one metric, with a row
     per optimizer (or per value of --rows) and a column per value of the column axis. An axis is task, model, optimizer,
-    cell or a swept parameter. Values are mean ± spread over seeds. The best is bold, with an asterisk if it is
+    cell or a swept parameter. Values are mean ± spread over seeds. The best value is bold, with an asterisk if it is
     significantly better than the others.
     """
     from gossipsim.report.requested import format_table
@@ -201,7 +202,8 @@ def _choose_experiment(path: Path) -> Path:
 
 def export(
     directory: Annotated[
-        Path, typer.Argument(help="Experiment (exp_0001) or workflow directory. For a model also a run (.../seed_0).")
+        Path,
+        typer.Argument(help="Experiment (exp_0001) or workflow directory. For a model, a run (.../seed_0) also works."),
     ],
     folder: Annotated[Path | None, typer.Argument(help="New folder for the trained model.")] = None,
     output: Annotated[
@@ -213,10 +215,10 @@ def export(
     ] = "history",
     run: Annotated[
         str | None,
-        typer.Option("--run", help="Words that select the run of the model by its labels, e.g. 'ring seed_1'."),
+        typer.Option("--run", help="Labels of the run whose model is exported, e.g. 'ring seed_1'."),
     ] = None,
     node: Annotated[int | None, typer.Option(min=0, help="Export this node's own model instead of the mean.")] = None,
-    merged: Annotated[bool, typer.Option("--merged", help="Add the adapters to the weights of the base.")] = False,
+    merged: Annotated[bool, typer.Option("--merged", help="Merge the adapters into the base model.")] = False,
     best: Annotated[bool, typer.Option("--best", help="Export the model of the best evaluation (keep_best).")] = False,
 ) -> None:
     """Export results as a table or archive, or a trained model: gossipsim export workflow/quickstart -o results.csv
@@ -227,8 +229,8 @@ def export(
     With -o study.zip, it writes the records, configuration and code as one small file, without parameters. gs.load,
     table, compare and report read it.
 
-    With FOLDER, it writes the model of the best run that matches --run, with its tokenizer and label names: an adapter
-    of peft, a model of transformers or timm, or a state dict. This imports the classes that the results name.
+    With FOLDER, it writes the model of the best run that matches --run, with its tokenizer and label names: a PEFT
+    adapter, a transformers or timm model, or a state dict. This imports the classes named in the results.
     """
     from gossipsim.results import export as write
     from gossipsim.results import load
@@ -262,7 +264,7 @@ def compare(
     a: Annotated[
         Path,
         typer.Argument(
-            help="Reference: an experiment directory (exp_0001), or a workflow directory for the one used last."
+            help="Reference: an experiment directory (exp_0001), or a workflow directory for its last used experiment."
         ),
     ],
     b: Annotated[Path, typer.Argument(help="Experiment or workflow directory to compare with A.")],
@@ -282,17 +284,17 @@ def compare(
     ] = False,
     tolerance: Annotated[float, typer.Option(min=0, help="Allowed regression per cell.")] = 0.0,
     allow_subset: Annotated[
-        bool, typer.Option("--allow-subset", help="Let B pass with only some of the cells of A, and no others.")
+        bool, typer.Option("--allow-subset", help="Let B pass if its cells are a subset of the cells of A.")
     ] = False,
 ) -> None:
     """Compare two experiments cell by cell: gossipsim compare workflow/quickstart/exp_0001 workflow/quickstart/exp_0002
 
     The table shows, for each cell, the difference B - A of the metric's last value with its 95% confidence interval and
     p-value (paired by seed), and how many runs end with bitwise identical parameters. Below it, differences in
-    configuration and versions are listed. Tuned methods are compared by their winners. A cell is worse if it has
-    lost seeds, or declined significantly beyond the tolerance, with Holm's correction for the number of cells. A
-    decline that cannot be tested also fails the gate, and so does a cell of A without a counterpart. To try the
-    example, run `gossipsim run quickstart` twice first.
+    configuration and versions are listed. Tuned methods are compared by their best candidates. A cell is worse if some
+    of its seeds no longer have a result, or if its metric declined significantly beyond the tolerance, with Holm's
+    correction for the number of cells. A decline that cannot be tested also fails --fail-on-regression, and so does a
+    cell of A without a counterpart. To try the example, run `gossipsim run quickstart` twice first.
     """
     from gossipsim.results import load
     from gossipsim.results.cells import name_metric
@@ -453,8 +455,8 @@ def cite(
 ) -> None:
     """Print the BibTeX entries to cite for a run: gossipsim cite workflow/quickstart > references.bib
 
-    The entries cover strategy, optimizer, feasible set, topology, weights, compression, partition, data and software,
-    as far as the run used them. Only files are read.
+    The entries cover the strategy, optimizer, feasible set, topology, weights, compression, partition, data and
+    software that the run used. The command only reads files.
     """
     from gossipsim.config import ConfigError
     from gossipsim.report.citations import cite, read_run_specs
@@ -486,12 +488,12 @@ def animate(
     output: Annotated[
         Path | None,
         typer.Option(
-            "-o", "--output", help="File to write: .gif or .mp4. Default: a .gif in the experiment's folder animations."
+            "-o", "--output", help="File to write: .gif or .mp4. Default: a .gif in the experiment's animations folder."
         ),
     ] = None,
     run: Annotated[
         str | None,
-        typer.Option("--run", help="Words that select a run of the experiment by its labels, e.g. 'Adam ring seed_1'."),
+        typer.Option("--run", help="Labels of the run to animate, e.g. 'Adam ring seed_1'."),
     ] = None,
     metric: Annotated[str | None, typer.Option(help="Metric to plot in the upper panel, e.g. train_loss.")] = None,
     value: Annotated[

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 def new(
     kind: Annotated[
-        Kind, typer.Argument(help="experiment, strategy, optimizer, task, topology or partition.", metavar="KIND")
+        Kind,
+        typer.Argument(
+            help="What to create: experiment, strategy, optimizer, task, topology or partition.", metavar="KIND"
+        ),
     ],
     name: Annotated[
         str, typer.Argument(help="Name of the experiment, or of the class (MyGossip) or its module (my_gossip).")
@@ -31,8 +34,8 @@ def new(
     """Create an experiment file, or a component with tests and an example: gossipsim new strategy MyGossip
 
     `gossipsim new experiment my_first` writes my_first.json; start it with `gossipsim run my_first`. Components need no
-    registration: an experiment refers to a class by its import path, e.g. my_gossip.MyGossip, and its own folder is
-    searched first.
+    registration: an experiment refers to a class by its import path, e.g. my_gossip.MyGossip, and the experiment's
+    folder is searched first.
     """
     with exit_on_error(ValueError, OSError):
         written = write_starting_files(kind, name, folder, force=force)
@@ -57,7 +60,7 @@ def topology(
     weights: Annotated[
         str | None,
         typer.Option(
-            help="Class path of the mixing weights.", show_default="Metropolis-Hastings, or those of the topology"
+            help="Class path of the mixing weights.", show_default="Metropolis-Hastings, or the topology's own"
         ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
@@ -133,7 +136,7 @@ Document = Literal["experiment", "task", "models", "optimizers"]
 
 def schema(
     of: Annotated[
-        Document, typer.Option(help="Kind of file: an experiment, or task, models or optimizers of a task directory.")
+        Document, typer.Option(help="Kind of file: an experiment, or one of the three files in a task directory.")
     ] = "experiment",
 ) -> None:
     """Print the JSON Schema of a config file, for completion in editors: gossipsim schema > experiment.schema.json"""
@@ -143,7 +146,7 @@ def schema(
 
 
 def doctor() -> None:
-    """Show versions, cores, GPUs and folders of this machine, e.g. for a bug report: gossipsim doctor"""
+    """Show this machine's package versions, cores, GPUs and folders, e.g. for a bug report: gossipsim doctor"""
     from gossipsim.execution.environment import describe_resources
 
     console = Console()
