@@ -37,9 +37,6 @@ from gossipsim.world.transport import Begin, Messages, Meter, Transfer
 
 T = TypeVar("T")
 
-_Post = Callable[[list[torch.Tensor], int, int], Any]
-"""`send` or `recv` of a process group: tensors, peer and tag -> the pending operation."""
-
 _MAIN_TAG, _SIDE_TAG, _CONTROL_TAG, _UNUSED_TAG, _MAIL_TAG = range(5)
 _CHANNEL_TAGS = {"records": 5, "polls": 6}
 
@@ -185,9 +182,8 @@ class GroupTransport:
 
     def _post_messages(self, sends: Messages, receives: Messages, tag: int) -> Transfer:
         works: list[tuple[Any, int]] = []
-        ahead = self._ahead or self._gloo
         for peer, tensor in receives:
-            self._post_pieces(_Message(peer, tensor, works), ahead.recv, self._gloo.recv, tag)
+            self._receive_over_gloo(_Message(peer, tensor, works), tag)
         outgoing = [_Message(peer, tensor, works) for peer, tensor in sends]
         if tag == self._tag and self._held_sends is not None:
             self._held_sends += outgoing
@@ -199,17 +195,30 @@ class GroupTransport:
 
     def _post_sends(self, sends: Sequence[_Message], tag: int) -> None:
         """Serves the peers from the one after this rank. In one order for all, messages would queue at a receiver."""
-        ahead = self._ahead or self._gloo
         for message in sorted(sends, key=lambda message: (message.peer - self.rank) % self.size):
-            self._post_pieces(message, ahead.send, self._gloo.send, tag)
+            self._send_over_gloo(message, tag)
 
-    def _post_pieces(self, message: _Message, post_head: _Post, post_piece: _Post, tag: int) -> None:
+    def _send_over_gloo(self, message: _Message, tag: int) -> None:
+        """Starts to send one message, like `dist.isend`. The peer may have posted a buffer for its head already."""
         name = self._names[message.peer]
         head, *pieces = _split_into_pieces(message.tensor)
+        head_group = self._ahead or self._gloo
         try:
-            message.works.append((post_head([head], message.peer, tag), name))
+            message.works.append((head_group.send([head], message.peer, tag), name))
             for piece in pieces:
-                message.works.append((post_piece([piece], message.peer, tag), name))
+                message.works.append((self._gloo.send([piece], message.peer, tag), name))
+        except RuntimeError as error:
+            raise to_peer_lost(error, name) from error
+
+    def _receive_over_gloo(self, message: _Message, tag: int) -> None:
+        """Starts to receive one message, like `dist.irecv`, in the pieces in which it is sent."""
+        name = self._names[message.peer]
+        head, *pieces = _split_into_pieces(message.tensor)
+        head_group = self._ahead or self._gloo
+        try:
+            message.works.append((head_group.recv([head], message.peer, tag), name))
+            for piece in pieces:
+                message.works.append((self._gloo.recv([piece], message.peer, tag), name))
         except RuntimeError as error:
             raise to_peer_lost(error, name) from error
 

@@ -89,7 +89,9 @@ class World:
         """
         outgoing = [(peer, X[rows]) for peer, rows in sends]
         self.exchanged_bytes += sum([part.nbytes for _, part in outgoing])
-        return IncomingRows(self.transport, X, outgoing, receives, self._unfinished)
+        incoming = IncomingRows(self.transport, X, outgoing, receives, self._unfinished)
+        incoming.send_and_receive()
+        return incoming
 
     def send_together(self) -> AbstractContextManager[None]:
         """A context for several calls of :meth:`begin`, and nothing else. Their messages leave as one batch."""
@@ -273,7 +275,8 @@ def _to_tensor(content: bytes) -> torch.Tensor:
 class IncomingRows:
     """Rows in transit from other processes.
 
-    Either take them as a tensor with :meth:`wait`, or read them at their :meth:`addresses` and :meth:`release` them.
+    :meth:`send_and_receive` starts the exchange. Then either take the rows as a tensor with :meth:`wait`, or read them
+    at their :meth:`addresses` and :meth:`release` them. Waiting starts the exchange if the caller has not.
 
     Args:
         unfinished: A list that holds this object while its transfer is pending.
@@ -287,32 +290,42 @@ class IncomingRows:
         receives: Sequence[tuple[int, int]],
         unfinished: list[IncomingRows] | None = None,
     ) -> None:
+        self._transport = transport
         self._like = X
+        self._unsent: Messages | None = sends
         self._receives = receives
         self._unfinished = [] if unfinished is None else unfinished
         self._row_bytes = X.shape[1] * X.element_size()
         self._loan: Loan | None = None
         self._transfer: Transfer | None = None
         self._halo: torch.Tensor | None = None  # the received rows in this process's memory
+        if not sends and not receives:
+            self._unsent = None
+            self._halo = X.new_empty(0, X.shape[1])
+
+    def send_and_receive(self) -> None:
+        """Hands the outgoing rows to the transport, and posts the receives. Does not wait, and acts only once."""
+        sends = self._unsent
+        if sends is None:
+            return
+        self._unsent = None
 
         # If the senders' memory is accessible, the kernel reads the rows there, which saves a copy of each.
-        has_messages = bool(sends or receives)
-        if has_messages and X.device.type == "cpu":
-            announced = [(peer, count * self._row_bytes) for peer, count in receives]
-            self._loan = transport.lend(sends, announced)
+        if self._like.device.type == "cpu":
+            announced = [(peer, count * self._row_bytes) for peer, count in self._receives]
+            self._loan = self._transport.lend(sends, announced)
         if self._loan is not None:
             return
 
         # Otherwise each peer's message fills its part of one matrix.
-        self._halo = X.new_empty(sum([count for _, count in receives]), X.shape[1])
-        if has_messages:
-            expected = []
-            start = 0
-            for peer, count in receives:
-                expected.append((peer, self._halo[start : start + count]))
-                start += count
-            self._transfer = transport.begin(sends, expected)
-            self._unfinished.append(self)
+        self._halo = self._like.new_empty(sum([count for _, count in self._receives]), self._like.shape[1])
+        expected = []
+        start = 0
+        for peer, count in self._receives:
+            expected.append((peer, self._halo[start : start + count]))
+            start += count
+        self._transfer = self._transport.begin(sends, expected)
+        self._unfinished.append(self)
 
     @classmethod
     def there(cls, halo: torch.Tensor) -> IncomingRows:
@@ -323,6 +336,7 @@ class IncomingRows:
 
     def wait(self) -> torch.Tensor:
         """Waits for the rows, and returns them as (h, d), ordered by peer."""
+        self.send_and_receive()
         if self._halo is None:
             # The rows are on loan, and the caller wants to keep them.
             rows = sum(count for _, count in self._receives)
@@ -339,6 +353,7 @@ class IncomingRows:
 
     def addresses(self) -> Addresses:
         """Waits for the rows, and returns their addresses (h,), ordered by peer. Valid until :meth:`release`."""
+        self.send_and_receive()
         if self._loan is None:
             halo = self.wait()
             first = halo.data_ptr()

@@ -6,6 +6,7 @@ import hashlib
 import json
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -14,7 +15,7 @@ from hypothesis import strategies as st
 
 from gossipsim.mixing import Mix
 from gossipsim.network import Network, exponential, ring, star
-from gossipsim.world import Ranks, World, blocks, wait_for_ranks
+from gossipsim.world import IncomingRows, Ranks, World, blocks, wait_for_ranks
 from gossipsim.world.transport import Transport
 
 NODES, D = 7, 301
@@ -173,3 +174,19 @@ def test_packed_nodes_exchange_less_than_they_count() -> None:
         return [world.exchanged_bytes, mix.traffic.bytes_sent]
 
     assert on_ranks(2, work) == [[2 * D * 4, 12 * D * 4]] * 2
+
+
+@pytest.mark.parametrize("start", [IncomingRows.send_and_receive, IncomingRows.wait, IncomingRows.addresses])
+def test_rows_are_sent_once_and_not_by_the_constructor(start) -> None:
+    def echo(sends, receives):
+        receives[0][1].copy_(sends[0][1])
+        return mock.Mock()
+
+    transport = mock.Mock(lend=lambda *_: None, begin=mock.Mock(side_effect=echo))
+    X = torch.tensor([[1.0, 2.0]])
+    incoming = IncomingRows(transport, X, sends=[(1, X)], receives=[(1, 1)])
+    assert transport.begin.call_count == 0
+    start(incoming)
+    assert transport.begin.call_count == 1
+    assert incoming.wait().tolist() == [[1, 2]]
+    assert transport.begin.call_count == 1
