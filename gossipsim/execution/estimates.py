@@ -20,6 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 
+from gossipsim.algorithm import Algorithm
 from gossipsim.algorithm.rounds import RoundRunner
 from gossipsim.builder.devices import choose_probe_device
 from gossipsim.builder.dry_run import build_nodes, start_dry_run
@@ -42,6 +43,8 @@ from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.evaluation_plan import EvaluationPlan, select_evaluated_nodes
 from gossipsim.utils.limits import count_cores
 from gossipsim.world import read_synced_clock, select_gpu, single_thread_mode
+
+Clock = Callable[[], float]
 
 SECONDS_PER_KIND, TOTAL_SECONDS = 2.0, 20.0
 """Maximum time for measuring one kind of run, and all kinds. The current round is always finished."""
@@ -124,42 +127,81 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
         return None
     max_nodes = max(2, MAX_ROW_BYTES // (facts.optimizer.parameters * facts.optimizer.itemsize))
     if max_nodes < algorithm.nodes:
-        # A path works with most strategies.
-        parts = {"topology": "gossipsim.network.path", "weights": "gossipsim.network.MetropolisHastings"}
-        network = {"nodes": max_nodes, **{name: finalize_spec(spec) for name, spec in parts.items()}}
-        smaller = replace(run, network=network)
-        if trainer.budget_option is not None:  # it needs the run's own network
-            params = run.trainer["params"] | {"budget": None, "steps": trainer.steps}
-            smaller = replace(smaller, trainer=run.trainer | {"params": params})
-        measurement = measure_run(smaller, seconds)
+        measurement = measure_run(_shrink_network(run, trainer, max_nodes), seconds)
         return None if measurement is None else measurement.scale_nodes(algorithm.nodes / max_nodes)
-    if rounds_within(algorithm.strategy, LOCAL_STEPS, run.seed) == 0 and hasattr(algorithm.strategy, "local_steps"):
-        algorithm.strategy.local_steps = LOCAL_STEPS
-    clock = time.process_time if trainer.device == "cpu" else partial(read_synced_clock, select_gpu(trainer.device))
+    _shorten_rounds(algorithm, run.seed)
     if trainer.device != "cpu" and (gpu := choose_probe_device(run, select_gpu(trainer.device))) is not None:
         objects, facts = probe(run, gpu)
     with single_thread_mode():
-        started = clock()
-        config = build_node_config(objects, facts)
-        nodes, (train, held_out) = build_nodes(objects, config, range(algorithm.nodes), facts.config.device)
-        runner = start_dry_run(replace(objects, algorithm=algorithm), facts, nodes)
-        max_rounds = min(MAX_ROUNDS, (algorithm.rounds or 1) - 1) if algorithm.is_scheduled else MAX_ROUNDS
-        setup = clock() - started
-        runner.run_round()  # the first is slower and not timed
-        sets = [tensor for pair in (train, *held_out.values()) for tensor in pair]
-        data = sum(tensor.nbytes for tensor in sets)
-        if seconds is None:
-            return Measurement(*nodes.state_bytes(), data, nodes.engine_choice, _count_rounds_per_step(runner))
-        first_step, started, deadline = nodes.step, clock(), time.perf_counter() + seconds / 2
-        for _ in range(max_rounds):
-            runner.run_round()
-            if time.perf_counter() > deadline:
-                break
-        step = (clock() - started) / max(nodes.step - first_step, 1)
-        evaluations = _time_evaluations(objects, nodes, train, held_out, clock)
-        return Measurement(
-            *nodes.state_bytes(), data, nodes.engine_choice, _count_rounds_per_step(runner), setup, step, *evaluations
-        )
+        return _measure_dry_run(replace(objects, algorithm=algorithm), facts, seconds, _choose_clock(trainer.device))
+
+
+def _shrink_network(run: RunSpec, trainer: SupervisedTrainer, nodes: int) -> RunSpec:
+    """The run on a path of fewer nodes. A path works with most strategies."""
+    parts = {"topology": "gossipsim.network.path", "weights": "gossipsim.network.MetropolisHastings"}
+    network = {"nodes": nodes, **{name: finalize_spec(spec) for name, spec in parts.items()}}
+    if trainer.budget_option is None:
+        return replace(run, network=network)
+    params = run.trainer["params"] | {"budget": None, "steps": trainer.steps}  # a budget needs the run's own network
+    return replace(run, network=network, trainer=run.trainer | {"params": params})
+
+
+def _shorten_rounds(algorithm: Algorithm, seed: int) -> None:
+    """Limits the strategy to `LOCAL_STEPS` per round."""
+    if rounds_within(algorithm.strategy, LOCAL_STEPS, seed) == 0 and hasattr(algorithm.strategy, "local_steps"):
+        algorithm.strategy.local_steps = LOCAL_STEPS
+
+
+def _choose_clock(device: str) -> Clock:
+    if device == "cpu":
+        return time.process_time
+    return partial(read_synced_clock, select_gpu(device))
+
+
+def _measure_dry_run(objects: RunObjects, facts: Facts, seconds: float | None, clock: Clock) -> Measurement:
+    """Builds all nodes in this process, and measures their memory. With `seconds`, it also measures their times."""
+    started = clock()
+    config = build_node_config(objects, facts)
+    nodes, (train, held_out) = build_nodes(objects, config, range(objects.algorithm.nodes), facts.config.device)
+    runner = start_dry_run(objects, facts, nodes)
+    setup = clock() - started
+    runner.run_round()  # the first round is slower and not timed
+    data_sets = [train, *held_out.values()]
+    if seconds is None:
+        return _measure_memory(runner, data_sets)
+    step = _time_step(runner, objects.algorithm, seconds / 2, clock)
+    record, evaluation, subset_share, last_share = _time_evaluations(objects, nodes, train, held_out, clock)
+    return replace(
+        _measure_memory(runner, data_sets),
+        setup=setup,
+        step=step,
+        record=record,
+        evaluation=evaluation,
+        subset_share=subset_share,
+        last_share=last_share,
+    )
+
+
+def _measure_memory(runner: RoundRunner, data_sets: list[Pair]) -> Measurement:
+    """A measurement without times."""
+    state, optimizers = runner.nodes.state_bytes()
+    data = sum(tensor.nbytes for pair in data_sets for tensor in pair)
+    return Measurement(state, optimizers, data, runner.nodes.engine_choice, _count_rounds_per_step(runner))
+
+
+def _time_step(runner: RoundRunner, algorithm: Algorithm, seconds: float, clock: Clock) -> float:
+    """The mean time for one step of all nodes, in the rounds that start within `seconds`."""
+    max_rounds = MAX_ROUNDS
+    if algorithm.is_scheduled:  # a schedule is only defined for the rounds of the run, and the first has passed
+        max_rounds = min(MAX_ROUNDS, (algorithm.rounds or 1) - 1)
+    first_step = runner.nodes.step
+    started = clock()
+    deadline = time.perf_counter() + seconds
+    for _ in range(max_rounds):
+        runner.run_round()
+        if time.perf_counter() > deadline:
+            break
+    return (clock() - started) / max(runner.nodes.step - first_step, 1)
 
 
 def _count_rounds_per_step(runner: RoundRunner) -> float:
@@ -167,7 +209,7 @@ def _count_rounds_per_step(runner: RoundRunner) -> float:
 
 
 def _time_evaluations(
-    objects: RunObjects, nodes: Nodes, train: Pair, held_out: dict[str, Pair], clock: Callable[[], float]
+    objects: RunObjects, nodes: Nodes, train: Pair, held_out: dict[str, Pair], clock: Clock
 ) -> tuple[float, float, float, float]:
     """`record`, `evaluation` and the two shares of a :class:`Measurement`, from a part of large data sets."""
     per_shard = math.ceil(EVALUATED_SAMPLES / nodes.world.nodes)
@@ -196,7 +238,7 @@ def _time_evaluations(
     return record, _measure_seconds(evaluate, clock) * total / timed_samples, subset_share, last_share
 
 
-def _measure_seconds(observe: Callable[[], object], clock: Callable[[], float]) -> float:
+def _measure_seconds(observe: Callable[[], object], clock: Clock) -> float:
     """Seconds of the second call, as the first includes one-time work."""
     observe()
     started = clock()
