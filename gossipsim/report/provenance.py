@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from gossipsim.results import Results, read_json, write_text
+from gossipsim.results import Results, Run, read_json, write_text
 from gossipsim.results.reading import load_whole
 from gossipsim.spec import escape_markdown
 
@@ -100,6 +101,13 @@ class Provenance:
 def count_states(results: Results) -> dict[str, int]:
     """How many runs are in each state, most frequent first."""
     return dict(Counter(run.status for run in results.runs).most_common())
+
+
+def list_engines(runs: Iterable[Run]) -> list[str]:
+    """The names of the engines that have computed the steps of these runs. A run can change its engine."""
+    descriptions = [str(record["engine"]) for run in runs for record in run.timing if "engine" in record]
+    # timing.jsonl has the format "name: reason".
+    return list(dict.fromkeys(description.partition(":")[0] for description in descriptions))
 
 
 def format_count(count: int, noun: str) -> str:

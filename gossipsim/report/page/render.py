@@ -28,7 +28,7 @@ from gossipsim.report.page.explorer import MAX_NUMBERS, Explorer, build_explorer
 from gossipsim.report.page.headline import Headline, build_headline
 from gossipsim.report.page.player import build_player
 from gossipsim.report.page.question import describe_question
-from gossipsim.report.provenance import Provenance, count_states, format_count
+from gossipsim.report.provenance import Provenance, count_states, format_count, list_engines
 from gossipsim.report.style import Styles
 from gossipsim.report.tables import (
     TRAIN_SECONDS,
@@ -129,6 +129,7 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance,
         description=str((config or {}).get("description") or ""),
         progress=_describe_progress(results),
         states=count_states(results),
+        engines=list_engines(results.runs),
         tiles=sections.build_tiles(results),
         sections=parts,
         player=film,
@@ -183,6 +184,7 @@ def _load_template() -> Template:
         "number": report_metrics.format_number,
         "final": _format_final_value,
         "plural": format_count,
+        "engines": list_engines,
         "label": label_metric,
         "ink": svg.to_css_color,
         "spread": report_metrics.format_summary,
