@@ -11,6 +11,7 @@ import os
 import platform
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -193,3 +194,13 @@ def test_zombie_process_counts_as_dead() -> None:
     assert other is not None
     assert other.lives() is False
     process.join()
+
+
+def test_dead_holder_is_not_listed(tmp_path: Path) -> None:
+    alive = Process.this()
+    dead = replace(alive, began=alive.began - 1)  # an earlier process with the same ID
+    remote = replace(alive, host="another machine")  # whether it lives is unknown
+    (tmp_path / LOCK_FILE).write_text(
+        "".join(json.dumps(process.as_json()) + "\n" for process in (dead, alive, remote))
+    )
+    assert [holder.process for holder in read_lock_holders(tmp_path)] == [alive, remote]
