@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal
 
 import typer
 
+from gossipsim.cli import CommandWithHints
 from gossipsim.cli.commands.arguments import exit_on_error
 from gossipsim.cli.commands.checks import check_gates, run_check
 from gossipsim.cli.commands.experiments import preview_runs, run_experiment
@@ -90,8 +91,8 @@ def legacy_command(
     --topology ring
 
     The flags are translated to an experiment, which --print-config prints. It is also stored as config.json in the
-    experiment directory, for use with `gossipsim run`. Exit codes are those of `gossipsim run`; with --mode checks, the
-    exit code is 1 if a gate fails.
+    experiment directory, for use with `gossipsim run`. Exit codes are the same as for `gossipsim run`; with --mode
+    checks, the exit code is 1 if a gate fails.
     """
     arguments = {name: value for name, value in locals().items() if value is not None}
     with exit_on_error(ValueError):
@@ -180,7 +181,7 @@ def _build_configs(mode: Mode, flags: Flags, size: Size, arguments: dict[str, An
 def main() -> None:
     """Entry point of `python -m gossipsim.legacy_runner`."""
     app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
-    app.command()(legacy_command)
+    app.command(cls=CommandWithHints)(legacy_command)
     run_app(app)
 
 

@@ -63,7 +63,13 @@ def common(
 
 
 class CommandWithHints(TyperCommand):
-    """A command that adds the remedy to errors of usage, if it takes a configuration and `--set`."""
+    """A command with tidy help. If it takes a configuration and `--set`, its usage errors suggest a fix."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        # typer keeps the line breaks of a docstring, which leaves ragged lines on a narrower terminal.
+        paragraphs = (kwargs.get("help") or "").split("\n\n")
+        self.help = "\n\n".join(paragraph.replace("\n", " ") for paragraph in paragraphs)
 
     def get_params(self, ctx: Any) -> list[Any]:
         return _hide_flag_types(super().get_params(ctx))

@@ -68,6 +68,12 @@ def test_help_shows_no_type_for_flags(place: Workplace, command: str) -> None:
     assert "bool" not in text.lower()
 
 
+def test_paragraphs_of_the_help_have_no_fixed_line_breaks() -> None:
+    for command in typer.main.get_command(app).commands.values():  # type: ignore[attr-defined]
+        assert command.help.split() == command.callback.__doc__.split()
+        assert "\n" not in command.help.replace("\n\n", "")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("arguments", "code", "expected"), [([], 2, "Start here"), (["--help"], 0, "--dry-run")])
 def test_runner_prints_list_and_help_without_torch(arguments: list[str], code: int, expected: str) -> None:
