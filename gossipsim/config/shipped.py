@@ -18,7 +18,7 @@ MAX_SUGGESTIONS = 3
 
 RESULTS_PREFIX = "builtin:"
 
-FIRST_EXPERIMENTS = ("pruning", "quickstart", "first_sweep", "mnist_cnn")
+FIRST_EXPERIMENTS = ("pruning", "quickstart", "digits_topologies", "mnist_cnn")
 """The experiments that a new user should try first."""
 
 FOLDER_HEADINGS = {
