@@ -27,7 +27,7 @@ class Exchange:
         watch: Receives the mixed rows, to check that the mean is preserved; or None.
         by_node: Replaces the weighted sums under an attack or with a robust rule; or None.
         unsent_in: The world in which :meth:`finish` still has to send the rows; or None.
-        kernel: Computes the sums of any columns.
+        kernel: Computes the weighted sums for a range of columns.
     """
 
     plan: MixingPlan
@@ -51,9 +51,9 @@ class Exchange:
     def finish_together(
         world: World, exchanges: Sequence[Exchange], outs: Sequence[torch.Tensor | None]
     ) -> list[torch.Tensor]:
-        """:meth:`finish` for exchanges that have been counted. Their unsent rows travel side by side, part by part."""
+        """:meth:`finish` for exchanges that have been counted. Their unsent rows are sent concurrently, in parts."""
         targets = [exchange._choose_target(out) for exchange, out in zip(exchanges, outs, strict=True)]
-        due: list[Callable[[], None]] = []  # the sums, in the order in which their messages have left
+        due: list[Callable[[], None]] = []  # the sums, in the order in which their messages were sent
         unsent: list[Iterator[Callable[[], None]]] = []
         for exchange, target in zip(exchanges, targets, strict=True):
             if exchange.unsent_in is None:
@@ -74,7 +74,7 @@ class Exchange:
         return list(map(Exchange._complete, exchanges, targets, outs))
 
     def _begin_part(self, mixed: torch.Tensor, part: slice) -> Callable[[], None]:
-        """Sends some columns. Returns the function that waits for those of the neighbors, and adds them."""
+        """Sends a range of columns. Returns a function that waits for the neighbors' columns and sums them."""
         assert self.unsent_in is not None
         arriving = self.unsent_in.begin(self.rows[:, part], self.plan.sends, self.plan.receives)
         return partial(self.kernel, self.plan, self.rows[:, part], arriving, mixed[:, part])

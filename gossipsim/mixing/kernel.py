@@ -3,7 +3,8 @@
     target = weights[first] * source[first];  target = target + weights[k] * source[k]   for k = first + 1, ...
 
 This is the last step of an exchange: :mod:`~gossipsim.mixing.plan` has listed the terms, and the rows of other
-processes are on their way. A matrix product would be shorter, but its bits depend on which rows it multiplies together.
+processes are in transit. A matrix product would be shorter, but its rounding depends on which rows it multiplies
+together.
 
     float32, float64 on a CPU   the machine code of :mod:`gossipsim.native.row_sums`, which rounds as written above
     without machine code        torch, with the same bits
@@ -11,7 +12,7 @@ processes are on their way. A matrix product would be shorter, but its bits depe
     on a GPU                    a sparse product
 
 Rows are processed in blocks of columns that fit into a cache. If rows are replaced by their sums, each block of the old
-ones is copied first. If a sum needs mostly the same rows as the previous one, whole rows are read in place.
+rows is copied first. If a sum needs mostly the same rows as the previous one, whole rows are read in place.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ MAX_IN_PLACE_ROWS = 512
 
 _STRIP_COLUMNS = 64  # blocks are whole strips
 
-# Stands for the addresses of received rows if there are none. Its own address is looked up once, not in every call.
+# Placeholder for the addresses of received rows if there are none. Its address is looked up only once.
 _NO_ADDRESSES = np.zeros(1, dtype=np.int64)
 _NO_ADDRESSES_PTR = get_address(_NO_ADDRESSES)
 
@@ -191,7 +192,7 @@ def combine_with_torch(available: torch.Tensor, terms: list[Term], rows: int) ->
     """The same sums with torch operations: (available rows, d) -> (rows, d)."""
     mixed = available.new_zeros(rows, available.shape[1])
     for k, term in enumerate(terms):
-        # Product and sum are separate operations, so each is rounded. `add_(x, alpha=w)` would give other bits.
+        # Product and sum are separate operations, so each is rounded. `add_(x, alpha=w)` would round differently.
         addend = available.index_select(0, term.sources)
         addend.mul_(term.weights.to(available.dtype))
         # The first term replaces the zeros, since 0.0 + -0.0 would lose the sign.
@@ -207,7 +208,7 @@ def combine_with_torch(available: torch.Tensor, terms: list[Term], rows: int) ->
 
 
 def _combine_on_gpu(plan: MixingPlan, available: torch.Tensor, out: torch.Tensor) -> None:
-    """One kernel for the distinct sums, and one to place them. A dense product would spread a node's NaN to all."""
+    """Computes the distinct sums, then copies them to their rows. A dense product would spread NaN to all nodes."""
     sources, starts, weights, sum_of_row = plan.on_device(available.dtype)
     distinct = torch.nn.functional.embedding_bag(sources, available, starts, mode="sum", per_sample_weights=weights)
     torch.index_select(distinct.to(out.dtype), 0, sum_of_row, out=out)

@@ -1,13 +1,13 @@
 """`mix(X)`: the exchange with neighbors on the graph of the current round, its traffic, and averages over all nodes.
 
-This is all the communication that a strategy has. An operation does two things, which are independent of each other:
+A strategy communicates only through these operations. Each of them does two independent things:
 
-- It computes its result. :mod:`~gossipsim.mixing.plan` says which rows must cross between processes,
+- It computes its result. :mod:`~gossipsim.mixing.plan` lists the rows that must move between processes,
   :class:`~gossipsim.world.World` moves them, and :mod:`~gossipsim.mixing.kernel` adds them up.
 - It counts the messages and the time of the simulated network. These are the same for any number of processes, even
   if no byte has moved.
 
-The graph of the round and the accounts are in the base class, in :mod:`gossipsim.mixing.state`.
+The graph of the round and the traffic counters are in the base class, in :mod:`gossipsim.mixing.state`.
 """
 
 from __future__ import annotations
@@ -37,24 +37,24 @@ from gossipsim.world import IncomingRows, World
 from gossipsim.world.columns import is_long
 
 MAX_TOGETHER = 8
-"""Exchanges that travel at a time. Each has two parts in transit, and shared memory holds 24 messages to a peer."""
+"""Maximum concurrent exchanges. Each has two parts in flight, and shared memory holds 24 messages per peer."""
 
 
 class Mix(MixState):
-    """The messages of a strategy. Every process must make the same calls, in the same order.
+    """The communication operations of a strategy. Every process must make the same calls, in the same order.
 
     The object is callable: `mix(X)` is one exchange with the neighbors; see :meth:`__call__`.
 
     Attributes:
-        nodes: The number N of all nodes.
+        nodes: The total number of nodes, N.
         round: The number t of the current round, from 0.
         seed: The seed of the run.
-        matrix: W_t as a sparse matrix (N, N), after lost messages.
+        matrix: W_t as a sparse matrix (N, N), after message loss.
         present: Boolean mask (N,) of the nodes that are online in this round.
         network: The graphs of all rounds, with `matrix(t)`, `period` and `topology`.
         compress: `network.compression` as a function from rows (n, width) to `Compressed`, which has the decoded
             `rows` and the `nbytes` of one message. Exchanges send a `Compressed` as it is. None without a compressor.
-        compresses: Whether messages are compressed. A single node has none to compress.
+        compresses: Whether messages are compressed. A single node sends no messages.
         clock: The simulated time of all nodes, a `gossipsim.network.Clock`. None unless `network.links` has durations.
     """
 
@@ -75,9 +75,9 @@ class Mix(MixState):
 
         Args:
             out: Rows to write the result to. They may be X.
-            mask: Boolean (n, width). The result is that for `X * mask`, but only the entries in the mask travel, with
-                their positions: 4 bytes each, or one bit per entry of the row if that is less.
-            compress: Whether `network.compression` applies. False suits weights and counts.
+            mask: Boolean (n, width). The result is the same as for `X * mask`, but only the entries in the mask are
+                sent, with their positions: 4 bytes each, or one bit per entry of the row if that is less.
+            compress: Whether `network.compression` applies. Pass False for weights and counts.
         """
         state = self.get_round_state()
         if mask is not None:
@@ -95,7 +95,7 @@ class Mix(MixState):
         return self._begin(X, overlaps=False, compress=compress).finish(out)
 
     def _is_plain_sum(self, state: RoundState, X: torch.Tensor, out: torch.Tensor | None) -> bool:
-        """Whether an exchange is only the kernel's sums: within this process, with nothing to simulate or to check.
+        """Whether an exchange reduces to a weighted sum within this process, with nothing to simulate or check.
 
         Small models would otherwise spend more time on an :class:`Exchange` than on their gradients.
         """
@@ -106,7 +106,7 @@ class Mix(MixState):
             return False
         if self.clock is not None or self.compress is not None or self.byzantine is not None:
             return False
-        # The kernel needs contiguous rows. Whether it can write to any other `out` is for an Exchange to find out.
+        # The kernel needs contiguous rows. Any other `out` needs the checks of an Exchange.
         return (out is None or out is X) and X.stride(1) == 1
 
     def update(self, X: torch.Tensor) -> None:
@@ -119,8 +119,8 @@ class Mix(MixState):
     def disagreement(self, X: torch.Tensor | Compressed) -> torch.Tensor:
         """Row i is the sum over j of W_t[i, j] (x_i - x_j): (n, width) -> (n, width), for any width.
 
-        On paper, that is `X - mix(X)`, and it has the same messages, bytes and simulated time. But it is exactly zero
-        where neighbors agree, so a strategy can add it up over many rounds without adding up rounding errors.
+        Mathematically, this is `X - mix(X)`, and it has the same messages, bytes and simulated time. But it is exactly
+        zero where neighbors agree, so a strategy can sum it over many rounds without accumulating rounding errors.
 
         With compression, these are the differences of the decoded messages. Under attack, or if a row of W_t does not
         sum to one, the result is computed as `X - mix(X)`.
@@ -160,12 +160,12 @@ class Mix(MixState):
         out: Sequence[torch.Tensor | None] | None = None,
         compress: Sequence[bool] | None = None,
     ) -> list[torch.Tensor]:
-        """`[mix(X) for X in messages]` in one latency, on real links and in simulated time.
+        """`[mix(X) for X in messages]` with the latency of a single exchange, on real links and in simulated time.
 
         Args:
-            messages: Rows (n, width) of any widths and types. The first ones may be results of :meth:`begin`.
+            messages: Rows (n, width) of any widths and types. The leading messages may be results of :meth:`begin`.
             out: For each message, None or the rows to write its result to. They must not be another message.
-            compress: For each message, whether `network.compression` applies. Default: to all.
+            compress: For each message, whether `network.compression` applies. Default: True for all.
         """
         out = [None] * len(messages) if out is None else out
         compress = [True] * len(messages) if compress is None else compress
@@ -193,16 +193,16 @@ class Mix(MixState):
         return results
 
     def _waits_for_network(self) -> bool:
-        """Whether each exchange in turn would cost a real latency."""
+        """Whether sequential exchanges would each pay the latency of a real network."""
         return self.world.transport.uses_network
 
     def _begin(self, X: torch.Tensor | Compressed, *, overlaps: bool, compress: bool = True) -> Exchange:
-        """Decides what travels and which matrix applies to it, and starts the exchange."""
+        """Decides what to send and which matrix to apply, and starts the exchange."""
         state = self.get_round_state()
         W = state.delivery.W
         departures = self._read_departures()
 
-        # Now and then, the mean of the rows is compared before and after. Forged messages would not preserve it.
+        # Periodically check that the exchange preserves the mean. Forged messages would not preserve it.
         watched = None
         if self.byzantine is None and self.conservation.is_due(self.round, W):
             watched = _get_rows(X)
@@ -270,7 +270,7 @@ class Mix(MixState):
 
         exchange = Exchange(plan, X, None, onto, count, watch, by_node)
         if isinstance(message, Compressed) and message.payloads is not None:
-            exchange.arriving = receive_rows(self.world, plan, message)  # the payloads travel, and receivers decode
+            exchange.arriving = receive_rows(self.world, plan, message)  # receivers decode the payloads
         elif plan.sends or plan.receives:
             if overlaps or by_node is not None or not (self.world.transport.uses_network or is_long(X)):
                 exchange.arriving = receive_rows(self.world, plan, X)
@@ -345,8 +345,9 @@ class Mix(MixState):
         if peers is not None and to is not None:
             raise ValueError("mix.gather: give `peers` or `to`, not both")
 
-        # Every process counts all traffic, and the host of a peer must send its row. So all learn all choices.
-        edges = None  # those of the graph
+        # Every process counts all traffic, and the host of a peer must send its row. So all ranks need every node's
+        # choice of peers.
+        edges = None  # None stands for the edges of the graph
         if peers is not None:
             edges = Edges.of_choices(share_choices(self.world, "peers", peers))
         elif to is not None:
@@ -384,7 +385,7 @@ class Mix(MixState):
         return self._begin_by(M, X, messages).finish()
 
     def by_each(self, matrices: Sequence[Matrix], rows: Sequence[torch.Tensor]) -> Iterator[torch.Tensor]:
-        """Yields `by(M, X)` for matrices that divide the edges among them. They travel and count as one exchange."""
+        """Yields `by(M, X)` for matrices that partition the edges. They are sent and counted as one exchange."""
 
         def begin(k: int) -> Exchange:
             return self._begin_by(matrices[k], rows[k], messages=0 if k else None)
@@ -416,12 +417,13 @@ class Mix(MixState):
         Args:
             weights: See :meth:`to_server`.
             collective: The all-reduce algorithm, for traffic and time. Default: every node sends its row to all others.
-                Only "server" can sum compressed rows, so with compression the others mean the default.
+                Only "server" can sum compressed rows, so with compression the other algorithms fall back to the
+                default.
         """
         if not isinstance(G, Compressed):
             mean = self._all_reduce(G, self.present, weights, collective)
         elif collective == "server":
-            # Only the way there is compressed, so the two directions are counted apart.
+            # Only the uplink is compressed, so the two directions are counted separately.
             mean = self.to_server(G, self.present, weights)
             mean = self.from_server(mean, self.present)
         else:
@@ -441,7 +443,7 @@ class Mix(MixState):
     def _all_reduce(
         self, X: torch.Tensor | Compressed, mask: Mask, weights: Weights | None, collective: Collective | None
     ) -> torch.Tensor:
-        """The mean (d,) of the nodes in a mask (N,). `collective` changes only the simulated cost, never the bits."""
+        """The mean (d,) of the nodes in a mask (N,). `collective` changes only the simulated cost, not the result."""
         self._charge_all_reduce(mask, _count_bytes(X), collective)
         return self._prepare_average(X, mask, weights).among_all(self.world.collectives)
 
@@ -511,7 +513,7 @@ class Mix(MixState):
         Args:
             x: A vector, or the result of `nodes.compress_answer`, which counts with its compressed size.
             buffers: Also send the server's buffers, such as the statistics of BatchNorm, which replace the nodes' own.
-            extra_bytes: Further bytes of each message, for traffic and time.
+            extra_bytes: Additional bytes per message, for traffic and time.
         """
         taking_part = taking_part & self.present
         if buffers:
@@ -534,7 +536,7 @@ class Mix(MixState):
     def through_server(self, X: torch.Tensor, taking_part: Mask, *, extra_bytes: int = 0) -> torch.Tensor:
         """:meth:`to_server` and back to the same nodes: (n, d) -> the mean (d,).
 
-        If X is `nodes.X` itself, buffers such as the statistics of BatchNorm travel with it and are averaged, as in
+        If X is `nodes.X` itself, buffers such as the statistics of BatchNorm are sent with it and are averaged, as in
         FedAvg. A strategy that passes `extra_bytes` handles them itself.
         """
         if not extra_bytes and self.server_buffers is not None and self.server_buffers.is_model(X):
@@ -573,7 +575,7 @@ class Mix(MixState):
             if self.server_collective is not None:
                 self._charge_all_reduce(taking_part, nbytes, self.server_collective, departures)
                 return wait()
-            self.traffic.count(2 * int(taking_part.sum()), nbytes)  # there and back
+            self.traffic.count(2 * int(taking_part.sum()), nbytes)  # uplink and downlink
             if self.clock is not None:
                 self.clock.through_server(taking_part, nbytes, departures)
             return wait()
@@ -596,7 +598,7 @@ class Mix(MixState):
         return ServerCombiner(own, self.byzantine, rule, attack_draws, model)
 
     # Over a real network, keeping all processes up to date costs traffic that the algorithm does not have. These two
-    # postpone it until a record needs it.
+    # methods postpone the update until a record needs it.
 
     def serve_participants_only(self, X: torch.Tensor, x: torch.Tensor, *state: torch.Tensor) -> None:
         """Saves traffic between records: the server's state is sent only to the processes that need it.
@@ -607,12 +609,12 @@ class Mix(MixState):
         Args:
             X: The hosted rows, which hold `x` unless their nodes are working.
             x: The server's model (d,).
-            state: Its further vectors.
+            state: The server's other state vectors.
         """
         self._served = (X, x, *state)
 
     def _update_from_server(self) -> None:
-        """Brings the server's state to all processes, and its model to the idle nodes. Collective."""
+        """Sends the server's state to all processes, and its model to the idle nodes. Collective."""
         assert self._server_rank is not None
         X, x, *state = self._served
         for vector in (x, *state):

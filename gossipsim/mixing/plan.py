@@ -1,11 +1,11 @@
 """The work of one process for one mixing matrix: the rows it sends and receives, and the sums it computes.
 
-Entry (i, j) of W says that node i needs the row of node j. Every process knows all of W, so it can tell by itself what
-to send and what will arrive. On a ring of six nodes, the process that hosts nodes 0 to 2 has this plan:
+Entry (i, j) of W says that node i needs the row of node j. Every process knows all of W, so it can work out locally
+what to send and what will arrive. On a ring of six nodes, the process that hosts nodes 0 to 2 has this plan:
 
     sends      its rows 0 and 2, to the other process
     halo       nodes 3 and 5, whose rows it receives
-    positions  0 1 2 for its own rows, and 3 4 for the received ones
+    positions  0 1 2 for its own rows, and 3 4 for the received rows
     sums       node 0 adds positions 0 1 4, node 1 adds 0 1 2, and node 2 adds 1 2 3
 
 The terms of a sum stay in the order of the node IDs, not of the positions, so every layout gives the same bits.
@@ -36,14 +36,14 @@ class MixingPlan:
 
     Attributes:
         rows: Number of hosted rows.
-        starts: Position of the first entry of each hosted row of W; like `positions` and `weights` as in :class:`Sums`.
+        starts: Position of the first entry of each hosted row of W. See :class:`Sums` for the format.
         positions: Positions of the entries in [hosted rows, received rows].
         weights: Entries of W, float64.
         sends: Rows to send, for :meth:`World.begin`. A row is sent once to each process that needs it.
         receives: Number of rows to receive, for :meth:`World.begin`.
         identity: Whether every hosted node keeps its own row, with weight 1.
-        hosted: Numbers of the hosted messages, which are the columns of W.
-        halo: Numbers of the received messages, ascending.
+        hosted: Indices of the hosted messages, which are the columns of W.
+        halo: Indices of the received messages, ascending.
         device: Device of the rows.
         prepared: Cache of the kernel's arguments by type, width and placement of the rows.
     """
@@ -69,7 +69,7 @@ class MixingPlan:
     # The same sums in three forms: for machine code, for a GPU, and for torch on a CPU.
 
     def sums(self, dtype: torch.dtype) -> tuple[Sums, Sums]:
-        """The distinct sums over [hosted rows, received rows], and copies of them for equal ones.
+        """The distinct sums over [hosted rows, received rows], and the copies that fill in repeated sums.
 
         Sums are equal if a row of W has the same entries as the previous one, as in a complete graph.
         """
@@ -102,7 +102,7 @@ class MixingPlan:
         return distinct, copies
 
     def on_device(self, dtype: torch.dtype) -> list[torch.Tensor]:
-        """Positions, starts and weights of the distinct sums, and the number of each row's sum, as tensors."""
+        """Positions, starts and weights of the distinct sums, and the index of each row's sum, as tensors."""
         if dtype not in self._tensors:
             sums, _ = self.sums(torch.float64)
             sum_of_row = sums.number_rows(self.rows)
@@ -120,7 +120,7 @@ class MixingPlan:
 def build_mixing_plan(W: Matrix, world: World) -> MixingPlan:
     """The plan of this process for W (N, N). Rows without entries give zeros.
 
-    If each node has m different messages, W is (N, N m), and those of node i are its columns from i m on.
+    If each node has m different messages, W is (N, N m), and the messages of node i start at column i m.
     """
     messages_per_node = W.shape[1] // world.nodes
     hosted = range(world.hosted.start * messages_per_node, world.hosted.stop * messages_per_node)
@@ -191,7 +191,7 @@ def _plan_sends(
 
 
 def _select_rows(rows: Integers, device: torch.device) -> RowSelection:
-    """A selection of rows. A single one is a slice, which is ten times as fast as an index."""
+    """A selection of rows. A single row is a slice, which is ten times as fast as an index."""
     if len(rows) == 1:
         return slice(int(rows[0]), int(rows[0]) + 1)
     return torch.from_numpy(rows).to(device, non_blocking=True)
@@ -222,7 +222,7 @@ class Sums:
         return len(self.targets)
 
     def number_rows(self, rows: int) -> Integers:
-        """The number of each row's sum. A row without a sum of its own shares the last one before it."""
+        """The index of each row's sum. A row without a sum of its own shares the preceding sum."""
         return np.searchsorted(self.targets, np.arange(rows), side="right") - 1
 
     @cached_property

@@ -1,9 +1,9 @@
-"""The state behind `mix`: the graph of the current round, its lost messages, and the accounts of traffic and time.
+"""The state behind `mix`: the graph of the current round, its dropped messages, and the traffic and time so far.
 
 The trainer and the exchanges use these members. The operations of strategies are in :mod:`gossipsim.mixing.mix`.
 
-Every process simulates the whole network. Graphs and losses follow from the seed and the round, so all processes have
-the same W, the same traffic and the same clock without exchanging them. Only the plan differs between processes.
+Every process simulates the whole network. Graphs and message drops follow from the seed and the round, so all processes
+have the same W, the same traffic and the same clock without exchanging them. Only the plan differs between processes.
 """
 
 from __future__ import annotations
@@ -52,11 +52,11 @@ class RoundState:
 
     Attributes:
         graph: W as the network defines it.
-        delivery: W after losses, and the number of messages that were sent.
+        delivery: W after message loss, and the number of messages that were sent.
         present: Mask (N,) of the nodes that are online. None: all.
         plan: This process's part of the product with the W of `delivery`.
-        differences: That W - I with its plan, once a compressed exchange has needed them.
-        edges: The result of :meth:`MixState.deliver` for the graph, once it has been needed.
+        differences: W - I for the W of `delivery`, with its plan. Computed by the first compressed exchange.
+        edges: The result of :meth:`MixState.deliver` for the graph, computed on first use.
     """
 
     graph: Matrix
@@ -73,7 +73,7 @@ class RoundState:
 
     @cached_property
     def sent(self) -> Matrix | None:
-        """W among the nodes that are online, before messages were dropped. None if all have arrived."""
+        """W among the nodes that are online, before messages were dropped. None if no message was dropped."""
         if self.delivery.messages == messages(self.delivery.W):
             return None
         return self.graph if self.present is None else among(self.graph, self.present)
@@ -94,11 +94,11 @@ class MixState:
         traffic: Messages and bytes sent so far.
         round: Number of the round, t of W_t. The trainer increments it.
         exchanges: Number of exchanges so far.
-        averaged: Whether a message has ever left the graph, as in an average of all nodes.
+        averaged: Whether a message was ever sent outside the graph's edges, as in an average of all nodes.
         clock: Simulated time of every node, if the links have a clock.
         conservation: Checks that exchanges preserve the mean of all rows.
-        used: Has "weights" once the strategy has used W, "edges" once it has sent along the graph in its own way, and
-            "attack" once messages to a server could be forged.
+        used: Contains "weights" once the strategy has used W, "edges" once it has sent along the graph in its own way,
+            and "attack" once messages to a server could be forged.
         server_buffers: Moves the buffers of the model with the messages of a server. Its class is in the strategies.
         server_collective: The all-reduce that is charged instead of the messages to a server and back.
     """
@@ -140,12 +140,12 @@ class MixState:
 
     @property
     def nodes(self) -> int:
-        """The number N of all nodes."""
+        """The total number of nodes, N."""
         return self.world.nodes
 
     @property
     def compresses(self) -> bool:
-        """Whether the network compresses messages. A single node has none to compress."""
+        """Whether the network compresses messages. A single node sends no messages."""
         return self.compress is not None and self.world.nodes > 1
 
     # The graph of the current round.
@@ -171,7 +171,7 @@ class MixState:
         return online is None or bool(online.all())
 
     def get_round_state(self) -> RoundState:
-        """The state of the current round. Every exchange asks for it, so the last answer is kept."""
+        """The state of the current round. It is cached, because every exchange needs it."""
         if self._cached is not None and (self._is_static or self._cached[0] == self.round):
             return self._cached[1]
         state = self._look_up_round()
@@ -192,7 +192,7 @@ class MixState:
         """The state of the current round, which a periodic network prepares only in its first period."""
         period = self.network.period
         if period is None or self._loses_messages:
-            # No round is like an earlier one, so only the current one is kept.
+            # Rounds do not repeat, so only the current round is cached.
             position = self.round
             if position not in self._rounds:
                 self._rounds.clear()
@@ -203,7 +203,7 @@ class MixState:
         return self._rounds[position]
 
     def _prepare_round(self) -> RoundState:
-        """Draws the losses of the current round, and plans the product with the W that remains."""
+        """Samples the message drops of the current round, and plans the product with the W that remains."""
         W = self.network.matrix(self.round)
         if self.links is not None and self.links.loses:
             delivery = self.links.deliver(W, self.round, self.seed)
@@ -217,13 +217,13 @@ class MixState:
                 return previous
         return RoundState(W, Delivery(W, messages(W)), None, build_mixing_plan(W, self.world))
 
-    # The fate of single messages.
+    # Delivery of individual messages.
 
     def deliver(self, edges: Edges | None) -> tuple[Edges, Edges]:
-        """The edges on which a message is sent in this round, and those on which it arrives.
+        """The edges on which a message is sent in this round, and the edges on which it arrives.
 
         Args:
-            edges: Those that the strategy wants to use. None: the edges of the graph.
+            edges: The edges that the strategy wants to use. None: the edges of the graph.
         """
         state = self.get_round_state()
         if edges is None:
@@ -236,7 +236,7 @@ class MixState:
         return self._apply_links(edges)
 
     def _apply_links(self, edges: Edges) -> tuple[Edges, Edges]:
-        """The edges on which a message is sent, and those on which it arrives."""
+        """The edges on which a message is sent, and the edges on which it arrives."""
         state = self.get_round_state()
         # Nothing is sent to or from an absent node. A dropped message has been sent, and counts as traffic.
         sent = edges
@@ -252,7 +252,7 @@ class MixState:
         attack_draws = partial(draws, self.seed, f"attack {self.exchanges}")
         return Neighborhoods(W, self.world.hosted, self.byzantine, attack_draws, masks)
 
-    # The accounts of traffic and simulated time.
+    # Accounting of traffic and simulated time.
 
     def _record_exchange(self, nbytes: int, departures: Seconds | None = None) -> None:
         """Records an exchange along W_t.
@@ -291,8 +291,10 @@ class MixState:
     # Between rounds: deferred updates and checkpoints.
 
     def catch_up(self) -> None:
-        """Brings the rows of idle nodes, and a server's state, to all processes. Call it before you read them outside
-        of a round's own code. Collective."""
+        """Updates the rows of idle nodes and the server's state on all processes. Collective.
+
+        Call it before reading them outside the strategy's round.
+        """
         update = self._deferred
         self._deferred = None
         if update is not None:
@@ -301,11 +303,11 @@ class MixState:
     @property
     def _can_defer(self) -> bool:
         """Whether updates may wait for :meth:`catch_up`, which only saves traffic on a real network."""
-        # Absent nodes keep their rows, so those must never be out of date.
+        # Absent nodes keep their rows, so the rows must never be out of date.
         return self.defers and self.world.transport.uses_network and not self._loses_messages
 
     def state_dict(self) -> dict[str, Any]:
-        """The state between two rounds. It has no graph and no losses, which follow from the round."""
+        """The state between two rounds. The graph and the message drops follow from the round number."""
         return {
             "round": self.round,
             "exchanges": self.exchanges,

@@ -49,10 +49,10 @@ class StochasticFrankWolfe(RuledOptimizer):
         constraint: Feasible set for all parameters, a list with one set per parameter, or a function of
             (name, shape).
         lr: Learning rate. gamma is `lr` times the factor of `rescale`, clipped to [0, 1].
-        momentum: Weight beta of the previous estimate in [0, 1); 0 disables momentum. Or "4/(t+8)^(2/3)", which is 1 -
-            beta_t in step t = 0, 1, ...
-        rescale: Multiplier of the learning rate. "diameter": 1/D for a set with L2 diameter D; "gradient": ||d||/||x -
-            v||; None: 1.
+        momentum: Weight beta of the previous estimate in [0, 1); 0 disables momentum. Or "4/(t+8)^(2/3)", which is
+            1 - beta_t in step t = 0, 1, ...
+        rescale: Multiplier of the learning rate. "diameter": 1/D for a set with L2 diameter D; "gradient":
+            ||d||/||x - v||; None: 1.
         step_size: A rule as for :class:`~gossipsim.optim.frank_wolfe.FrankWolfe`, except rules that evaluate the
             objective. It replaces `lr` and `rescale`; schedulers then change a factor that starts at 1.
         estimator: "momentum", "nesterov" or "storm", for all groups. "storm" needs a closure and evaluates the gradient

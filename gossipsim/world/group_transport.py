@@ -1,4 +1,4 @@
-"""The transport over torch.distributed: gloo for tensors on the CPU, NCCL for those on GPUs.
+"""The transport over torch.distributed: gloo for tensors on the CPU, NCCL for tensors on GPUs.
 
 gloo matches the messages of each tag in order, independently of other tags. So one group carries several channels:
 
@@ -7,7 +7,7 @@ gloo matches the messages of each tag in order, independently of other tags. So 
     side     1    one per collective   World               likewise, and before the next `begin_collective`
     control  2    training             Team, in own loops  never: each call waits for its messages
     -        3    any                  `disconnect`        never: nothing is sent
-    mail     4    one per peer         ThreadedMailbox     at every pause, by an empty letter
+    mail     4    one per peer         ThreadedMailbox     at every pause, by an empty message
     records  5    one per batch        BackgroundRecords   before an evaluation, a checkpoint or a stop: `flush`
     polls    6    training             Polls               at the next poll, and at the end of a run: `finish`
 
@@ -42,7 +42,7 @@ _CHANNEL_TAGS = {"records": 5, "polls": 6}
 
 MIN_PIECE_BYTES = 1 << 19
 MAX_PIECES = 8
-"""A long message travels in pieces, whose arrival shows that a narrow link works. Each piece costs some time."""
+"""A long message is sent in pieces, whose arrival shows progress on a slow link. Each piece adds some overhead."""
 
 
 class _Message(NamedTuple):
@@ -59,13 +59,13 @@ class GroupTransport:
     Args:
         gloo: A process group, or a backend, that sends tensors on the CPU. No other code may use it.
         device: Device of the rows.
-        watch: Ends the waits for messages on the CPU if the job is stuck. It is closed with the transport.
+        watch: Watchdog that aborts waits for CPU messages if the job is stuck. It is closed with the transport.
         nccl: A process group of the same ranks for tensors on GPUs. Without one, they are copied through the CPU.
-        names: The numbers by which errors call the ranks. Default: their ranks in the group.
+        names: The rank numbers to use in error messages. Default: their ranks in the group.
 
     Attributes:
         before_messages: Hook that runs before this rank sends or receives anything.
-        overlaps_on_gpu: Whether later work of the GPU may run while NCCL's messages travel.
+        overlaps_on_gpu: Whether later GPU work may overlap with NCCL transfers.
     """
 
     def __init__(
@@ -90,7 +90,7 @@ class GroupTransport:
         self._held_sends: list[_Message] | None = None
         self.before_messages: Callable[[], None] = lambda: None
         self.overlaps_on_gpu = True
-        if nccl is not None:  # it needs a collective call first
+        if nccl is not None:  # NCCL needs a collective call first
             run_collective(lambda: dist.all_reduce(torch.zeros(1, device=device), group=nccl))
 
     @property
@@ -117,7 +117,7 @@ class GroupTransport:
         return channel
 
     def open_control_channel(self) -> GroupTransport:
-        """A transport over the same connections, whose messages on the CPU never mix with those of this one."""
+        """A transport over the same connections, with a separate channel for CPU messages."""
         channel = copy.copy(self)
         channel._tag = _CONTROL_TAG
         channel._ahead = None
@@ -162,7 +162,7 @@ class GroupTransport:
 
     @property
     def side_channel(self) -> Begin | None:
-        """Messages with another tag. NCCL has no tags."""
+        """Like :meth:`begin`, with a separate tag. None on a GPU, since NCCL has no tags."""
         return self._begin_aside if self.device.type == "cpu" else None
 
     def _begin_aside(self, sends: Messages, receives: Messages) -> Transfer:
@@ -194,7 +194,7 @@ class GroupTransport:
         return _PendingTransfer(works, self._wait)
 
     def _post_sends(self, sends: Sequence[_Message], tag: int) -> None:
-        """Serves the peers from the one after this rank. In one order for all, messages would queue at a receiver."""
+        """Sends to the next rank first. If all ranks used the same order, messages would queue at one receiver."""
         for message in sorted(sends, key=lambda message: (message.peer - self.rank) % self.size):
             self._send_over_gloo(message, tag)
 
@@ -276,7 +276,7 @@ class GroupTransport:
 
 
 def _split_into_pieces(tensor: torch.Tensor) -> list[torch.Tensor]:
-    """Views of a message. The first one fits into a receive that was posted ahead."""
+    """Splits a message into views. The first view fits into a receive that was posted ahead."""
     if tensor.nbytes <= HEAD_BYTES:
         return [tensor]
     content = tensor.detach().view(-1).view(torch.uint8)
@@ -286,7 +286,7 @@ def _split_into_pieces(tensor: torch.Tensor) -> list[torch.Tensor]:
 
 @dataclass
 class _PendingTransfer:
-    """Pending operations of gloo."""
+    """Pending gloo operations."""
 
     works: Works
     wait_for: Callable[[Works], None]
@@ -297,7 +297,7 @@ class _PendingTransfer:
 
 @dataclass
 class _NcclTransfer:
-    """Pending operations of NCCL. Only the GPU's stream waits for them, and the process runs ahead."""
+    """Pending NCCL operations. Only the GPU's stream waits for them, and the process runs ahead."""
 
     works: list[dist.Work]
 

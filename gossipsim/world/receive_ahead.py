@@ -1,9 +1,9 @@
-"""Receives of gloo that are posted before their messages are known, so that a message costs one latency.
+"""Posts gloo receives before their messages are known, so that a message costs one latency.
 
-gloo sends a message only after the receiver's notice has arrived, which costs a further latency, or two if the receiver
-is late. It accepts a buffer that is larger than the message. So a receiver keeps some buffers posted for each peer that
-has sent before, whatever the graph. The head of a message goes into the oldest one, and is copied from there. The rest
-of a long message is received in place: its notice travels while the head does.
+gloo sends a message only after the receiver's ready notification has arrived, which costs an extra latency, or two if
+the receiver is late. It accepts a buffer that is larger than the message. So a receiver keeps some buffers posted for
+each peer that has sent before, whatever the graph. The head of a message goes into the oldest buffer, and is copied
+from there. The rest of a long message is received in place: its notification is sent while the head is in transit.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ import torch
 from torch import Tensor
 
 HEAD_BYTES = 1 << 18
-"""Size of a buffer. A link with 100 Mbit/s needs 21 ms for it, which is about the latency within a continent."""
+"""Size of a buffer. Sending it takes 21 ms at 100 Mbit/s, which is about the latency within a continent."""
 
 OPEN_RECEIVES = 4
-"""Buffers per peer. A notice then has two rounds to arrive, even if a round has two exchanges."""
+"""Buffers per peer. A notification then has two rounds to arrive, even if a round has two exchanges."""
 
 _TAG_OFFSET = 16
-"""Heads have tags of their own, above those of the channels."""
+"""Message heads have their own tags, above the channels' tags."""
 
 _GUARD_BYTES = 64
-"""A buffer is zero behind its message. These bytes show whether the sender's message was longer than expected."""
+"""Bytes past the message are zero. This many are checked to detect a message that is longer than expected."""
 
 
 class _Buffer(NamedTuple):
@@ -37,9 +37,9 @@ class _Buffer(NamedTuple):
 
 
 class ReceivesAhead:
-    """Has `send` and `recv` like the process group that it wraps, for the heads of messages.
+    """Provides `send` and `recv` like the process group that it wraps, for the heads of messages.
 
-    All ranks must use one for the same messages. Each tag may be used by another thread.
+    All ranks must use this wrapper for the same messages. Each tag may be used by a different thread.
     """
 
     def __init__(self, gloo: Any) -> None:
@@ -76,7 +76,7 @@ class ReceivesAhead:
         return _Buffer(tensor, self._gloo.recv([tensor], peer, tag + _TAG_OFFSET))
 
     def close(self) -> list[tuple[Any, int]]:
-        """Fills the peers' open buffers, since gloo cannot cancel a receive. Returns what to wait for, by peer."""
+        """Fills the peers' open buffers, since gloo cannot cancel a receive. Returns (work, peer) pairs to wait on."""
         filler = torch.zeros(1, dtype=torch.uint8)
         works = [(buffer.work, peer) for (peer, _), posted in self._posted.items() for buffer in posted]
         for peer, tag in self._sent_to:

@@ -2,7 +2,7 @@
 
 The memory is an anonymous file, so it disappears with its processes, however they end. Every process has an outbox in
 it, where it writes a message once for all receivers, which copy it from there. Two semaphores per directed pair of
-processes count the messages sent and copied. Waiting processes sleep, since there can be more of them than cores.
+processes count the messages sent and copied. Waiting processes sleep, since there can be more processes than cores.
 
 Sending never waits. Instead, the end of a transfer waits until the messages of the previous transfer have been copied,
 which bounds the size of the outbox. Direct delivery would wait at least as long, so this adds no deadlocks.
@@ -55,14 +55,14 @@ class SharedMemory:
     """The shared file.
 
     It contains, in this order: its mark, the semaphores and the positions of messages for each pair of processes, the
-    process IDs, whom each process is waiting for, the counters of the watch, and the outboxes.
+    process IDs, the peer that each process waits for, the progress counters, and the outboxes.
 
     Args:
         size: Number of processes.
         file: Descriptor of a file created by another process. Default: create a new one.
 
     Raises:
-        OSError: This system does not support it.
+        OSError: This system does not support shared memory.
     """
 
     def __init__(self, size: int, file: int | None = None) -> None:
@@ -114,7 +114,7 @@ class SharedMemory:
         return self._address + CACHE_LINE_BYTES + 2 * SEMAPHORE_BYTES * (target * self.size + source) + offset
 
     def write_position(self, source: int, target: int, count: int, start: int, nbytes: int) -> None:
-        """Stores the position in the outbox of `source` of its message number `count` to `target`."""
+        """Stores where message number `count` from `source` to `target` lies in the sender's outbox."""
         index = 2 * ((target * self.size + source) * MAX_IN_FLIGHT + count % MAX_IN_FLIGHT)
         self._words[index], self._words[index + 1] = start, nbytes
 
@@ -137,11 +137,11 @@ class SharedMemory:
         return process != 0 and has_ended(process)
 
     def set_awaited_peer(self, rank: int, peer: int | None) -> None:
-        """Stores whom a process is waiting for."""
+        """Stores the peer that a process is waiting for."""
         self._words[self._waits_start + rank] = 0 if peer is None else peer + 1
 
     def find_culprit(self, rank: int) -> int:
-        """The last process in the chain of those that wait for each other, starting with the given one."""
+        """Follows the chain of waiting processes from `rank`, and returns the process at its end."""
         seen: set[int] = set()
         while rank not in seen and (awaited := self._words[self._waits_start + rank]) and not self.has_ended(rank):
             seen.add(rank)
@@ -149,7 +149,10 @@ class SharedMemory:
         return rank
 
     def add_to_counter(self, index: int, amount: int) -> int:
-        """:data:`~gossipsim.world.timeout.SharedCounters`. Where several ranks add, only changes matter: no lock."""
+        """Implements :data:`~gossipsim.world.timeout.SharedCounters`.
+
+        It needs no lock: if several ranks add to a counter, readers only check whether it has changed.
+        """
         if amount:
             self._words[self._counters_start + index] += amount
         return self._words[self._counters_start + index]
@@ -252,8 +255,8 @@ class SharedMemoryTransport:
     Args:
         index: Index of this process.
         names: Ranks of the processes in error messages. Default: their indices.
-        watch: Ends the waits if the job is stuck. Default: one that sees only this process.
-        delay: Seconds by which the waits outlast its timeout.
+        watch: Watchdog that aborts waits if the job is stuck. Default: a watchdog that sees only this process.
+        delay: Extra seconds to wait beyond the watchdog's timeout.
     """
 
     uses_network = False
@@ -428,7 +431,7 @@ class Semaphores:
     """POSIX semaphores in shared memory: a process sleeps until another one posts.
 
     Raises:
-        OSError: This system does not support them.
+        OSError: This system does not support shared semaphores.
     """
 
     def __init__(self) -> None:
@@ -478,7 +481,7 @@ def map_file(file: int, start: int, length: int, *, writable: bool = True) -> in
     """Maps `length` bytes of an open file from `start` on, a multiple of the page size. Returns their address.
 
     Raises:
-        OSError: The system does not allow it.
+        OSError: The mapping failed.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     libc.mmap.restype = ctypes.c_void_p

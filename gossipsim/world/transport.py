@@ -33,7 +33,7 @@ TRANSPORT_NAMES = ("shared", "gloo")
 """Values of GOSSIPSIM_TRANSPORT. "shared" requires shared memory; "gloo" does not use it."""
 
 STOPPED_MESSAGE = "its process is stopped (SIGSTOP)"
-"""The error message for a stopped peer, which would otherwise neither answer nor end."""
+"""The error message for a stopped peer, which would otherwise neither respond nor exit."""
 
 Account = Literal["algorithm", "monitoring"]
 """What bytes were sent for: the exchanges of the strategy, or everything else, such as evaluations."""
@@ -45,7 +45,7 @@ class Transport(Protocol):
     Attributes:
         uses_network: Whether any two processes are connected by a process group. The same on all ranks.
         group: The process group of all ranks if the transport uses the network, otherwise None.
-        side_channel: Like :meth:`begin`, for one further thread whose messages do not mix with the others; or None.
+        side_channel: Like :meth:`begin`, for one additional thread whose messages do not mix with the others; or None.
     """
 
     rank: int
@@ -63,7 +63,7 @@ class Transport(Protocol):
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
         """Starts to send and receive all messages, and returns without waiting.
 
-        Before the transfer has finished, sent tensors must not change, and received ones are undefined. Wait for
+        Before the transfer has finished, sent tensors must not change, and received tensors are undefined. Wait for
         transfers in the order in which they were started.
         """
 
@@ -87,19 +87,19 @@ class Transport(Protocol):
 
 
 class NetworkGroup(Protocol):
-    """What a process group offers to hide the latency of a network."""
+    """The operations of a process group that hide the latency of a network."""
 
     def begin(self, sends: Messages, receives: Messages) -> Transfer:
         """:meth:`Transport.begin` without shared memory, which keeps a copy of each message."""
 
     def send_together(self) -> AbstractContextManager[None]:
-        """A context whose messages on the CPU leave at its end, as if by one `begin`. Do not wait for them in it."""
+        """A context that batches CPU messages and sends them on exit. Do not wait for them inside it."""
 
     def open_channel(self, purpose: Literal["records", "polls"]) -> Transport:
-        """A transport on the CPU over the same connections. Its messages never mix with those of another purpose."""
+        """A CPU transport over the same connections. Its messages are kept separate from other channels."""
 
     def start_receiving_ahead(self) -> None:
-        """From now on, a message on the CPU costs one latency. Collective, with no message in transit."""
+        """Posts receives early, so a CPU message costs one latency. Collective, with no message in transit."""
 
     def stop_receiving_ahead(self) -> None:
         """Ends all open receives. Collective, with no message in transit."""
@@ -142,7 +142,7 @@ class PeerLost(RuntimeError):
         process: Its process ID if it is on this machine, otherwise 0.
         hopeless: Whether that rank will not report its failure itself.
         has_timed_out: Whether the whole job has stopped advancing.
-        symptom: What the message says about that rank.
+        symptom: The part of the error message that describes that rank.
     """
 
     def __init__(
@@ -169,7 +169,7 @@ class Meter:
 
     Attributes:
         sent: Bytes to other processes, by account.
-        over_network: The part of them that went through a process group instead of shared memory.
+        over_network: The sent bytes that went through a process group instead of shared memory.
         account: The account of the next messages.
     """
 
@@ -179,7 +179,7 @@ class Meter:
         self.account: Account = "monitoring"
 
     def charge(self, account: Account) -> _Charge:
-        """A context whose messages count on this account. It can be entered again after it has ended."""
+        """A context whose messages are charged to this account. It can be entered again after it has ended."""
         return _Charge(self, account)
 
     def add(self, nbytes: int, *, over_network: bool, account: Account | None = None) -> None:
@@ -237,7 +237,7 @@ class SingleProcessTransport:
 
 
 class JointTransfer:
-    """Any number of transfers as one, which waits for them in order."""
+    """Combines several transfers, and waits for them in order."""
 
     def __init__(self, *parts: Transfer) -> None:
         self._parts = parts
@@ -272,7 +272,7 @@ def read_requested_transport() -> str | None:
     """The value of GOSSIPSIM_TRANSPORT, one of TRANSPORT_NAMES, or None.
 
     Raises:
-        ValueError: It has another value.
+        ValueError: The variable has an unknown value.
     """
     setting = os.environ.get("GOSSIPSIM_TRANSPORT") or None
     if setting is not None and setting not in TRANSPORT_NAMES:

@@ -1,7 +1,7 @@
 """The World: which of the N rows each of P processes hosts, and all exchanges of rows between them.
 
 Each process hosts a contiguous block of nodes. With one process, every method reduces to an operation on the hosted
-rows, and nothing is sent. That is why no strategy and no engine has a second version for several processes.
+rows, and nothing is sent. Strategies and engines therefore need no separate distributed version.
 
 Above it, :mod:`gossipsim.mixing` decides which rows are needed where. Below it, a :mod:`~gossipsim.world.transport`
 moves tensors between ranks. Methods that send are collective: all processes concerned call them in the same order.
@@ -36,7 +36,7 @@ RowSelection = torch.Tensor | slice
 
 SHORT_TEXT_BYTES = 28
 _TEXT_HEAD = struct.Struct(f"<I{SHORT_TEXT_BYTES}s")
-"""A text's length goes first, so that others can allocate for it. A short one fits in, which saves a round trip."""
+"""Header with a string's length, so that receivers can allocate. A short string fits in it, saving a round trip."""
 
 
 class World:
@@ -60,7 +60,7 @@ class World:
         self._background: BackgroundExchange[Any] | None = None
         self._unfinished: list[IncomingRows] = []  # gloo hangs if the buffer of a pending message is freed
 
-    # Who has what. Nothing is sent.
+    # Placement of nodes. These methods send nothing.
 
     def hosting(self, chosen: NDArray[np.bool_]) -> torch.Tensor:
         """The part of a mask (N,) for the hosted nodes, as (n, 1) to broadcast over rows."""
@@ -75,7 +75,7 @@ class World:
         """This process's share of `items` pieces of work."""
         return blocks(items, self.size)[self.rank]
 
-    # Rows between some processes: gossip.
+    # Point-to-point exchanges of rows, for gossip.
 
     def begin(
         self, X: torch.Tensor, sends: Sequence[tuple[int, RowSelection]], receives: Sequence[tuple[int, int]]
@@ -94,7 +94,7 @@ class World:
         return incoming
 
     def send_together(self) -> AbstractContextManager[None]:
-        """A context for several calls of :meth:`begin`, and nothing else. Their messages leave as one batch."""
+        """A context for several calls of :meth:`begin`, and nothing else. Their messages are sent as one batch."""
         group = self.transport.group
         return nullcontext() if group is None else group.send_together()
 
@@ -109,7 +109,7 @@ class World:
         return self.begin(X, sends, receives).wait()
 
     def exchange_bytes(self, packets: Mapping[int, torch.Tensor], expected: Mapping[int, int]) -> torch.Tensor:
-        """Exchanges messages of different lengths, and returns the received ones, one after the other.
+        """Exchanges messages of different lengths, and returns the received messages, concatenated.
 
         Args:
             packets: Peer -> bytes to send, on the CPU.
@@ -196,7 +196,7 @@ class World:
 
         Args:
             rows: All rows on rank 0, None elsewhere.
-            like: A tensor with their width and dtype.
+            like: A tensor with the width and dtype of the rows.
         """
         X = like.new_empty(len(self.hosted), like.shape[-1])
         sizes = [len(block) * X.shape[1] * X.element_size() for block in self.blocks]
@@ -204,7 +204,7 @@ class World:
         X.view(-1).view(torch.uint8).copy_(share)
         return X
 
-    # Numbers and texts for all processes: records and decisions.
+    # Numbers and strings for all processes: records and decisions.
 
     def all_gather(self, values: torch.Tensor, items: int) -> torch.Tensor:
         """Collects one record per item, in item order: (len(share(items)), k) float64 -> (items, k) everywhere."""
@@ -220,9 +220,9 @@ class World:
         return torch.cat([of_long_ranks, of_short_ranks])
 
     def share_numbers(self, numbers: torch.Tensor) -> NDArray[np.int64]:
-        """Integers (n, k) of the hosted nodes -> those of all nodes (N, k), on every process.
+        """Gathers the integers (n, k) of the hosted nodes into an array (N, k) for all nodes, on every process.
 
-        They serve the bookkeeping of the simulation, so their bytes count as monitoring.
+        They are used for the simulation's bookkeeping, so their bytes count as monitoring.
         """
         if not numbers.shape[1]:
             return np.zeros((self.nodes, 0), dtype=np.int64)
@@ -230,7 +230,7 @@ class World:
             return self.all_gather(numbers.double(), self.nodes).numpy().astype(np.int64)
 
     def agree(self, *numbers: int) -> list[int]:
-        """Rank 0's integers, on every process."""
+        """Broadcasts integers from rank 0."""
         if self.size == 1:
             return list(numbers)
         agreed = torch.tensor(numbers)
@@ -238,7 +238,7 @@ class World:
         return [int(number) for number in agreed]
 
     def all_gather_text(self, text: str) -> list[str]:
-        """Gathers a text from every rank, in rank order (without pickle)."""
+        """Gathers a string from every rank, in rank order (without pickle)."""
         encoded = text.encode()
         heads = [_TEXT_HEAD.unpack(head) for head in self.transport.gather(_pack_head(encoded)).numpy()]
         longest = max(length for length, _ in heads)
@@ -252,7 +252,7 @@ class World:
         return [json.loads(text) for text in self.all_gather_text(json.dumps(value))]
 
     def broadcast_text(self, text: str) -> str:
-        """Rank 0's text, on every process (without pickle)."""
+        """Broadcasts a string from rank 0 (without pickle)."""
         encoded = text.encode()
         head = _pack_head(encoded)
         self.transport.broadcast(head, 0)
@@ -338,7 +338,7 @@ class IncomingRows:
         """Waits for the rows, and returns them as (h, d), ordered by peer."""
         self.send_and_receive()
         if self._halo is None:
-            # The rows are on loan, and the caller wants to keep them.
+            # The rows are still in the senders' memory, so copy them for the caller.
             rows = sum(count for _, count in self._receives)
             self._halo = self._like.new_empty(rows, self._like.shape[1])
             for k, address in enumerate(self.addresses().tolist()):

@@ -415,7 +415,7 @@ def _submit_stages(
     *,
     wait: bool,
 ) -> int:
-    """Submits the runs of an experiment, and those of a study stage by stage. Returns the exit code."""
+    """Submits the runs of an experiment, stage by stage for a tuned study. Returns the exit code."""
     from gossipsim.execution.header import describe_shared_draws, describe_training
     from gossipsim.execution.study import plan_next_stage
     from gossipsim.results import load
