@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import importlib.util
 import os
 import re
@@ -131,6 +132,18 @@ def test_development_page_opens_with_the_fenced_files() -> None:
 def test_development_page_names_only_existing_source_files() -> None:
     named = re.findall(r"`(\w+/[\w/]+\.(?:py|json))`", (ROOT / "docs/development.md").read_text())
     assert [name for name in named if not (ROOT / name).exists() and not (ROOT / "gossipsim" / name).exists()] == []
+
+
+def test_traced_call_names_functions_in_the_files_that_define_them() -> None:
+    section = (ROOT / "docs/development.md").read_text().split("### One call, traced")[1].split("\n## ")[0]
+    rows = re.findall(r"\| `([\w.]+)` \| `([\w/]+)\.py` \|$", section, re.MULTILINE)
+    assert len(rows) == section.count(".py` |") > 0
+    for name, file in rows:
+        scope = ast.parse((ROOT / "gossipsim" / f"{file}.py").read_text())
+        for part in name.split("."):
+            definitions = {node.name: node for node in scope.body if isinstance(node, ast.ClassDef | ast.FunctionDef)}
+            assert part in definitions, f"{file}.py does not define {name}"
+            scope = definitions[part]
 
 
 def test_readme_names_only_existing_files() -> None:
