@@ -10,9 +10,12 @@ import numpy as np
 import pytest
 
 import gossipsim as gs
+from gossipsim.testing.laws import parts_of
+from gossipsim.testing.rounds import states
 from tests import warm
 from tests.docs.blocks import ROOT, blocks
 from tests.docs.test_tutorials import MODULES
+from tests.helpers import config
 
 TUTORIAL = blocks(ROOT / "docs" / "tutorials" / "frank_wolfe.md")
 ACCURACY = "local_test_accuracy_mean"
@@ -54,6 +57,22 @@ def test_sweep_of_the_readme_gives_its_table():
         # Processors round differently, and SGD's high rate amplifies that, most of all after pruning.
         assert np.mean([run.last[ACCURACY] for run in runs]) == pytest.approx(float(of_nodes), abs=0.015)
         assert np.mean([run.last[PRUNED] for run in runs]) == pytest.approx(float(pruned), abs=0.03)
+
+
+def test_gossip_round_of_the_readme_equals_the_default_strategy():
+    (lines,) = [block.text for block in blocks(ROOT / "README.md") if block.language == "py"]
+
+    class Gossip:
+        def init(self, nodes, mix):
+            pass
+
+        def round(self, nodes, mix):
+            exec(lines, {"nodes": nodes, "mix": mix})
+
+    def record_rows(**options):
+        return [nodes.X.tolist() for nodes, _ in states(parts_of(config()), 3, **options)]
+
+    assert record_rows(strategy=Gossip()) == record_rows()
 
 
 def test_tutorial_gives_the_same_bits_with_one_process_per_node():
