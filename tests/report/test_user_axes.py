@@ -91,3 +91,30 @@ def test_an_earlier_log_axis_stays_and_has_no_factor() -> None:
     axes.semilogy([1, 2], [1e-8, 1])
     build_sweep(SGD={1: [2e-5], 2: [3e-5]}).plot(METRIC, x="rate", ax=axes)
     assert (axes.get_yscale(), axes.get_ylabel()) == ("log", "test accuracy")
+
+
+def test_unlabeled_reference_line_takes_no_color() -> None:
+    usual = read_colors(FIRST.plot(METRIC, ax=Figure().subplots()))
+    axes = Figure().subplots()
+    axes.axhline(0.85, color=usual[0])
+    assert read_colors(FIRST.plot(METRIC, ax=axes)) == usual
+
+
+def test_second_experiment_is_named_if_only_the_first_has_an_averaged_model() -> None:
+    axes = FIRST.plot(METRIC, ax=Figure().subplots())
+    axes.set_ylabel(f"{axes.get_ylabel()}, averaged model")
+    replace(FIRST, name="wide").plot(METRIC, ax=axes)
+    assert read_legend(axes) == ["SGD", "Muon", "SGD (wide)", "Muon (wide)"]
+
+
+def test_remaining_ticks_keep_their_names() -> None:
+    axes = FIRST.plot(METRIC, x="optimizer", ax=Figure().subplots())
+    axes.set_xticks([0.5, 1])
+    assert [label.get_text() for label in axes.get_xticklabels()] == ["", "Muon"]
+
+
+def test_theoretical_rate_does_not_squeeze_the_measurements() -> None:
+    axes = Figure().subplots()
+    axes.semilogy([1, 2], [1, 1e-45])
+    build_sweep(SGD={1: [2e-5], 2: [3e-5]}).plot(METRIC, x="rate", ax=axes)
+    assert 1e-7 < axes.get_ylim()[0] < 2e-5

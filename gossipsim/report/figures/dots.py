@@ -75,6 +75,10 @@ class PlaceFormatter(FixedFormatter):
         super().__init__(list(labels.values()))
         self.places = list(labels)
 
+    def __call__(self, x: float, pos: int | None = None) -> str:
+        """The label of the place at x. It does not depend on the tick's index, since the user may remove ticks."""
+        return self.seq[int(x)] if x in range(len(self.seq)) else ""
+
 
 def read_place(cell: Cell, path: str, grid: Grid) -> str:
     """A cell's label on the horizontal axis. Candidates stand under their method."""

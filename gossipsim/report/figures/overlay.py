@@ -14,6 +14,7 @@ from gossipsim.report.figures.axes import apply_axis_config, get_plain_label
 from gossipsim.report.figures.chart import Chart
 from gossipsim.report.figures.dots import PlaceFormatter
 from gossipsim.report.scales import add_margin
+from gossipsim.results.metrics import AVERAGED_MODEL
 
 Side = Literal["x", "y"]
 _SIDES: tuple[Side, ...] = ("x", "y")
@@ -27,10 +28,11 @@ class LegendEntry(NamedTuple):
 
 
 def list_colors(axes: Axes | None) -> frozenset[str]:
-    """The colors of the lines on the axes and in their legend."""
+    """The colors of the curves on the axes and of the legend's entries. An unlabeled `axhline` is neither."""
     if axes is None:
         return frozenset()
-    artists = [*axes.lines, *(entry.handle for entry in _read_entries(axes))]
+    curves = [line for line in axes.lines if line.get_transform() is axes.transData]
+    artists = [*curves, *(entry.handle for entry in _read_entries(axes))]
     return frozenset(to_hex(artist.get_color()) for artist in artists if _read_look(artist))
 
 
@@ -49,9 +51,9 @@ def overlay_chart(
         handles = [*chart.place_handles, *handles]  # the axis names these dots, but not their experiment
         taken |= {str(handle.get_label()) for handle in chart.place_handles}
     earlier_lines = len(axes.lines)
-    earlier_metric = get_plain_label(axes.yaxis)
+    earlier_metric = _read_metric(axes)
     chart.draw({panel: axes})
-    metric = get_plain_label(axes.yaxis)
+    metric_label = get_plain_label(axes.yaxis)
     for side, extent in extents.items():
         _extend_axis(axes, side, extent, was_log=was_log[side])
 
@@ -59,12 +61,17 @@ def overlay_chart(
     explained = [(label, _read_look(handle)) for handle, label in entries]
     handles = [handle for handle in handles if (handle.get_label(), _read_look(handle)) not in explained]
     names = [str(handle.get_label()) for handle in handles]
-    origin = experiment if earlier_metric in ("", metric) else metric
+    origin = experiment if earlier_metric in ("", _read_metric(axes)) else metric_label
     suffix = _choose_suffix(names, taken, origin)
     for line in axes.lines[earlier_lines:]:  # the user may call `legend()` again
         if line.get_label() in names:
             line.set_label(f"{line.get_label()}{suffix}")
     return entries + [LegendEntry(handle, name + suffix) for handle, name in zip(handles, names, strict=True)]
+
+
+def _read_metric(axes: Axes) -> str:
+    """The metric on the vertical axis. Its label names the averaged model only in some experiments."""
+    return get_plain_label(axes.yaxis).removesuffix(f", {AVERAGED_MODEL}")
 
 
 def _choose_suffix(names: Sequence[str], taken: set[str], origin: str) -> str:
@@ -110,6 +117,9 @@ def _read_extent(axes: Axes, side: Side) -> list[float]:
     if not is_autoscaled:
         low, high = sorted(axis.get_view_interval())
         values = np.clip(values, low, high)
+    else:
+        # A theoretical rate can fall below all rounding errors. On a log axis, its end would squeeze the measurements.
+        values = values[(values <= 0) | (values > ends[1] * np.finfo(np.float64).eps)]
     return list(values)
 
 
