@@ -110,3 +110,17 @@ def test_logging_callback_keeps_its_log_and_the_noise_of_the_seeds():
     first, second = minimize(functions=problem.f, grad=problem.grad, callbacks=callbacks, seeds=[0, 1]).runs
     assert first.parameters() != second.parameters()
     assert problem.path == list(range(STEPS + 1))
+
+
+def test_object_of_a_bound_method_keeps_its_records():
+    class Recorder:
+        lowest = np.inf
+
+        def f(self, x):
+            value = ((x - 1) ** 2).sum() / 2
+            self.lowest = min(self.lowest, value)
+            return value
+
+    problem = Recorder()
+    minimize(functions=problem.f, grad=lambda x: x - 1, callbacks=[lambda run: {"lowest": problem.lowest}])
+    assert problem.lowest == 0.25**STEPS / 2
