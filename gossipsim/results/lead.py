@@ -164,6 +164,8 @@ def _lead_with(rank_by: str, cells: Sequence[Cell], lead: Lead) -> Lead:
     if runs and metric.startswith(("val_", "test_")):
         models = _choose_models(runs, metric)
         lead = replace(lead, note=models.note, of_nodes=models.metric if models.averaged else None)
+    elif (default := choose_metric(runs)).metric == metric:  # it says if no node has the model that was measured
+        lead = replace(lead, note=default.note)
     if race is not None and race.sort(cells):
         return replace(lead, target=rank_by, races=[race], cost=None, clock=None)
     return _add_races(lead, cells)

@@ -181,3 +181,10 @@ def test_stored_study_keeps_its_winner_until_it_runs_again(selection, tmp_path):
     assert again.selections[0].chosen.params == gs.load(tmp_path).selections[0].chosen.params == {"lr": 0.5}
     assert again.runs[0].timing == first.runs[0].timing
     assert _join_results([stored, again], assume_equal=False).selections[0].chosen.params == {"lr": 0.05}
+
+
+def test_target_keeps_the_note_that_no_node_has_the_averaged_model(tmp_path, capsys):
+    document = config(strategy="gossipsim.strategies.LocalOnly", targets={"suboptimality": [100]})
+    results = gs.run(document, workflow=tmp_path)
+    assert "belong to the averaged model" in str(results)
+    assert re.search(r"suboptimality \S+ \(averaged model\)", "".join(capsys.readouterr()))

@@ -221,7 +221,10 @@ def _format_ranked_metric(run: Run, rank_by: str | None) -> str:
             name = name.removeprefix(RELATIVE)
         if (value := run.value(name)) is not None:
             text = f"{name} {clamp_rounding_error(value, name, [run]):.4g}"
-            return f"{text} ({AVERAGED_MODEL})" if run.metric(name).is_averaged([run]) else text
+            default = choose_metric([run])
+            if run.metric(name).is_averaged([run]) or (default.metric == name and default.note):
+                return f"{text} ({AVERAGED_MODEL})"
+            return text
     return ""
 
 
