@@ -180,7 +180,9 @@ def read_jsonl(path: Path) -> list[dict[str, Any]]:
                 if not isinstance(record, dict):
                     raise ValueError("not an object")
             except ValueError as error:
-                if len(line) <= _MAX_RECORD_BYTES and not file.read(_MAX_RECORD_BYTES).strip(b"\n"):
+                # A running job may have written the rest of a line by now, so the missing newline decides first.
+                is_last = not line.endswith(b"\n") or not file.read(_MAX_RECORD_BYTES).strip(b"\n")
+                if is_last and len(line) <= _MAX_RECORD_BYTES:
                     break
                 raise ValueError(f"{path}:{len(records) + 1}: damaged record ({error})") from None
             records.append(record)

@@ -161,3 +161,19 @@ def test_read_jsonl_limits_the_length_of_a_record(tmp_path: Path, monkeypatch: p
     path.write_text('{"a": 12}\n')
     with pytest.raises(ValueError, match="longer than"):
         read_jsonl(path)
+
+
+def test_line_that_is_completed_while_it_is_read_is_not_damaged(tmp_path, monkeypatch):
+    path = tmp_path / "steps.jsonl"
+    path.write_text('{"step": 1}\n{"ste')
+    parse = json.loads
+
+    def parse_while_the_job_writes(line):
+        if not line.endswith(b"\n"):
+            with path.open("a") as file:
+                file.write('p": 2}\n')
+        return parse(line)
+
+    monkeypatch.setattr(json, "loads", parse_while_the_job_writes)
+    assert read_jsonl(path) == [{"step": 1}]
+    assert read_jsonl(path) == [{"step": 1}, {"step": 2}]
