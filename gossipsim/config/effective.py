@@ -136,7 +136,7 @@ class EffectiveDocument:
         root = {kind: copy.deepcopy(self._get(part.in_document))}
         applied, skipped = assign_values(root, relevant, scope, ErrorCollector())
         for override in (assignment for assignment in relevant if not assignment.swept):
-            around = [each for each in applied if each.swept and override.parts[: len(each.parts)] == each.parts]
+            around = [outer for outer in applied if outer.swept and override.parts[: len(outer.parts)] == outer.parts]
             yield override, next(reversed(around), None), override.path not in skipped
 
     def _list_unswept(self) -> Iterator[_Place]:

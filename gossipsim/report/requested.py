@@ -279,7 +279,7 @@ def _build_difference_rows(
             size += f" ({remarks.index(each.differs) + 1})"
         labels.append(each.labels)
         texts.append([size, *test])
-    ranking = Contest([base, *(each.cell for each in members)], metric).overall
+    ranking = Contest([base, *(member.cell for member in members)], metric).overall
     entries = [build_entry(cell, ranking) for cell in ranking.cells]
     for names, entry, own in zip(labels, entries, texts, strict=True):
         number = None

@@ -142,10 +142,12 @@ class Styles:
         if taken.isdisjoint(own):
             return self
         used = {slot for slots in self._slots.values() for slot in slots.values()}
-        kept = {slot: color for slot, color in enumerate(own) if slot in used and color not in taken}
-        spare = [color for color in dict.fromkeys([*own, *map(str.lower, PALETTE)]) if color not in kept.values()]
+        free_colors = {slot: color for slot, color in enumerate(own) if slot in used and color not in taken}
+        spare = [
+            color for color in dict.fromkeys([*own, *map(str.lower, PALETTE)]) if color not in free_colors.values()
+        ]
         palette = sorted(spare, key=lambda color: color in taken)
-        for slot, color in kept.items():
+        for slot, color in free_colors.items():
             palette.insert(slot, color)
         return replace(self, palette=palette, inherited=self._slots)
 

@@ -151,7 +151,9 @@ def _read_runs(experiment: StoredExperiment, rows: Sequence[Mapping[str, Any]]) 
                 settings += [(kind, str(digest)[:6]) for digest in digests.values()]
         for path, value in settings:
             experiment.settings.setdefault(path, {})[repr(value)] = value
-    for section in SECTIONS if waiting else ():
+    if not waiting:
+        return
+    for section in SECTIONS:
         known = {_identify_section(row, section) for row in started.values()}
         if any(_identify_section(row, section) not in known for row in waiting):
             experiment.open_sections |= {section, *_DIGESTS}

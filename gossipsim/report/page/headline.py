@@ -177,14 +177,14 @@ def _add_standings(headline: Headline, opening: Opening, standings: Sequence[Sta
         return replace(headline, finding=f"The first figure shows the {label}." if opening.figure else "")
     first = standings[0]
     compared = [standing for standing in standings if standing.ranking.has_direction and not standing.is_on_one_node]
-    shown = sorted(standings[:_MAX_CONDITIONS], key=lambda standing: standing.position)
+    listed_standings = sorted(standings[:_MAX_CONDITIONS], key=lambda standing: standing.position)
     remarks = []
     if len(compared) > 1:
         graphs = build_grid(opening.cells).shorten(TOPOLOGY)
         finding = describe_standings(compared, are_graphs=name_conditions(opening.cells) == [graphs])
         names_significant = sum(standing.is_significant for standing in compared) <= MAX_NAMES
         conditions = []
-        for standing in shown:
+        for standing in listed_standings:
             is_covered = standing.has_lead and not standing.is_on_one_node and not standing.ranking.missed_race
             line = replace(standing, states_chance=not (names_significant and is_covered))
             further = line.list_details() if standing is first else ()
@@ -192,7 +192,9 @@ def _add_standings(headline: Headline, opening: Opening, standings: Sequence[Sta
     else:
         finding = f"With {first.condition}, {first.describe()}" if first.condition else first.describe()
         remarks = list(first.list_details())
-        conditions = [(standing.condition, standing.describe()) for standing in shown if standing is not first]
+        conditions = [
+            (standing.condition, standing.describe()) for standing in listed_standings if standing is not first
+        ]
     subject = f"Values are the {label}."
     if target := find_target(opening.metric, opening.cells[0].runs[0].targets):
         metric, value = target
