@@ -135,10 +135,6 @@ def _link(callbacks: Sequence[Any], functions: Sequence[Any], models: Sequence[A
     linked_objects.update(shared | handles)
     _before_each_run.extend([*_note_state(shared.values()), *variables])
     _after_last_run.extend(_note_state(_select_restored(shared, copied)))
-    # The object of a bound method may keep records, and a list may be a log, such as the path of the iterates.
-    passed = find_objects(problem, lambda value: _is_searched(value) and not inspect.isroutine(value))
-    in_problem = _select_restored(shared, set(passed))
-    _after_last_run.extend(_note_state(value for value in in_problem if not isinstance(value, list)))
 
     # An array that only functions refer to counts as data, not as state.
     with_callbacks = shared.keys() & reach.callbacks.keys()

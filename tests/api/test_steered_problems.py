@@ -124,3 +124,17 @@ def test_object_of_a_bound_method_keeps_its_records():
     problem = Recorder()
     minimize(functions=problem.f, grad=lambda x: x - 1, callbacks=[lambda run: {"lowest": problem.lowest}])
     assert problem.lowest == 0.25**STEPS / 2
+
+
+def test_oracle_keeps_its_counter():
+    class Counting:
+        calls = 0
+
+        def project(self, x):
+            self.calls += 1
+            return x
+
+    oracle = Counting()
+    callbacks = [lambda run: {"calls": oracle.calls}]
+    (run,) = minimize(functions=lambda x: (x**2).sum(), constraint=oracle, callbacks=callbacks).runs
+    assert oracle.calls >= run.last["calls"] >= STEPS
