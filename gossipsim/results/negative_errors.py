@@ -13,6 +13,10 @@ CAUSES = {
 OPTIMUM_TOLERANCE = 1e-6
 """An optimum that is given or computed may be wrong by this share of the first error."""
 
+SIXTH_DIGIT = 5e-6
+MAX_TYPED_SHARE = 1e-4
+"""People copy a minimum as "%g" prints it. That counts as rounding, up to this share of the first error."""
+
 
 def is_clearly_negative(run: RecordedRun, error: str, value: float | None) -> bool:
     """Whether a value of an error is further below zero than rounding explains."""
@@ -42,6 +46,7 @@ def _estimate_tolerance(run: RecordedRun, first_error: float) -> float:
 
     tolerance = ROUNDING * epsilon * max(scale, loss)
     tolerance += OPTIMUM_TOLERANCE * min(scale, loss_scale)  # a distant start makes the optimum no less precise
+    tolerance += min(SIXTH_DIGIT * loss, MAX_TYPED_SHARE * scale)
     if "fw_gap" in run.last and run.last.get("feasibility") != 0:
         # Frank-Wolfe never projects, so the rounding of each step can take it further out of its set.
         tolerance += run.last.get("step", 0) * epsilon * scale

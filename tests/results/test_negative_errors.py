@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 import torch
+from matplotlib.figure import Figure
 
 import gossipsim as gs
 from gossipsim.execution.convergence import warn_about_negative_errors
@@ -56,6 +57,8 @@ def test_neither_the_error_nor_its_cost_marks_the_cell(metric):
         (10.0, -1.8, 1e8, FLOAT64, True),  # a large constant in f
         (10.0, -1.8, 1e8, {}, False),  # which float32 cannot resolve
         (10.0, -4e-7, 3.0, FLOAT64, False),  # a minimum with seven digits
+        (0.7, -4.8e-6, 2.5435252, FLOAT64, False),  # 2.54353
+        (0.7, -7.5e-5, 2.5435252, FLOAT64, True),  # 2.5436
         (0.0, -1e-30, 1e-30, FLOAT64, False),  # a start at the optimum
         (0.0, -0.25, 3.0, {}, True),  # a start at a wrong one
     ],
@@ -78,6 +81,13 @@ def test_figures_do_not_draw_it_as_zero():
     assert results.where(strategy="outside").plot("suboptimality", x="step").get_ylim()[0] < -0.25
     assert results.plot("suboptimality", x="cell").get_ylim()[0] < -0.25
     assert "≤ 0" in [label.get_text() for label in results.plot("suboptimality", x="step").get_yticklabels()]
+
+
+def test_slightly_negative_error_keeps_the_log_axis():
+    results = make_results(raise_optimum(make_decay("outside", 0.9), 1e-4))
+    axes = results.plot("suboptimality", x="step", ax=Figure().subplots())
+    assert axes.get_yscale() == "log"
+    assert "≤ 0" in [label.get_text() for label in axes.get_yticklabels()]
 
 
 @pytest.mark.parametrize("violation", [{}, {"feasibility": 0.5}], ids=["inexact oracle", "outside"])

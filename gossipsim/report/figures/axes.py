@@ -29,6 +29,7 @@ from gossipsim.report.style import MARKERS
 from gossipsim.results.cells import Cell, get_metric, has_negative_error, label_metric
 from gossipsim.results.metrics import COST_AXES
 
+_MIN_VISIBLE_SHARE = 0.01  # of a linear axis: about the width of a line
 _MIN_INTEGER_RANGE = 3  # range of whole numbers from which they have whole ticks
 _WIDE_AXIS_INCHES = 2.0  # inches, of an axis with room for many ticks
 _DIGIT_WIDTH, LABEL_GAP = 0.062, 0.05  # inches, of tick labels
@@ -58,9 +59,10 @@ def scale_vertically(
     axes.set_ylabel(label_metric(metric, cells))
     unit = EngFormatter(unit="B") if get_metric(cells, metric).unit == "bytes" else None
     limits = compute_log_limits(means, values, metric, curves)
-    # A log axis cannot show a negative error. It stays only if other cells need it, and its edge then says so.
+    # A log axis cannot show a negative error. It stays if other cells need it, or if a linear axis would hide the
+    # sign, too. Its edge then says so.
     are_negative = [means.min() < 0 and has_negative_error(cell.complete, metric) for cell in cells if cell.complete]
-    if are_negative and all(are_negative):
+    if are_negative and all(are_negative) and -means.min() > _MIN_VISIBLE_SHARE * means.max():
         limits = None
     if limits:
         lowest, highest = limits
@@ -160,12 +162,16 @@ def label_best_so_far(axes: Axes) -> None:
     axes.set_ylabel(f"{axes.get_ylabel()}, best so far")
 
 
+class ZeroEdgeFormatter(FuncFormatter):
+    """The ticks of a log axis whose lowest tick stands for zero."""
+
+
 def _label_zero_edge(axis: Axis, low: float, label: str) -> None:
     """Labels the edge of a log axis, where the values are drawn that it cannot show."""
     locator, formatter = axis.get_major_locator(), axis.get_major_formatter()
     axis.set_major_locator(FixedLocator([low, *locator()]))
     axis.set_major_formatter(
-        FuncFormatter(lambda value, position: label if value <= low * 1.01 else formatter(value, position))
+        ZeroEdgeFormatter(lambda value, position: label if value <= low * 1.01 else formatter(value, position))
     )
 
 
