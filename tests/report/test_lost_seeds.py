@@ -41,7 +41,7 @@ def draw(results: Results, view: str) -> Axes:
 
 
 def read_crosses(axes: Axes) -> list[float]:
-    return [marks.get_offsets()[0][0] for marks in axes.collections if not marks.get_clip_on()]
+    return [marks.get_offsets()[0][0] for marks in axes.collections if not marks.get_in_layout()]
 
 
 @pytest.mark.parametrize("view", ["plot", "figure", "report"])
@@ -59,6 +59,14 @@ def test_a_method_that_always_diverges_is_named(view: str) -> None:
     axes = draw(build_sweep(SGD={1: [0.5], 2: [0.6]}, Muon={1: [None], 2: [None]}), view)
     colors = {handle.get_label(): handle.get_color() for handle in axes.get_legend().legend_handles}
     assert [text.get_color() for text in axes.texts] == [colors["Muon"]] * 2
+
+
+def test_cross_overlaps_the_frame_but_not_the_next_panel() -> None:
+    axes = draw(build_sweep(SGD=RATES), "plot")
+    cross = axes.collections[-1]
+    assert cross.get_clip_on()
+    assert list(cross.get_clip_box().intervalx) == pytest.approx(axes.bbox.intervalx)
+    assert cross.get_clip_box().y0 < axes.bbox.y0
 
 
 def test_remarks_of_many_methods_are_summed() -> None:

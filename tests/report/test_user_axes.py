@@ -12,6 +12,7 @@ from matplotlib.figure import Figure
 from gossipsim.report.figures import benchmarks
 from tests.report.test_final_values import build_results, read_dots
 from tests.report.test_lost_seeds import METRIC, build_sweep
+from tests.results.in_memory import make_results, make_run
 
 FIRST = build_results({("SGD", "gossip"): [0.9, 0.92], ("Muon", "gossip"): [0.8, 0.82]})
 
@@ -118,3 +119,14 @@ def test_theoretical_rate_does_not_squeeze_the_measurements() -> None:
     axes.semilogy([1, 2], [1, 1e-45])
     build_sweep(SGD={1: [2e-5], 2: [3e-5]}).plot(METRIC, x="rate", ax=axes)
     assert 1e-7 < axes.get_ylim()[0] < 2e-5
+
+
+def test_zero_stays_at_the_labeled_edge() -> None:
+    axes = Figure().subplots()
+    axes.semilogy([1, 2], [100, 1e-30])
+    axes.set_ylim(1e-30, 100)
+    errors = [1, 1e-2, 1e-4, 0, 1e-4, 1e-5]
+    run = make_run(*({"step": step, "suboptimality": error} for step, error in enumerate(errors)))
+    make_results(run).plot("suboptimality", x="step", ax=axes)
+    assert axes.get_yticklabels()[0].get_text() == "≈ 0"
+    assert axes.get_ylim()[1] >= 100

@@ -10,7 +10,7 @@ from matplotlib.lines import Line2D
 from matplotlib.ticker import FixedLocator
 
 from gossipsim.config.models import Axis as AxisConfig
-from gossipsim.report.figures.axes import apply_axis_config, get_plain_label
+from gossipsim.report.figures.axes import ZeroEdgeFormatter, apply_axis_config, get_plain_label
 from gossipsim.report.figures.chart import Chart
 from gossipsim.report.figures.dots import PlaceFormatter
 from gossipsim.report.scales import add_margin
@@ -129,6 +129,9 @@ def _extend_axis(axes: Axes, side: Side, values: Sequence[float], *, was_log: bo
     if not values or isinstance(axis.get_major_formatter(), PlaceFormatter):
         return
     low, high = sorted(axis.get_view_interval())
+    if isinstance(axis.get_major_formatter(), ZeroEdgeFormatter):  # above the edge, zeros would look like values
+        axes.set_ylim(low, max(high, *values))
+        return
     returns_to_log = was_log and axis.get_scale() != "log" and low > 0
     is_log = returns_to_log or axis.get_scale() == "log"
     outside = [value for value in values if not low <= value <= high and (value > 0 or not is_log)]

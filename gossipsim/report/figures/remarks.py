@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import matplotlib as mpl
 import numpy as np
 from matplotlib.axes import Axes
+from matplotlib.transforms import Bbox, TransformedBbox
 
 from gossipsim.report.figures.axes import get_zero_level, measure_width
 from gossipsim.report.figures.frame import NEUTRAL
@@ -72,8 +73,10 @@ def mark_lost_seeds(panels: Mapping[str, Axes], points: Sequence[LostSeeds], met
             remarks[axes] += own
         for remark in remarks[axes]:  # a text can span several numbers, so a cross on the frame marks its own
             look: dict[str, Any] = {"marker": "x", "color": remark.color, "linewidths": scale_line(0.9), "zorder": 3}
-            look |= {"transform": axes.get_xaxis_transform(), "clip_on": False, "in_layout": False}
-            axes.scatter(remark.x, float(remark.is_above), s=scale_marker(3.4) ** 2, **look)
+            look |= {"transform": axes.get_xaxis_transform(), "in_layout": False}
+            cross = axes.scatter(remark.x, float(remark.is_above), s=scale_marker(3.4) ** 2, **look)
+            # It overlaps the frame, but must disappear if the user narrows the axis.
+            cross.set_clip_box(TransformedBbox(Bbox.unit().expanded(1, 2), axes.transAxes))
             axes.update_datalim([(remark.x, 0)], updatey=False)
     write_remarks(remarks)
 
