@@ -14,6 +14,7 @@ from gossipsim.results.cell_names import name_lines
 from gossipsim.results.cells import format_tuned_value, format_tuned_values, get_metric, label_metric
 from gossipsim.results.rivals import METHODS
 from gossipsim.results.selection import read_tuned_number
+from gossipsim.results.targets import parse_cost
 from gossipsim.utils.containers import group_by
 
 T = TypeVar("T")
@@ -261,10 +262,13 @@ def tabulate_winners(results: Results) -> list[list[str]]:
 
 
 def sweep_candidates(results: Results, name: str, metric: str | None = None) -> Results:
-    """The candidates that tune the parameter `name` by this metric or any, as if their tuned values had been swept."""
+    """The candidates that tune the parameter `name` by this metric or any, as if their tuned values had been swept.
+
+    A cost and the metric of its target count as one, since the metric selects for a method that misses the target.
+    """
     runs = []
     for selection in results.selections:
-        if metric not in (None, selection.metric):
+        if metric is not None and _strip_cost(metric) != _strip_cost(selection.metric or ""):
             continue
         for candidate in selection.candidates:
             for run in candidate.cell.runs:
@@ -272,3 +276,8 @@ def sweep_candidates(results: Results, name: str, metric: str | None = None) -> 
                     labels = run.method_labels | {"cell": f"{selection.cell}, {format_tuned_values(candidate.cell)}"}
                     runs.append(replace(run, labels=labels, swept=run.swept | run.tuned_values, tuned=None))
     return replace(results, runs=runs, sources=[])
+
+
+def _strip_cost(name: str) -> str:
+    cost = parse_cost(name)
+    return name if cost is None else cost.metric
