@@ -17,6 +17,7 @@ from gossipsim.results.files import LABELS, read_json
 from gossipsim.results.metrics import Mode
 from gossipsim.results.reading import Results
 from gossipsim.results.statistics import LEVEL, ROUNDING, Comparison, Summary, adjust_holm, compare, compute_p_beyond
+from gossipsim.results.targets import parse_cost
 from gossipsim.spec import is_spec
 from gossipsim.utils.containers import flatten_nested
 
@@ -40,6 +41,7 @@ class CellPair:
         unchanged: whether both have the same seeds, and each has kept its value within the tolerance.
         p_holm: p-value of "the difference is within the tolerance", with Holm's correction for all tested cells.
         cells: the cell of A and the cell of B.
+        target_metric: the metric that is compared instead of a cost, if both cells miss its target; otherwise None.
     """
 
     labels: Labels
@@ -55,6 +57,7 @@ class CellPair:
     unchanged: bool = False
     p_holm: float | None = None
     cells: tuple[Cell, ...] = field(default=(), repr=False)
+    target_metric: str | None = None
 
     @property
     def worse(self) -> bool:
@@ -137,6 +140,8 @@ def compare_experiments(
     cells_b = _index_cells(b)
     common = [labels for labels in cells_a if labels in cells_b]
     pairs = [_compare_cells(labels, cells_a[labels], cells_b[labels], metric, tolerance) for labels in common]
+    if (cost := parse_cost(metric)) and any(pair.a or pair.b for pair in pairs):
+        pairs = [_compare_if_missed(pair, cost.metric, tolerance) for pair in pairs]
     adjusted = adjust_holm([compute_p_beyond(pair.change, tolerance) if pair.change else None for pair in pairs])
     return ExperimentComparison(
         metric,
@@ -193,6 +198,14 @@ def _compare_cells(labels: Labels, a: Cell, b: Cell, metric: str, tolerance: flo
         unchanged,
         cells=(a, b),
     )
+
+
+def _compare_if_missed(pair: CellPair, target_metric: str, tolerance: float) -> CellPair:
+    """Compares a cell without costs by the target's metric. Otherwise it would pass a gate beside the other cells."""
+    if pair.a or pair.b:
+        return pair
+    a, b = pair.cells
+    return replace(_compare_cells(pair.labels, a, b, target_metric, tolerance), target_metric=target_metric)
 
 
 def _drop_seeds(cell: Cell, seeds: set[int]) -> Cell:

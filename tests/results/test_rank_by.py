@@ -7,10 +7,12 @@ import numpy as np
 import pytest
 
 import gossipsim as gs
-from gossipsim.cli.commands.results import _choose_metric
+from gossipsim.cli.commands.results import _choose_metric, _print_comparison
 from gossipsim.execution.launch import make_plan
 from gossipsim.execution.options import Options
+from gossipsim.report.tuning import sweep_candidates
 from gossipsim.results import read_json, write_json
+from gossipsim.results.comparison import compare_experiments
 from gossipsim.results.contest import Contest
 from gossipsim.results.lead import choose_lead
 from gossipsim.results.rank_by import RANKS_BY_TARGET, add_targets
@@ -34,9 +36,9 @@ def list_rows(results):
     return ["".join(row) for row in rows]
 
 
-def tune(lr, rate, **settings):
+def tune(lr, rate, name="a", **settings):
     tuned = {"optimizer": "SGD", "params": {"lr": lr}}
-    return make_decay("a", rate, optimizer=f"SGD(lr={lr})", tuned=tuned, every=1, steps=100, **settings)
+    return make_decay(name, rate, optimizer=f"SGD(lr={lr})", tuned=tuned, every=1, steps=100, **settings)
 
 
 @pytest.mark.parametrize(("cost", "leaders"), [(STEPS, ["fast*", "cheap"]), (BYTES, ["cheap*", "fast"])])
@@ -67,6 +69,13 @@ def test_error_leads_if_no_cell_reaches_the_target():
     results = rank(STEPS, make_decay("far", 0.5, floor=0.1), make_decay("near", 0.9, floor=0.01))
     assert list_rows(results) == ["near*", "far"]
     assert results.best().labels["cell"] == "near"
+
+
+def test_figures_of_tuning_have_all_methods_although_one_misses_the_target():
+    results = rank(STEPS, tune(1, 0.9), tune(2, 0.5), tune(1, 0.9, "b", floor=0.1), tune(2, 0.5, "b", floor=0.2))
+    assert [selection.metric for selection in results.selections] == [STEPS, "suboptimality"]
+    counts = [len(sweep_candidates(results, "lr", metric).runs) for metric in (STEPS, "suboptimality", "distance")]
+    assert counts == [4, 4, 0]
 
 
 def test_tuning_takes_the_cost_or_else_the_error():
@@ -112,6 +121,16 @@ def test_comparison_takes_it_if_both_experiments_agree():
     assert _choose_metric(by_distance, by_steps, None) == "suboptimality"
     missed = rank(STEPS, make_decay("a", 0.5, floor=0.1))
     assert _choose_metric(missed, missed, None) == "suboptimality"
+
+
+def test_comparison_takes_the_error_of_a_cell_that_misses_the_target(capsys):
+    a, b = (rank(BYTES, make_decay("exact", 0.5), make_decay("stalled", 0.5, floor=floor)) for floor in (0.1, 0.2))
+    compared = compare_experiments(a, b, BYTES)
+    assert [pair.change.difference for pair in compared.pairs] == pytest.approx([0, 0.2**2 - 0.1**2])
+    assert "stalled has declined" in compared.failure
+    assert not compare_experiments(b, a, BYTES).failure
+    _print_comparison(compared, BYTES)
+    assert "so its row compares suboptimality" in " ".join(capsys.readouterr().out.split())
 
 
 def test_minimize_takes_the_options_of_views(tmp_path, monkeypatch):

@@ -271,7 +271,7 @@ def compare(
     metric: Annotated[
         str | None,
         typer.Option(
-            help="Metric to compare, e.g. test_accuracy. Default: test_accuracy, or else the first main metric in both."
+            help="Metric to compare, e.g. test_accuracy. Default: rank_by, or else the first main metric in both."
         ),
     ] = None,
     json_: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
@@ -380,7 +380,7 @@ def _print_pairs(console: Console, compared: ExperimentComparison, names: list[s
     """Prints the table with a row for each cell that both experiments have."""
     from gossipsim.results.run_metrics import resolve_metric
 
-    rows = [_format_row(pair, compared.metric) for pair in compared.pairs]
+    rows = [_format_row(pair, pair.target_metric or compared.metric) for pair in compared.pairs]
     if not resolve_metric(compared.metric).is_summary:
         title += ", last value"
     console.print(f"{title}: mean ± standard deviation over complete seeds", markup=False, highlight=False)
@@ -398,7 +398,9 @@ def _print_cell_differences(console: Console, pairs: Sequence[CellPair], names: 
         if len(members) < len(pairs):
             cells = "; ".join(name for name, _ in members)
         print_plain(console, f"B differs from A in {difference} ({cells})")
-    for pair in pairs:
+    for name, pair in zip(names, pairs, strict=True):
+        if pair.target_metric:
+            print_plain(console, f"{name} misses the target in A and in B, so its row compares {pair.target_metric}")
         for part, (in_a, in_b) in pair.classes.items():
             print_plain(console, f"warning: {' · '.join(pair.labels)}: the {part} is {in_a} in A, but {in_b} in B")
 
