@@ -207,13 +207,16 @@ def test_strategy_equals_its_recursion(method: Method, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_strategies_give_the_same_bytes_on_one_two_and_all_processes(tmp_path: Path) -> None:
+@pytest.mark.sampled(0, slow=1)
+@pytest.mark.parametrize("part", range(4))
+def test_strategies_give_the_same_bytes_on_one_two_and_all_processes(part: int, tmp_path: Path) -> None:
+    methods = METHODS[part::4]
     experiment = build_config(METHODS[0].spec, noisy=True)
     experiment["trainer"]["params"]["eval_every"] = None  # every step still has a record
-    optimizers = [build_config(method.spec, noisy=True)["tasks"][0]["optimizers"][0] for method in METHODS]
-    experiment["zip"] = {"strategy": [method.spec for method in METHODS], "optimizer": optimizers}
+    optimizers = [build_config(method.spec, noisy=True)["tasks"][0]["optimizers"][0] for method in methods]
+    experiment["zip"] = {"strategy": [method.spec for method in methods], "optimizer": optimizers}
     alone, *others = (fingerprints(experiment, count, tmp_path / str(count)) for count in (1, 2, N))
-    assert len(alone) == len(METHODS)
+    assert len(alone) == len(methods)
     assert others == [alone, alone]
 
 

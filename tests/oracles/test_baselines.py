@@ -196,14 +196,20 @@ def test_frank_wolfe_strategies_refuse_rules_that_need_the_objective():
 
 @pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("seed", range(3))
-def test_exact_methods_reach_the_optimum_of_cvxpy(seed):
+@pytest.mark.parametrize(
+    ("strategy", "steps", "settings", "problem"),
+    [
+        (PGEXTRA, 200, {"regularizer": regularizers.L1(WEIGHT)}, {"weight": WEIGHT}),
+        (PGEXTRA, 200, {"constraint": constraints.L1(RADIUS)}, {"radius": RADIUS}),
+        (NIDS, 200, {"regularizer": regularizers.L1(WEIGHT)}, {"weight": WEIGHT}),
+        (NIDS, 200, {"constraint": constraints.L1(RADIUS)}, {"radius": RADIUS}),
+        (OPAPC, 250, {}, {}),
+    ],
+)
+def test_exact_methods_reach_the_optimum_of_cvxpy(strategy, steps, settings, problem, seed):
     lasso = Lasso(seed)
-    for strategy in (PGEXTRA, NIDS):
-        regularized = lasso.minimize(strategy(), 200, regularizer=regularizers.L1(WEIGHT))
-        assert np.abs(regularized.parameters() - lasso.solve(weight=WEIGHT)).max() < 1e-7
-        constrained = lasso.minimize(strategy(), 200, constraint=constraints.L1(RADIUS))
-        assert np.abs(constrained.parameters() - lasso.solve(radius=RADIUS)).max() < 1e-7
-    assert np.abs(lasso.minimize(OPAPC(), 250).parameters() - lasso.solve()).max() < 1e-7
+    run = lasso.minimize(strategy(), steps, **settings)
+    assert np.abs(run.parameters() - lasso.solve(**problem)).max() < 1e-7
 
 
 @pytest.mark.sampled(0, slow=1)
