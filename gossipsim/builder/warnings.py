@@ -120,7 +120,7 @@ def _warn_drift(algorithm: Algorithm, facts: Facts) -> Iterator[Issue]:
     if algorithm.steps is not None and algorithm.steps >= MIN_DRIFTING_STEPS and _has_full_batches(facts):
         yield Issue.at(
             "trainer.params.dtype",
-            f"in float32, {algorithm.name} slowly drifts from the optimum: each step shifts its tracked gradient by up "
+            f"in float32, {algorithm.name} can drift from the optimum: each step shifts its tracked gradient by up "
             'to 1e-7 of the first gradient; set it to "float64" to compare small errors',
         )
 

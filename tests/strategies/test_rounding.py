@@ -90,4 +90,4 @@ def test_long_and_precise_run_of_motef_warns_in_float32(name, nodes, options, is
     task = spec("gossipsim.tasks.LogisticTask", samples=30, dim=2)
     trainer = FULL_BATCHES | {"dtype": "float32", "steps": 1000} | options
     (run,) = plan(config(task, nodes=nodes, strategy=spec(f"gossipsim.strategies.{name}"), trainer=trainer)).runs
-    assert any("drifts" in str(issue) for issue in collect_warnings(*probe(run))) == is_warned
+    assert any("can drift" in str(issue) for issue in collect_warnings(*probe(run))) == is_warned
