@@ -29,8 +29,8 @@ CORRECTION = "exact_correction"
 
 
 def init_correction(nodes: Nodes, *, has_own_round: bool) -> None:
-    """Creates the rows C. A subclass with its own `round` may follow the paper's form, so it also gets psi_{-1}."""
-    nodes.rows(CORRECTION)
+    """Sets C to zero. A subclass with its own `round` may follow the paper's form, so it also gets psi_{-1}."""
+    nodes.rows(CORRECTION).zero_()
     if has_own_round:
         nodes.rows("psi")[:] = nodes.X
 
