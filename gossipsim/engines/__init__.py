@@ -27,7 +27,9 @@ The choice of an engine
     support          those that each engine supports
     plans            the candidates
     refusals         why one declines
-    edits            whether built-in code still equals its faster copy
+    edits            whether built-in optimizers still equal their faster copies
+    task_edits       the same for losses, regularizers and metrics
+    digests          the digests that both compare
     trials           compares an engine with PyTorch
     selection        asks them in order
     supervisor       continues in the loop if something unsupported appears

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from gossipsim.data.columns import is_read_on_demand
 from gossipsim.data.problem import Problem
 from gossipsim.engines.layout import restore_buffers
+from gossipsim.engines.task_edits import find_edited_loss
 from gossipsim.utils.torch_private import pytree
 
 
@@ -39,13 +40,15 @@ class LossTerm(NamedTuple):
 def is_mean_over_samples(task: Any, targets: Any) -> bool:
     """Whether the loss of every batch is known to be the mean over its samples.
 
-    That holds for the losses of this package, unless the targets have negative classes, which it ignores. A loss of
-    loaded batches is treated as one, as in an ordinary loop with accumulation.
+    That holds for the unedited losses of this package, unless the targets have negative classes, which it ignores.
+    A loss of loaded batches is treated as one, as in an ordinary loop with accumulation.
     """
     if Problem(task).loads_batches:
         return True
     built_in = type(task).loss_fn.__module__.partition(".")[0] == "gossipsim"
     built_in = built_in and Problem(task).own_loss is None
+    if built_in and ("loss_fn" in vars(task) or find_edited_loss(task)):
+        return False
     if not built_in or targets.is_floating_point():
         return built_in
     if is_read_on_demand(targets):  # too many to read; the next tokens of a text are never negative

@@ -1,27 +1,18 @@
-"""Notices edits of the built-in methods that an engine does not call, because it has a faster copy of them.
+"""Notices edits of the methods of optimizers and sets that an engine replaces with a faster copy.
 
 The tables hold the digest that each method had when its copy was written. A copy is used only while the running method
-has this digest. It covers the functions that the method calls by a global name, but no comments or docstrings, and is
-the same in all versions of Python.
+has this digest.
 
-To keep an edit and the speed, change the copy too, and enter the digest that `tests/engines/test_edits.py` prints.
+To keep an edit and the speed, change the copy too, and run `python -m tests.engines.renew_digests`.
 """
 
 from __future__ import annotations
 
-import hashlib
-import inspect
 from collections.abc import Mapping
-from functools import cache, lru_cache
-from importlib.machinery import SourceFileLoader
-from pathlib import Path
-from types import CodeType, FunctionType
-from typing import TypeGuard
 
 from torch.optim import Optimizer
 
-from gossipsim.introspection.bytecode import describe_instructions, walk_code
-from gossipsim.introspection.module_source import parse_source
+from gossipsim.engines.digests import find_edited_method
 from gossipsim.optim import constrained
 from gossipsim.optim import constraints as sets
 from gossipsim.optim.constrained import ConstrainedOptimizer, LmoOptimizer, Member
@@ -103,7 +94,7 @@ def find_edited_step(optimizer: StochasticFrankWolfe) -> str | None:
     if any(rule is not None for rule in optimizer._rules):
         entries += COMPILED_STEP_SIZE.items()
     for cls, digests in entries:
-        if method := _find_edited_method(cls, digests):
+        if method := find_edited_method(cls, digests):
             return method
     return _find_edited_set(optimizer, COMPILED_ORACLES)
 
@@ -130,73 +121,6 @@ def is_oracle_edited(cls: type, operation: str) -> bool:
 
 def _find_edit_in_bases(cls: type, table: Digests) -> str | None:
     for base in cls.__mro__:
-        if method := _find_edited_method(cls, table.get(base, {})):
+        if method := find_edited_method(cls, table.get(base, {})):
             return method
     return None
-
-
-def _find_edited_method(cls: type, digests: Mapping[str, str]) -> str | None:
-    for name, digest in digests.items():
-        if hash_method(cls, name) != digest:
-            return f"{cls.__name__}.{name}"
-    return None
-
-
-def hash_method(cls: type, name: str) -> str | None:
-    """The digest of a method or property as it runs now, with the global functions of its package that it calls."""
-    method = getattr(cls, name, None)
-    if isinstance(method, property):
-        method = method.fget
-    # PyTorch wraps `step` for `no_grad` and its profiler. Any other wrapper is an edit.
-    while _get_module(method).startswith("torch.") and hasattr(method, "__wrapped__"):
-        method = vars(method)["__wrapped__"]
-    if not _is_built_in(method):
-        return None
-    functions = [method]
-    for function in functions:  # grows during the loop
-        names = {name for code in walk_code(function.__code__) for name in code.co_names}
-        for global_name in sorted(names):
-            callee = function.__globals__.get(global_name)
-            if _is_built_in(callee) and callee not in functions:  # leaving out a replacement changes the digest too
-                functions.append(callee)
-    digests = [_hash_source(function.__code__) for function in functions]
-    return hashlib.sha256(repr(digests).encode()).hexdigest()[:8]
-
-
-def _is_built_in(value: object) -> TypeGuard[FunctionType]:
-    return isinstance(value, FunctionType) and _get_module(value).startswith("gossipsim.optim.")
-
-
-def _get_module(function: object) -> str:
-    """The module that has defined a function. Unlike `__module__`, `functools.wraps` does not change it."""
-    return str(getattr(function, "__globals__", {}).get("__name__"))
-
-
-@cache
-def _hash_source(running: CodeType) -> str | None:
-    """The digest of a function's text; None if its file has other code, as after an edit without a reload."""
-    try:
-        text = Path(running.co_filename).read_bytes()
-        stored = _load_functions(running.co_filename, text).get(running.co_qualname)
-    except (OSError, SyntaxError):
-        return None
-    if stored is None:
-        return None
-    if stored != running and describe_instructions(stored) != describe_instructions(running):
-        return None
-    lines = [line.decode() for line in text.splitlines(keepends=True)[stored.co_firstlineno - 1 :]]
-    definition = "".join(inspect.getblock(lines))
-    if definition[0].isspace():  # a method cannot be dedented if one of its comments starts at the margin
-        definition = "class Owner:\n" + definition
-    try:
-        return parse_source(definition.encode(), readable=True).hash_code()
-    except SyntaxError:  # a lambda within a longer statement
-        return None
-
-
-@lru_cache(maxsize=16)
-def _load_functions(file: str, text: bytes) -> dict[str, CodeType]:
-    """The functions that an import of a file would define, by qualified name. `text` keeps the cache current."""
-    module = SourceFileLoader("", file).get_code("")  # never executed
-    assert module is not None
-    return {code.co_qualname: code for code in walk_code(module)}

@@ -34,6 +34,7 @@ from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.private_loop import PrivateLoopEngine
 from gossipsim.engines.refusals import NOT_APPLICABLE, Refusal, Relevance
 from gossipsim.engines.stacked.engine import StackedEngine, get_block_bytes, plan_blocks, predict_batch_sizes
+from gossipsim.engines.task_edits import find_edited_loss
 from gossipsim.engines.trials import try_stacking, try_steps
 from gossipsim.introspection.python_code import read_code
 from gossipsim.tasks.dataset import DatasetTask
@@ -147,6 +148,8 @@ def _plan_functions(request: Request) -> Plan | Refusal:
     task = request.task
     if type(task) is not FunctionTask or request.on_gpu:
         return NOT_APPLICABLE
+    if "loss_fn" in vars(task) or find_edited_loss(task):
+        return NOT_APPLICABLE
     if request.context is not None and not has_own_samples(request.context, task):
         return NOT_APPLICABLE
     code = read_code(objective.parts for objective in task.objectives)
@@ -160,6 +163,8 @@ def _plan_plain_loop(request: Request) -> Plan | Refusal:
     """The loop, for runs that must have the bits of plain PyTorch."""
     if request.engine == "loop":
         return Plan(LoopEngine, "loop", "requested")
+    if method := find_edited_loss(request.task):  # other engines trust built-in code to have no state
+        return Plan(LoopEngine, "loop", f"{method} was edited")
     reason = request.recipe.get_loop_reason(on_gpu=request.on_gpu)
     if reason is not None or request.has_one_node:
         return Plan(LoopEngine, "loop", reason or TOO_FEW_NODES)

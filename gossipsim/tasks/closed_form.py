@@ -100,7 +100,23 @@ def get_closed_form(task: Any, outputs: int) -> ClosedForm | None:
         raise ValueError(
             f"{type(task).__name__}.closed_form: loss must be one of {', '.join(get_args(Name))}, got {form.loss!r}"
         )
+    if form is not None and _has_replaced_regularizer(task, form):
+        return None
     return form
+
+
+def _has_replaced_regularizer(task: Any, form: ClosedForm) -> bool:
+    """Whether the user has assigned `task.regularizer`, which a built-in closed form knows nothing about."""
+    if "regularizer" not in vars(task) or not _is_built_in(task.closed_form):
+        return False
+    if task.regularizer is None:
+        return form.l2 != 0
+    return not _is_built_in(task.regularizer)  # TableTask assigns its own
+
+
+def _is_built_in(function: object) -> bool:
+    module = getattr(function, "__globals__", {}).get("__name__", "")  # functools.wraps copies __module__
+    return str(module).startswith("gossipsim.tasks.")
 
 
 def describes(task: Any, method: str, described: tuple[str, ...]) -> bool:

@@ -22,6 +22,7 @@ import torch
 
 from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
+from gossipsim.engines.task_edits import find_edited_loss
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.objective import COUNTED_ORACLES
@@ -263,11 +264,13 @@ class Evaluator:
         if moved := self.start_moved:
             warnings.append(describe_projection(moved))
         warnings += self._set_warnings
+        warnings += self._warn_edited_loss()
         if self.objective.has_rejected_optimum:
             warnings.append("suboptimality is not recorded: the task's optimum is not in the optimizer's feasible set")
         derives_all = getattr(type(self.task), "metrics_fn", None) is LanguageModeling.metrics_fn
         reduces_all = isinstance(self.task, DatasetTask) and self.task.has_only_reduced_metrics
-        if self._metrics.measured_in_parts and not (derives_all or reduces_all):
+        combines_exactly = (derives_all or reduces_all) and not self._metrics.has_edited_metrics
+        if self._metrics.measured_in_parts and not combines_exactly:
             warnings.append(
                 "the outputs for a held-out set need too much memory: metrics_fn is averaged over parts of the set; "
                 "metrics with update and compute, such as those of torchmetrics, still cover the whole set"
@@ -285,6 +288,24 @@ class Evaluator:
         # A baseline has no radius. The experiment warns if none of its runs has one.
         if undefined := [name for name in self._undefined if name not in (*self._never_logged, "radius_share")]:
             warnings.append(f"not recorded, because the task or the model has none: {', '.join(undefined)}")
+        return warnings
+
+    def _warn_edited_loss(self) -> list[str]:
+        """Warnings about formulas that cannot follow an edit of a built-in loss. The edit may well be harmless."""
+        method = find_edited_loss(self.task)
+        if method is None:
+            return []
+        warnings = []
+        if self.plan.optimum is not None:
+            warnings.append(
+                f"{method} was edited, but the task's optimum does not follow from it; "
+                "if the minimum has moved, change `optimum` too, or suboptimality and distance are wrong"
+            )
+        if self.nodes.recipe.loss is not None:
+            warnings.append(
+                f"{method} was edited, but label smoothing and mixup train with SoftCrossEntropy instead of loss_fn; "
+                "edit that class too, or turn them off"
+            )
         return warnings
 
     def describe_models(self) -> dict[str, Any]:

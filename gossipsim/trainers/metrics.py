@@ -26,6 +26,7 @@ from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
 from gossipsim.engines.layout import find_unequal, restore_buffers
 from gossipsim.engines.node import read_attributes, restore_attributes
+from gossipsim.engines.task_edits import find_edited_loss, find_edited_metrics
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes, list_trainable_parameters
 from gossipsim.tasks.metrics import update_metric
@@ -82,6 +83,7 @@ class SetMetrics:
 
     Attributes:
         measured_in_parts: Whether a set was too large to be measured as a whole.
+        has_edited_metrics: Whether the task's built-in `metrics_fn` was edited.
     """
 
     def __init__(
@@ -96,6 +98,8 @@ class SetMetrics:
         self._sizes: dict[Split, tuple[int, int]] = {}
         self._stacked: dict[Split, StackedMetrics | None] = {}
         self.measured_in_parts = False
+        self.has_edited_metrics = find_edited_metrics(task) is not None
+        self._has_edited_loss = find_edited_loss(task) is not None
 
     def find_chunk_sizes(self, data: Split) -> tuple[int, int]:
         """For a data set: samples per forward pass, and samples whose outputs are kept at a time."""
@@ -160,6 +164,8 @@ class SetMetrics:
 
         None unless the engine evaluates several rows at once, the metrics are standard, and the outputs are few.
         """
+        if self.has_edited_metrics or self._has_edited_loss:
+            return None
         tensors = data.as_tensors()
         if self._objects or tensors is None or self._stacked.get(data, True) is None:
             return None
@@ -239,7 +245,8 @@ class SetMetrics:
         means = average_parts(parts, self._reductions)
         loss = means.get("loss")
         derived = {} if self._derive is None or loss is None else self._derive(loss)
-        return means | {name: value for name, value in derived.items() if len(parts) > 1 or name not in means}
+        replaces_means = len(parts) > 1 and not self.has_edited_metrics
+        return means | {name: value for name, value in derived.items() if replaces_means or name not in means}
 
     @torch.no_grad()
     def _measure_part(self, output: Any, targets: torch.Tensor) -> PartMetrics:

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import gossipsim as gs
-from gossipsim.engines import edits
+from gossipsim.engines import digests, edits
 from gossipsim.engines.fast.frank_wolfe import has_frank_wolfe_kernels, warn_edited_step
 from gossipsim.engines.fast.steps import HAS_FUSED_ROUNDING
 from gossipsim.introspection.bytecode import walk_code
@@ -17,9 +17,8 @@ from gossipsim.nodes.oracles import Oracles
 from gossipsim.optim import StochasticFrankWolfe, stochastic_frank_wolfe
 from gossipsim.optim.constraints import L2, Box, Linf, norms
 from gossipsim.optim.constraints.base import VectorSet
+from tests.engines import renew_digests
 from tests.engines.test_frank_wolfe_steps import OPTIONS, SETS, assert_same_bits, build_nodes, build_plain_nodes
-
-COMPILED = [edits.COMPILED_STEP, edits.COMPILED_STEP_SIZE, edits.COMPILED_ORACLES]
 
 
 def build_optimizer():
@@ -27,12 +26,22 @@ def build_optimizer():
 
 
 def test_unedited_code_keeps_its_copies():
-    """If this fails, make your change in the copy too. Then enter the new digests in gossipsim/engines/edits.py."""
-    for table in [*COMPILED, edits.STACKED_ORACLES, edits.STACKED_PROJECTIONS]:
-        for cls, digests in table.items():
-            current = {name: edits.hash_method(cls, name) for name in digests}
-            assert current == digests, f"{cls.__name__} now has {current}"
+    """If this fails, make your change in the copy too. Then run `python -m tests.engines.renew_digests`."""
+    for module, entries in renew_digests.list_entries().items():
+        text = Path(module.__file__).read_text()
+        assert renew_digests.renew(text, entries) == (text, [])
     assert has_frank_wolfe_kernels(build_optimizer()) == HAS_FUSED_ROUNDING
+
+
+def test_renewal_replaces_only_the_outdated_digest(monkeypatch):
+    text = Path(edits.__file__).read_text()
+    monkeypatch.setattr(L2, "project", Box.project)  # other sets keep the old digest
+    renewed, methods = renew_digests.renew(text, renew_digests.list_entries()[edits])
+    tables = {}
+    exec(renewed, tables)
+    old = edits.STACKED_PROJECTIONS
+    assert methods == ["L2.project"]
+    assert tables["STACKED_PROJECTIONS"] == old | {L2: old[L2] | old[Box]}
 
 
 def record_calls(nodes):
@@ -60,8 +69,8 @@ def test_each_function_that_the_kernels_skip_has_a_digest(constraint, options, m
     nodes = build_nodes(*arguments)
     skipped = record_calls(build_plain_nodes(monkeypatch, *arguments)) - record_calls(nodes)
     assert bool(skipped) == HAS_FUSED_ROUNDING
-    hash_source = edits._hash_source
-    monkeypatch.setattr(edits, "_hash_source", lambda code: skipped.discard(code) or hash_source(code))
+    hash_source = digests._hash_source
+    monkeypatch.setattr(digests, "_hash_source", lambda code: skipped.discard(code) or hash_source(code))
     assert edits.find_edited_step(nodes.engine.optimizers[0]) is None
     assert {code.co_name for code in skipped} <= {"needs_closure"}  # which the selection of the engine reads
 
@@ -73,7 +82,7 @@ def load_edited_oracle(old, new, file, monkeypatch):
     file.write_text(text.replace(old, new))
     functions = {code.co_qualname: code for code in walk_code(compile(file.read_text(), str(file), "exec"))}
     monkeypatch.setattr(L2._find_vertex, "__code__", functions["L2._find_vertex"])
-    edits._hash_source.cache_clear()
+    digests._hash_source.cache_clear()
 
 
 LINE = "norms = stable_norm(g, 1)"

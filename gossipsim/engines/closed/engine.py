@@ -25,6 +25,7 @@ from gossipsim.engines.layout import list_trainable_parameters
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.refusals import Refusal
 from gossipsim.engines.stacked.engine import BLOCK_BYTES, Batch, Block, StackedEngine, split_into_blocks
+from gossipsim.engines.task_edits import find_edited_loss
 from gossipsim.engines.trials import TRIAL_SAMPLES, agrees_with_autograd
 from gossipsim.models import LogisticRegression, Matrix, Vector
 from gossipsim.native import Code, Native
@@ -285,6 +286,8 @@ def find_linear_kernel(recipe: NodeConfig, task: Task, train: Data) -> LinearKer
     may_be_linear = inputs.is_floating_point() and has_linear_modules
     if not may_be_linear or (readout := detect_readout(model, tuple(inputs.shape[1:]))) is None:
         return Refusal(f"{name} is not a linear model of the inputs")
+    if method := find_edited_loss(task):
+        return Refusal(f"{method} was edited")
     form = get_closed_form(task, readout.outputs)
     if form is None or not are_valid_targets(train[1], form, len(inputs), readout.outputs):
         return Refusal(f"{type(task).__name__} has no closed form for {name} and these targets")

@@ -30,6 +30,7 @@ from gossipsim.engines.fast.tracing import Architecture, trace_model
 from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.refusals import Refusal
+from gossipsim.engines.task_edits import find_edited_loss
 from gossipsim.engines.trials import agrees_with_autograd, build_trial_batch, iter_trial_models, refuse_after_error
 from gossipsim.introspection.python_code import CodeReport
 from gossipsim.native import Address, NotCompiled, Program, vector_width
@@ -346,7 +347,7 @@ def _compile_and_check(
 
     form = None
     criterion = None
-    if not recipe.loss:
+    if not recipe.loss and not find_edited_loss(task):
         form = get_closed_form(task, math.prod(shape))
         criterion = get_criterion(task)
     if form is not None and not fits_targets(form):
