@@ -37,7 +37,7 @@ from gossipsim.utils.hooks import get_hook
 P = ParamSpec("P")
 T = TypeVar("T")
 
-EARLIER_VERSIONS = range(len(ADDED_ATTRIBUTES))
+EARLIER_VERSIONS = range(1 + len(ADDED_ATTRIBUTES))
 """The indices of `ObjectPath.earlier`, from the newest version to the oldest."""
 
 _DIGEST_DIGITS = 12
@@ -51,7 +51,7 @@ class ObjectPath(AnnotatedPath):
     Attributes:
         value: The object.
         factory: The class or function that the path names.
-        earlier: Its path before each of the `ADDED_ATTRIBUTES`, if any differs; see :mod:`gossipsim.compat.keys`.
+        earlier: Its path in each of the `EARLIER_VERSIONS`, if any differs; see :mod:`gossipsim.compat.keys`.
     """
 
     value: Any

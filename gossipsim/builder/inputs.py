@@ -49,12 +49,22 @@ class _Leftover(NamedTuple):
 
 _leftovers: dict[str, _Leftover] = {}
 
+_without_caches: dict[Value, Value] = {}
+"""The values by their form in records up to version 0.4.0, which covers the caches of networkx graphs.
+
+It outlasts a call, because the records of a script's later calls have the caches as its first call found them."""
+
 
 class _Snapshot:
     """The values that the user's parts of some runs name, before the call runs any of their code."""
 
     def __init__(self, paths: Iterable[str]) -> None:
-        self.actual = NamedValues(map(_find_object, paths))
+        roots = list(map(_find_object, paths))
+        self.actual = NamedValues(roots)
+        if self.actual.has_met_graph:
+            for name, value in NamedValues(roots, reads_caches=True).values.items():
+                if value.digest != UNKNOWN and self.actual.values.get(name, value) != value:
+                    _without_caches[value] = self.actual.values[name]
         self.values: dict[str, Value] = {}
         self.cached_reads: Reads = {}
         if self.actual.functions:  # their digests are those of bytecode
@@ -255,7 +265,8 @@ def list_changed_values(directory: Path) -> list[str]:
 
 
 def _parse_record(values: Mapping[str, Sequence[str]], reads: Reads) -> Record:
-    return Record({name: Value(*value) for name, value in values.items()}, dict(reads))
+    stored = {name: Value(*value) for name, value in values.items()}
+    return Record({name: _without_caches.get(value, value) for name, value in stored.items()}, dict(reads))
 
 
 def explain_changed_inputs(run: RunSpec, directory: Path) -> str | None:

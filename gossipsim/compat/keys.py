@@ -3,7 +3,7 @@
 Format 1 left out the user's own code and most files, and at first also data sets. Later versions named some built-in
 parts, such as a `Links` object, by the digest of the object instead of their params. Up to revision 4, the digest of a
 constrained optimizer did not cover the rules that wait for the parameters' names. Up to version 0.2.0, the digest of a
-trainer did not cover `last_eval_samples`.
+trainer did not cover `last_eval_samples`. Up to version 0.4.0, the digest of a networkx graph covered its caches.
 """
 
 from __future__ import annotations

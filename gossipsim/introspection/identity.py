@@ -20,7 +20,7 @@ import types
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 from gossipsim.introspection.bytecode import walk_code
@@ -78,11 +78,16 @@ def identify_object(value: object) -> Identity:
 
 
 def identify_with_earlier_digests(value: object) -> tuple[Identity, list[str]]:
-    """The identity of an object, and its digest in the versions before each of the `ADDED_ATTRIBUTES`."""
-    hasher = _EarlierHasher(omitted=())
+    """The identity of an object, and its digests in earlier versions, the newest first.
+
+    All of those cover the caches of graphs. Each further one lacks another of the `ADDED_ATTRIBUTES`.
+    """
+    hasher = _EarlierHasher(omitted=(), reads_caches=False)
     identity = hasher.identify(value)
     digest = identity.digest
-    earlier_digests = []
+    if hasher.has_met_graph:
+        digest = _EarlierHasher(omitted=()).identify(value).digest
+    earlier_digests = [digest]
     for count, name in enumerate(ADDED_ATTRIBUTES, start=1):
         if name in hasher.met:
             digest = _EarlierHasher(omitted=ADDED_ATTRIBUTES[:count]).identify(value).digest
@@ -116,13 +121,17 @@ class ObjectHasher:
 
     Args:
         hash_bytes: The digest of a numpy array of bytes.
+        reads_caches: Whether the caches of networkx graphs count, as in the digests of versions up to 0.4.0.
 
     Attributes:
         unknown: Paths of parts that cannot be identified.
+        has_met_graph: Whether `reads_caches` can make a difference.
     """
 
-    def __init__(self, hash_bytes: Callable[[Any], bytes]) -> None:
+    def __init__(self, hash_bytes: Callable[[Any], bytes], *, reads_caches: bool = False) -> None:
         self._hash_bytes = hash_bytes
+        self._reads_caches = reads_caches
+        self.has_met_graph = False
         self.unknown: list[str] = []
         self._in_progress: dict[int, int] = {}  # address -> depth of what is being read, for cycles
         self._finished: dict[int, tuple[Any, bytes]] = {}  # kept alive, so that no other object gets their address
@@ -216,7 +225,13 @@ class ObjectHasher:
         """An instance: its class and pickled state."""
         cls = type(value)
         try:
-            return [self.digest(part, f"{path}.{cls.__name__}") for part in _reduce_object(value)]
+            parts = _reduce_object(value)
+            if isinstance(value, getattr(sys.modules.get("networkx"), "Graph", ())):
+                self.has_met_graph = True
+                if not self._reads_caches:
+                    function, arguments, state, *items = parts
+                    parts = function, arguments, _drop_graph_caches(cls, state), *items
+            return [self.digest(part, f"{path}.{cls.__name__}") for part in parts]
         except Exception:  # a lock, a generator, an open file: anything may be raised
             self.unknown.append(f"{path}.{cls.__name__}".lstrip("."))
             return [f"{cls.__module__}.{cls.__qualname__}".encode()]
@@ -225,8 +240,8 @@ class ObjectHasher:
 class _EarlierHasher(ObjectHasher):
     """Notes the `ADDED_ATTRIBUTES` and omits some, even within another object such as a scheduler."""
 
-    def __init__(self, omitted: tuple[str, ...]) -> None:
-        super().__init__(_hash_bytes)
+    def __init__(self, omitted: tuple[str, ...], *, reads_caches: bool = True) -> None:
+        super().__init__(_hash_bytes, reads_caches=reads_caches)
         self._omitted = omitted
         self.met: set[str] = set()
 
@@ -275,6 +290,8 @@ def _reduce_object(value: Any) -> tuple[Any, ...]:
         return type(value).__bases__, vars(value)
     if value is os.environ:  # the variables that a function reads are among its settings
         return ()
+    if isinstance(value, types.UnionType):  # `int | None`, and from Python 3.14 on also `Optional[int]`
+        return value.__args__
     reduced = value.__reduce_ex__(4)
     if isinstance(reduced, str):
         return (reduced,)
@@ -285,6 +302,24 @@ def _reduce_object(value: Any) -> tuple[Any, ...]:
     if isinstance(state, dict) and RECORDED_ARGUMENTS in state:
         state = {name: item for name, item in state.items() if name != RECORDED_ARGUMENTS}
     return function, arguments, state, None if items is None else list(items), None if pairs is None else list(pairs)
+
+
+def _drop_graph_caches(cls: type, state: object) -> object:
+    """The state of a networkx graph as it is before anything reads `edges`, `degree` or another view.
+
+    The user's own cached properties stay, because a script can assign a setting to one.
+    """
+    if not isinstance(state, dict):
+        return state
+    kept = {}
+    for name, attribute in state.items():
+        member = inspect.getattr_static(cls, name, None)
+        is_view = isinstance(member, cached_property) and member.func.__module__.startswith("networkx.")
+        if not is_view:
+            kept[name] = attribute
+    if kept.get("__networkx_cache__"):  # results of algorithms
+        kept["__networkx_cache__"] = {}
+    return kept
 
 
 def _is_torch_subclass(cls: type, module: str, name: str) -> bool:

@@ -21,7 +21,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from importlib.util import resolve_name
 from pathlib import Path, PurePath
-from types import BuiltinMethodType, CodeType, FunctionType, ModuleType, SimpleNamespace
+from types import BuiltinMethodType, CodeType, FunctionType, ModuleType, SimpleNamespace, UnionType
 from typing import Any, NamedTuple
 
 from gossipsim.introspection.bytecode import describe_instructions, list_dotted_reads, list_imports, walk_code
@@ -71,6 +71,7 @@ class NamedValues(ObjectHasher):
     Args:
         roots: Classes, functions and instances. The contents of instances are left to the key.
         earlier: An earlier search, which is repeated instead. Its large arrays and lists are not read again.
+        reads_caches: See :class:`ObjectHasher`.
 
     Attributes:
         values: By a name such as `config.WARMUP`.
@@ -79,7 +80,9 @@ class NamedValues(ObjectHasher):
         numeric: The names of the arrays, models and random generators among them.
     """
 
-    def __init__(self, roots: Iterable[object] = (), earlier: NamedValues | None = None) -> None:
+    def __init__(
+        self, roots: Iterable[object] = (), earlier: NamedValues | None = None, *, reads_caches: bool = False
+    ) -> None:
         super().__init__(lambda content: b"")  # the roots are only searched for code
         self.values: dict[str, Value] = {}
         self.functions: set[CodeType] = set()
@@ -94,7 +97,7 @@ class NamedValues(ObjectHasher):
         for root in earlier._definitions if earlier else roots:
             self.digest(root, "")
 
-        super().__init__(lambda content: hashlib.sha256(content).digest())
+        super().__init__(lambda content: hashlib.sha256(content).digest(), reads_caches=reads_caches)
         self._is_searching = False
         counts = Counter[str]()  # closures, and classes from before a reload, can share a name
         while self._waiting:
@@ -258,7 +261,7 @@ class _ObjectValues(NamedValues):
 
     def __init__(self, root: object, skipped: Iterable[object]) -> None:
         self._skipped = {id(part) for part in skipped}
-        super().__init__([root])
+        super().__init__([root], reads_caches=True)  # joins compare these digests with stored ones
 
     def digest(self, value: Any, path: str) -> bytes:
         return super().digest(type(value) if id(value) in self._skipped else value, path)
@@ -308,7 +311,7 @@ def _list_parts(value: Any) -> list[Any] | None:
         return [value.func]
     if isinstance(value, re.Pattern):
         return [value.pattern, value.flags]
-    if type(value).__name__ in ("ufunc", "UnionType", "finfo"):  # such as `numpy.tanh`
+    if isinstance(value, UnionType) or type(value).__name__ in ("ufunc", "finfo"):  # such as `numpy.tanh`
         return [repr(value)]
     if isinstance(value, BuiltinMethodType) and isinstance(value.__self__, dict | list | set):
         return [value.__name__, value.__self__]

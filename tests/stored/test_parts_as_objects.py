@@ -208,7 +208,7 @@ def test_run_is_found_under_the_digest_of_an_optimizer_without_its_rules(launch)
 def test_trainer_object_has_the_digests_of_its_releases():
     """Versions 0.3.0 and 0.2.0 have computed them. A new option must not become an attribute unless it is given."""
     identity, earlier = identify_with_earlier_digests(gs.trainers.SupervisedTrainer(steps=3, device="cpu"))
-    assert (identity.digest[:12], earlier[0][:12]) == ("6a5cbb23298a", "838c9fb41590")
+    assert (identity.digest[:12], earlier[1][:12]) == ("6a5cbb23298a", "838c9fb41590")
     identity, earlier = identify_with_earlier_digests(gs.trainers.SupervisedTrainer(steps=3, last_eval_samples=5))
     assert set(earlier) == {identity.digest}
 
