@@ -254,7 +254,10 @@ def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> F
                     fingerprint["corrections"] = ["compiled_roles"]  # no setting shows it to `gs.load`
             if builds_on_exact_method(objects):
                 fingerprint.setdefault("corrections", []).append("inherited_rounding")
-            if link_run_objects(run).steers_problem:
+            group = link_run_objects(run)
+            if any(generator.needs_correction() for generator in group.generators):
+                fingerprint.setdefault("corrections", []).append("problem_noise")
+            if group.steers_problem:
                 fingerprint.setdefault("corrections", []).append("linked_problem")
         return fingerprint
     except (Exception, SystemExit) as error:

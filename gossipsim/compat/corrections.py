@@ -493,6 +493,15 @@ CORRECTIONS = (
         detector="steers_problem",
         is_listed=True,
     ),
+    Correction(
+        "problem_noise",
+        revision=10,
+        faulty_since=9,
+        text="seeds get their own noise: a generator of the problem is rewound if only callbacks draw from it",
+        condition=lambda run: run.trainer_params.get("callbacks"),
+        detector="rewinds_other_generators",
+        is_listed=True,
+    ),
 )
 
 

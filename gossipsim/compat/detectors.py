@@ -301,6 +301,13 @@ def steers_problem(run: RunSpec) -> bool:
     return link_run_objects(run).steers_problem
 
 
+def rewinds_other_generators(run: RunSpec) -> bool:
+    """Whether a callback holds the noise of `gs.minimize`, or draws alone from a generator that it does not hold."""
+    if not link_run_objects(run).generators:
+        return False
+    return "problem_noise" in try_runs([run])[run].get("corrections", ())
+
+
 def uses_model_loss(run: RunSpec) -> bool:
     """Whether a model without a tokenizer gets the labels, so that batches are loaded or metrics are per token."""
     task = _fit_task(run)

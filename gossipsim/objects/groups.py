@@ -3,18 +3,17 @@
 Runs and nodes work on copies of the user's objects. A copy of something that two of them share would cut their link,
 and methods that find it in a global variable cannot be redirected at all. So what is shared is not copied. Its state is
 noted instead, and put back before each run and after the last one. :mod:`~gossipsim.objects.handles` of other libraries
-are not copied either.
+are not copied either. The noise of a problem is not put back; see :mod:`~gossipsim.objects.generators`.
 """
 
 from __future__ import annotations
 
 import inspect
-import random
 import types
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -34,6 +33,13 @@ from gossipsim.introspection.references import (
     read_closure,
     read_globals,
 )
+from gossipsim.objects.generators import (
+    forget_generators,
+    is_generator,
+    is_noise,
+    note_generator,
+    watch_generator,
+)
 from gossipsim.objects.handles import is_handle, works_across_forks
 from gossipsim.objects.replicas import list_model_parts
 from gossipsim.objects.state import GENERATORS
@@ -47,6 +53,27 @@ _STATE = (*CONTAINERS, *_ARRAYS, *GENERATORS, nn.Module, torch.optim.Optimizer, 
 """Types of libraries whose state can be put back. Others, such as loggers, may have files and threads."""
 
 
+class SharedGenerator(NamedTuple):
+    """A random generator that both a callback and the problem of `gs.minimize` refer to.
+
+    Attributes:
+        is_held: Whether a passed object holds it, not only a variable of a function.
+        is_named_by_problem: Whether the code of the functions and oracles may draw from it.
+        is_named_by_callback: Whether the code of the callbacks may draw from it.
+    """
+
+    generator: Any
+    is_held: bool
+    is_named_by_problem: bool
+    is_named_by_callback: bool
+
+    def needs_correction(self) -> bool:
+        """Whether revision 9, which rewinds exactly the held generators, may be wrong. Call it after trial steps."""
+        if self.is_held:
+            return is_noise(self.generator) or self.is_named_by_problem  # the first draw may come after the trial
+        return self.is_named_by_callback and not is_noise(self.generator)
+
+
 class Group(NamedTuple):
     """How the callbacks of a run relate to its other objects.
 
@@ -56,6 +83,7 @@ class Group(NamedTuple):
         refers_to_model: Whether they refer to the module that was passed, of which the nodes train copies.
         local_handle: The class of a handle of theirs that only works in this process; None without one.
         steers_problem: Whether they share state that may change with a function or an oracle of `gs.minimize`.
+        generators: The random generators that they share with the problem of `gs.minimize`.
     """
 
     shares_state: bool = False
@@ -63,10 +91,11 @@ class Group(NamedTuple):
     refers_to_model: bool = False
     local_handle: str | None = None
     steers_problem: bool = False
+    generators: tuple[SharedGenerator, ...] = ()
 
 
 class _Reach(NamedTuple):
-    """The objects that the callbacks, the task's functions and the models of a run can use, by id.
+    """The objects that the callbacks, the task's functions, the models and the problem of a run can use, by id.
 
     Attributes:
         users: The number of callbacks and functions that can use each object.
@@ -75,12 +104,18 @@ class _Reach(NamedTuple):
     callbacks: dict[int, Any]
     functions: dict[int, Any]
     models: dict[int, Any]
+    problem: dict[int, Any]
     users: Counter[int]
+
+    @property
+    def training(self) -> dict[int, Any]:
+        """The objects that the training can use."""
+        return self.functions | self.problem | self.models
 
     @property
     def steering(self) -> set[int]:
         """The objects through which a callback can change the training."""
-        return self.callbacks.keys() & (self.functions.keys() | self.models.keys())
+        return self.callbacks.keys() & self.training.keys()
 
 
 _groups: dict[tuple[tuple[int, ...], ...], Group] = {}
@@ -115,40 +150,87 @@ def release_objects() -> None:
         restore()
     for registry in (_groups, _before_each_run, _after_last_run, linked_objects):
         registry.clear()
+    forget_generators()
 
 
 def _link(callbacks: Sequence[Any], functions: Sequence[Any], models: Sequence[Any], problem: Sequence[Any]) -> Group:
     """Finds the shared objects, and notes how to reset them. All sets and dicts hold objects by id."""
     members = [*callbacks, *functions, *models]
     model_parts = {id(part) for model in models if isinstance(model, nn.Module) for part in _list_parts(model)}
-    reach = _find_reach(callbacks, functions, models, model_parts)
-    of_problem = _find_reachable(tuple(problem), model_parts)
+    reach = _find_reach(callbacks, functions, models, problem, model_parts)
     copied = _find_copied(members)
-    # The problem's own noise continues from run to run, as without callbacks. Rewinding it would make all seeds equal.
-    of_problem = {key: value for key, value in of_problem.items() if key in copied or not isinstance(value, GENERATORS)}
-    reach.functions.update(of_problem)
-    shared = _select_shared(reach, copied, members, model_parts)
 
-    variables = _note_variables(reach.callbacks.values(), [*reach.functions.values(), *reach.models.values()])
+    # 1. Shared objects and handles are not copied.
+    shared = _select_shared(reach, copied, members, model_parts)
     referents = [referent for value in reach.callbacks.values() for referent in list_referents(value)]
     handles = _find_handles([*callbacks, *referents])
     linked_objects.update(shared | handles)
+
+    # 2. Each run starts from the present state of the shared objects and variables.
+    variables = _note_variables(reach.callbacks.values(), reach.training.values())
     _before_each_run.extend([*_note_state(shared.values()), *variables])
+
+    # 3. The passed objects get that state back after the last run.
     _after_last_run.extend(_note_state(_select_restored(shared, copied)))
 
-    # An array that only functions refer to counts as data, not as state.
-    with_callbacks = shared.keys() & reach.callbacks.keys()
-    state = {key for key in with_callbacks if key in copied or not isinstance(shared[key], _ARRAYS)}
+    # 4. Rules 2 and 3 skip a generator once the problem has drawn from it, whoever holds it.
+    generators = list(filter(is_generator, shared.values())) if problem else []
+    for generator in generators:
+        watch_generator(generator)
+
+    state = _select_state(shared, reach, copied)
     local_handles = (type(handle).__name__ for handle in handles.values() if not works_across_forks(handle))
-    problem_variables = _note_variables(reach.callbacks.values(), of_problem.values())
-    shares_with_problem = bool(state & of_problem.keys() or problem_variables)
+    problem_variables = _note_variables(reach.callbacks.values(), reach.problem.values())
+    shares_with_problem = bool(state & reach.problem.keys() or problem_variables)
     return Group(
         shares_state=bool(state or variables),
         steers_training=shares_with_problem or bool(state & reach.steering & copied),
         refers_to_model=any(id(referent) in model_parts for referent in referents),
         local_handle=next(local_handles, None),
-        steers_problem=shares_with_problem and _may_write([*reach.callbacks.values(), *of_problem.values()]),
+        steers_problem=shares_with_problem and _may_write([*reach.callbacks.values(), *reach.problem.values()]),
+        generators=_describe_generators(generators, callbacks, problem, copied),
     )
+
+
+def _select_state(shared: dict[int, Any], reach: _Reach, copied: set[int]) -> set[int]:
+    """The objects that callbacks share, except the data and the noise that only functions refer to."""
+    state = set()
+    for key in shared.keys() & reach.callbacks.keys():
+        is_data = isinstance(shared[key], _ARRAYS)
+        may_be_noise = key in reach.problem and isinstance(shared[key], GENERATORS)
+        if key in copied or not (is_data or may_be_noise):
+            state.add(key)
+    return state
+
+
+def _describe_generators(
+    generators: Sequence[Any], callbacks: Sequence[Any], problem: Sequence[Any], copied: set[int]
+) -> tuple[SharedGenerator, ...]:
+    if not generators:
+        return ()
+    of_problem = _find_named(problem)
+    of_callbacks = _find_named(callbacks)
+    return tuple(
+        SharedGenerator(
+            generator,
+            is_held=id(generator) in copied,
+            is_named_by_problem=id(generator) in of_problem,
+            is_named_by_callback=id(generator) in of_callbacks,
+        )
+        for generator in generators
+    )
+
+
+def _find_named(members: Sequence[Any]) -> Container[int]:
+    """The objects that the code of these functions, callbacks or oracles names."""
+    roots = list(members)
+    for member in members:
+        if inspect.isclass(member):
+            roots += _list_methods(member, with_constructor=True)
+        else:
+            roots += _list_methods(type(member))
+            roots += [getattr(member, name, None) for name in ("lmo", "project", "prox")]  # also of our adapters
+    return read_code(roots).objects
 
 
 def _may_write(objects: Iterable[Any]) -> bool:
@@ -164,10 +246,15 @@ def _find_handles(values: Iterable[Any]) -> dict[int, Any]:
 
 
 def _find_reach(
-    callbacks: Sequence[Any], functions: Sequence[Any], models: Sequence[Any], model_parts: set[int]
+    callbacks: Sequence[Any],
+    functions: Sequence[Any],
+    models: Sequence[Any],
+    problem: Sequence[Any],
+    model_parts: set[int],
 ) -> _Reach:
     """Searches from each member. Searches from callbacks and functions end at the model, which is always copied."""
-    reach = _Reach(callbacks={}, functions={}, models={}, users=Counter())
+    of_problem = _find_reachable(tuple(problem), model_parts)
+    reach = _Reach(callbacks={}, functions={}, models={}, problem=of_problem, users=Counter())
     for members, objects in ((callbacks, reach.callbacks), (functions, reach.functions)):
         for member in members:
             reachable = _find_reachable(member, model_parts)
@@ -249,19 +336,16 @@ def _list_methods(cls: type, *, with_constructor: bool = False) -> list[Any]:
 
 def _note_state(objects: Iterable[Any]) -> list[Callable[[], object]]:
     """Functions that put back the present state of these objects."""
-    snapshot = Snapshot(objects)
+    objects = list(objects)
+    snapshot = Snapshot(value for value in objects if not is_generator(value))
     steps: list[Callable[[], object]] = [snapshot.restore]
-    for value in snapshot.objects:
+    for value in objects:
         if type(value) in (Tensor, nn.Parameter) and value.is_leaf and value.layout == torch.strided:
             steps.append(partial(_restore_tensor, value, value.data, value.detach().clone()))
         elif isinstance(value, np.ndarray) and value.flags.writeable and not isinstance(value, np.memmap):
             steps.append(partial(np.copyto, value, value.copy()))
-        elif isinstance(value, torch.Generator | np.random.RandomState):
-            steps.append(partial(cast(Any, value).set_state, value.get_state()))
-        elif isinstance(value, np.random.Generator):
-            steps.append(partial(setattr, value.bit_generator, "state", value.bit_generator.state))
-        elif type(value) is random.Random:
-            steps.append(partial(value.setstate, value.getstate()))
+        elif is_generator(value):
+            steps.append(note_generator(value))
     return steps
 
 

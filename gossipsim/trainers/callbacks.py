@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from gossipsim.data.untouched import changing_datasets
 from gossipsim.given import is_instance
 from gossipsim.nodes import Nodes
+from gossipsim.objects.generators import ignore_draws
 from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.metrics import all_gather_json, flatten_metrics
@@ -211,7 +212,10 @@ class UserCallback(Callback):
     """
 
     def __init__(self, callback: Any) -> None:
-        self.wrapped = callback = callback() if isinstance(callback, type) else callback
+        if isinstance(callback, type):
+            with ignore_draws():
+                callback = callback()
+        self.wrapped = callback
         methods = {name: method for name in HOOKS if callable(method := getattr(callback, name, None))}
         if not methods and not callable(callback):
             class_name = type(callback).__name__
@@ -226,7 +230,7 @@ class UserCallback(Callback):
         if hook not in self._hooks:
             return None
         precedes_workers = changing_datasets() if run.step == 0 else nullcontext()
-        with precedes_workers, seeded(run.nodes.recipe.seed, None, f"{hook} at step {run.step}"):
+        with precedes_workers, ignore_draws(), seeded(run.nodes.recipe.seed, None, f"{hook} at step {run.step}"):
             return run._run_users_hook(self._hooks[hook], *arguments)
 
     def on_start(self, run: Training) -> None:

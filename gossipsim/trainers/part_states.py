@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from gossipsim.algorithm.attributes import PartState
+from gossipsim.objects.generators import ignore_draws
 from gossipsim.objects.state import digest_tree
 from gossipsim.utils.omissions import fill_gaps, has_gaps, omit_unsaveable
 from gossipsim.utils.trees import Tree
@@ -69,7 +70,8 @@ def load_parts(
         states = shared[entry]["states"]
     for part, state in zip(parts, states, strict=False):  # a replay has no callbacks
         new_shapes = part.list_shapes()
-        part.load_state_dict(fill_gaps(state, part.state_dict()) if has_gaps(state) else state)
+        with ignore_draws():
+            part.load_state_dict(fill_gaps(state, part.state_dict()) if has_gaps(state) else state)
         if entry in shared and shared[entry]["processes"] != world.size:
             _require_hosted_rows(world, shared[entry]["processes"], new_shapes, part.list_shapes())
 
