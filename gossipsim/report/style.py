@@ -95,7 +95,8 @@ class Styles:
     color they share. ``paired`` has the optimizer of each cell, if its swept values determine it.
     ``titled`` are the dimensions that the titles of panels state. ``strategies`` has the label of each cell's swept
     strategy, and ``inherited`` the slots of the whole experiment. ``painted`` has the user's colors, by optimizer and
-    cell.
+    cell. On the user's axes, ``peers`` are all cells of the experiment, which further calls may add, and
+    ``metric_index`` counts the metrics that were drawn before this one. With ``is_panel``, peers only affect names.
     """
 
     optimizers: Sequence[str]
@@ -111,6 +112,9 @@ class Styles:
     inherited: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     palette: Sequence[str] = PALETTE
     painted: Mapping[tuple[str, str], str] = field(default_factory=dict)
+    peers: Sequence[Cell] = ()
+    is_panel: bool = False
+    metric_index: int = 0
 
     @classmethod
     def from_results(cls, results: Results) -> Styles:
@@ -133,7 +137,21 @@ class Styles:
 
     def restrict(self, cells: Sequence[Cell]) -> Styles:
         """The styles of some of the cells. Their methods and topologies keep their slots."""
-        return replace(Styles.from_cells(cells), inherited=self._slots, palette=self.palette, painted=self.painted)
+        styles = replace(Styles.from_cells(cells), inherited=self._slots, metric_index=self.metric_index)
+        return replace(styles, palette=self.palette, painted=self.painted)
+
+    def add_peers(self, cells: Sequence[Cell]) -> tuple[Sequence[Cell], list[int]]:
+        """The cells from which these must be told apart, including themselves, and their indices among them."""
+        indices = {tuple(cell.labels.values()): index for index, cell in enumerate(self.peers)}
+        labels = [tuple(cell.labels.values()) for cell in cells]
+        if indices.keys() > set(labels):
+            return self.peers, [indices[label] for label in labels]
+        return cells, list(range(len(cells)))
+
+    def add_styled_peers(self, cells: Sequence[Cell]) -> tuple[Sequence[Cell], list[int]]:
+        """:meth:`add_peers`, if these styles cover the peers."""
+        styles = replace(self, peers=()) if self.is_panel else self
+        return styles.add_peers(cells)
 
     def avoid_colors(self, taken: Collection[str]) -> Styles:
         """The styles for axes that already have some colors. A method keeps its color unless that is taken."""
@@ -165,6 +183,8 @@ class Styles:
         dash_slot = slots["topology"][keys["topology"]] if self._varies("topology") else 0
         if self.dashes_follow_colors:
             dash_slot = self.names(self.color_dimension).index(keys[self.color_dimension])
+        dashes_per_metric = max(slots["topology"].values()) + 1 if self._varies("topology") else 1
+        dash_slot += self.metric_index * min(dashes_per_metric, len(DASHES) - 1)
         color = self.painted.get((optimizer, cell), self._pick_color(color_slot))
         return Style(color, DASHES[dash_slot % len(DASHES)], MARKERS[marker_slot % len(MARKERS)])
 

@@ -130,3 +130,85 @@ def test_zero_stays_at_the_labeled_edge() -> None:
     make_results(run).plot("suboptimality", x="step", ax=axes)
     assert axes.get_yticklabels()[0].get_text() == "≈ 0"
     assert axes.get_ylim()[1] >= 100
+
+
+def build_study():
+    runs = []
+    for strategy in ("DGD", "EXTRA", "D2"):
+        for nodes in (4, 8):
+            records = [{METRIC: step / nodes, "val_accuracy": step / 9, "bytes_sent": step * nodes} for step in (1, 2)]
+            swept = {"strategy": {"class": "a.B", "name": strategy}, "network.nodes": nodes}
+            cell = f"strategy={strategy},nodes={nodes}"
+            runs += [make_run(*records, cell=cell, swept=swept, seed=seed) for seed in (0, 1)]
+    return make_results(*runs, swept=["strategy", "network.nodes"], name="study")
+
+
+def read_entries(axes: Axes) -> dict[str, str]:
+    colors = [to_hex(handle.get_color()) for handle in axes.get_legend().legend_handles]
+    return dict(zip(read_legend(axes), colors, strict=True))
+
+
+@pytest.mark.parametrize(
+    ("setting", "options"),
+    [
+        ("strategy", {}),
+        ("strategy", {"colors": "nodes"}),
+        ("strategy", {"x": "nodes"}),
+        ("strategy", {"x": "bytes_sent", "final": True}),
+        ("nodes", {}),
+        ("nodes", {"x": "strategy"}),
+        ("cell", {}),
+    ],
+)
+def test_selections_in_a_loop_have_the_names_and_colors_of_the_whole(setting, options) -> None:
+    study = build_study()
+    cells = [cell.labels["cell"] for cell in reversed(study.cells)]
+    axes = Figure().subplots()
+    for value in {"strategy": ["D2", "DGD", "EXTRA"], "nodes": [4, 8], "cell": cells}[setting]:
+        study.where(**{setting: value}).plot(METRIC, ax=axes, **options)
+    assert read_entries(axes) == read_entries(study.plot(METRIC, ax=Figure().subplots(), **options))
+
+
+@pytest.mark.parametrize("colors", [None, "optimizer"])
+def test_further_metric_keeps_the_color_and_changes_the_pattern(colors) -> None:
+    records = [{"val_loss": 2, "test_loss": 3}, {"val_loss": 1, "test_loss": 2}]
+    results = make_results(*(make_run(*records, optimizer=name) for name in ("SGD", "Muon")), name="study")
+    axes = Figure().subplots()
+    for metric in ("val_loss", "test_loss"):
+        for name in ("SGD", "Muon"):
+            results.where(optimizer=name).plot(metric, ax=axes, colors=colors)
+    assert read_legend(axes) == ["SGD", "Muon", "SGD (test loss)", "Muon (test loss)"]
+    assert read_colors(axes)[:2] == read_colors(axes)[2:]
+    assert [line.is_dashed() for line in axes.get_legend_handles_labels()[0]] == [False, False, True, True]
+
+
+@pytest.mark.parametrize("selections", [[{"nodes": 8}, {"nodes": 4}], [{"nodes": 4, "seed": k} for k in (0, 1)]])
+def test_lines_beside_a_panel_or_another_seed_stay_distinct(selections) -> None:
+    axes = Figure().subplots()
+    for labels in selections:
+        build_study().where(**labels).plot(METRIC, ax=axes)
+    assert len(set(read_entries(axes).values())) == 6
+
+
+def test_further_metric_has_its_own_entries_beside_dashes_and_dots() -> None:
+    study = build_study()
+    for options, entries in (({"colors": "strategy"}, 12), ({"x": "strategy"}, 4)):
+        axes = Figure().subplots()
+        for metric in (METRIC, "val_accuracy"):
+            study.plot(metric, ax=axes, **options)
+        assert len(read_entries(axes)) == entries
+
+
+def test_selections_over_a_graph_property_name_their_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+    runs = []
+    for optimizer in ("SGD", "Muon"):
+        for graph in ("ring", "complete"):
+            swept = {"network.topology": {"class": "a.B", "name": graph}}
+            runs.append(make_run({METRIC: 0.5}, optimizer=optimizer, cell=f"topology={graph}", swept=swept))
+    gaps = property(lambda run: {"spectral_gap": 0.3 if "ring" in run.key else 1.0})
+    monkeypatch.setattr("gossipsim.results.Run.graph_properties", gaps)
+    study = make_results(*runs, swept=["network.topology"])
+    axes = Figure().subplots()
+    for optimizer in ("SGD", "Muon"):
+        study.where(optimizer=optimizer).plot(METRIC, x="spectral_gap", ax=axes)
+    assert read_entries(axes) == read_entries(study.plot(METRIC, x="spectral_gap", ax=Figure().subplots()))

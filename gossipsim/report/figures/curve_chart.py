@@ -56,9 +56,14 @@ def chart_curves(
         color_by: A swept setting, to get a color per value.
         target: A value of the metric, to get a horizontal line.
     """
-    names = _name_lines(cells, facets)
-    short_names = fit_names(names)
-    looks = _choose_looks(cells, names, facets.styles, color_by)
+    peers, indices = facets.styles.add_peers(cells)
+    peer_names = _name_lines(peers, facets)
+    names = [peer_names[index] for index in indices]
+    short_names = fit_names(peer_names)
+    if facets.styles.is_panel:
+        looks = _choose_looks(cells, names, facets.styles, color_by)
+    else:
+        looks = _choose_looks(peers, peer_names, facets.styles, color_by)
     by_name = group_by((index for index, curve in enumerate(curves) if curve is not None), lambda index: names[index])
     lines: list[LineData] = []
     drawn = []
@@ -177,7 +182,8 @@ def _color_by_setting(cells: Sequence[Cell], names: Sequence[str], setting: str,
     uses = Counter[str]()  # there may be more values than colors
     for color, group in zip(itertools.cycle(colors), groups):
         for name in group:
-            looks[name] = Style(color, DASHES[uses[color] % len(DASHES)], MARKERS[uses[color] % len(MARKERS)])
+            dash_slot = uses[color] + styles.metric_index * len(group)
+            looks[name] = Style(color, DASHES[dash_slot % len(DASHES)], MARKERS[uses[color] % len(MARKERS)])
             uses[color] += 1
     return looks
 

@@ -98,8 +98,10 @@ def build_strips(
     """A strip for each cell, at its value of the setting at `path`."""
     if all(is_number(cell.swept.get(path)) for cell in cells):
         cells = sorted(cells, key=lambda cell: cell.swept[path])
-    names = _name_cells(cells, path, facets, parts)
-    looks = _choose_looks({name: cells[names.index(name)] for name in names}, facets.styles)
+    peers, indices = facets.styles.add_styled_peers(cells)
+    peer_names = _name_cells(peers, path, facets, parts)
+    names = [peer_names[index] for index in indices]
+    looks = _choose_looks({name: peers[peer_names.index(name)] for name in peer_names}, facets.styles)
     strips = []
     for cell, name in zip(cells, names, strict=True):
         values = [float(value) for value in map(measure, cell.complete) if is_finite(value)]
@@ -174,7 +176,7 @@ def estimate_panel_width(strips: Sequence[Strip]) -> float:
 def build_handles(strips: Sequence[Strip]) -> list[Line2D]:
     """The entries of the legend; [] if the axis and the panels name all cells."""
     styles = {strip.name or "—": strip.style for strip in strips}
-    if len(styles) == 1:
+    if not any(strip.name for strip in strips):
         return []
     return _build_dot_handles(styles)
 

@@ -112,13 +112,27 @@ def _build_handles(
     cells: Sequence[Cell], facets: Facets, metric: str, first_experiment: Path | None = None
 ) -> list[Line2D]:
     """The entries of the legend."""
-    looks = _choose_looks(_group_methods(cells, facets), facets.styles, first_experiment)
+    _, looks = _style_methods(cells, facets, first_experiment)
     labels = fit_names(looks)
     handles = [Line2D([], [], label=labels[name], **look) for name, look in looks.items()]
     handles.append(Line2D([], [], label="best for its cost", **_FRONTIER_LOOK))
     if any(cell.is_biased(metric) for cell in cells):
         handles.append(Line2D([], [], label="has lost seeds", **_LOST_LOOK))
     return handles
+
+
+def _style_methods(
+    cells: Sequence[Cell], facets: Facets, first_experiment: Path | None
+) -> tuple[dict[str, list[Cell]], dict[str, dict[str, Any]]]:
+    """The cells and the look of each method, by its name among its peers."""
+    peers, indices = facets.styles.add_styled_peers(cells)
+    all_methods = _group_methods(peers, facets)
+    looks = _choose_looks(all_methods, facets.styles, first_experiment)
+    names = {id(peer): name for name, members in all_methods.items() for peer in members}
+    methods: dict[str, list[Cell]] = {}
+    for cell, index in zip(cells, indices, strict=True):
+        methods.setdefault(names[id(peers[index])], []).append(cell)
+    return methods, {name: looks[name] for name in methods}
 
 
 def _choose_looks(
@@ -170,8 +184,8 @@ def _draw_over_cost(
             axes.set_xlim(*np.exp(add_margin(*np.log(axes.get_xlim()))))
         scale_vertically(axes, points, metric, cells, bands=True)
 
-    methods = _group_methods(cells, facets)
-    for name, look in _choose_looks(methods, facets.styles, first_experiment).items():
+    methods, looks = _style_methods(cells, facets, first_experiment)
+    for name, look in looks.items():
         for title, line in group_by(methods[name], facets.get_title).items():
             _draw_method(panels[title], line, metric, x, look)
     for axes in panels.values():

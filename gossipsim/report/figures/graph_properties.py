@@ -118,8 +118,11 @@ def _draw_over_property(panels: Mapping[str, Axes], cells: Sequence[Cell], facet
     seeds = {id(cell): _read_seeds(cell, metric, x) for cell in cells}
     all_positions, all_values = np.concatenate(list(seeds.values())).T
     curves = [Curve("", "", np.ones_like(all_values), np.sort(all_values), None)]
-    for index, members in enumerate(_group_lines(cells, facets).values()):
-        for title, line in group_by(members, facets.get_title).items():
+    peers, indices = facets.styles.add_styled_peers(cells)
+    selected = {id(peers[index]): cell for index, cell in zip(indices, cells, strict=True)}
+    for index, members in enumerate(_group_lines(peers, facets).values()):
+        shown = [selected[id(peer)] for peer in members if id(peer) in selected]
+        for title, line in group_by(shown, facets.get_title).items():
             means = sorted(tuple(seeds[id(cell)].mean(axis=0)) for cell in line if seeds[id(cell)].size)
             color = _find_shared_color(members, facets.styles)
             panels[title].plot(*zip(*means, strict=True), color=color, linestyle=_pick_dash(index), lw=scale_line(0.8))
@@ -164,14 +167,20 @@ def _scale_positions(axes: Axes, positions: NDArray[np.float64], x: str) -> None
 def _build_handles(cells: Sequence[Cell], facets: Facets) -> list[Line2D]:
     """The legend: the lines if there are several, then the markers of the graphs."""
     styles = facets.styles
-    lines = _group_lines(cells, facets)
-    by_graph = group_by(cells, lambda cell: styles.topology(cell.labels["cell"]))
+    peers, indices = styles.add_styled_peers(cells)
+    selected = {id(peers[index]) for index in indices}
+    lines = _group_lines(peers, facets)
+    by_graph = group_by(peers, lambda cell: styles.topology(cell.labels["cell"]))
     labels = fit_names([*lines, *by_graph])
     handles = []
     for index, (name, members) in enumerate(lines.items() if len(lines) > 1 else ()):
+        if selected.isdisjoint(map(id, members)):
+            continue
         color = _find_shared_color(members, styles)
         handles.append(Line2D([], [], color=color, linestyle=_pick_dash(index), linewidth=0.8, label=labels[name]))
     for name, members in by_graph.items():
+        if selected.isdisjoint(map(id, members)):
+            continue
         color = _find_shared_color(members, styles)
         marker = styles.mark_topology(name)
         handles.append(

@@ -125,14 +125,26 @@ def _join_cells(
     return {key: sorted(members, key=lambda member: member[0]) for key, members in groups.items()}
 
 
-def group_lines(cells: Sequence[Cell], positions: AxisPositions, layout: Facets) -> list[LineGroup]:
-    """A line for the cells that look the same in the same panel, named by how it differs from the others."""
+def _collect_lines(
+    cells: Sequence[Cell], positions: AxisPositions, layout: Facets
+) -> dict[tuple[str, ...], list[tuple[float, Cell]]]:
+    """The points of each line, by panel, task, model, optimizer, topology and rest."""
     lines: dict[tuple[str, ...], list[tuple[float, Cell]]] = {}
     for (panel, *_, optimizer, topology, rest), members in _join_cells(cells, positions, layout).items():
         for position, cell in members:
             key = (panel, cell.labels["task"], cell.labels["model"], optimizer, topology, rest)
             lines.setdefault(key, []).append((position, cell))
-    panels = group_by(lines, lambda key: key[0]).values()
+    return lines
+
+
+def group_lines(cells: Sequence[Cell], positions: AxisPositions, layout: Facets) -> list[LineGroup]:
+    """A line for the cells that look the same in the same panel, named by how it differs from the others."""
+    lines = _collect_lines(cells, positions, layout)
+    peers, _ = layout.styles.add_styled_peers(cells)
+    peer_lines = lines
+    if peers is not cells:
+        peer_lines = _collect_lines(peers, AxisPositions(positions.numeric, [0.0] * len(peers), []), layout)
+    panels = group_by(peer_lines, lambda key: key[0]).values()
     differing = [k for k in range(1, 6) if any(len({key[k] for key in keys}) > 1 for keys in panels)]
     names = shorten_compound_names([[key[k] for k in differing] for key in lines], MAX_LEGEND_LENGTH)
     groups = []

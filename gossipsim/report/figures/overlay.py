@@ -1,7 +1,8 @@
 """Adds a chart to the user's axes. Their earlier content stays in view and in the legend."""
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import Any, Literal, NamedTuple
+from weakref import WeakKeyDictionary
 
 import numpy as np
 from matplotlib.axes import Axes
@@ -27,10 +28,29 @@ class LegendEntry(NamedTuple):
     label: str
 
 
-def list_colors(axes: Axes | None) -> frozenset[str]:
+class LineSource(NamedTuple):
+    """The call of `plot` that draws a line. `is_panel` says that its colors differ from the whole experiment's."""
+
+    experiment: Hashable
+    cells: frozenset[tuple[str, ...]]
+    metric: str | None
+    is_panel: bool = False
+
+
+_SOURCES: WeakKeyDictionary[Line2D, LineSource] = WeakKeyDictionary()
+
+
+def record_source(lines: Sequence[Line2D], source: LineSource) -> None:
+    _SOURCES.update(dict.fromkeys(lines, source))
+
+
+def find_sources(axes: Axes, experiment: Hashable) -> dict[Line2D, LineSource]:
+    """The lines of an experiment on the axes, in the order in which they were drawn."""
+    return {line: _SOURCES[line] for line in axes.lines if line in _SOURCES and _SOURCES[line].experiment == experiment}
+
+
+def list_colors(axes: Axes) -> frozenset[str]:
     """The colors of the curves on the axes and of the legend's entries. An unlabeled `axhline` is neither."""
-    if axes is None:
-        return frozenset()
     curves = [line for line in axes.lines if line.get_transform() is axes.transData]
     artists = [*curves, *(entry.handle for entry in _read_entries(axes))]
     return frozenset(to_hex(artist.get_color()) for artist in artists if _read_look(artist))
@@ -47,7 +67,8 @@ def overlay_chart(
     extents = {side: _read_extent(axes, side) for side in _SIDES}
     was_log = {"x": axes.get_xscale() == "log", "y": axes.get_yscale() == "log"}
     taken = {entry.label for entry in entries}
-    if axes.has_data() and isinstance(axes.xaxis.get_major_formatter(), PlaceFormatter) and not chart.handles:
+    formatter = axes.xaxis.get_major_formatter()
+    if axes.has_data() and isinstance(formatter, PlaceFormatter) and _needs_place_entries(chart, formatter):
         handles = [*chart.place_handles, *handles]  # the axis names these dots, but not their experiment
         taken |= {str(handle.get_label()) for handle in chart.place_handles}
     earlier_lines = len(axes.lines)
@@ -59,14 +80,27 @@ def overlay_chart(
 
     # An entry such as "best for its cost" explains both charts.
     explained = [(label, _read_look(handle)) for handle, label in entries]
-    handles = [handle for handle in handles if (handle.get_label(), _read_look(handle)) not in explained]
+    curves = chart.handles if chart.has_curves and chart.facets.styles.metric_index else []
+    handles = [each for each in handles if each in curves or (each.get_label(), _read_look(each)) not in explained]
     names = [str(handle.get_label()) for handle in handles]
-    origin = experiment if earlier_metric in ("", _read_metric(axes)) else metric_label
+    is_further_metric = chart.facets.styles.metric_index > 0 or earlier_metric not in ("", _read_metric(axes))
+    origin = metric_label if is_further_metric else experiment
     suffix = _choose_suffix(names, taken, origin)
     for line in axes.lines[earlier_lines:]:  # the user may call `legend()` again
         if line.get_label() in names:
             line.set_label(f"{line.get_label()}{suffix}")
+        elif (line.get_label(), _read_look(line)) in explained:
+            line.set_label("_nolegend_")
     return entries + [LegendEntry(handle, name + suffix) for handle, name in zip(handles, names, strict=True)]
+
+
+def _needs_place_entries(chart: Chart, formatter: PlaceFormatter) -> bool:
+    """Whether dots have no entries, and the axis does not tell them from the earlier dots."""
+    places = {handle.get_label() for handle in chart.place_handles}
+    is_selection = len(chart.cells) < len(chart.facets.styles.peers)
+    if is_selection and places.isdisjoint(formatter.places):
+        return False
+    return not chart.handles
 
 
 def _read_metric(axes: Axes) -> str:

@@ -23,13 +23,13 @@ from gossipsim.report.figures.final_values import chart_final_values
 from gossipsim.report.figures.frontier import chart_costs, chart_trade_off, select_priced_cells
 from gossipsim.report.figures.graph_properties import chart_property, chart_spectral_gap, select_drawable_cells
 from gossipsim.report.figures.opening import chart_opening
-from gossipsim.report.figures.overlay import list_colors
+from gossipsim.report.figures.overlay import LineSource, find_sources, list_colors, record_source
 from gossipsim.report.figures.settings import is_customized
 from gossipsim.report.figures.user_frame import show_chart, use_user_sizes
 from gossipsim.report.metrics import list_step_metrics
 from gossipsim.report.opening import Opening, choose_opening, name_curve
 from gossipsim.report.provenance import format_count
-from gossipsim.report.style import Styles
+from gossipsim.report.style import Styles, make_distinct
 from gossipsim.report.tuning import sweep_candidates
 from gossipsim.results import COUNTERS, Cell, Results
 from gossipsim.results.cells import build_grid
@@ -49,8 +49,17 @@ Colors = str | Mapping[str, Any] | None
 
 
 @dataclass(frozen=True)
+class _Overlay:
+    """How a chart joins the lines on the user's axes: the colors to avoid, and its metric's place among theirs."""
+
+    source: LineSource
+    taken_colors: frozenset[str]
+    metric_index: int
+
+
+@dataclass(frozen=True)
 class _Request:
-    """The arguments of :meth:`Results.plot` that choose a chart, and the colors that `ax` already has."""
+    """The arguments of :meth:`Results.plot` that choose a chart."""
 
     metric: str | None
     x: str = "epoch"
@@ -61,7 +70,7 @@ class _Request:
     colors: Colors = None
     records: str = "history"
     figure: str | Mapping[str, Any] | None = None
-    taken_colors: frozenset[str] = frozenset()
+    overlay: _Overlay | None = None
 
     @property
     def color_by(self) -> str | None:
@@ -94,9 +103,14 @@ class _Request:
 
 def plot(results: Results, metric: str | None = None, x: str = "epoch", ax: Any = None, **options: Any) -> Axes:
     """Draws a chart, and returns the axes of its first panel; see :meth:`Results.plot`."""
-    request = _Request(metric, x, taken_colors=list_colors(ax), **options)
+    request = _Request(metric, x, **options)
     if ax is not None and request.panels:
         raise ValueError("panels need a figure of their own; give either panels or ax")
+    earlier_lines = 0
+    if ax is not None:
+        earlier_lines = len(ax.lines)
+        shown = select_shown(results, candidates=request.candidates)
+        request = replace(request, overlay=_plan_overlay(shown, request, ax))
     with use_user_sizes():
         if metric is None:
             chart = _chart_report_figure(results, request)
@@ -104,7 +118,54 @@ def plot(results: Results, metric: str | None = None, x: str = "epoch", ax: Any 
             raise ValueError("figure has a metric of its own; give either a metric or figure")
         else:
             chart = _chart_metric(results, metric, request)
-        return show_chart(chart, ax, results.name)
+        axes = show_chart(chart, ax, results.name)
+    if request.overlay is None:
+        source = _describe_source(select_shown(results, candidates=request.candidates), metric)
+    else:
+        source = request.overlay.source
+    record_source(axes.lines[earlier_lines:], source)
+    return axes
+
+
+def _describe_source(results: Results, metric: str | None) -> LineSource:
+    """The source of the lines that these results have in a figure of their own."""
+    cells = results.cells
+    whole = _find_whole_experiment(results)
+    experiment = (results.name, frozenset((cell.runs[0].directory, *cell.labels.values()) for cell in whole))
+    styles = Styles.from_cells(whole)
+    in_whole = _list_line_colors(whole, styles)
+    in_panel = _list_line_colors(cells, styles.restrict(_select_panel(cells, whole, styles)))
+    is_panel = any(color != in_whole[labels] for labels, color in in_panel.items())
+    return LineSource(experiment, frozenset(in_panel), metric, is_panel)
+
+
+def _list_line_colors(cells: Sequence[Cell], styles: Styles) -> dict[tuple[str, ...], str]:
+    looks = make_distinct([styles.of(cell) for cell in cells])
+    return {tuple(cell.labels.values()): look.color for cell, look in zip(cells, looks, strict=True)}
+
+
+def _plan_overlay(results: Results, request: _Request, axes: Axes) -> _Overlay:
+    metric = request.metric
+    source = _describe_source(results, metric)
+    earlier = find_sources(axes, source.experiment)
+    first = next(iter(earlier.values()), None)
+    is_final = request.final or request.x in list_axis_settings(results.paths, results.metrics)
+    if is_final:
+        is_panel = False  # final values take their names from the styles, so these must know all settings
+    elif first is None:  # several methods on new axes are usually one of the user's panels, which share their colors
+        is_panel = source.is_panel and Styles.from_results(results).has_several_methods
+    else:
+        is_panel = first.is_panel and first.cells == source.cells
+    shared_colors = set()
+    for line, other in earlier.items():
+        if other.metric == metric:
+            needs_other_color = not other.cells.isdisjoint(source.cells)  # as in a loop over seeds
+        else:
+            needs_other_color = is_final  # dots have no pattern that could show their metric
+        if other.is_panel == is_panel and not needs_other_color:
+            shared_colors.add(to_hex(line.get_color()))
+    metrics = list(dict.fromkeys([*(other.metric for other in earlier.values()), metric]))
+    return _Overlay(source._replace(is_panel=is_panel), list_colors(axes) - shared_colors, metrics.index(metric))
 
 
 def _choose_looks(results: Results, request: _Request) -> tuple[Styles, Composition]:
@@ -117,13 +178,24 @@ def _choose_looks(results: Results, request: _Request) -> tuple[Styles, Composit
     if isinstance(request.colors, Mapping):
         styles = replace(styles, painted=_match_colors(request.colors, whole))
 
-    # A setting that `where` has fixed is like the title of a panel, so it takes no color from a method.
+    overlay = request.overlay
+    beside = whole
+    if overlay is None or overlay.source.is_panel:
+        beside = _select_panel(cells, whole, styles)
+    styles = styles.restrict(beside)
+    if overlay is not None:
+        styles = replace(styles, peers=whole, is_panel=overlay.source.is_panel, metric_index=overlay.metric_index)
+        styles = styles.avoid_colors(overlay.taken_colors)
+    return styles, Composition.from_cells(beside)
+
+
+def _select_panel(cells: Sequence[Cell], whole: Sequence[Cell], styles: Styles) -> list[Cell]:
+    """The cells that agree in the settings that `where` has fixed. Like a panel's title, these take no color."""
     grid = build_grid(cells)
     has_methods = styles.has_several_methods
     constant = [path for path in grid.paths if path not in grid.varying and path not in ("strategy", TOPOLOGY)]
     fixed = {path: grid.label(grid.cells[0], path) for path in constant if has_methods or is_condition(path)}
-    beside = [cell for cell in whole if all(grid.label(cell.coordinates, path) in ("", fixed[path]) for path in fixed)]
-    return styles.restrict(beside).avoid_colors(request.taken_colors), Composition.from_cells(beside)
+    return [cell for cell in whole if all(grid.label(cell.coordinates, path) in ("", fixed[path]) for path in fixed)]
 
 
 def _find_whole_experiment(results: Results) -> list[Cell]:
@@ -267,10 +339,7 @@ def _resolve_axis(results: Results, x: str) -> str:
 
 def _chart_report_figure(results: Results, request: _Request) -> Chart:
     """One of `figures`, or else the first figure of the report."""
-    if (
-        replace(request, colors=None, figure=None, taken_colors=frozenset()) != _Request(None)
-        or request.color_by is not None
-    ):
+    if replace(request, colors=None, figure=None, overlay=None) != _Request(None) or request.color_by is not None:
         raise ValueError("without a metric, plot draws a figure of the report, and takes only ax and a dict of colors")
     plotted_results = select_shown(results)
     figure = _find_figure(results, request.figure)
