@@ -20,7 +20,7 @@ def prepare_runs(
     """Decides on the runs of an open experiment, and does all but their training. Also returns the warnings."""
     warnings = experiment.set_aside_stale_results(replaced=reuse)
     decisions = decide(experiment, reuse=reuse, restart=restart, debug=debug)
-    warnings += explain_new_ranking(experiment.plan, experiment.directory)
+    warnings += explain_new_ranking(experiment.plan, experiment.key, experiment.directory)
     experiment.write_description()
     experiment.take_results({decision.entry: decision.source for decision in decisions if decision.source})
     if restart:

@@ -39,7 +39,7 @@ from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.results.cells import OWN_LOOP_TRAINER, Cell, Run, cache_per_cell
 from gossipsim.results.files import INPUTS, LABELS, read_json, run_directory, unique_names, write_json
 from gossipsim.results.private_paths import hide_paths
-from gossipsim.results.rank_by import RANKS_BY_TARGET, begins_with_error
+from gossipsim.results.rank_by import RANKS_BY_TARGET, USES_FINEST_TARGET, begins_with_error
 from gossipsim.results.run_record import RunRecord
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.spec import is_spec
@@ -807,6 +807,7 @@ def _build_resolved_json(plan: Plan, key: str, swept: Sequence[str], rows: list[
         document["rank_by"] = plan.rank_by
     elif begins_with_error(plan.targets):
         document[RANKS_BY_TARGET] = True
+        document[USES_FINEST_TARGET] = True
     return document | {"runs": rows}
 
 

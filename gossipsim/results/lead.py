@@ -30,11 +30,12 @@ from gossipsim.results.metrics import (
     PERSONAL_SPREAD,
     format_label,
     get_node_prefix,
+    is_error,
     select_headline_metrics,
     select_personal_metrics,
     select_primary_metric,
 )
-from gossipsim.results.races import Race, choose_target, find_cost_race, list_races
+from gossipsim.results.races import Race, choose_target, find_cost_race, find_finest_reached, list_races
 from gossipsim.results.recorded_run import is_isolated, sets_personal
 from gossipsim.results.rivals import group_rivals
 from gossipsim.results.run_metrics import APART_TOLERANCE
@@ -63,6 +64,7 @@ class Lead:
         races: The accuracy that ranks the converged cells of each task and model, or the target of `rank_by`.
         rank_by: The user's quantity, if it leads. For a cost, `metric` is the metric of its target.
         of_nodes: The score of the nodes' own models, if `rank_by` names the averaged model and the scores differ.
+        coarser_target: The finest cost that is reached, if no cell reaches the target of `rank_by`. It does not rank.
     """
 
     metric: str | None
@@ -77,11 +79,13 @@ class Lead:
     races: Sequence[Race] = ()
     rank_by: str | None = None
     of_nodes: str | None = None
+    coarser_target: str | None = None
 
     @property
     def scores(self) -> list[str]:
         """The metrics that every default table has, in any layout. The first one orders the rows."""
-        return list(dict.fromkeys(filter(None, [self._first, self.figure, self.target, self.metric])))
+        names = [self._first, self.figure, self.target, self.metric, self.coarser_target]
+        return list(dict.fromkeys(filter(None, names)))
 
     @property
     def _first(self) -> str | None:
@@ -104,7 +108,7 @@ class Lead:
         steps = "step" if self.budget else None
         speeds = [name for race in self.races for name in (race.cost, race.steps)]
         names = [self._first, self.metric, self.averaged, self.of_nodes, self.figure, self.target]
-        names += [*speeds, self.cost, steps, self.clock]
+        names += [self.coarser_target, *speeds, self.cost, steps, self.clock]
         return list(dict.fromkeys(filter(None, [*names, self.own_data, *metrics])))
 
     def explain_columns(self, cells: Sequence[Cell], metrics: Sequence[str], title: Callable[[str], str] = str) -> str:
@@ -164,10 +168,14 @@ def _lead_with(rank_by: str, cells: Sequence[Cell], lead: Lead) -> Lead:
     if runs and metric.startswith(("val_", "test_")):
         models = _choose_models(runs, metric)
         lead = replace(lead, note=models.note, of_nodes=models.metric if models.averaged else None)
-    elif (default := choose_metric(runs)).metric == metric:  # it says if no node has the model that was measured
-        lead = replace(lead, note=default.note)
-    if race is not None and race.sort(cells):
-        return replace(lead, target=rank_by, races=[race], cost=None, clock=None)
+    else:
+        default = choose_metric([run for cell in cells for run in cell.complete])
+        if default.metric == metric or is_error(metric):  # the note says if no node has the model that was measured
+            lead = replace(lead, note=default.note)
+    if race is not None:
+        if race.sort(cells):
+            return replace(lead, target=rank_by, races=[race], cost=None, clock=None)
+        lead = replace(lead, coarser_target=find_finest_reached(cells, race))
     return _add_races(lead, cells)
 
 

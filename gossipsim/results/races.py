@@ -12,8 +12,8 @@ from gossipsim.results.frontier import choose_cost, read_cost
 from gossipsim.results.metrics import COST_COUNTERS, is_error, select_round_ends
 from gossipsim.results.rank_by import list_deciding_names
 from gossipsim.results.recorded_run import find_field
-from gossipsim.results.rivals import get_contest_mode
-from gossipsim.results.targets import find_target, is_reached, name_cost_column, parse_cost, read_metric
+from gossipsim.results.rivals import get_contest_mode, is_comparable
+from gossipsim.results.targets import Targets, find_target, is_reached, name_cost_column, parse_cost, read_metric
 from gossipsim.utils.containers import get_nested, group_by
 
 
@@ -183,6 +183,30 @@ def choose_cost_unit(cells: Sequence[Cell]) -> str:
     if any(read_cost(cell, "bytes_sent") for cell in cells):
         return "bytes"
     return "steps"
+
+
+def infer_rank_by(cells: Sequence[Cell], targets: Targets) -> str | None:
+    """The cost of the finest value of the first target; None if rivals or candidates cannot compare its error."""
+    error, values = next(iter(targets.items()))
+    methods = group_by(cells, lambda cell: tuple(cell.runs[0].method_labels.values()))
+    for candidates in methods.values():
+        runs = [run for cell in candidates for run in cell.runs]
+        if not get_metric(candidates, error).is_comparable(runs):
+            return None
+    if not is_comparable(cells, error):
+        return None
+    return name_cost_column(choose_cost_unit(cells), error, min(values))
+
+
+def find_finest_reached(cells: Sequence[Cell], race: Race) -> str | None:
+    """The cost of the finest target for the metric of a race that a cell has reached with all its seeds."""
+    metric = race.accuracy.error
+    values = cells[0].runs[0].targets.get(metric, ())
+    for value in sorted(values, reverse=cells[0].mode(metric) == "max"):
+        other = replace(race, accuracy=Accuracy(metric, value))
+        if other.sort(cells):
+            return other.cost
+    return None
 
 
 def choose_target(cells: Sequence[Cell]) -> str | None:

@@ -8,6 +8,9 @@ from gossipsim.results.targets import Targets, parse_cost
 RANKS_BY_TARGET = "ranks_by_first_target"
 """An entry of resolved.json: the cost of the first target acts as `rank_by`. A study without it keeps its winners."""
 
+USES_FINEST_TARGET = "uses_finest_target"
+"""An entry beside it: the finest value decides, and only if the errors are comparable. Without it, the first value."""
+
 
 def name_without_test_data(metric: str) -> str:
     """The counterpart of a metric by which candidates and models may be chosen.
@@ -41,5 +44,5 @@ def add_targets(targets: Targets, names: Sequence[str]) -> dict[str, list[float]
 
 
 def begins_with_error(targets: Targets) -> bool:
-    """Whether the first target is for an error. Without `rank_by`, its cost then decides."""
+    """Whether the first target is for an error. Without `rank_by`, its cost may then decide."""
     return is_error(next(iter(targets), ""))

@@ -68,9 +68,10 @@ from gossipsim.results.metrics import (
     mode_of,
     select_primary_metric,
 )
-from gossipsim.results.races import choose_cost_unit
-from gossipsim.results.rank_by import RANKS_BY_TARGET
+from gossipsim.results.races import choose_cost_unit, infer_rank_by
+from gossipsim.results.rank_by import RANKS_BY_TARGET, USES_FINEST_TARGET
 from gossipsim.results.recorded_run import is_isolated
+from gossipsim.results.rivals import is_comparable
 from gossipsim.results.run_metrics import Metric, find_metric, list_derived_counters
 from gossipsim.results.run_record import RunRecord
 from gossipsim.results.selection import (
@@ -127,6 +128,7 @@ class Results:
     sources: list[Results] = field(default_factory=list)
     within: list[str] | None = None
     rank_by: str | None = None
+    _is_rank_by_implied: bool = field(default=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         runs = [run.with_targets(self.targets) for run in self.runs]
@@ -712,6 +714,8 @@ def _read_experiment(path: Path) -> Results:
     )
     if rank_by := plan.get("rank_by"):
         return replace(results, rank_by=get_metric(results.cells, rank_by).name)
+    if plan.get(USES_FINEST_TARGET):
+        return replace(results, rank_by=infer_rank_by(results.cells, results.targets), _is_rank_by_implied=True)
     if plan.get(RANKS_BY_TARGET):  # its unit follows from the records
         error, values = next(iter(results.targets.items()))
         return replace(results, rank_by=name_cost_column(choose_cost_unit(results.cells), error, values[0]))
@@ -722,7 +726,7 @@ def _join_results(parts: list[Results], *, assume_equal: bool) -> Results:
     rules = [part.selection for part in parts if part.selections] or [{}]
     swept = list(dict.fromkeys(path for part in parts for path in part.swept))
     runs, swept = join_cells([cell for part in parts for cell in part.cells], swept, assume_equal=assume_equal)
-    runs = _keep_rank_by(_keep_selection_rules(runs, parts), parts)
+    runs = _keep_selection_rules(runs, parts)
     for text in describe_version_differences([(part.name, part.directory) for part in parts if part.selections]):
         warnings.warn(text, ExperimentWarning, stacklevel=3)
     targets: dict[str, list[float]] = {}
@@ -734,19 +738,15 @@ def _join_results(parts: list[Results], *, assume_equal: bool) -> Results:
         rule.pop("widen", None)
     name = " + ".join(dict.fromkeys(part.name for part in parts))
     within = next((part.within for part in parts if part.within is not None), None)
-    rank_by = next((part.rank_by for part in parts if part.rank_by is not None), None)
     directory = parts[0].directory
-    return Results(
-        directory,
-        runs,
-        name,
-        swept=swept,
-        targets=targets,
-        selection=rule,
-        sources=parts,
-        within=within,
-        rank_by=rank_by,
-    )
+    joined = Results(directory, runs, name, swept=swept, targets=targets, selection=rule, sources=parts, within=within)
+    for part in parts:
+        if part.rank_by is None:
+            continue
+        if not part._is_rank_by_implied or is_comparable(joined.cells, part.rank_by):
+            joined = replace(joined, rank_by=part.rank_by, _is_rank_by_implied=part._is_rank_by_implied)
+            break
+    return replace(joined, runs=_keep_rank_by(runs, parts, joined.rank_by))
 
 
 def select_shown(results: Results, *, candidates: bool = False) -> Results:
@@ -767,9 +767,9 @@ def override_within(results: Results, within: str | Sequence[str] | None) -> Res
         raise ValueError(f"{spell_option('within')}: {error}") from None
 
 
-def _keep_rank_by(runs: list[Run], parts: Sequence[Results]) -> list[Run]:
-    """The joined runs. If their experiments rank differently, each candidate carries its own `rank_by` in `tuned`."""
-    if len({part.rank_by for part in parts}) == 1:
+def _keep_rank_by(runs: list[Run], parts: Sequence[Results], rank_by: str | None) -> list[Run]:
+    """The joined runs. If an experiment has another `rank_by`, each candidate carries its own in `tuned`."""
+    if all(part.rank_by == rank_by for part in parts):
         return runs
     by_key = {run.key: part.rank_by for part in reversed(parts) for run in part.runs}
     return [replace(run, tuned={"rank_by": by_key.get(run.key)} | run.tuned) if run.tuned else run for run in runs]

@@ -15,7 +15,8 @@ from gossipsim.results import read_json, write_json
 from gossipsim.results.comparison import compare_experiments
 from gossipsim.results.contest import Contest
 from gossipsim.results.lead import choose_lead
-from gossipsim.results.rank_by import RANKS_BY_TARGET, add_targets
+from gossipsim.results.races import infer_rank_by
+from gossipsim.results.rank_by import RANKS_BY_TARGET, USES_FINEST_TARGET, add_targets
 from gossipsim.results.reading import _join_results
 from tests.helpers import DIGITS, config, spec
 from tests.results.in_memory import make_candidate, make_results, make_run
@@ -202,8 +203,60 @@ def test_stored_study_keeps_its_winner_until_it_runs_again(selection, tmp_path):
     assert _join_results([stored, again], assume_equal=False).selections[0].chosen.params == {"lr": 0.05}
 
 
-def test_target_keeps_the_note_that_no_node_has_the_averaged_model(tmp_path, capsys):
-    document = config(strategy="gossipsim.strategies.LocalOnly", targets={"suboptimality": [100]})
+@pytest.mark.parametrize("error", ["suboptimality", "distance"])
+def test_target_keeps_the_note_that_no_node_has_the_averaged_model(error, tmp_path, capsys):
+    document = config(strategy="gossipsim.strategies.LocalOnly", targets={error: [100]})
     results = gs.run(document, workflow=tmp_path)
     assert "belong to the averaged model" in str(results)
-    assert re.search(r"suboptimality \S+ \(averaged model\)", "".join(capsys.readouterr()))
+    assert re.search(rf"{error} \S+ \(averaged model\)", "".join(capsys.readouterr()))
+
+
+def imply(targets, *runs, **fields):
+    results = make_results(*runs, targets=targets, **fields)
+    return replace(results, rank_by=infer_rank_by(results.cells, targets), _is_rank_by_implied=True)
+
+
+@pytest.mark.parametrize("values", [[0.1, 1e-6], [1e-6, 0.1]])
+def test_finest_target_selects(values):
+    results = imply({"suboptimality": values}, tune(1, 0.9), tune(2, 0.5, floor=0.1))
+    assert (results.rank_by, results.selections[0].chosen.params) == (BYTES, {"lr": 1})
+
+
+@pytest.mark.parametrize("error", ["suboptimality", "relative_suboptimality", "distance"])
+def test_tables_keep_the_finest_reached_cost_and_the_note(error):
+    runs = make_decay("far", 0.5, floor=0.02), make_decay("near", 0.9, floor=0.01)
+    results = imply({error: [0.5, 0.1, 1e-9]}, *runs)
+    assert results.overview()[0][1:3] == [error, f"bytes_to_{error}_0.1"]
+    assert list_rows(results) == ["near*", "far"]
+    assert results.best().labels["cell"] == "near"
+    assert choose_lead(results.cells).note == choose_lead(make_results(*runs).cells).note != ""
+
+
+def test_gaps_of_different_sets_imply_nothing():
+    targets = {"fw_gap": [0.5]}
+    runs = []
+    for radius in (0.1, 0.9):
+        optimizer = spec("a.FrankWolfe", radius=radius)
+        runs.append(make_candidate(radius, {"fw_gap": radius, "val_accuracy": radius}, spec={"optimizer": optimizer}))
+    for within in (None, ["optimizer"]):
+        assert imply(targets, *runs, within=within).selections[0].chosen.params == {"lr": 0.9}
+    swept = [replace(run, tuned=None) for run in runs]
+    assert imply(targets, *swept).rank_by is None
+    parts = [imply(targets, run) for run in swept]
+    assert parts[0].rank_by == "steps_to_fw_gap_0.5"
+    assert _join_results(parts, assume_equal=False).rank_by is None
+
+
+@pytest.mark.slow
+def test_study_stored_with_its_first_value_keeps_its_winner_until_it_runs_again(tmp_path):
+    optimizer = spec("torch.optim.SGD") | {"tune": {"lr": [0.05, 0.9]}}
+    task = spec("gossipsim.tasks.QuadraticTask", centers=[[5.0, 5.0]] * 4, noise=0.5)
+    trainer = {"steps": 200, "batch_size": 1, "eval_every": 20}
+    study = config(task, optimizer=optimizer, trainer=trainer, targets={"suboptimality": [1.0, 1e-9]})
+    path = gs.run(study, workflow=tmp_path).directory / "resolved.json"
+    listing = read_json(path)
+    del listing[USES_FINEST_TARGET]
+    write_json(path, listing)
+    assert gs.load(tmp_path).selections[0].chosen.params == {"lr": 0.9}
+    with pytest.warns(gs.ExperimentWarning, match=r"selected again.*lr=0.05\) replaces .*lr=0.9"):
+        assert gs.run(study, workflow=tmp_path).selections[0].chosen.params == {"lr": 0.05}

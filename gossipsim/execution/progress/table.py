@@ -17,7 +17,7 @@ from gossipsim.execution.progress.titles import format_title
 from gossipsim.results import is_finite
 from gossipsim.results.cells import Run, clamp_rounding_error, read_local_nodes
 from gossipsim.results.lead import choose_metric
-from gossipsim.results.metrics import AVERAGED_MODEL, RELATIVE, get_node_prefix
+from gossipsim.results.metrics import AVERAGED_MODEL, RELATIVE, get_node_prefix, is_error
 from gossipsim.results.rank_by import list_deciding_names
 
 STATUS_STYLES = {
@@ -222,7 +222,8 @@ def _format_ranked_metric(run: Run, rank_by: str | None) -> str:
         if (value := run.value(name)) is not None:
             text = f"{name} {clamp_rounding_error(value, name, [run]):.4g}"
             default = choose_metric([run])
-            if run.metric(name).is_averaged([run]) or (default.metric == name and default.note):
+            has_note = default.note and (default.metric == name or is_error(name))
+            if has_note or run.metric(name).is_averaged([run]):
                 return f"{text} ({AVERAGED_MODEL})"
             return text
     return ""
