@@ -9,8 +9,8 @@ knowledge of where a change comes from. It runs in a fork if possible, calls no 
 A deviation proves a change only if the last round could be repeated when the run was new. So that is tried right after
 training, and a last state that fails is removed. Its run is then neither replayed nor extended.
 
-One stored run is the witness for all runs of its method in its experiment. If it cannot be replayed, the other checks
-decide alone.
+One stored run is the witness for all runs of its method in its experiment. After an edit of gossipsim, it is the
+witness only for its cell, since any setting can select the edited lines. Without a witness, the other checks decide.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ from gossipsim.results import read_json, read_jsonl, run_to_experiment
 from gossipsim.results.cells import OWN_LOOP_TRAINER
 from gossipsim.results.existing import StoredRun, read_stored_run
 from gossipsim.results.files import WEIGHTS, find_changed_weights
+from gossipsim.results.run_record import RunRecord
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.active_run import ActiveRun
 from gossipsim.trainers.checkpoints import CheckpointFolder
@@ -116,7 +117,7 @@ class Replays:
             return None
         if is_built_in:
             try:
-                if reason := self._ask_witness(_judge_start, run, stored):
+                if reason := self._ask_witness(self._judge_start, run, stored):
                     return reason
             except _NoWitness:
                 self.unchecked.add(stored.key)
@@ -162,18 +163,23 @@ class Replays:
     def _ask_witness(
         self, judge: Callable[[RunSpec, StoredRun], str | None], run: RunSpec, stored: StoredRun
     ) -> str | None:
-        """The verdict on a method. The first of its runs that can be judged decides."""
-        built_in_parts = []
-        if stored.source != digest_source():
-            built_in_parts = sorted(iter_class_paths(run.deciding))
+        """The verdict on a method or a cell. The first of its runs that can be judged decides."""
+        cell = None if stored.source == digest_source() else stored.cell
         experiment = os.path.realpath(run_to_experiment(stored.directory))
-        method = cache_key([judge.__name__, experiment, describe_user_parts(run), stored.source, built_in_parts])
+        method = cache_key([judge.__name__, experiment, describe_user_parts(run), stored.source, cell])
         if method not in self.verdicts:
             try:
                 self.verdicts[method] = judge(run, stored)
             except _FILE_ERRORS as error:
                 raise _NoWitness from error
         return self.verdicts[method]
+
+    def _judge_start(self, run: RunSpec, stored: StoredRun) -> str | None:
+        expected = {name: read_jsonl(stored.directory / name)[:2] for name in ("history.jsonl", "steps.jsonl")}
+        witness = cache_key([stored.key, stored.platform, expected])  # equal for the repetitions of a command
+        if witness not in self.verdicts:
+            self.verdicts[witness] = _repeat_start(run, stored, expected)
+        return self.verdicts[witness]
 
     def _judge_last_round(self, run: RunSpec, stored: StoredRun) -> str | None:
         folder = _find_last_state(run, stored)
@@ -227,13 +233,15 @@ def _expects_same_bits(run: RunSpec, stored: StoredRun) -> bool:
     return stored.platform == digest_platform() and run.trainer["params"].get("engine") != "stacked"
 
 
-def _judge_start(run: RunSpec, stored: StoredRun) -> str | None:
+def _repeat_start(run: RunSpec, stored: StoredRun, expected: Mapping[str, list[dict[str, Any]]]) -> str | None:
     if not _can_replay(run):
         raise _NoWitness
     first, *later = read_jsonl(stored.directory / "timing.jsonl")
     if first["eval_seconds"] > MAX_START_SECONDS:
         raise _NoWitness
-    expected = {name: read_jsonl(stored.directory / name)[:2] for name in ("history.jsonl", "steps.jsonl")}
+    # A metric with a class may have been redefined, since it is not part of the key.
+    metrics = [*run.metrics.items(), *RunRecord.read(stored.directory).metrics.items()]
+    ignored = {name for name, spec in metrics if spec["class"]}
     is_exact = _expects_same_bits(run, stored)
 
     steps = 0  # rounding errors can grow in a few steps, so other machines only repeat the evaluation
@@ -247,7 +255,7 @@ def _judge_start(run: RunSpec, stored: StoredRun) -> str | None:
         active.recorder.flush()
         for name, records in expected.items():
             for before, now in zip(records, read_jsonl(folder / name), strict=False):
-                if not _have_same_values(before, now, run.metrics, is_exact=is_exact):
+                if not _have_same_values(before, now, ignored, is_exact=is_exact):
                     return False
         return True
 
@@ -257,7 +265,7 @@ def _judge_start(run: RunSpec, stored: StoredRun) -> str | None:
 def _have_same_values(
     before: Mapping[str, Any], now: Mapping[str, Any], metrics: Collection[str], *, is_exact: bool
 ) -> bool:
-    """Compares two records, apart from the experiment's `metrics`, which are not part of the key."""
+    """Compares two records, apart from the fields of these metrics."""
     for name in before.keys() & now.keys():
         if before[name] == now[name] or any(metric in name for metric in metrics):
             continue
