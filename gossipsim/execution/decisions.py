@@ -22,15 +22,17 @@ from gossipsim.execution.changes import explain_changes
 from gossipsim.execution.continuation import Continuation, ShorterRuns, find_shorter_elsewhere
 from gossipsim.execution.experiment import FRESH, Experiment
 from gossipsim.execution.newest import find_newest
+from gossipsim.execution.replay import REFUTATIONS
+from gossipsim.execution.reuse import find_matches
 from gossipsim.execution.run_entry import RunEntry
-from gossipsim.execution.unfinished import select_unfinished
+from gossipsim.execution.unfinished import explain_missing_records, select_unfinished
 from gossipsim.results import has_manifest, run_to_experiment
 from gossipsim.results.existing import StoredRun
-from gossipsim.results.files import RUN_RECORD
+from gossipsim.results.files import RUN_RECORD, read_experiment_number
 from gossipsim.results.lock import is_locked
 
 Action = Literal["keep", "copy", "resume", "extend", "train"]
-Refused = Literal["result", "checkpoint", "shorter run", "shorter run elsewhere", "earlier training"]
+Refused = Literal["result", "checkpoint", "shorter run", "shorter run elsewhere", "takeover", "earlier training"]
 
 
 @dataclass(frozen=True)
@@ -73,11 +75,13 @@ def decide(
         return [entry for entry, decision in decisions.items() if decision is None]
 
     if reuse:
-        decisions.update(_find_copies(experiment, list_undecided(), others))
+        elsewhere = _find_copies(experiment, list_undecided(), others)
     else:
-        decisions.update(_take_over_results(experiment, list_undecided(), others))
+        elsewhere = _take_over_results(experiment, list_undecided(), others)
+    decisions.update({entry: decision for entry, decision in elsewhere.items() if decision.action == "copy"})
     decisions.update({entry: _judge_checkpoints(entry) for entry in list_undecided()})
     decisions.update(_find_shorter_runs(experiment, list_undecided(), others if reuse else []))
+    decisions.update({entry: elsewhere.get(entry) for entry in list_undecided()})
     decisions.update(_find_changes(experiment, list_undecided()))
     return [decision or Decision(entry, "train", "it has no result") for entry, decision in decisions.items()]
 
@@ -106,16 +110,36 @@ def _find_copies(experiment: Experiment, entries: list[RunEntry], others: list[P
 
 
 def _take_over_results(experiment: Experiment, entries: list[RunEntry], others: list[Path]) -> dict[RunEntry, Decision]:
-    """Returns "copy" decisions for the runs that have a valid result in an unfinished experiment."""
+    """Decides on the runs that have a result in an unfinished experiment: "copy" if training would give the same."""
     if not others or experiment.plan.runs[0].faults:  # faults only occur in training
         return {}
     unfinished = select_unfinished(others, [entry.run for entry in entries])
     if not unfinished or experiment.is_repetition():
         return {}
+
+    decisions = {}
+    by_run = {entry.run: entry for entry in entries}
+    for source in reversed(unfinished):
+        for run, match in find_matches(experiment.plan, experiment.evidence, by_run, source).items():
+            if match.mismatch in REFUTATIONS:
+                decisions[by_run[run]] = _refuse_takeover(by_run[run], match.stored, match.mismatch)
+
     available = _find_copies(experiment, entries, unfinished)
     # Another experiment may have retrained such a run. The newest result wins.
     remaining = [path for path in experiment.list_others() if path not in unfinished]
-    return _find_copies(experiment, list(available), [*unfinished, *remaining])
+    for entry, decision in _find_copies(experiment, list(available), [*unfinished, *remaining]).items():
+        stored = decision.source
+        assert stored is not None
+        reason = explain_missing_records(entry.run, stored) or entry.replays.explain_unconfirmed(entry.run, stored)
+        decisions[entry] = _refuse_takeover(entry, stored, reason) if reason else decision
+    return decisions
+
+
+def _refuse_takeover(entry: RunEntry, stored: StoredRun, reason: str) -> Decision:
+    source = run_to_experiment(stored.directory)
+    alternative = f"--exp-id {read_experiment_number(source)} continues that experiment"
+    text = f"training again instead of using {source}: {reason}; {alternative}"
+    return Decision(entry, "train", text, refused="takeover")
 
 
 def _judge_checkpoints(entry: RunEntry) -> Decision | None:

@@ -27,12 +27,18 @@ class Header:
         self._printed: set[str] = set()
 
     def print(
-        self, console: Console, experiment: Experiment, pending: Sequence[RunEntry], executor: Executor, *, new: bool
+        self,
+        console: Console,
+        experiment: Experiment,
+        pending: Sequence[RunEntry],
+        executor: Executor,
+        *,
+        suggests_exp_id: bool,
     ) -> None:
         """Prints the number of runs, the experiment directory, the network, and the labels that all runs share.
 
         Args:
-            new: Whether --exp-id is of no use: with --new, or in a call from Python.
+            suggests_exp_id: Whether a line names another experiment that has results of these runs.
         """
         plan = experiment.plan
         existing = len(experiment.entries) - len(pending)
@@ -46,7 +52,7 @@ class Header:
             self.print_once(console, line)
         if pending and plan.study is not None:
             print_plain(console, f"stage: {_describe_stage(plan.study)}")
-        if not (existing or new):
+        if suggests_exp_id and not existing:
             self.print_once(console, experiment.suggest_experiment())
 
     def print_once(self, console: Console, line: str | None) -> None:

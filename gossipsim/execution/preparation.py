@@ -59,7 +59,8 @@ def describe_unextended(decisions: Sequence[Decision], refused: Refused) -> list
 
 def describe_changes(decisions: Sequence[Decision]) -> str | None:
     """What has changed for the first run that was trained before. One edit usually explains them all."""
-    return next((decision.reason for decision in _select_refusals(decisions, "earlier training")), None)
+    refusals = _select_refusals(decisions, "takeover") or _select_refusals(decisions, "earlier training")
+    return refusals[0].reason if refusals else None
 
 
 def count_copies(decisions: Sequence[Decision]) -> Counter[Path]:

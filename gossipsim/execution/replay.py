@@ -19,7 +19,7 @@ import copy
 import hashlib
 import math
 import os
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
@@ -36,19 +36,19 @@ from gossipsim.builder.cache import cache_key
 from gossipsim.builder.fingerprints import ROUNDING_TOLERANCE, describe_user_parts, digest_platform
 from gossipsim.builder.inputs import list_changed_values
 from gossipsim.builder.inspection import has_user_code, link_run_objects
-from gossipsim.config import Plan, RunSpec
+from gossipsim.config import RunSpec
 from gossipsim.config.runs import get_class_attribute
 from gossipsim.given import find_object_paths
 from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.objects.groups import reset_objects
 from gossipsim.results import read_json, read_jsonl, run_to_experiment
-from gossipsim.results.cells import OWN_LOOP_TRAINER
+from gossipsim.results.cells import OWN_LOOP_TRAINER, Run
 from gossipsim.results.existing import StoredRun, read_stored_run
 from gossipsim.results.files import WEIGHTS, find_changed_weights
 from gossipsim.results.run_record import RunRecord
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.active_run import ActiveRun
-from gossipsim.trainers.checkpoints import CheckpointFolder
+from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder
 from gossipsim.trainers.part_states import find_doubts
 from gossipsim.trainers.recorder import Recorder
 from gossipsim.utils.containers import group_by
@@ -64,6 +64,7 @@ OTHER_OUTCOME = "its last round now gives other parameters"
 OTHER_START = "gossipsim has changed, and the first steps now give other records"
 NO_OUTCOME = "its replay crashed or did not end"
 REFUTATIONS = (OTHER_OUTCOME, OTHER_START, NO_OUTCOME)
+NO_REPLAY = "gossipsim has changed, and the run cannot be replayed"
 
 MAX_START_SECONDS = 10.0
 """Limit for the stored time of the first evaluation and steps. They are repeated only after an edit or an update."""
@@ -126,9 +127,22 @@ class Replays:
                 return self._ask_witness(self._judge_last_round, run, stored)
         return None
 
-    def warn_about_unchecked_runs(self, plan: Plan) -> list[str]:
+    def explain_unconfirmed(self, run: RunSpec, stored: StoredRun) -> str | None:
+        """Why a result is not known to survive an edit of gossipsim; None if it is, or if there was no edit.
+
+        Unlike :meth:`refute`, this needs both replays to take place.
+        """
+        if stored.source == digest_source():
+            return None
+        try:
+            return self._ask_witness(self._judge_both_ends, run, stored)
+        except _NoWitness:
+            return NO_REPLAY
+
+    def warn_about_unchecked_runs(self, runs: Iterable[Run]) -> list[str]:
         """A warning about runs of built-in parts that other code has stored, if their start cannot be repeated."""
-        count = sum(run.key in self.unchecked for run in plan.runs)
+        records = [RunRecord.read_or_empty(run.directory) for run in runs if run.key in self.unchecked]
+        count = sum(record.source != digest_source() for record in records)  # the others were trained again
         if not count:
             return []
         return [
@@ -173,6 +187,11 @@ class Replays:
             except _FILE_ERRORS as error:
                 raise _NoWitness from error
         return self.verdicts[method]
+
+    def _judge_both_ends(self, run: RunSpec, stored: StoredRun) -> str | None:
+        if stored.status != "complete" or _read_last_state(stored, _find_last_state(run, stored)) is None:
+            raise _NoWitness
+        return self._judge_start(run, stored) or self._judge_last_round(run, stored)
 
     def _judge_start(self, run: RunSpec, stored: StoredRun) -> str | None:
         expected = {name: read_jsonl(stored.directory / name)[:2] for name in ("history.jsonl", "steps.jsonl")}
@@ -290,7 +309,8 @@ def _find_last_state(run: RunSpec, stored: StoredRun) -> CheckpointFolder:
     return folder
 
 
-def _repeat_last_round(run: RunSpec, stored: StoredRun, folder: CheckpointFolder) -> str | None:
+def _read_last_state(stored: StoredRun, folder: CheckpointFolder) -> Checkpoint | None:
+    """The state before the last round; None if it is incomplete, or if a replay would cost too much."""
     summary = read_json(stored.directory / "summary.json")
     if summary["nodes"] > MAX_NODES or summary["nodes"] * summary["parameters"] > MAX_ENTRIES:
         return None
@@ -299,13 +319,21 @@ def _repeat_last_round(run: RunSpec, stored: StoredRun, folder: CheckpointFolder
     seconds = read_jsonl(stored.directory / "timing.jsonl")[-1]["train_seconds"] - shared["train_seconds"]
     if seconds > MAX_SECONDS or find_doubts(shared, processes=1).missing:
         return None
+    return checkpoint
+
+
+def _repeat_last_round(run: RunSpec, stored: StoredRun, folder: CheckpointFolder) -> str | None:
+    checkpoint = _read_last_state(stored, folder)
+    if checkpoint is None:
+        return None
+    steps = read_json(stored.directory / "summary.json")["steps"]
     if find_changed_weights(stored.directory, stored.key):  # they would refute the intact runs of the method, too
         raise _NoWitness
     with np.load(stored.directory / WEIGHTS, allow_pickle=False) as arrays:
         expected = torch.from_numpy(arrays["params"])
 
     def has_same_rows(active: ActiveRun, _: Path) -> bool:
-        before, after = active.replay(checkpoint, summary["steps"])
+        before, after = active.replay(checkpoint, steps)
         if _expects_same_bits(run, stored):
             return torch.equal(after, expected)
         tolerance = ROUNDING_TOLERANCE * (expected - before).norm()

@@ -88,19 +88,33 @@ def define_metrics(run: RunSpec) -> dict[str, Any]:
     }
 
 
+def list_metric_problems(run: RunSpec, record: RunRecord, history: Iterable[dict[str, Any]]) -> list[str]:
+    """A phrase for each of the run's `metrics` that a stored run lacks, or has defined otherwise."""
+    fields = {field for evaluation in history for field in evaluation}
+    splits = [split for split in ("val", "test") if f"{split}_loss" in fields]
+    problems = []
+    for name, definition in define_metrics(run).items():
+        if name in record.metrics:
+            if record.metrics[name] != definition:
+                problems.append(f"{name!r} has another definition")
+            continue
+        if definition["class"] is None:  # `log` or another spelling may have requested it
+            is_recorded = fields.issuperset(select_model_metrics([name], splits))
+        else:  # the first releases did not store the definitions
+            is_recorded = not record.metrics and any(f"_{name}_" in f"_{field}_" for field in fields)
+        if not is_recorded:
+            problems.append(f"{name!r} is missing")
+    return problems
+
+
 def warn_about_stored_metrics(plan: Plan, results: Results) -> list[str]:
     """Warnings about `metrics` that stored runs lack, or have defined otherwise. Metrics are not part of the key."""
-    requested = define_metrics(plan.runs[0])
-    finished = [run for run in results.runs if run.status in RESULT_STATES] if requested else []
+    if not define_metrics(plan.runs[0]):
+        return []
+    finished = [run for run in results.runs if run.status in RESULT_STATES]
     problems = Counter[str]()
     for run in finished:
-        defined = RunRecord.read(run.directory).metrics
-        fields = {field for record in run.history for field in record}
-        for name, definition in requested.items():
-            if name not in defined and not any(f"_{name}_" in f"_{field}_" for field in fields):
-                problems[f"{name!r} is missing"] += 1
-            elif defined.get(name, definition) != definition:
-                problems[f"{name!r} has another definition"] += 1
+        problems.update(list_metric_problems(plan.runs[0], RunRecord.read(run.directory), run.history))
     return [
         f"metrics: {problem} in {count} of {len(finished)} runs, which were stored earlier; "
         f"{spell_option('new', True)} trains them again"

@@ -40,7 +40,6 @@ from gossipsim.results import CannotWrite, Results, load
 from gossipsim.results.cells import Run
 from gossipsim.results.files import INPUTS, mark_as_last_used
 from gossipsim.results.lock import HeldLocks
-from gossipsim.results.run_record import RunRecord
 from gossipsim.spec import explain_shadowing, format_error_line
 from gossipsim.utils.garbage import reduce_garbage_collection
 from gossipsim.utils.launchers import is_under_torchrun
@@ -195,7 +194,9 @@ class Stage:
     ) -> None:
         pending = list_pending(decisions)
         if pending or not experiment.plan.has_next_stage:
-            self.header.print(self.console, experiment, pending, executor, new=self.options.new or self.options.reuse)
+            names_exp_id = any(decision.refused == "takeover" for decision in decisions)
+            suggests = not (self.options.new or self.options.reuse or names_exp_id)
+            self.header.print(self.console, experiment, pending, executor, suggests_exp_id=suggests)
         if changes := describe_changes(decisions):
             is_quiet_call = self.console.quiet and self.options.reuse  # such a call also reports reuse
             print_plain(make_console() if is_quiet_call else self.console, changes)
@@ -227,9 +228,8 @@ class Stage:
         self.warnings.add(warn_about_stored_metrics(plan, results))
         if is_main_process():
             self.warnings.add(warn_about_conflicts(plan, self.evidence, results))
-            origins = (RunRecord.read_or_empty(run.directory).origin for run in results.runs)
-            if self.options.reuse or self.options.exp_id is not None or any(origins):
-                self.warnings.add(self.evidence.replays.warn_about_unchecked_runs(plan))
+            if self.options.reuse or self.options.exp_id is not None:
+                self.warnings.add(self.evidence.replays.warn_about_unchecked_runs(results.runs))
         self.warnings.add_from_results(results, plan)
 
 

@@ -1,4 +1,4 @@
-"""Finds the unfinished experiments whose results a changed command takes over."""
+"""Finds the unfinished experiments whose results a changed command takes over, and what such a result lacks."""
 
 from __future__ import annotations
 
@@ -7,10 +7,12 @@ from pathlib import Path
 
 from gossipsim.compat.keys import list_digest_forms
 from gossipsim.config import RunSpec
-from gossipsim.results import RESULT_STATES
-from gossipsim.results.existing import read_run_directories
+from gossipsim.execution.reuse import list_metric_problems
+from gossipsim.results import RESULT_STATES, read_jsonl
+from gossipsim.results.existing import StoredRun, read_run_directories
 from gossipsim.results.lock import UNFINISHED
 from gossipsim.results.run_record import RunRecord
+from gossipsim.results.within_round import skips_round_end
 
 
 def select_unfinished(experiments: Iterable[Path], runs: Iterable[RunSpec]) -> list[Path]:
@@ -25,3 +27,13 @@ def select_unfinished(experiments: Iterable[Path], runs: Iterable[RunSpec]) -> l
         if (experiment / UNFINISHED).exists() or any(status not in RESULT_STATES for status in statuses):
             unfinished.append(experiment)
     return unfinished
+
+
+def explain_missing_records(run: RunSpec, stored: StoredRun) -> str | None:
+    """What training would record, but a result with the same key lacks. Metrics and targets are not in the key."""
+    history = read_jsonl(stored.directory / "history.jsonl")
+    if problems := list_metric_problems(run, RunRecord.read(stored.directory), history):
+        return f"the metric {problems[0]} there"
+    if run.has_targets and skips_round_end(history):
+        return "targets need evaluations at the ends of rounds, which are missing there"
+    return None

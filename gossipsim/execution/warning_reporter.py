@@ -16,6 +16,7 @@ from gossipsim.results import Results
 from gossipsim.results.run_warnings import mask_numbers, merge_stored_warnings
 from gossipsim.results.selection import format_edge_warnings, warn_about_missing_winners, warn_about_sparse_evaluations
 from gossipsim.results.within_round import advise_on_targets
+from gossipsim.utils.spelling import spell_option
 
 
 class WarningReporter:
@@ -56,7 +57,8 @@ class WarningReporter:
         if "radius_share" in plan.metrics and results.metrics and "radius_share" not in results.metrics:
             self.add(["metrics: no run has recorded radius_share, which needs a norm ball for each constrained weight"])
         self.add(warn_about_missing_winners(results.selections) + warn_about_sparse_evaluations(results.selections))
-        self.add(advise_on_targets(results.cells, results.targets))
+        for advice in advise_on_targets(results.cells, results.targets):
+            self.add([f"{advice}, and {spell_option('new', True)} trains the runs again with the missing evaluations"])
         if not all(path.exists() for path in self._outputs):
             remedy = f"`gossipsim report {results.directory}` makes them again"
             self.add([f"runs or names have changed, so outdated tables, plots and reports were removed; {remedy}"])

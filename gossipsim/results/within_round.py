@@ -47,7 +47,7 @@ def advise_on_targets(cells: Sequence[Cell], targets: Collection[str]) -> list[s
     if not targets:
         return []
     problem = "targets: costs may be too high, since too few evaluations of the stored runs are at the end of a round"
-    return _format_advice(cells, problem, _skips_round_end)
+    return _format_advice(cells, problem, lambda run: skips_round_end(run.history))
 
 
 def _count_points(run: Run) -> int:
@@ -62,9 +62,9 @@ def _count_needed_points(run: Run) -> float:
     return min(max(1, len(usable) / 2), rounds, ENOUGH_POINTS)
 
 
-def _skips_round_end(run: Run) -> bool:
+def skips_round_end(history: Sequence[Record]) -> bool:
     """Whether a complete round has an evaluation within it, but none at its end."""
-    for record, following in pairwise(run.history):
+    for record, following in pairwise(history):
         if record.get(WITHIN_ROUND):
             passed_ends = following["round"] - record["round"]
             evaluated_ends = 0 if following.get(WITHIN_ROUND) else 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import shutil
 import subprocess
 from dataclasses import replace
@@ -13,7 +14,7 @@ import pytest
 
 import gossipsim as gs
 from gossipsim.config import plan
-from gossipsim.execution import executor
+from gossipsim.execution import executor, replay
 from gossipsim.execution.decisions import decide, list_pending, put_errors_last, put_failures_first
 from gossipsim.execution.experiment import Experiment
 from gossipsim.results import lock_experiment
@@ -21,7 +22,8 @@ from gossipsim.results.cells import OWN_LOOP_TRAINER
 from gossipsim.results.existing import assign_runs, read_stored_runs
 from gossipsim.world import Failure, PeerLost
 from tests.cli.jobs import finish, start
-from tests.helpers import config, spec
+from tests.helpers import DIGITS, config, spec
+from tests.stored.test_replay import edit_record
 
 LAUNCH = Path(__file__).parents[2] / "launch"
 BROKEN = 0.07
@@ -71,6 +73,95 @@ def test_changed_command_takes_over_results_after_a_trial(train):
     assert train(build_sweep(0.01, 0.03)) == [0.03]
     assert train.outcome.code == 0
     assert "reusing 1 of 2 runs: results of wf/exp_0001; --new trains again" in train.outcome.out
+
+
+LOCAL_STEPS = {
+    "strategy": spec("LocalThenGossip", local_steps=3),
+    "trainer": spec("SupervisedTrainer", steps=9, eval_every=4, engine="loop"),
+}
+TARGET = {"targets": {"train_loss": 1e3}}
+METRIC = {"metrics": {"nonzeros": "min"}}
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    ("before", "after", "reason"),
+    [
+        ({}, METRIC, "the metric 'nonzeros' is missing there"),
+        (LOCAL_STEPS, LOCAL_STEPS | TARGET, "targets need evaluations at the ends of rounds, which are missing there"),
+        (LOCAL_STEPS | TARGET, LOCAL_STEPS | TARGET, None),
+        ({}, TARGET, None),
+        (METRIC, METRIC, None),
+        (METRIC, {}, None),
+    ],
+)
+def test_result_is_taken_over_only_with_the_requested_records(train, before, after, reason):
+    train(build_sweep(0.01, BROKEN) | before)
+    assert train(build_sweep(0.01) | after) == ([0.01] if reason else [])
+    if reason:
+        assert f"wf/exp_0001: {reason}; --exp-id 1" in train.outcome.out
+        assert train.outcome.out.count("--exp-id") == 1
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("edit", ["without a replay", "comment", "of one cell"])
+def test_result_of_other_source_needs_the_replay_of_its_cell(train, monkeypatch, edit):
+    monkeypatch.setattr(replay, "MAX_SECONDS", -1 if edit == "without a replay" else 60)
+    train(build_sweep(0.01, 0.02, BROKEN))
+    edit_record(gs.load("wf"), source="before the edit")
+    take_round = gs.strategies.LocalThenGossip.round
+
+    def take_edited_round(self, nodes, mix):
+        if nodes.learning_rates().max() > 0.015:
+            nodes.X.add_(1)
+        take_round(self, nodes, mix)
+
+    if edit == "of one cell":
+        monkeypatch.setattr(gs.strategies.LocalThenGossip, "round", take_edited_round)
+    expected = {"without a replay": [0.01, 0.02], "comment": [], "of one cell": [0.02]}[edit]
+    assert train(build_sweep(0.01, 0.02)) == expected
+    assert ("--exp-id 1" in train.outcome.out) == bool(expected)
+    assert train(build_sweep(0.01, 0.02), "--exp-id", 1) == ([0.02] if edit == "of one cell" else [])
+
+
+def change_sweep(document, rng):
+    """Drops a cell, or adds a seed, a target or a metric."""
+    optimizers = document["tasks"][0]["optimizers"]
+    change = rng.choice(["cell", "seed", "target", "metric"])
+    if change == "cell" and len(optimizers) > 2:
+        optimizers.pop(rng.randrange(len(optimizers)))
+    elif change == "target":
+        document.setdefault("targets", {})[rng.choice(["val_loss", "train_loss"])] = 2.3
+    elif change == "metric":
+        name = rng.choice(["nonzeros", "test_loss_pruned_0.5", "loss_pruned_0.5"])
+        document.setdefault("metrics", {})[name] = "min"
+    else:
+        document["seeds"].append(len(document["seeds"]))
+
+
+def read_table(workflow):
+    rows = gs.load(workflow).table()
+    return json.dumps([{name: row[name] for name in sorted(row) if "seconds" not in name} for row in rows])
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(0, slow=1)
+@pytest.mark.parametrize("seed", range(12))
+def test_changed_sweep_has_the_table_of_an_empty_folder(train, place, seed):
+    rng = random.Random(seed)
+    document = build_sweep(0.2, 0.4, 0.8, BROKEN, task=DIGITS, model="LogisticRegression", seeds=[0]) | LOCAL_STEPS
+    train(document)
+    for number in range(3):
+        for _ in range(rng.randint(1, 2)):
+            change_sweep(document, rng)
+        experiments = place.experiments()
+        train(document)
+        output = train.outcome.out + train.outcome.err
+        train(document | {"workflow": f"empty{number}"})
+        if read_table("wf") != read_table(f"empty{number}"):
+            assert place.experiments() == experiments  # only a resumed experiment keeps such runs
+            assert "is missing in" in output or "costs may be too high" in output
+            assert "--new trains" in output
 
 
 @pytest.mark.slow
