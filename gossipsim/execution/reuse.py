@@ -12,7 +12,7 @@ from gossipsim.builder.inspection import has_user_code
 from gossipsim.compat.keys import list_digest_forms
 from gossipsim.config import Plan, RunSpec
 from gossipsim.execution.evidence import Evidence
-from gossipsim.execution.replay import Replays
+from gossipsim.execution.replay import Replays, digest_source
 from gossipsim.results import RESULT_STATES, Results, find_changed_files, find_experiments
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
 from gossipsim.results.run_record import RunRecord
@@ -53,30 +53,44 @@ def find_matches(plan: Plan, evidence: Evidence, runs: Iterable[RunSpec], experi
     return {run: Match(stored, evidence.explain_refusal(form, stored)) for run, (form, stored) in candidates.items()}
 
 
-def gather_evidence(plan: Plan) -> Evidence:
-    """Takes the fingerprints of a plan and replays its results in the newest experiment, in one fork.
+def gather_evidence(plan: Plan, *, reuse: bool) -> Evidence:
+    """Takes the fingerprints of a plan and replays its stored results, in one fork.
 
-    Both would otherwise follow on demand. But a second fork would nearly double the time of repeating a small call.
+    Both would otherwise follow on demand. But a fork costs several times as much as the replay of a small run, and
+    after an edit of gossipsim, every cell has two replays.
+
+    Args:
+        reuse: Whether the call reuses finished experiments. It then replays the user's code in the newest one.
     """
     experiments = find_experiments(Path(plan.workflow))
-    if not experiments or not any(has_user_code(run.deciding) for run in plan.runs):
-        return Evidence()
-
-    if any(run.fork_problem for run in plan.runs):
+    replayed = [experiment for experiment in experiments if _has_other_source(plan, experiment)]
+    if reuse and any(has_user_code(run.deciding) for run in plan.runs):
+        replayed += experiments[-1:]
+    if not replayed or any(run.fork_problem for run in plan.runs):
         return Evidence()
 
     def run_trials() -> tuple[Any, Any]:
         evidence = Evidence()
         evidence.examine(plan)
-        find_matches(plan, evidence, plan.runs, experiments[-1])
+        for experiment in replayed:
+            find_matches(plan, evidence, plan.runs, experiment)
         return evidence.fingerprints, evidence.replays.verdicts
 
-    with explain_wait("taking trial steps with your code, to recognize stored runs"):
+    with explain_wait("taking trial steps, to recognize stored runs"):
         outcome = call_in_one_fork(run_trials)
     if outcome is None:  # after a crash, the separate trials find the run that has caused it
         return Evidence()
     fingerprints, verdicts = outcome
     return Evidence(fingerprints, replays=Replays(verdicts))
+
+
+def _has_other_source(plan: Plan, experiment: Path) -> bool:
+    """Whether another gossipsim has trained the plan's runs. The first one decides, since only speed depends on it."""
+    directories = read_run_directories(experiment)
+    for run in plan.runs:
+        if run.key in directories:
+            return RunRecord.read_or_empty(directories[run.key]).source not in (None, digest_source())
+    return False
 
 
 def define_metrics(run: RunSpec) -> dict[str, Any]:

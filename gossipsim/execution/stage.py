@@ -237,7 +237,7 @@ def begin_launch(plan: Plan, options: Options, console: Console, warnings: Warni
     """The first stage of a checked plan."""
     if plan.runs[0].faults:  # injected faults are not part of the key, and only occur in training
         options = replace(options, reuse=False)
-    evidence = gather_evidence(plan) if options.reuse and not is_under_torchrun() else Evidence()
+    evidence = Evidence() if is_under_torchrun() else gather_evidence(plan, reuse=options.reuse)
     return Stage(options, console, warnings, evidence)
 
 

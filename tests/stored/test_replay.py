@@ -1,5 +1,6 @@
 """The last round of a stored run is repeated before it is reused."""
 
+import os
 import shutil
 from contextlib import contextmanager
 from functools import wraps
@@ -170,9 +171,26 @@ def test_replays_defer_the_import_of_the_compiler(monkeypatch):
         events.append("restore")
 
     monkeypatch.setattr(replay, "defer_compiler", defer_compiler)
+    monkeypatch.setattr("gossipsim.execution.reuse.call_in_one_fork", lambda function: function())
     monkeypatch.setattr(replay, "call_isolated", lambda *_, **__: events.append("replay") or [True])
     gs.run(config())
     assert events[:3] == ["defer", "replay", "restore"]
+
+
+def test_replays_after_an_edit_share_one_fork(monkeypatch):
+    document = config(trainer={"steps": 2, "engine": "loop"}, grid={"optimizer.params.lr": [0.01, 0.02]})
+    edit_record(gs.run(document), source="before the edit")
+    build = replay._build_without_callbacks
+
+    def log_and_build(*arguments):
+        with open("pids", "a") as file:
+            print(os.getpid(), file=file)
+        return build(*arguments)
+
+    monkeypatch.setattr(replay, "_build_without_callbacks", log_and_build)
+    gs.run(document)
+    pids = Path("pids").read_text().split()
+    assert pids == [pids[0]] * 4
 
 
 def test_run_that_cannot_be_checked_after_an_edit_gets_a_warning(monkeypatch):
