@@ -43,6 +43,8 @@ def explain_new_ranking(plan: Plan, key: str, directory: Path) -> list[str]:
     stored = _load_study_with_other_rule(plan, key, directory)
     if stored is None:
         return []
+    if plan.selection.get("metric") != stored.selection.get("metric"):  # the user has asked for other winners
+        return []
     # Final runs would keep their candidate as the winner.
     tuning_runs = [replace(run, stage=None) for run in stored.runs if run.stage != "final"]
     rank_by = infer_rank_by(stored.cells, plan.targets)

@@ -260,3 +260,14 @@ def test_study_stored_with_its_first_value_keeps_its_winner_until_it_runs_again(
     assert gs.load(tmp_path).selections[0].chosen.params == {"lr": 0.9}
     with pytest.warns(gs.ExperimentWarning, match=r"selected again.*lr=0.05\) replaces .*lr=0.9"):
         assert gs.run(study, workflow=tmp_path).selections[0].chosen.params == {"lr": 0.05}
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("error:.*selected again")
+def test_new_target_announces_no_winner_if_the_selection_has_a_metric(tmp_path):
+    optimizer = spec("torch.optim.SGD") | {"tune": {"lr": [0.05, 0.5]}}
+    task = spec("gossipsim.tasks.QuadraticTask", centers=[[5.0, 5.0]] * 4, noise=0.5)
+    study = config(task, optimizer=optimizer, trainer={"steps": 200, "batch_size": 1, "eval_every": 5})
+    assert gs.run(study, workflow=tmp_path).selections[0].chosen.params == {"lr": 0.05}
+    study |= {"targets": {"suboptimality": 1.0}, "selection": {"metric": "suboptimality"}}
+    assert gs.run(study, workflow=tmp_path).selections[0].chosen.params == {"lr": 0.05}
