@@ -4,7 +4,7 @@ A generator from which only callbacks draw is rewound, so all methods of an onli
 which the problem draws continues from run to run, as it does without callbacks. Otherwise all seeds would be equal.
 
 One object often holds both kinds, so references do not distinguish them. The draws are observed instead: a generator
-is noise as soon as its state changes outside of :func:`ignore_draws`, in which all callbacks run.
+is noise as soon as its state changes outside of :func:`ignore_draws`, in which all callbacks and metrics run.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def forget_generators() -> None:
 
 
 def is_noise(generator: Any) -> bool:
-    """Whether something other than a callback has drawn from a watched generator."""
+    """Whether something other than a callback or a metric has drawn from a watched generator."""
     key = id(generator)
     if key in _watched and _watched[key][1] != _freeze_state(_read_state(generator)):
         del _watched[key]
@@ -54,7 +54,7 @@ def is_noise(generator: Any) -> bool:
 
 @contextmanager
 def ignore_draws() -> Iterator[None]:
-    """The context in which a callback or a checkpoint can change generators without making them noise."""
+    """The context in which a callback, a metric or a checkpoint can change generators without making them noise."""
     paused = [generator for generator, _ in list(_watched.values()) if not is_noise(generator)]
     _watched.clear()
     try:

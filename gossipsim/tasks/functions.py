@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gossipsim.objects.devices import call_on_device
+from gossipsim.objects.generators import ignore_draws
 from gossipsim.optim.constraints.custom import as_constraint_set, takes_arguments, to_tensor_like
 from gossipsim.optim.regularizers import as_regularizer
 from gossipsim.tasks.task import InMemory, Optimum
@@ -98,7 +99,8 @@ class FunctionTask(InMemory):
     @torch.no_grad()
     def parameter_metrics(self, model: nn.Module) -> dict[str, Any]:
         """The user's metrics of x."""
-        return {name: measure(model(None).detach().clone()) for name, measure in self._metrics.items()}
+        with ignore_draws():  # a metric that samples must not give each method another path
+            return {name: measure(model(None).detach().clone()) for name, measure in self._metrics.items()}
 
     def optimum(self) -> Optimum | None:
         """The optimum, if it was given."""

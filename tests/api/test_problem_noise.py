@@ -135,3 +135,16 @@ def test_stored_runs_train_again_only_if_their_noise_was_rewound(gradient, is_fa
     assert (results.directory != stored.directory) is is_faulty
     assert (len(set(list_points(results))) == 2) is is_faulty
     assert ("before a correction" in "".join(capsys.readouterr())) is is_faulty
+
+
+class SampledProblem(Problem):
+    def estimate_next_cost(self, x):
+        return ((x - self.path.normal()) ** 2).sum() / 2
+
+
+@pytest.mark.slow
+def test_methods_share_the_path_if_a_metric_samples_from_its_generator():
+    problem = SampledProblem()
+    options = {"grad": problem.exact_gradient, "seeds": [0], "lr": gs.sweep(0.1, 0.5)}
+    first, second = minimize(problem, [Mover(problem)], metrics=[problem.estimate_next_cost], **options).runs
+    assert first.last["center"] == second.last["center"]
