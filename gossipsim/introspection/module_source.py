@@ -122,6 +122,8 @@ def _ast_to_tuples(node: Any) -> Any:
     if not isinstance(node, ast.AST):
         return repr(node)
     fields = {name: value for name, value in ast.iter_fields(node) if name not in ("ctx", "kind", "type_comment")}
+    if not fields.get("is_lazy"):  # Python 3.15 adds this field to every import
+        fields.pop("is_lazy", None)
     if isinstance(node, Definition) and ast.get_docstring(node, clean=False) is not None:
         fields["body"] = node.body[1:]
     return type(node).__name__, [
