@@ -2,11 +2,13 @@
 
 from typing import Any, NamedTuple
 
-import cvxpy as cp
 import numpy as np
+import pytest
 from scipy.special import expit
 
 from gossipsim.optim import constraints, regularizers
+
+cp = pytest.importorskip("cvxpy")
 
 NODES = 3
 SAMPLES = 8

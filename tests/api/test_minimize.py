@@ -72,8 +72,7 @@ def run_defw_by_hand():
 
 
 def solve(regularizer=lambda x: 0, constraint=lambda x: []):
-    import cvxpy as cp
-
+    cp = pytest.importorskip("cvxpy")
     x = cp.Variable(DIM)
     smooth = cp.sum_squares(A.reshape(-1, DIM) @ x - B.reshape(-1)) / (2 * N * ROWS)
     problem = cp.Problem(cp.Minimize(smooth + regularizer(x)), constraint(x))
@@ -148,8 +147,7 @@ def soft_threshold(x, step):
 @pytest.mark.slow
 @pytest.mark.parametrize("regularizer", [regularizers.L1(0.1), soft_threshold])
 def test_default_with_a_regularizer_is_exact(regularizer) -> None:
-    import cvxpy as cp
-
+    cp = pytest.importorskip("cvxpy")
     optimum = solve(lambda x: 0.1 * cp.norm1(x))
     (run,) = gs.minimize(loss, X0, data=DATA, regularizer=regularizer, optimum=optimum, steps=400, **FEW_RECORDS).runs
     assert run.last["distance"] < 1e-6
@@ -163,8 +161,7 @@ def test_default_with_a_regularizer_is_exact(regularizer) -> None:
 
 @pytest.mark.slow
 def test_metrics_refer_to_the_problems_set_whichever_optimizer_runs() -> None:
-    import cvxpy as cp
-
+    cp = pytest.importorskip("cvxpy")
     x, value = solve(constraint=lambda x: [cp.abs(x) <= 0.1])
     optimizers = gs.sweep(gs.optim.ProjectedSGD, torch.optim.SGD)
     arguments = {"constraint": Cube(), "optimum": (x, value), "optimizer": optimizers, "lr": 0.1, "steps": 250}

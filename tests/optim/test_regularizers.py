@@ -1,6 +1,5 @@
 """Proximal operators against cvxpy, and sets that have only an oracle."""
 
-import cvxpy as cp
 import numpy as np
 import pytest
 import torch
@@ -14,19 +13,20 @@ POINT = np.random.default_rng(0).normal(size=(4, 3))
 @pytest.mark.parametrize(
     ("regularizer", "norm"),
     [
-        (L1(0.7), lambda v: cp.sum(cp.abs(v))),
-        (GroupL1(0.7), lambda v: cp.sum(cp.norm(v, axis=1))),
-        (GroupL1(0.7, "columns"), lambda v: cp.sum(cp.norm(v, axis=0))),
-        (GroupL1(0.7, 5), lambda v: sum(cp.norm(cp.vec(v, order="C")[k : k + 5]) for k in (0, 5, 10))),
-        (NuclearNorm(0.7), cp.normNuc),
+        (L1(0.7), lambda cp, v: cp.sum(cp.abs(v))),
+        (GroupL1(0.7), lambda cp, v: cp.sum(cp.norm(v, axis=1))),
+        (GroupL1(0.7, "columns"), lambda cp, v: cp.sum(cp.norm(v, axis=0))),
+        (GroupL1(0.7, 5), lambda cp, v: sum(cp.norm(cp.vec(v, order="C")[k : k + 5]) for k in (0, 5, 10))),
+        (NuclearNorm(0.7), lambda cp, v: cp.normNuc(v)),
     ],
 )
 def test_prox_and_value_match_cvxpy(regularizer, norm):
+    cp = pytest.importorskip("cvxpy")
     v = cp.Variable(POINT.shape)
-    cp.Problem(cp.Minimize(0.7 * norm(v) + cp.sum_squares(v - POINT) / (2 * 1.2))).solve(solver=cp.CLARABEL)
+    cp.Problem(cp.Minimize(0.7 * norm(cp, v) + cp.sum_squares(v - POINT) / (2 * 1.2))).solve(solver=cp.CLARABEL)
     nearest = regularizer.prox(torch.tensor(POINT), 1.2)
     np.testing.assert_allclose(nearest, v.value, atol=2e-4)
-    assert regularizer.value(nearest) == pytest.approx(0.7 * norm(nearest.numpy() + 0 * v).value)
+    assert regularizer.value(nearest) == pytest.approx(0.7 * norm(cp, nearest.numpy() + 0 * v).value)
 
 
 def test_proximal_sgd_is_ista():

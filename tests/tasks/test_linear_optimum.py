@@ -79,8 +79,7 @@ def test_gradient_vanishes_at_the_optimum(sparse, objective, l2, intercept, path
 @pytest.mark.slow
 @pytest.mark.parametrize("l2", [1e-3, 1.0])
 def test_hinge_optimum_matches_a_reference_solver(l2, paths):
-    import cvxpy as cp
-
+    cp = pytest.importorskip("cvxpy")
     task = TableTask(paths["hinge"], objective="hinge", l2=l2)
     shards = shards_of(task)
     optimum = task.optimum(linear(task, intercept=False), shards)
