@@ -33,6 +33,7 @@ from gossipsim.spec.built import AnnotatedPath, BuiltPath, check_unchanged
 from gossipsim.spec.formulas import is_formula, uses_seed
 from gossipsim.spec.signature import RECORDED_ARGUMENTS, find_signature_problems
 from gossipsim.utils.hooks import get_hook
+from gossipsim.utils.signatures import get_signature
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -89,7 +90,7 @@ _labels: weakref.WeakKeyDictionary[Any, tuple[str, dict[str, Any]]] = weakref.We
 
 def label_objects(function: Callable[P, T]) -> Callable[P, T]:
     """Decorator: the parts that a function returns are labeled like its call, if all arguments are numbers."""
-    signature = inspect.signature(function)
+    signature = get_signature(function)
 
     @functools.wraps(function)
     def build_part(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -208,7 +209,7 @@ def _instance_to_spec(value: Any) -> dict[str, Any] | None:
     cls = type(value)
     if not cls.__module__.startswith("gossipsim.") or (path := _find_import_path(cls)) is None:
         return None
-    parameters = inspect.signature(cls).parameters
+    parameters = get_signature(cls).parameters
     attributes = {name: getattr(value, name, _MISSING) for name in parameters}
     arguments = getattr(value, "arguments", getattr(value, RECORDED_ARGUMENTS, attributes))
     has_varargs = any(parameter.kind is inspect.Parameter.VAR_POSITIONAL for parameter in parameters.values())
@@ -268,7 +269,7 @@ def _format_name(value: object) -> str:
     if name := getattr(value, "__name__", None):
         return "function" if name == "<lambda>" else str(name)
     try:
-        parameters = inspect.signature(type(value)).parameters.values()
+        parameters = get_signature(type(value)).parameters.values()
     except (TypeError, ValueError):
         return type(value).__name__
     # Required arguments distinguish the variants of a strategy. For models and data, they are mostly sizes.

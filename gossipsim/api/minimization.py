@@ -42,6 +42,7 @@ from gossipsim.spec.formulas import advise_step_rule
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import expand_short_name
 from gossipsim.spec.signature import Default
+from gossipsim.utils.signatures import get_signature
 
 if TYPE_CHECKING:
     from gossipsim.api.problems import Problem
@@ -385,7 +386,7 @@ def _find_class(optimizer: Any) -> Any:
 
 def _read_parameters(path: Any) -> Mapping[str, inspect.Parameter]:
     with suppress(TypeError, ValueError):
-        return inspect.signature(locate_or_none(path) if isinstance(path, str) else path).parameters
+        return get_signature(locate_or_none(path) if isinstance(path, str) else path).parameters
     return {}
 
 

@@ -20,6 +20,7 @@ from gossipsim.spec import BuildError, build
 from gossipsim.spec.built import PathWithDefaults
 from gossipsim.spec.kinds import is_rule_class
 from gossipsim.spec.short_names import expand_short_name
+from gossipsim.utils.signatures import get_signature
 
 DEFAULT_OPTIMIZER = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9}}
 """The default optimizer."""
@@ -150,7 +151,7 @@ def _list_parameter_names(function: object) -> list[str]:
     if not callable(function):
         return []
     try:
-        return list(inspect.signature(function).parameters)
+        return list(get_signature(function).parameters)
     except ValueError:
         # A partial with a keyword of `for_model`, or a misspelled one. Its keywords are checked like a spec's params.
         return _list_parameter_names(getattr(function, "func", None))[len(getattr(function, "args", ())) :]

@@ -50,6 +50,7 @@ from gossipsim.spec import is_spec
 from gossipsim.spec.kinds import is_loader_task
 from gossipsim.spec.short_names import expand_short_name
 from gossipsim.spec.signature import Default
+from gossipsim.utils.signatures import get_signature
 
 _DATASET_TASK = "gossipsim.tasks.DatasetTask"
 
@@ -389,7 +390,7 @@ def _create_data(**arguments: Any) -> dict[str, Any]:
         if not is_factory or _is_task(data):  # the configuration builds a task
             continue
         try:
-            inspect.signature(data).bind()
+            get_signature(data).bind()
         except TypeError as error:
             remedy = "pass the data itself, or gossipsim.per_node(function) for a function of the node"
             raise ConfigError([f"{role} cannot be called without arguments ({error}); {remedy}"]) from None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from dataclasses import dataclass
 from typing import Any
 
@@ -29,6 +28,7 @@ from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.loaders import adapt_loader_task
 from gossipsim.tasks.task import Optimum, Task
 from gossipsim.trainers.components import SampleSets
+from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import generator
 from gossipsim.world.hosting import Hosting
 
@@ -200,7 +200,7 @@ class RunData:
         partition = self._get_base_partition()
         if partition is None:
             return False
-        params = inspect.signature(partition).parameters
+        params = get_signature(partition).parameters
         if "inputs" in params or hasattr(partition, "transform"):
             return True
         return "groups" in params and not needs_groups(partition)
@@ -329,7 +329,7 @@ def needs_groups(partition: Any) -> bool:
     """Whether a partition, or the one that it is based on, requires the groups of the samples."""
     if partition is None:
         return False
-    param = inspect.signature(partition).parameters.get("groups")
+    param = get_signature(partition).parameters.get("groups")
     return (param is not None and param.default is param.empty) or needs_groups(getattr(partition, "base", None))
 
 
@@ -362,14 +362,14 @@ def partition_train_set(
             f"{type(task).__name__} has no groups: give it an attribute `groups` with a number or string for each "
             "sample"
         )
-    if Problem(task).loads_batches and "inputs" in inspect.signature(partition).parameters:
+    if Problem(task).loads_batches and "inputs" in get_signature(partition).parameters:
         raise ValueError("it needs the inputs as one tensor, which training_step and collate rule out; use per_node")
     selected = task.selected if isinstance(task, DatasetTask) else None
     if selected is None or len(selected) == len(labels):
         selected = None
     else:
         groups = groups and Groups(groups.index[selected], groups.names)
-        inputs = inputs[selected] if "inputs" in inspect.signature(partition).parameters else inputs
+        inputs = inputs[selected] if "inputs" in get_signature(partition).parameters else inputs
         labels = labels[selected]
     watch = _ReadWatch(labels)
     with watch:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -19,6 +18,7 @@ from gossipsim.engines.layout import have_same_values
 from gossipsim.engines.node import needs_closure
 from gossipsim.engines.optimizer_state import BUILT_IN_PACKAGES
 from gossipsim.objects.optimizers import list_parameters
+from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import has_drawn, seeded
 from gossipsim.world.communication_trial import Communicates, intercept_communication, shows_communication
 from gossipsim.world.isolation import call_isolated
@@ -57,7 +57,7 @@ def try_optimizer(build_model: Callable[[], nn.Module], build: Callable[[nn.Modu
         (need,) = call_isolated([partial(_find_need, optimizer)])  # in a fork, since the step may log, count or compile
     if need == "other ranks":
         raise config_error("optimizer", describe_communicating_optimizer(type(optimizer).__name__, "in its step"))
-    takes_closure = "closure" in inspect.signature(optimizer.step).parameters
+    takes_closure = "closure" in get_signature(optimizer.step).parameters
     return OptimizerTraits(changes, draws_weights, need == "closure" and takes_closure and not needs_closure(optimizer))
 
 

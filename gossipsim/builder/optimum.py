@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from typing import Any, TypeGuard
 
@@ -17,6 +16,7 @@ from gossipsim.data.problem import Problem
 from gossipsim.nodes.oracles import Oracles
 from gossipsim.tasks.least_squares import LeastSquares
 from gossipsim.tasks.task import Optimum
+from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.waiting import explain_wait
 
@@ -51,7 +51,7 @@ def _ask_task(objects: RunObjects, optimum: Callable[..., Any]) -> Optimum | Non
             arguments["shards"] = [shards[i] for i in honest]
             if _is_least_squares(task):
                 optimum = LeastSquares(task.A[honest], task.b[honest]).optimum
-        accepted = inspect.signature(optimum).parameters
+        accepted = get_signature(optimum).parameters
         return to_optimum(optimum(**{name: value for name, value in arguments.items() if name in accepted}))
 
 
@@ -61,7 +61,7 @@ def explain_unused_optimum(objects: RunObjects, oracles: Oracles) -> str | None:
     optimum = Problem(task).optimum
     if optimum is None:
         return None
-    accepted = inspect.signature(optimum).parameters
+    accepted = get_signature(optimum).parameters
     if hasattr(objects.data.partition, "transform"):
         return "the partition changes the inputs"
     if objects.algorithm.byzantine is not None and not ("shards" in accepted or _is_least_squares(task)):

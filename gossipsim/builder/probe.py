@@ -83,6 +83,7 @@ from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.components import get_schedule_unit
 from gossipsim.trainers.interface import TrainerConfig
 from gossipsim.trainers.merging import list_batch_norms
+from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import seed_non_torch_rngs, seeded
 from gossipsim.utils.torch_private import is_batch_norm
 
@@ -457,7 +458,7 @@ def _check_model_size(run: RunSpec, task: object, model: nn.Module) -> None:
     """Checks the number of parameters, if the task has a fixed optimum."""
     optimum = Problem(task).optimum
     with config_errors_at("task"):
-        if not optimum or "model" in inspect.signature(optimum).parameters:
+        if not optimum or "model" in get_signature(optimum).parameters:
             return
         known = to_optimum(optimum())
     size = RowLayout(model).d

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 import warnings
 from collections.abc import Callable, Collection, Iterator
@@ -20,6 +19,7 @@ from gossipsim.engines.optimizer_state import restore_scheduler, scheduler_to_tr
 from gossipsim.spec import format_error_line
 from gossipsim.spec.build import Spec
 from gossipsim.trainers.early_stopping import MetricScheduler
+from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.spelling import spell_entry
 
 COUNTER_PARAMS = frozenset({"epoch", "step", "iteration", "t", "num_updates"})
@@ -81,7 +81,7 @@ def wrap_scheduler(name: str, scheduler: Any) -> Any:
     Raises:
         ValueError: for a scheduler that needs other arguments.
     """
-    parameters = inspect.signature(scheduler.step).parameters.values()
+    parameters = get_signature(scheduler.step).parameters.values()
     required = [p.name for p in parameters if p.default is p.empty and p.kind < p.VAR_POSITIONAL]
     if not required:
         return scheduler

@@ -19,6 +19,7 @@ from gossipsim.strategies import opapc
 from gossipsim.strategies.fedavg import count_clients
 from gossipsim.strategies.strategy import Claims
 from gossipsim.utils.aliases import find_stored_fields
+from gossipsim.utils.signatures import get_signature
 
 _FORMAT_1_CLAIMS = 21
 """The number of claims in format 1. Later ones follow them in the class, and stay out of keys."""
@@ -118,7 +119,7 @@ def find_stored_function(value: Any) -> Any:
     arguments = dict(inspect.getclosurevars(function).nonlocals)
     if isinstance(value, partial):
         arguments |= value.keywords
-    if getattr(value, "args", ()) or arguments.keys() != inspect.signature(make_lambda).parameters.keys():
+    if getattr(value, "args", ()) or arguments.keys() != get_signature(make_lambda).parameters.keys():
         return value  # other arguments make it another function
 
     stored: FunctionType = make_lambda(**arguments)

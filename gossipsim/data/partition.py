@@ -12,7 +12,6 @@ variants; measure it with :func:`class_histogram` and :func:`total_variation`. O
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, Protocol
@@ -23,6 +22,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from gossipsim.data.columns import Column, Values
+from gossipsim.utils.signatures import get_signature
 
 Ints = NDArray[np.int64]
 
@@ -52,7 +52,7 @@ def run_partition(
     groups: object = None,
 ) -> list[Tensor]:
     """Calls `partition`, with `inputs` and `groups` if it has such parameters."""
-    parameters = inspect.signature(partition).parameters
+    parameters = get_signature(partition).parameters
     extras = {name: value for name, value in {"inputs": inputs, "groups": groups}.items() if name in parameters}
     return partition(labels, nodes, generator, **extras)
 

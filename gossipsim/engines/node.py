@@ -35,6 +35,7 @@ from gossipsim.engines.privacy import Privacy
 from gossipsim.objects.state import GENERATORS, ObjectState, find_held_objects
 from gossipsim.utils.aliases import forward_members
 from gossipsim.utils.sharing import clone_on_write, copy_sharing, has_adapters
+from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import generator, global_stream, redirect_all_rngs, seeded
 from gossipsim.utils.torch_private import get_gradient_hooks
 from gossipsim.utils.trees import Tree
@@ -402,7 +403,7 @@ def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
     """Whether `step` requires a closure (LBFGS, line search)."""
     if getattr(optimizer, "needs_closure", False):
         return True
-    closure = inspect.signature(optimizer.step).parameters.get("closure")
+    closure = get_signature(optimizer.step).parameters.get("closure")
     return closure is not None and closure.default is inspect.Parameter.empty
 
 

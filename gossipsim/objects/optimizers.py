@@ -7,7 +7,6 @@ An optimizer of another model only provides its settings, and is rejected if it 
 from __future__ import annotations
 
 import copy
-import inspect
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -18,6 +17,7 @@ from torch.optim import Optimizer
 
 from gossipsim.introspection.identity import identify_object
 from gossipsim.objects.replicas import copy_for_model, find_counterparts
+from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.torch_private import pytree
 
 _REMEDY = "pass the module that it was created for, or a function: optimizer=lambda model: ..."
@@ -79,7 +79,7 @@ def infer_constructor_args(optimizer: Optimizer) -> dict[str, Any]:
     if len(optimizer.param_groups) == 1 and "initial_lr" not in optimizer.param_groups[0]:
         values |= optimizer.param_groups[0]
     values |= {name.lstrip("_"): value for name, value in vars(optimizer).items() if name.lstrip("_") not in values}
-    named = dict(list(inspect.signature(type(optimizer)).parameters.items())[1:])
+    named = dict(list(get_signature(type(optimizer)).parameters.items())[1:])
     differing = (name for name in values if name in named and not _equals_default(values[name], named[name].default))
     forwards = any(parameter.kind is parameter.VAR_KEYWORD for parameter in named.values())
     return (dict(optimizer.defaults) if forwards else {}) | {name: values[name] for name in differing}

@@ -14,7 +14,6 @@ the layer that is defined last, the order of definition counts. It also counts w
 from __future__ import annotations
 
 import copy
-import inspect
 import re
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -27,6 +26,7 @@ import torch
 from torch import fx, nn
 
 from gossipsim.optim.constraints.stacks import report_guess
+from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.torch_private import strip_compiled, unwrap_compiled
 
@@ -169,7 +169,7 @@ class _Caller(nn.Module):
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
         self.model = model
-        arguments = inspect.signature(unwrap_compiled(model).forward).parameters.values()
+        arguments = get_signature(unwrap_compiled(model).forward).parameters.values()
         self.count = max(1, sum(a.default is a.empty and a.kind < a.VAR_POSITIONAL for a in arguments))
 
     def forward(self, x: Any) -> None:

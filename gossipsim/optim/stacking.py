@@ -25,6 +25,7 @@ from gossipsim.optim.projected_sgd import ProjectedSGD
 from gossipsim.optim.proximal_sgd import ProximalSGD
 from gossipsim.optim.scion import Scion, UnconstrainedScion
 from gossipsim.optim.stochastic_frank_wolfe import StochasticFrankWolfe
+from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.stacked_state import repeat_entry
 from gossipsim.utils.torch_private import get_step_hooks
 
@@ -111,7 +112,7 @@ def uses_only_options(optimizer: torch.optim.Optimizer, options: frozenset[str])
 
 @cache
 def _list_other_options(cls: type, options: frozenset[str]) -> tuple[str, ...]:
-    return tuple(inspect.signature(cls).parameters.keys() - options - {"params", "foreach"})
+    return tuple(get_signature(cls).parameters.keys() - options - {"params", "foreach"})
 
 
 def find_stacking_obstacle(optimizer: torch.optim.Optimizer, *, exact: bool = True) -> str | None:

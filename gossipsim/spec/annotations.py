@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapp
 from enum import IntEnum
 from functools import partial
 from numbers import Real
-from typing import Annotated, Any, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, ForwardRef, Literal, Union, get_args, get_origin
 
 from gossipsim.spec.ranges import Formula
 from gossipsim.spec.text import Mismatch, describe_value, did_you_mean
@@ -66,6 +66,8 @@ def annotation_to_schema(annotation: Any) -> Schema:
     >>> annotation_to_schema(list[int])
     {'type': 'array', 'items': {'type': 'integer'}}
     """
+    if isinstance(annotation, ForwardRef):  # a name that only type checkers know
+        return {}
     if annotation == Formula:
         return {"type": "string", "pattern": "^="}
     if get_origin(annotation) is Annotated:

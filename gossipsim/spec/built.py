@@ -17,6 +17,8 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Self, TypeVar
 
+from gossipsim.utils.signatures import get_signature
+
 T = TypeVar("T")
 
 _notes: weakref.WeakKeyDictionary[Any, tuple[int, int | None]] = weakref.WeakKeyDictionary()
@@ -110,7 +112,7 @@ class BuiltPath(AnnotatedPath):
         """
         if (value := self._reference()) is None:
             return None
-        parameters = inspect.signature(type(value)).parameters
+        parameters = get_signature(type(value)).parameters
         defaults = {name: parameter.default for name, parameter in parameters.items()}
         arguments = defaults | value.arguments
         # Other arguments, such as data sets, are the user's objects, and may be too large to copy.

@@ -8,6 +8,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from gossipsim.utils.signatures import get_signature
+
 NODE_COUNT_PARAMS = ("n", "nodes", "num_nodes", "n_nodes")
 """Names under which a topology takes the number of nodes."""
 
@@ -97,7 +99,7 @@ def _check_duration(target: type) -> str | None:
 
 
 def _has_labels(target: type) -> bool:
-    return "labels" in inspect.signature(target.__dict__["__call__"]).parameters
+    return "labels" in get_signature(target.__dict__["__call__"]).parameters
 
 
 @dataclass(frozen=True)

@@ -27,6 +27,7 @@ from gossipsim.spec.short_names import describe_unknown_name, expand_param_name,
 from gossipsim.spec.text import Path, describe_value, did_you_mean
 from gossipsim.spec.trust import has_prefix, iter_defining_paths
 from gossipsim.spec.user_frames import TracedMessage
+from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.spelling import name_json_type
 
 Problem = tuple[Path, str]
@@ -39,7 +40,7 @@ SPEC_KEYS = ("class", "params", "name")
 _CLASS_PATH = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)+")
 
 
-_cached_signature = functools.lru_cache(maxsize=256)(inspect.signature)
+_cached_signature = functools.lru_cache(maxsize=256)(get_signature)
 
 
 @dataclass
@@ -219,7 +220,7 @@ def get_parameters(target: Any) -> Mapping[str, inspect.Parameter]:
     Raises:
         TypeError, ValueError: if it has no signature.
     """
-    return (_cached_signature if _is_built_in(target) else inspect.signature)(target).parameters
+    return (_cached_signature if _is_built_in(target) else get_signature)(target).parameters
 
 
 def _is_built_in(target: object) -> bool:
@@ -433,7 +434,7 @@ def records_arguments(kind: type[T]) -> type[T]:
 
 
 def _keep_arguments(kind: type[T], attribute: str) -> type[T]:
-    signature = inspect.signature(kind)
+    signature = get_signature(kind)
     initialize = kind.__init__
 
     @functools.wraps(initialize)

@@ -22,6 +22,7 @@ from gossipsim.spec import is_spec
 from gossipsim.spec.build import build_optimizer
 from gossipsim.spec.short_names import describe_unknown_name, expand_short_name
 from gossipsim.strategies.local_steps import Steps, steps_of
+from gossipsim.utils.signatures import get_signature
 from gossipsim.world.columns import split_columns
 
 LR, MOMENTUM, NESTEROV = 0.7, 0.9, True
@@ -131,7 +132,7 @@ class OuterOptimizer:
 
 def _call_factory(make: Callable[..., torch.optim.Optimizer], model: nn.Module) -> torch.optim.Optimizer:
     """Calls a function of the model or of its parameters. Unless its parameter is `model`, only a call can tell."""
-    if next(iter(inspect.signature(make).parameters), None) == "model":
+    if next(iter(get_signature(make).parameters), None) == "model":
         return make(model)
     with suppress(TypeError, AttributeError):
         return make(model)

@@ -11,6 +11,7 @@ from typing import Any, Literal
 from torch import nn
 
 from gossipsim.given import is_instance
+from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.torch_private import unwrap_compiled
 
 Objective = Literal["causal", "masked", "sequence to sequence"]
@@ -37,7 +38,7 @@ def unwrap_model(model: nn.Module) -> nn.Module:
 def read_forward_signature(model: nn.Module) -> list[inspect.Parameter]:
     """The parameters of a model's `forward`; none if they are unknown."""
     try:
-        return list(inspect.signature(unwrap_model(model).forward).parameters.values())
+        return list(get_signature(unwrap_model(model).forward).parameters.values())
     except ValueError:  # TorchScript
         return []
 

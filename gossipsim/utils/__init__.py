@@ -33,6 +33,7 @@ Imports
     lazy_exports    packages that import on demand
     hooks           calls from lower to higher packages
     user_code       what counts as the user's code
+    signatures      annotations with names that were not imported
     imported_texts  the text of a module at its import
 
 PyTorch

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import json
 import shlex
 from pathlib import Path
@@ -13,6 +12,7 @@ from rich.console import Console
 
 from gossipsim.cli.commands.arguments import exit_on_error, exit_with_error
 from gossipsim.cli.scaffold import Kind, write_starting_files
+from gossipsim.utils.signatures import get_signature
 
 if TYPE_CHECKING:
     from gossipsim.network import Network
@@ -102,7 +102,7 @@ def _describe_topology(name: str, n: int | None, weights: str | None, plot: Path
 
         check_format(plot)
     path = name if "." in name else get_topology_path(name)
-    sized = bool(set(NODE_COUNT_PARAMS) & set(inspect.signature(locate(path)).parameters))
+    sized = bool(set(NODE_COUNT_PARAMS) & set(get_signature(locate(path)).parameters))
     if n is not None and not sized:
         raise ValueError(f"{name} has a fixed number of nodes; omit -n")
     size = n or 16

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -11,6 +10,7 @@ import torch
 from torch import Tensor
 
 from gossipsim.optim.constraints.base import ConstraintSet
+from gossipsim.utils.signatures import get_signature
 
 
 @dataclass(frozen=True)
@@ -97,14 +97,14 @@ def _is_rule(value: Any) -> bool:
     """Whether a function can be a rule (name, shape) -> set. One that can be both is a rule if it names them so."""
     if hasattr(value, "lmo") or not takes_arguments(value, 2):
         return False
-    first = next(iter(inspect.signature(value).parameters.values()))
+    first = next(iter(get_signature(value).parameters.values()))
     return first.name == "name" or first.kind is first.VAR_POSITIONAL
 
 
 def takes_arguments(function: Any, count: int) -> bool:
     """Whether a function can be called with this number of positional arguments. Without a signature, it takes one."""
     try:
-        signature = inspect.signature(function)
+        signature = get_signature(function)
     except (TypeError, ValueError):
         return count == 1
     try:
