@@ -15,6 +15,9 @@ from gossipsim.spec.locate import NEEDS_UNIX, UNIX_MODULES
 from gossipsim.spec.trust import allow_only, get_allowed_prefixes
 from gossipsim.utils.debugger import support_debugger
 
+WORKER_VARIABLE = "_GOSSIPSIM_STARTS_WORKER"
+"""An environment variable that is set for the workers of a DataLoader."""
+
 _ENVIRONMENT_VARIABLES = (
     "CUBLAS_WORKSPACE_CONFIG",
     "TORCHINDUCTOR_CACHE_DIR",
@@ -66,6 +69,7 @@ def recommend_wsl() -> Iterator[None]:
 @contextmanager
 def preserve_process() -> Iterator[None]:
     """The context of a public call. Its end undoes the settings of the call, and releases the cached parts."""
+    _exit_if_worker_imports_script()
     with recommend_wsl():
         import resource
 
@@ -76,6 +80,18 @@ def preserve_process() -> Iterator[None]:
         # Python warns about every fork beside threads, such as those of BLAS and of the progress display.
         warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
         yield
+
+
+def _exit_if_worker_imports_script() -> None:
+    """Ends a worker that would repeat the experiment of a script without a guard."""
+    if WORKER_VARIABLE not in os.environ:
+        return
+    import multiprocessing
+
+    if getattr(multiprocessing.current_process(), "_inheriting", False):  # as in Python's own check
+        reason = 'a worker of the DataLoader ends: the script calls gossipsim outside `if __name__ == "__main__":`'
+        sys.stderr.write(f"{reason}\n")  # the child of a fork server does not print the text of a SystemExit
+        sys.exit(1)
 
 
 def _release_parts() -> None:

@@ -28,6 +28,7 @@ from torch.utils.data import DataLoader
 
 from gossipsim.builder.cache import cache_key, cached, select_specs
 from gossipsim.builder.clients import list_node_names
+from gossipsim.builder.data import get_loader_order
 from gossipsim.builder.dry_run import (
     DRY_RUN_SAMPLES,
     build_dry_run_config,
@@ -50,6 +51,7 @@ from gossipsim.data.samples import READ_BATCH_SIZE
 from gossipsim.data.sources import Source
 from gossipsim.data.sparse import SparseRows
 from gossipsim.engines.node import read_attributes, restore_attributes
+from gossipsim.engines.worker_start import get_torch_start_method
 from gossipsim.given import find_object_paths
 from gossipsim.introspection.identity import Identity, identify_object
 from gossipsim.introspection.references import find_reachable, read_closure, read_globals
@@ -259,9 +261,20 @@ def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> F
                 fingerprint.setdefault("corrections", []).append("problem_noise")
             if group.steers_problem:
                 fingerprint.setdefault("corrections", []).append("linked_problem")
+            if has_unforked_loader(objects):
+                fingerprint.setdefault("corrections", []).append("worker_state")
         return fingerprint
     except (Exception, SystemExit) as error:
         return {"error": f"{type(error).__name__}: {format_error_line(error)}", "frames": format_user_frames(error)}
+
+
+def has_unforked_loader(objects: RunObjects) -> bool:
+    """Whether a training loader has workers that PyTorch would start anew."""
+    order = get_loader_order(objects.data.task)
+    if order is None:
+        return False
+    loaders = [source.loader for source in order.sources.sources if source.loader is not None]
+    return any(loader.num_workers and get_torch_start_method(loader) != "fork" for loader in loaders)
 
 
 def builds_on_exact_method(objects: RunObjects) -> bool:

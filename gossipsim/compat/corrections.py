@@ -502,6 +502,14 @@ CORRECTIONS = (
         detector="rewinds_other_generators",
         is_listed=True,
     ),
+    Correction(
+        "worker_state",
+        revision=10,
+        text="the workers of a DataLoader no longer read other data than the calling process",
+        condition=lambda run: _is_foreign(run.spec.task),
+        detector="starts_workers_anew",
+        is_listed=True,
+    ),
 )
 
 

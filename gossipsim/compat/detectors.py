@@ -25,7 +25,7 @@ from gossipsim.algorithm.link_checks import may_have_server
 from gossipsim.builder.data import needs_groups
 from gossipsim.builder.dry_run import build_dry_run_config, build_nodes, can_try_all_nodes, run_first_steps
 from gossipsim.builder.facts import Facts
-from gossipsim.builder.fingerprints import Fingerprint, builds_on_exact_method, try_runs
+from gossipsim.builder.fingerprints import Fingerprint, builds_on_exact_method, has_unforked_loader, try_runs
 from gossipsim.builder.inspection import has_user_code, link_run_objects
 from gossipsim.builder.model_factory import build_node_optimizer
 from gossipsim.builder.models import build_model_optimizer
@@ -306,6 +306,11 @@ def rewinds_other_generators(run: RunSpec) -> bool:
     if not link_run_objects(run).generators:
         return False
     return "problem_noise" in try_runs([run])[run].get("corrections", ())
+
+
+def starts_workers_anew(run: RunSpec) -> bool:
+    """Whether the batches come from a loader whose workers PyTorch would not fork."""
+    return has_user_code(run.deciding) and has_unforked_loader(probe(run)[0])
 
 
 def uses_model_loss(run: RunSpec) -> bool:

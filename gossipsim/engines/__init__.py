@@ -12,6 +12,7 @@ The plain PyTorch step
     accumulation     micro-batches
     reading          the batches of the nodes
     read_ahead       the workers of DataLoaders
+    worker_start     their start method
     functions        one function per node
     private_loop     the gradients of DP-SGD
     privacy          its settings and its accountant

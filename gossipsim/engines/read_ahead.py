@@ -19,7 +19,7 @@ import signal
 import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
-from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from concurrent.futures import FIRST_COMPLETED, BrokenExecutor, Future, ProcessPoolExecutor, wait
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -29,7 +29,8 @@ from torch import Tensor
 from gossipsim.caller import warn_caller
 from gossipsim.data.sources import LoaderBatches
 from gossipsim.data.untouched import close_datasets
-from gossipsim.introspection.identity import identify_object
+from gossipsim.engines.worker_start import Handover, choose_start_method
+from gossipsim.introspection.identity import have_same_identity, identify_object
 from gossipsim.introspection.reads import ReadWatch, get_watch
 from gossipsim.spec import format_error_line
 from gossipsim.world.forks import prepare_child
@@ -80,6 +81,7 @@ class ReadAhead:
     ) -> None:
         self._fork_problem = fork_problem
         self._read, self._skip, self._batches, self._get_stream = read, skip, batches, get_stream
+        self._handover = Handover(read)
         assert batches.loader is not None
         self._loader = batches.loader
         self._timeout = self._loader.timeout or None
@@ -139,24 +141,39 @@ class ReadAhead:
 
     def _start(self, first: _Request) -> bool:
         """Starts the workers. They serve only if reading changes no state, such as a generator of a collator."""
-        method = (self._loader.multiprocessing_context or multiprocessing.get_context()).get_start_method()
+        method = choose_start_method(self._loader)
         if method == "fork" and self._fork_problem:
-            warn_caller([f"num_workers has no effect: {self._fork_problem}"])
-            return False
-        if method == "forkserver" and multiprocessing.parent_process():  # a rank cannot use the server of its parent
-            method = "spawn"
+            return self._decline(self._fork_problem)
         context = multiprocessing.get_context(method)
-        arguments = self._read, os.getpid(), get_watch()
+        arguments = self._handover, os.getpid(), get_watch()
         self._pool = ProcessPoolExecutor(self._loader.num_workers, context, _prepare_worker, arguments)
         try:
             check = self._submit(_inspect_reading, first, self._skip)
+        except (ConnectionError, EOFError):  # a fork server has ended while it imported the script
+            return self._decline(_explain_early_end(method))
         except OSError:
             raise
         except Exception as error:  # objects refuse to be pickled in many ways
-            warn_caller([f'num_workers has no effect: "{method}" needs to pickle the data: {format_error_line(error)}'])
+            return self._decline(f'"{method}" needs to pickle the data: {format_error_line(error)}')
+        try:
+            answer, self._draws_per_sample = self._wait_for(check, reads=2)
+        except Exception as error:
+            if method == "fork" or self._has_timed_out:
+                raise
+            if isinstance(error, BrokenExecutor):
+                return self._decline(_explain_early_end(method))
+            # If the data set itself is at fault, this process raises the error again.
+            return self._decline(_explain_other_state(method, f"cannot read the data ({format_error_line(error)})"))
+        if answer is None:
             return False
-        is_repeatable, self._draws_per_sample = self._wait_for(check, reads=2)
-        return bool(is_repeatable)
+        if method != "fork" and not have_same_identity(answer, _read_request(self._read, first)):
+            return self._decline(_explain_other_state(method, "reads another first batch than this process"))
+        return True
+
+    def _decline(self, reason: str) -> bool:
+        """Warns that the workers do not serve, and returns False."""
+        warn_caller([f"num_workers has no effect: {reason}"])
+        return False
 
     def _list_upcoming_nodes(self, k: int, *, was_expected: bool) -> list[int]:
         """The nodes to read ahead for, if the k-th is reading. They are expected in the order of the last time."""
@@ -210,7 +227,7 @@ class ReadAhead:
         else:  # the pool forks all workers with its first job, but spawns them one by one
             close_datasets()
             others = set(multiprocessing.active_children())
-            with allow_children(), block_scheduler_signals():
+            with allow_children(), block_scheduler_signals(), self._handover.start_workers():
                 answer = self._pool.submit(function, *arguments)
             self._workers |= set(multiprocessing.active_children()) - others
         self._pending = {answer, *(other for other in self._pending if not other.done())}
@@ -227,6 +244,26 @@ def allow_children() -> Iterator[None]:
         yield
     finally:
         this.daemon = is_daemon
+
+
+def _explain_early_end(method: str) -> str:
+    return (
+        f'a worker has ended before its first batch. "{method}" imports the script again, so call gossipsim below '
+        '`if __name__ == "__main__":`, and define the classes of the data above it or in a module'
+    )
+
+
+def _explain_other_state(method: str, symptom: str) -> str:
+    return (
+        f'a worker {symptom}. "{method}" imports the script again, without the values that are set below '
+        '`if __name__ == "__main__":`; keep them in attributes of the data set'
+    )
+
+
+def _read_request(read: Read, request: _Request) -> tuple[Any, bytes]:
+    """A batch, and the state after its draws. The node's own stream does not advance."""
+    stream = _restore_state(torch.Generator(), request.state)
+    return read(torch.tensor(request.indices), stream), _save_state(stream)
 
 
 def _draw_words(count: int, stream: torch.Generator) -> Tensor:
@@ -247,10 +284,10 @@ def _restore_state(stream: torch.Generator, state: bytes) -> torch.Generator:
 _read_in_worker: Read
 
 
-def _prepare_worker(read: Read, parent: int, _watch: ReadWatch | None) -> None:
+def _prepare_worker(read: Handover, parent: int, _watch: ReadWatch | None) -> None:
     """Sets up a worker. A spawned one has started the watch by unpickling it."""
     global _read_in_worker  # noqa: PLW0603  inherited by the fork, so that data sets need not be picklable
-    _read_in_worker = read
+    _read_in_worker = read.value
     if os.getppid() == parent:
         die_with_parent(parent)
     else:  # the child of a fork server
@@ -270,18 +307,18 @@ def _exit_with_parent() -> None:
 
 
 def _answer(request: _Request) -> tuple[Any, bytes]:
-    stream = _restore_state(torch.Generator(), request.state)
-    return _read_in_worker(torch.tensor(request.indices), stream), _save_state(stream)
+    return _read_request(_read_in_worker, request)
 
 
-def _inspect_reading(request: _Request, skip: Skip) -> tuple[bool, int | None]:
-    """Whether a request has the same answer twice, and how many numbers it draws per sample; None if that varies."""
+def _inspect_reading(request: _Request, skip: Skip) -> tuple[tuple[Any, bytes] | None, int | None]:
+    """The answer to a request, and how many numbers it draws per sample. Each is None if it varies."""
     first = _answer(request)
-    is_repeatable = identify_object(first).digest == identify_object(_answer(request)).digest
+    if identify_object(first).digest != identify_object(_answer(request)).digest:
+        return None, None
     stream = _restore_state(torch.Generator(), request.state)
     skip(torch.tensor(request.indices), stream)
     words = _draw_words(MAX_PREDICTED_DRAWS, stream)
     following = _draw_words(2, _restore_state(torch.Generator(), first[1]))
     counts = ((words[:-1] == following[0]) & (words[1:] == following[1])).nonzero().flatten().tolist()
     is_even = bool(counts) and counts[0] % len(request.indices) == 0
-    return is_repeatable, counts[0] // len(request.indices) if is_even else None
+    return first, counts[0] // len(request.indices) if is_even else None

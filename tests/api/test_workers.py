@@ -1,8 +1,11 @@
 """DataLoaders with workers give the bits of those without."""
 
+import json
 import multiprocessing
 import os
 import signal
+import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -13,6 +16,7 @@ from torch.utils.data import DataLoader, Dataset, default_collate
 
 import gossipsim as gs
 from gossipsim.data import in_memory
+from gossipsim.engines.worker_start import choose_start_method
 from tests.api.small import X, Y, cross_entropy, net, train
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
@@ -118,3 +122,88 @@ def test_a_collator_with_its_own_generator_keeps_its_order():
 def test_the_failure_of_a_worker_reaches_the_user(event, message):
     with pytest.raises(Exception, match=message):
         gs.train(net, DataLoader(Samples(in_worker=event), 5, num_workers=2), nodes=2, epochs=1, on_error="raise")
+
+
+def set_start_methods(monkeypatch, default, chosen=None):
+    context = multiprocessing.context._default_context
+    monkeypatch.setattr(context, "_default_context", multiprocessing.get_context(default))
+    monkeypatch.setattr(context, "_actual_context", chosen and multiprocessing.get_context(chosen))
+
+
+@pytest.mark.parametrize(
+    ("system", "default", "chosen", "of_loader", "expected"),
+    [
+        ("linux", "forkserver", None, None, "fork"),
+        ("linux", "forkserver", "forkserver", None, "fork"),  # as after any lock
+        ("linux", "forkserver", "spawn", None, "spawn"),
+        ("linux", "forkserver", None, "forkserver", "forkserver"),
+        ("linux", "fork", "forkserver", None, "forkserver"),
+        ("darwin", "spawn", None, None, "spawn"),
+    ],
+)
+def test_linux_forks_unless_the_user_chooses(monkeypatch, system, default, chosen, of_loader, expected):
+    loader = DataLoader(Samples(), num_workers=1, multiprocessing_context=of_loader)
+    set_start_methods(monkeypatch, default, chosen)
+    monkeypatch.setattr(sys, "platform", system)
+    assert choose_start_method(loader) == expected
+    assert multiprocessing.get_start_method(allow_none=True) == chosen
+
+
+STRENGTH = 0.1
+
+
+class GlobalNoise(Samples):
+    def __getitem__(self, index):
+        return X[index] + STRENGTH * torch.randn(5), Y[index]
+
+
+@pytest.mark.parametrize("chosen", [None, pytest.param("spawn", marks=pytest.mark.slow)])
+def test_a_changed_global_reaches_the_batches(monkeypatch, recwarn, chosen):
+    set_start_methods(monkeypatch, "forkserver", chosen)
+    monkeypatch.setitem(globals(), "STRENGTH", 3.0)
+    compare(lambda workers: DataLoader(GlobalNoise(), 12, num_workers=workers))
+    assert any("another first batch" in str(warning.message) for warning in recwarn) == (chosen == "spawn")
+
+
+UNGUARDED = """
+import sys, torch, gossipsim as gs
+
+class Noisy(torch.utils.data.Dataset):
+    def __init__(self):
+        self.more_than_a_pipe_holds = bytes(1 << 20)
+    def __len__(self):
+        return 8
+    def __getitem__(self, index):
+        return torch.randn(3), index % 2
+
+loader = torch.utils.data.DataLoader(Noisy(), 4, num_workers=1, multiprocessing_context="{method}")
+results = gs.train(torch.nn.Linear(3, 2), loader, nodes=1, steps=2, engine="loop")
+print("status:", results.runs[0].status)
+"""
+
+
+@pytest.mark.sampled(0, slow=1)
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_a_script_without_a_guard_trains_once(method):
+    Path("study.py").write_text(UNGUARDED.format(method=method))
+    ended = subprocess.run([sys.executable, "study.py"], capture_output=True, text=True, timeout=300, check=False)
+    assert ended.stdout.count("status: complete") == 1, ended.stderr
+    assert "calls gossipsim outside `if __name__" in ended.stderr
+    assert "num_workers has no effect: a worker has ended" in ended.stderr
+    assert len(list(Path().glob("workflow/*/exp_*"))) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(0, slow=1)
+@pytest.mark.parametrize(("default", "is_reused"), [("fork", True), ("forkserver", False)])
+def test_earlier_runs_are_reused_only_if_their_workers_were_forked(monkeypatch, default, is_reused):
+    set_start_methods(monkeypatch, default)
+    loader = DataLoader(GlobalNoise(), 12, num_workers=1)
+    stored = train(data=loader)
+    file = stored.directory / "run.json"
+    record = json.loads(file.read_text())
+    assert ("worker_state" in record["fingerprint"].pop("corrections", [])) != is_reused
+    file.write_text(json.dumps(record | {"revision": 9}))
+    assert (train(data=loader).directory == stored.directory) == is_reused

@@ -21,10 +21,16 @@ PICKLERS = ("cloudpickle", "concurrent.futures", "copyreg", "dill", "joblib", "m
 FORK_ONLY = {"get_context", "connection", "parent_process", "process", "active_children"}
 """Allowed names of multiprocessing: forked processes, their parent and children, and pipes."""
 
-LOADER_WORKERS = ROOT / "gossipsim/engines/read_ahead.py"
-"""The exception in SECURITY.md: a pool of forks returns the user's batches, as the workers of a DataLoader do."""
-
-POOL_NAMES = ("concurrent.futures.", "multiprocessing.current_process")
+POOL_NAMES = {
+    ROOT / "gossipsim/engines/read_ahead.py": ("concurrent.futures.", "multiprocessing.current_process"),
+    ROOT / "gossipsim/engines/worker_start.py": (
+        "pickle",
+        "multiprocessing.reduction.ForkingPickler",
+        "multiprocessing.get_start_method",
+    ),
+    ROOT / "gossipsim/caller.py": ("multiprocessing.current_process",),
+}
+"""The exception in SECURITY.md: workers get the user's data set and return its batches, as in a DataLoader."""
 
 EVALUATES = {
     "gossipsim/spec/signature.py": {"eval"},
@@ -71,7 +77,7 @@ def _constant(call: ast.Call, keyword: str) -> object:
 
 
 def _serves_the_pool(file: Path, name: str) -> bool:
-    return file == LOADER_WORKERS and name.startswith(POOL_NAMES)
+    return name.startswith(POOL_NAMES.get(file, ()))
 
 
 @pytest.mark.parametrize("library", PICKLERS)
@@ -81,7 +87,8 @@ def test_package_imports_no_pickling_library(library: str) -> None:
 
 
 def test_multiprocessing_is_used_only_for_forks_and_pipes() -> None:
-    imported = {name for _, _, name in _imported()} - {"multiprocessing.reduction.DupFd"}  # a file for a worker
+    imported = {name for file, _, name in _imported() if not _serves_the_pool(file, name)}
+    imported -= {"multiprocessing.reduction.DupFd"}  # a file for a worker
     used = {name.split(".")[1] for name in imported if name.startswith("multiprocessing.")}
     calls = [text for file, _, text in _calls() if not _serves_the_pool(file, text)]
     used |= {text.split(".")[1] for text in calls if text.startswith("multiprocessing.")}
