@@ -16,6 +16,7 @@ Trials of single settings
     trials            those that need the model and its samples
     optimizer_trials  what the user's optimizer does
     inspection        the modes and the loss of the user's model
+    batch_dependence  metrics that depend on the batch size
     privacy           private runs
     schedules         learning-rate schedules
     devices           the device for trials

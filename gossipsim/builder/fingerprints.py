@@ -26,6 +26,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from gossipsim.builder.batch_dependence import describe_evaluation_batches
 from gossipsim.builder.cache import cache_key, cached, select_specs
 from gossipsim.builder.clients import list_node_names
 from gossipsim.builder.data import get_loader_order
@@ -366,6 +367,10 @@ def _add_first_steps(fingerprint: Fingerprint, objects: RunObjects, facts: Facts
     metrics = _evaluate_trial_samples(nodes, objects.data.shards, samples)
     fingerprint["digests"] |= {"first updates": _compute_digest(nodes.X), "first metrics": _compute_digest(metrics)}
     fingerprint["loss"] = [loss for loss in nodes.losses()[:1, 0].tolist() if math.isfinite(loss)]
+    if Problem(nodes.task).loads_batches:
+        requested = objects.trainer.eval_batch_size
+        shards = [objects.data.shards[node] for node in objects.data.loaded_nodes]
+        fingerprint["eval_batches"] = describe_evaluation_batches(nodes, shards, samples, requested)
 
 
 def _digest_samples(objects: RunObjects) -> str:

@@ -24,6 +24,7 @@ _REASONS: dict[Reason, str] = {
     "negative error": "there is no test with a negative error",
     "opposite order": "the seeds that both have give the opposite order",
     "running statistics": "BatchNorm's statistics may explain that, since the averaged models do not confirm it",
+    "evaluation batches": "the batch sizes of the evaluations may explain that (set eval_batch_size)",
     "some seeds converge": "some seeds of both converge",
     "some seeds reach": "some seeds of both reach the target",
     "sparse evaluations": "the evaluations are too sparse to be sure (use a smaller eval_every)",

@@ -43,6 +43,7 @@ Caveats
     short_rounds        a shorter last round
     within_round        evaluations within a round
     running_statistics  averaged statistics of BatchNorm
+    batch_sizes         evaluations in batches of different sizes
     setbacks            runs that end worse than they began
     versions            differing versions of libraries
     run_warnings        merges the warnings of runs

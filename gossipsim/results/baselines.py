@@ -5,13 +5,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
+from gossipsim.results.batch_sizes import list_unequal_batch_sizes
 from gossipsim.results.cells import Cell, build_grid
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Grid
 from gossipsim.results.differences import Disparity, format_disparities, list_disparities
 from gossipsim.results.frontier import find_rival, is_entry
 from gossipsim.results.labels import Label
 from gossipsim.results.matching import resolve_setting, select_runs
-from gossipsim.results.statistics import Comparison, adjust_holm, compare
+from gossipsim.results.statistics import Comparison, adjust_holm, compare, withhold_test
 
 
 @dataclass(frozen=True)
@@ -104,10 +105,13 @@ def _subtract(
 ) -> Difference:
     if base is None:
         return Difference(cell, labels[id(cell)], None, _count_lost_seeds([cell], metric))
+    comparison = compare(cell, base, metric)
+    if comparison is not None and list_unequal_batch_sizes([cell, base], metric):
+        comparison = withhold_test(comparison, "unequal batches")
     return Difference(
         cell,
         labels[id(cell)],
-        compare(cell, base, metric),
+        comparison,
         _count_lost_seeds([cell, base], metric),
         baseline=base,
         baseline_labels=labels[id(base)],

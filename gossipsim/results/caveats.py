@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import NamedTuple
 
+from gossipsim.results.batch_sizes import list_unequal_batch_sizes
 from gossipsim.results.budgets import find_budget_counter, leaves_budget_unspent, read_budget
 from gossipsim.results.cell_names import name_lines
 from gossipsim.results.cells import Cell, build_grid, divides_test_set, find_rank_by, get_metric, get_ranking_mode
@@ -44,6 +45,7 @@ def list_caveats(
         _explain_unspent_budgets(cells),
         _explain_all_to_all(cells, metrics),
         _explain_statistics(cells, metrics),
+        _explain_batch_sizes(cells, metrics),
     ]
     caveats.append(_explain_edges(cells))
     if "sparse evaluations" not in stated:
@@ -197,6 +199,18 @@ def _explain_statistics(cells: Sequence[Cell], metrics: Collection[str]) -> str:
             f"{local.cell}. That alone can separate the nodes' models. "
             f"The {format_label(averaged)} of their averaged models is {equal.text} and {local.text}."
         )
+    return ""
+
+
+def _explain_batch_sizes(cells: Sequence[Cell], metrics: Collection[str]) -> str:
+    """Covers all cells, since a view also compares a network with one node, which is not its rival."""
+    for members, metric in itertools.product(group_by(cells, lambda cell: cell.labels["task"]).values(), metrics):
+        if sizes := list_unequal_batch_sizes(members, metric):
+            label = format_label(get_metric(members, metric).measured_field)
+            return (
+                f"The {label} depends on the batch size of the evaluation, which ranges from {sizes[0]} to "
+                f"{sizes[-1]}. Set one eval_batch_size to compare the models."
+            )
     return ""
 
 

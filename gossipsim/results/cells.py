@@ -83,6 +83,8 @@ class Run:
         edges: For a run in `winners`, the tuned parameters whose value is the "smallest" or the "largest" one tried.
         rank_by: The ranking criterion of its experiment; None if it is inferred.
         changed_files: The files that differ from its manifest, each with `name`, `problem` and `is_missing`.
+        eval_batches: With `training_step` or `collate`, the batch "sizes" of the evaluations by set, and the metrics
+            that are "dependent" on them.
     """
 
     directory: Path
@@ -111,6 +113,7 @@ class Run:
     edges: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
     rank_by: str | None = field(default=None, repr=False, compare=False)
     changed_files: tuple[FileChange, ...] = field(default=(), repr=False, compare=False)
+    eval_batches: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         vars(self)["_objects"] = find_object_paths(self.spec)  # keeps them alive for `model()` and `Results.config()`

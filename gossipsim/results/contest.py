@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Literal, NamedTuple
 
+from gossipsim.results.batch_sizes import list_unequal_batch_sizes
 from gossipsim.results.budgets import find_budget_counter, leaves_budget_unspent, read_budget
 from gossipsim.results.caveats import list_caveats
 from gossipsim.results.cells import (
@@ -43,6 +44,7 @@ Reason = Literal[
     "chance",
     "opposite order",
     "running statistics",
+    "evaluation batches",
     "some seeds converge",
     "some seeds reach",
     "sparse evaluations",
@@ -170,7 +172,8 @@ class Ranking:
     @property
     def undecided(self) -> list[Cell]:
         """The cells of the :attr:`doubts` that a test could not separate from the best one."""
-        gaps = [(cell, self._compare_with_best(cell)) for cell, *_ in self.doubts if not self._is_negative(cell)]
+        tested = [doubt.cell for doubt in self.doubts if doubt.reason not in ("negative error", "evaluation batches")]
+        gaps = [(cell, self._compare_with_best(cell)) for cell in tested]
         return [cell for cell, gap in gaps if gap is not None and gap.p is not None]
 
     @cached_property
@@ -186,6 +189,8 @@ class Ranking:
             return Doubt(cell, "negative error")
         if self.is_best(cell):
             return Doubt(cell, "equal")
+        if list_unequal_batch_sizes([self.best, cell], self.metric):
+            return Doubt(cell, "evaluation batches")
         if self.race is not None:
             if not self.has_arrived(cell):
                 return self._find_doubt_about_arrival(cell, self.race)
@@ -193,6 +198,9 @@ class Ranking:
                 return Doubt(cell, "sparse evaluations")
             if _have_equal_means(cell, self.best, self.race.cost):  # the best cell only takes fewer steps
                 return Doubt(cell, "equal")
+        return self._find_doubt_about_test(cell)
+
+    def _find_doubt_about_test(self, cell: Cell) -> Doubt | None:
         gap = self._compare_with_best(cell)
         if gap is None:
             return Doubt(cell, "lost seeds")

@@ -915,6 +915,7 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], declared_modes: Modes)
         changed_files=tuple(changed),
         modes=modes,
         revision=record.revision,
+        eval_batches=(record.fingerprint or {}).get("eval_batches", {}),
     )
     if status in RESULT_STATES and RunRecord.read_or_empty(directory).state != status:
         return _read_run(experiment, entry, declared_modes)  # a new attempt has begun, and removes these files

@@ -52,7 +52,7 @@ class Comparison:
         p: two-sided p-value of "no difference"; None without a test.
         paired: paired by seed; else Welch's test.
         lost_seeds: number of seeds without a value in one of the cells, for example because they diverged.
-        untested: why there is no test: "one seed only", "no variance" or "lost seeds"; otherwise "".
+        untested: why there is no test: "one seed only", "no variance", "lost seeds" or "unequal batches"; otherwise "".
         dof: degrees of freedom of the test.
         factor: for errors that span orders of magnitude, the ratio of the geometric means, first to second; otherwise
             None. `p` then tests their logarithms.
@@ -152,10 +152,13 @@ def compare(a: Sample, b: Sample, metric: str) -> Comparison | None:
         comparison = _add_factor(comparison, *logarithms)
     if any(run.is_lost(metric) for run in lost):
         # The worst seeds are missing, so a test of the survivors would favor the less stable method.
-        comparison = replace(
-            comparison, low=None, high=None, factor_low=None, factor_high=None, p=None, untested="lost seeds"
-        )
+        comparison = withhold_test(comparison, "lost seeds")
     return replace(comparison, lost_seeds=len({run.seed for run in lost}))
+
+
+def withhold_test(comparison: Comparison, reason: str) -> Comparison:
+    """The comparison without its p-value and its intervals."""
+    return replace(comparison, low=None, high=None, factor_low=None, factor_high=None, p=None, untested=reason)
 
 
 def take_logarithms(samples: Sequence[Mapping[int, float]], metric: str) -> list[dict[int, float]] | None:

@@ -1,0 +1,75 @@
+"""A batch size does not win by its evaluation."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset, default_collate
+
+import gossipsim as gs
+from gossipsim.results.baselines import compare_with_baseline
+from gossipsim.results.contest import Ranking
+from tests.results.in_memory import make_results, make_run
+
+X, Y = torch.randn(2, 32, 4, generator=torch.Generator().manual_seed(0))
+
+
+def make_seeds(name, losses, size, dependent):
+    for seed, loss in enumerate(losses):
+        run = make_run({"step": 1, "val_loss": loss}, seed=seed, cell=name, swept={"strategy": name})
+        yield replace(run, eval_batches={"sizes": {"val": size, "train": len(name)}, "dependent": dependent})
+
+
+@pytest.mark.parametrize(("size", "dependent", "is_fair"), [(4, "loss", False), (64, "loss", True), (4, "f1", True)])
+def test_a_significant_lead_needs_comparable_batches(size, dependent, is_fair):
+    small = make_seeds("small", [0.8, 0.82, 0.81], size, [])
+    results = make_results(*small, *make_seeds("big", [2.1, 2.0, 2.2], 64, [dependent]))
+    assert Ranking(results.cells, "val_loss").is_clear == is_fair
+    (difference,) = compare_with_baseline(results.cells, "val_loss", {"strategy": "big"})
+    assert difference.comparison.significant == is_fair
+    for view in (repr(results), results.to_markdown(), results.to_latex()):
+        assert ("ranges from 4 to 64" in view) != is_fair
+
+
+def contrastive(model, batch):
+    return nn.functional.cross_entropy(model(batch[0]) @ batch[1].T, torch.arange(len(batch[0])))
+
+
+def mean(model, batch):
+    return (model(batch[0]) - batch[1]).square().mean()
+
+
+def noisy_mean(model, batch):
+    return mean(model, batch) + torch.rand(())
+
+
+def noisy_sum(model, batch):
+    return noisy_mean(model, batch) * len(batch[0])
+
+
+def collate(samples):
+    return default_collate(samples)
+
+
+CASES = {
+    "contrastive": ({"training_step": contrastive}, True),
+    "noisy sum": ({"training_step": noisy_sum}, True),
+    "collate": ({"collate": collate, "loss": lambda output, y: (output @ y.T).logsumexp(1).mean()}, True),
+    "mean": ({"training_step": mean}, False),
+    "noisy mean": ({"training_step": noisy_mean}, False),
+    "declared sum": ({"collate": collate, "loss": nn.MSELoss(reduction="sum")}, False),
+    "remedy": ({"training_step": contrastive, "eval_batch_size": 8}, False),
+    "loader": ({"training_step": contrastive, "val": DataLoader(TensorDataset(X, Y), batch_size=8)}, False),
+}
+
+
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(1, slow=2)
+@pytest.mark.parametrize("case", CASES)
+def test_only_values_that_depend_on_the_batches_get_a_caveat(case, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    arguments, has_caveat = CASES[case]
+    options = {"val": (X, Y), "nodes": 1, "steps": 1, "lr": 0.01, "batch_size": gs.sweep(2, 16)} | arguments
+    results = gs.train(lambda: nn.Linear(4, 4), (X, Y), **options)
+    assert ("ranges from 2 to 16" in results.to_markdown("val_loss")) == has_caveat
