@@ -14,13 +14,14 @@ import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from importlib.machinery import PathFinder
+from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import cache_from_source
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from gossipsim.utils.imported_texts import keep_text
 from gossipsim.utils.user_code import is_user_file
 
 
@@ -37,16 +38,65 @@ _modules_by_path: dict[tuple[str, ...], dict[str, ModuleType]] = {}
 """The managed modules of each import path. As with any import, an unchanged module is executed only once."""
 
 
+class _RecordedModules:
+    """Finds the modules of a run after its import path is closed. A returned model may import them in `forward`."""
+
+    def __init__(self) -> None:
+        self._places: dict[str, tuple[str, frozenset[str]]] = {}  # by package: its folder, and `sys.path` at that time
+        self._found: list[tuple[ModuleSpec, _Origin]] = []
+
+    def add(self, package: str, folders: Sequence[str | Path]) -> None:
+        """Makes a top-level module importable from the first folder that has it. Executes nothing."""
+        for folder in map(os.path.abspath, folders):
+            if PathFinder.find_spec(package, [folder]) is not None:
+                self._places[package] = folder, frozenset(sys.path)
+                if self not in sys.meta_path:
+                    sys.meta_path.insert(0, self)
+                return
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        package = name.partition(".")[0]
+        if package not in self._places or get_import_path():  # a running experiment has its own modules
+            return None
+        folder, earlier_path = self._places[package]
+        # Folders that the caller has added since then take precedence.
+        added = [entry for entry in sys.path if entry not in earlier_path]
+        if PathFinder.find_spec(package, added) is not None:
+            return None
+        if path is not None and not any(Path(entry).is_relative_to(folder) for entry in path):
+            return None  # the caller's package of the same name
+        spec = PathFinder.find_spec(name, path or [folder], target)
+        if spec is not None and target is None:  # a reload leaves a module with its owner
+            modified = os.stat(spec.origin).st_mtime_ns if spec.origin else None
+            self._found.append((spec, _Origin(Path(folder), modified)))
+        keep_text(spec)
+        return spec
+
+    def register_imports(self) -> None:
+        """Marks the modules that have been imported through this finder as managed."""
+        for spec, origin in self._found:
+            module = sys.modules.get(spec.name)
+            if isinstance(module, ModuleType) and module.__spec__ is spec:
+                _managed.setdefault(module, origin)
+        self._found.clear()
+
+
+_recorded = _RecordedModules()
+
+
 class _ImportPath:
     """Puts folders at the start of ``sys.path`` and their modules into ``sys.modules``, until :meth:`close`.
 
     Attributes:
         located: Cache of :func:`gossipsim.spec.locate`.
+        recorded: Top-level modules that replace another experiment's modules, even if they are not imported yet.
     """
 
     def __init__(self, folders: Sequence[str | Path]) -> None:
         self.folders = tuple(dict.fromkeys(map(str, folders)))
         self.located: dict[Any, Any] = {}
+        self.recorded: set[str] = set()
+        _recorded.register_imports()
         self._opened = time.time_ns()
         self._callers_folders = {Path(folder).absolute() for folder in sys.path}
         self._callers_names = set(sys.modules)
@@ -104,7 +154,7 @@ class _ImportPath:
             with suppress(ValueError):  # the user's code has removed it
                 sys.path.remove(folder)
         if keep_modules:
-            replaced = {name for name in managed if self._hidden.get(name) in _managed}
+            replaced = {name for name in {*managed, *self.recorded} if self._hidden.get(name) in _managed}
         else:
             replaced = set()
             private = {name for name, module in managed.items() if _managed[module].folder not in self._callers_folders}
@@ -208,14 +258,16 @@ def importing_from(folders: Sequence[str | Path], modules: Iterable[str] = ()) -
     imported others of the same names.
 
     Args:
-        modules: Modules to load in advance, because methods of the objects may import them later.
+        modules: Modules that stay importable, because methods of the objects may import them later.
     """
+    packages = {name.partition(".")[0] for name in modules}
     with import_scope(keep_modules=True):
         use_import_path(folders)
-        for name in modules:
-            with suppress(Exception):  # reported by the code that needs the module, if any does
-                importlib.import_module(name)
+        if (path := _current.get()) is not None:
+            path.recorded = packages
         yield
+    for package in packages:
+        _recorded.add(package, folders)
 
 
 def get_import_path() -> Sequence[str]:

@@ -26,7 +26,7 @@ def keep_imported_texts() -> None:
             with suppress(OSError):
                 read_first_text(file)
         else:
-            _keep_text(getattr(module, "__spec__", None))  # `python -m pdb` removes that of the script
+            keep_text(getattr(module, "__spec__", None))  # `python -m pdb` removes that of the script
     if PathFinder in sys.meta_path:
         sys.meta_path.insert(sys.meta_path.index(PathFinder), _TextFinder())
 
@@ -69,12 +69,13 @@ class _TextFinder:
         if (self, PathFinder) not in zip(sys.meta_path, sys.meta_path[1:], strict=False):
             return None  # a finder in between must get its turn
         spec = PathFinder.find_spec(name, path, target)
-        _keep_text(spec)
+        keep_text(spec)
         _libraries.pop(name, None)  # a reload can find the user's copy of a library
         return spec
 
 
-def _keep_text(spec: ModuleSpec | None) -> None:
+def keep_text(spec: ModuleSpec | None) -> None:
+    """Keeps the text of a module that is being imported, unless it is a library."""
     if spec is not None and type(spec.loader) is SourceFileLoader and is_user_file(spec.loader.path):
         with suppress(OSError):
             vars(spec)[_ATTRIBUTE] = spec.loader.get_data(spec.loader.path)

@@ -187,6 +187,31 @@ def test_classes_from_a_folder_can_be_pickled_afterwards(tmp_path):
     assert sys.path == before
 
 
+@pytest.mark.parametrize("module", ["on_demand", "on_demand.inner"])
+def test_recorded_modules_run_only_on_demand(module, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
+    for name in ("a", "b", "callers"):
+        file = Path(name, *module.split(".")).with_suffix(".py")
+        file.parent.mkdir(parents=True)
+        (file.parent / "__init__.py").touch()
+        file.write_text(f"print({name!r})")
+    try:
+        for name in ("a", "b"):
+            with importing_from([tmp_path / name], [module]):
+                pass
+            assert capsys.readouterr().out == ""
+            importlib.import_module(module)
+            assert capsys.readouterr().out == f"{name}\n"
+        with importing_from([tmp_path / "a"], [module]):
+            pass
+        monkeypatch.syspath_prepend(tmp_path / "callers")
+        importlib.import_module(module)
+        assert capsys.readouterr().out == "callers\n"
+    finally:
+        sys.modules.pop(module, None)
+        sys.modules.pop("on_demand", None)
+
+
 def test_run_warns_at_the_line_of_the_caller():
     with pytest.warns(gs.ExperimentWarning) as caught:
         gs.run(config(trainer=TRAINER, selection={"metric": "train_loss"}, targets={"test_accuracy": [1.0]}))
