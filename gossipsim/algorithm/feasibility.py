@@ -5,7 +5,7 @@ They see only the optimizer as it was built, so a class, a function, an object a
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 import torch
@@ -16,7 +16,7 @@ from gossipsim.nodes import Nodes
 from gossipsim.nodes.oracles import Oracles
 from gossipsim.optim.constrained import ConstrainedOptimizer, project_parameters
 from gossipsim.optim.constraints import ConstraintSet
-from gossipsim.optim.constraints.trials import has_user_oracle, is_outside, minimizes
+from gossipsim.optim.constraints.trials import has_positive_costs, has_user_oracle, is_outside, minimizes
 from gossipsim.utils.streams import seeded
 from gossipsim.world.isolation import call_isolated
 
@@ -56,14 +56,21 @@ def _overrides_make_feasible(optimizer: ConstrainedOptimizer) -> bool:
     return type(optimizer).make_feasible is not ConstrainedOptimizer.make_feasible
 
 
-def has_wrong_oracle(oracles: Oracles, model: nn.Module) -> bool:
-    """Whether an oracle of the user fails to minimize. It is tried in a fork, since it may count or draw."""
+def has_wrong_oracle(oracles: Oracles, model: nn.Module, objectives: Sequence[Callable[[Tensor], Tensor]] = ()) -> bool:
+    """Whether an oracle of the user fails to minimize. It is tried in a fork, since it may count or draw.
+
+    Args:
+        objectives: The nodes' functions of the only parameter, if the task has such functions.
+    """
     pairs = _pair_with_sets(list_trainable_parameters(model), oracles)
     pairs = [(p, feasible_set) for p, feasible_set in pairs if has_user_oracle(feasible_set)]
 
     def try_oracles() -> bool:
         with suppress(Exception), seeded(0, None, "trial"):  # the user's code may refuse a random direction
-            return not all(minimizes(feasible_set, p) for p, feasible_set in pairs)
+            for p, feasible_set in pairs:
+                positive_costs = has_positive_costs(objectives, p, feasible_set)
+                if not minimizes(feasible_set, p, positive_costs=positive_costs):
+                    return True
         return False
 
     return bool(pairs and call_isolated([try_oracles])[0])

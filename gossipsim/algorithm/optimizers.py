@@ -105,7 +105,7 @@ def inspect_optimizer(
         shapes=tuple(p.shape for p in parameters),
         itemsize=parameters[0].itemsize,
         oracles=oracles,
-        has_wrong_oracle=has_wrong_oracle(oracles, model),
+        has_wrong_oracle=has_wrong_oracle(oracles, model, getattr(task, "objectives", ())),
         statistics={name: model.get_buffer(name).nbytes for name in list_running_statistics(model)},
     )
 

@@ -132,7 +132,8 @@ def _check_domain(problem: Problem) -> Iterator[str]:
 
 
 def _check_start(problem: Problem) -> Iterator[str]:
-    if any(seems_outside(problem.params["constraint"], x0) for x0 in problem.starts):
+    positive_costs = problem.has_positive_costs()
+    if any(seems_outside(problem.params["constraint"], x0, positive_costs=positive_costs) for x0 in problem.starts):
         yield (
             "x0 is outside the feasible set, which has no projection, and only a first step of 1 forgets the start; "
             "pass a feasible x0, such as a result of the oracle"

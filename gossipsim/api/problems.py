@@ -26,6 +26,7 @@ from gossipsim.introspection.python_code import read_code
 from gossipsim.objects.devices import FollowsDevice, find_misplaced
 from gossipsim.optim.constraints import ConstraintSet, OracleSet
 from gossipsim.optim.constraints.custom import as_constraint_set, takes_arguments, to_tensor_like
+from gossipsim.optim.constraints.trials import has_positive_costs
 from gossipsim.optim.regularizers import L1, Regularizer, as_regularizer
 from gossipsim.spec import format_error_line
 from gossipsim.tasks.functions import Function, NodeObjective, map_arrays, no_gradient, read_optimum
@@ -140,6 +141,11 @@ class Problem:
             (gradient,) = torch.autograd.grad(value, leaf)
         return float(value.detach()), gradient
 
+    def has_positive_costs(self) -> bool:
+        """Whether the oracle may take only positive costs, judging by the first gradients."""
+        with seeded(0, None, "trial"):
+            return has_positive_costs(self._objectives, self.x0, self.params.get("constraint"))
+
     def prox(self, x: Tensor, step: float) -> Tensor:
         """The proximal point of x, or its projection; x itself if the problem has neither."""
         point: Tensor = x
@@ -248,6 +254,7 @@ class Problem:
             elif isinstance(regularizer, L1):  # its weights must have the shape of x0
                 _try_function("regularizer", lambda penalty: copy.copy(penalty).value(self.x0), [regularizer])
             self.params["regularizer"] = regularizer
+        vars(self).pop("_needs_isolation", None)  # the oracles may have state, too
 
     def _add_metrics(self, metrics: Any) -> None:
         """Takes a dict or a list of functions of x and names of built-in metrics, or a single one."""
@@ -277,9 +284,13 @@ class Problem:
         if main == "prox" and methods["value"] is None and hasattr(owner, main) and callable(owner):
             methods["value"] = owner
         point = torch.randn(self.x0.shape).to(self.x0)
+        costs = point
+        if "lmo" in methods and self.try_aside(self.has_positive_costs, False):
+            costs = point.abs()
 
         def try_method(name: str, method: Function) -> object:
-            result = method(point.clone(), 1.0) if name == "prox" else method(point.clone())
+            values = costs if name == "lmo" else point
+            result = method(values.clone(), 1.0) if name == "prox" else method(values.clone())
             return float(result) if name in ("value", "violation") else to_tensor_like(result, point, name)
 
         adapted = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 import torch
@@ -14,6 +15,9 @@ ORACLE_TOLERANCE = 0.02
 """Relative error of an oracle that counts as a mistake. A wrong sign is far above it, an iterative solver below."""
 
 DIRECTIONS = 3
+
+POSITIVE_DIRECTIONS = 16
+"""More, since positive costs often share their vertex."""
 
 OUTSIDE_TOLERANCE = 1e-4
 """Relative distance from a set that the rounding errors of many steps in float32 do not reach."""
@@ -28,11 +32,36 @@ def has_user_oracle(feasible_set: ConstraintSet) -> bool:
     return is_own and feasible_set.has_lmo
 
 
-def minimizes(feasible_set: ConstraintSet, like: Tensor) -> bool:
+def has_positive_costs(
+    objectives: Sequence[Callable[[Tensor], Tensor]], x: Tensor, feasible_set: ConstraintSet | None = None
+) -> bool:
+    """Whether the gradient of the sum is nonzero and has no negative entry: at x, and at its vertex in a given set.
+
+    The oracle of such a problem may take only positive costs. With others, shortest paths fail, err or never end.
+    """
+    with suppress(Exception), torch.enable_grad():  # the functions may have no gradient
+        leaf = x.detach().clone().requires_grad_()
+        (gradient,) = torch.autograd.grad([objective(leaf) for objective in objectives], leaf)
+        if gradient.any() and (gradient >= 0).all():
+            return feasible_set is None or has_positive_costs(objectives, feasible_set.lmo(gradient))
+    return False
+
+
+def minimizes(feasible_set: ConstraintSet, like: Tensor, *, positive_costs: bool = False) -> bool:
     """Whether no vertex for some random directions is better for g than the one that the oracle returns for g."""
+    if positive_costs:
+        costs = like.new_empty(POSITIVE_DIRECTIONS, *like.shape).log_normal_()
+        vertices = feasible_set.lmo_rows(costs.clone())
+        if (vertices != vertices[0]).any():  # a box has one vertex for all positive costs, which shows nothing
+            return _are_best(vertices, costs)
     G = like.new_empty(DIRECTIONS, *like.shape).normal_()
     G = torch.cat([G, -G])
-    values = G.reshape(len(G), -1) @ feasible_set.lmo_rows(G.clone()).reshape(len(G), -1).T  # <g_i, lmo(g_j)>
+    return _are_best(feasible_set.lmo_rows(G.clone()), G)
+
+
+def _are_best(vertices: Tensor, G: Tensor) -> bool:
+    """Whether each vertex is the best of all for its row of G."""
+    values = G.reshape(len(G), -1) @ vertices.reshape(len(G), -1).T  # <g_i, lmo(g_j)>
     least, most = values.aminmax(dim=1)
     return not (values.diagonal() - least > ORACLE_TOLERANCE * (most - least) + 1e-5 * most.abs()).any()
 
@@ -49,19 +78,25 @@ def is_outside(feasible_set: ConstraintSet, x: Tensor) -> bool:
     return False
 
 
-def seems_outside(feasible_set: ConstraintSet, x: Tensor) -> bool:
+def seems_outside(feasible_set: ConstraintSet, x: Tensor, *, positive_costs: bool = False) -> bool:
     """Whether x violates the set, or Frank-Wolfe steps towards x find a hyperplane between them (Gilbert, 1966).
 
     The hyperplane is a proof only for an exact oracle. An inexact one can also cut off points near the boundary.
+    With `positive_costs`, only hyperplanes with a positive normal are tried.
     """
     if feasible_set.has_violation:
         return is_outside(feasible_set, x)
     ones = torch.ones_like(x)  # the normal of a simplex, which the steps would only find after d of them
-    if any(_separates(normal, feasible_set.lmo(normal), x) for normal in (ones, -ones)):
+    normals = [ones] if positive_costs else [ones, -ones]
+    if any(_separates(normal, feasible_set.lmo(normal), x) for normal in normals):
         return True
-    nearest = feasible_set.lmo(-x)
+    nearest = feasible_set.lmo(ones if positive_costs else -x)
     for _ in range(SEPARATION_STEPS):
         normal = nearest - x
+        if positive_costs:
+            if normal.max() <= OUTSIDE_TOLERANCE * x.abs().max():
+                return False
+            normal = normal.clamp(min=OUTSIDE_TOLERANCE * normal.max())  # in a sparse graph, a cost of 0 is no edge
         vertex = feasible_set.lmo(normal)
         if _separates(normal, vertex, x):
             return True
