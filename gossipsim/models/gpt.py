@@ -43,6 +43,7 @@ def _build_linear(inputs: int, outputs: int, scale: float = 1.0) -> nn.Linear:
 
 
 @lru_cache(maxsize=16)
+@torch.inference_mode(False)  # training cannot use cached inference tensors
 def _compute_rotary_angles(length: int, size: int, dtype: torch.dtype, device: torch.device) -> tuple[Tensor, Tensor]:
     """cos and sin of position * 10000^(-2k/size), (length, size/2)."""
     frequencies = 10_000.0 ** (-torch.arange(0, size, 2, dtype=torch.float64) / size)

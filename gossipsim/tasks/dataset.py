@@ -34,6 +34,7 @@ from gossipsim.spec.built import is_built_by_user, notes_state
 from gossipsim.tasks.batches import convert_batch, parse_step_results
 from gossipsim.tasks.closed_form import ClosedForm, Criterion, identify_criterion
 from gossipsim.tasks.conventions import Call, Conventions, DefaultMetric, compute_default_metric
+from gossipsim.tasks.input_gradients import AutogradHooks
 from gossipsim.tasks.model_loss import LABELS, LabelUse
 from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits, move_classes_last, reshape_as_target
 from gossipsim.tasks.reductions import SAMPLE_MEAN, Reduction
@@ -387,7 +388,7 @@ class DatasetTask:
         return self.with_changes(**hold_sets(self._sets, self._names, self._groups, names)) if names else self
 
     def adapt_model(self, model: nn.Module) -> None:
-        """Registers the hooks that a new model needs for held tensors: entries by name, copied inputs, logits only."""
+        """Registers the hooks of a new model for held tensors: entries by name, copied inputs, logits, autograd."""
         if isinstance(self.train.tensors[0], Entries):
             by_name = takes_by_name(model, self._input_name)
             model.register_forward_pre_hook(partial(_unpacked, by_name), with_kwargs=True)
@@ -397,6 +398,8 @@ class DatasetTask:
             model.register_forward_pre_hook(_copy_inputs, prepend=True)
         if self.conventions.logits_only and self.batches is None:
             model.register_forward_hook(_logits_alone)
+        if self.needs_grad and self.batches is None:
+            AutogradHooks().register(model)
 
     # Reading the data
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -19,6 +20,7 @@ from gossipsim.data.sources import Sources
 from gossipsim.tasks.batches import Unpacking
 from gossipsim.tasks.conventions import fit_conventions, is_sigmoid_classifier
 from gossipsim.tasks.dataset import DatasetTask
+from gossipsim.tasks.input_gradients import detach_outputs
 from gossipsim.tasks.model_loss import LabelUse, find_label_use, has_logits, has_token_labels
 from gossipsim.tasks.outputs import IGNORE_INDEX
 from gossipsim.tasks.reductions import Reduction, find_reduction
@@ -47,12 +49,25 @@ def fit_to_tensors(
     inputs, targets = samples
     if type(inputs) is Tensor:
         inputs = inputs.clone()
+    in_training, output, needs_grad = _call_in_both_modes(model, inputs)
+    if needs_grad:
+        task = task.with_changes(needs_grad=True, loop_only="the model uses autograd in its forward pass")
     with torch.no_grad():
-        in_training = model(inputs)
-        output = model.eval()(inputs)
         task = _fit_functions(task, output, targets, in_training, measured=measured)
         task = task.with_changes(reductions=_find_reductions(task, output, targets, len(targets)))
-    return task.with_conventions(copies_inputs=type(inputs) is Tensor and may_be_modified(inputs))
+    # A model that differentiates its input often calls `requires_grad_` on it.
+    return task.with_conventions(copies_inputs=type(inputs) is Tensor and (needs_grad or may_be_modified(inputs)))
+
+
+def _call_in_both_modes(model: nn.Module, inputs: Tensor) -> tuple[Any, Any, bool]:
+    """The outputs in training and in evaluation, and whether the model needs autograd to compute them."""
+    modes = [(module, module.training) for module in model.modules()]
+    with suppress(Exception), torch.no_grad():  # an error with another cause recurs below
+        return model(inputs), model.eval()(inputs), False
+    for module, is_training in modes:
+        module.training = is_training
+    with torch.enable_grad():
+        return detach_outputs(model(inputs)), detach_outputs(model.eval()(inputs)), True
 
 
 def fit_to_batches(task: DatasetTask, model: nn.Module, index: Tensor, *, measured: bool) -> DatasetTask:
