@@ -21,9 +21,9 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.optim.constraints import ConstraintSet, Place, Unconstrained
-from gossipsim.optim.constraints.base import NO_LMO, as_vectors, broadcast_per_row, make_rows_contiguous
+from gossipsim.optim.constraints.base import NO_LMO, UnknownScale, as_vectors, broadcast_per_row, make_rows_contiguous
 from gossipsim.optim.constraints.custom import as_constraint_set
-from gossipsim.optim.constraints.rules import ByShape, report_unused_patterns
+from gossipsim.optim.constraints.rules import ByShape, report_unused_patterns, suggest_rule
 from gossipsim.optim.constraints.stacks import report_guess
 from gossipsim.optim.step_sizes import Move, Objective, OpenLoop, Rule, StepSize, dot, step_size
 from gossipsim.utils.streams import seeded
@@ -344,10 +344,10 @@ def choose_sets(constraint: Sets, places: Sequence[Place]) -> list[ConstraintSet
         raise ValueError(
             f"constraint: {len(sets)} sets for {len(places)} parameters; give one set, one per parameter, or a function"
         )
-    return [_resolve_set(feasible_set, place) for feasible_set, place in zip(sets, places, strict=True)]
+    return [_resolve_set(feasible_set, place, places) for feasible_set, place in zip(sets, places, strict=True)]
 
 
-def _resolve_set(value: object, place: Place) -> ConstraintSet:
+def _resolve_set(value: object, place: Place, all_places: Sequence[Place]) -> ConstraintSet:
     if (feasible_set := as_constraint_set(value)) is None:
         raise ValueError(
             f"constraint of {place.name or 'a parameter'}: {value!r} is not a ConstraintSet, an object with lmo(g) "
@@ -357,7 +357,10 @@ def _resolve_set(value: object, place: Place) -> ConstraintSet:
         return feasible_set.resolve(place)
     except ValueError as error:
         prefix = f"constraint of parameter {place.name}" if place.name else "constraint"
-        raise ValueError(f"{prefix}: {error}") from error
+        remedy = ""
+        if isinstance(error, UnknownScale):
+            remedy = f", or exempt such parameters: constraint={suggest_rule(feasible_set, all_places)}"
+        raise ValueError(f"{prefix}: {error}{remedy}") from error
 
 
 # Base classes of methods with a linear minimization oracle: oracle calls, the gap, and step-size rules.

@@ -9,6 +9,11 @@ from torch import Tensor
 IGNORE_INDEX = -100
 """The label of ignored positions, as in ``torch.nn.functional.cross_entropy``."""
 
+_MIXED_CLASSES_REMEDY = (
+    "; if the training targets are one-hot or mixed classes, pass loss=nn.CrossEntropyLoss(), or, to record the "
+    "accuracy too, train on class indices and mix them with augment=gs.data.Mixup()"
+)
+
 
 def find_logits(output: object) -> Tensor | None:
     """The logits of a model's output: the tensor itself, or the entry `logits`, as in the models of transformers."""
@@ -100,9 +105,11 @@ def reshape_as_target(output: object, target: Tensor) -> Tensor:
     sizes = [[size for size in tensor.shape[1:] if size > 1] for tensor in (prediction, target)]
     flat = min(prediction.dim(), target.dim()) <= 2 and prediction.numel() == target.numel()
     if not (prediction.dim() and len(prediction) in (len(target), target.numel()) and (flat or sizes[0] == sizes[1])):
+        has_classes = not target.is_floating_point() and find_class_dims(prediction, target)
+        remedy = _MIXED_CLASSES_REMEDY if has_classes else ""
         raise ValueError(
             f"the model returns {tuple(prediction.shape)} for targets {tuple(target.shape)}, but needs one number for "
-            "each number of the target, in the same order"
+            f"each number of the target, in the same order{remedy}"
         )
     return prediction.reshape(target.shape)
 

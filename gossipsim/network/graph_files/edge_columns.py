@@ -86,10 +86,16 @@ def _require_weights(cells: Cells, start: int, index: int) -> None:
     if _has_weights([row[index:] for row in rows[first:] if len(row) > 1]):
         return
     row = next(row for row in range(start, len(rows)) if len(rows[row]) > 2)
+    remedy = f"{FORMAT_ADVICE}, or add headings such as source,target,weight"
+    if max(map(len, rows[start:])) - index > 3:  # format="edges" takes at most two ends and a weight
+        remedy = (
+            "in a table of edges, give the columns of the two ends the headings source and target; otherwise pass "
+            'format="matrix" or "adjacency_list" to gossipsim.network.edge_list'
+        )
     raise cells.make_error(
         row,
         f"a line holds one edge (two names), got {len(rows[row])} names, and the file is not a complete matrix or "
-        f"adjacency list; {FORMAT_ADVICE}, or add headings such as source,target,weight",
+        f"adjacency list; {remedy}",
     )
 
 

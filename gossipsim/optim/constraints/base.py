@@ -320,6 +320,10 @@ _LINEAR_LAYERS = (
 _NORMALIZATION_LAYERS = (nn.GroupNorm, nn.LayerNorm, nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
 
 
+class UnknownScale(ValueError):
+    """The initialization of a parameter gives no automatic radius."""
+
+
 def initial_norm(place: Place, radius: str = "auto") -> float:
     """The expected initial L2 norm of a parameter, by the type of its module. Does not depend on its value.
 
@@ -345,12 +349,12 @@ def initial_norm(place: Place, radius: str = "auto") -> float:
     elif isinstance(module, _NORMALIZATION_LAYERS):
         norm = math.sqrt(place.numel) if place.attribute == "weight" else 0.0
     else:
-        raise ValueError(
+        raise UnknownScale(
             f"radius {radius!r}: the initialization of {type(module).__name__}.{place.attribute} is unknown; "
             "use a number"
         )
     if not norm > 0:
-        raise ValueError(
+        raise UnknownScale(
             f"radius {radius!r}: {type(module).__name__}.{place.attribute} starts at zero, which gives no scale; use a "
             "number"
         )

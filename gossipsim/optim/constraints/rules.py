@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
-from gossipsim.optim.constraints.base import ConstraintSet
+from gossipsim.optim.constraints.base import ConstraintSet, Place, initial_norm
 from gossipsim.optim.constraints.stacks import report_guess
 
 
@@ -77,6 +78,23 @@ class ByName:
                 "or a default"
             )
         return self.default
+
+
+def suggest_rule(feasible_set: ConstraintSet, places: Sequence[Place]) -> str:
+    """The code of a rule that gives a set to all parameters that can have an automatic radius."""
+    scaled, unscaled = [], []
+    for place in places:
+        try:
+            initial_norm(place)
+            scaled.append(place.name)
+        except ValueError:
+            unscaled.append(place.name)
+    patterns = []
+    for name in unscaled:
+        pattern = re.sub(r"\d+", "*", name)  # one pattern for repeated layers
+        is_too_wide = any(fnmatchcase(other, pattern) for other in scaled)
+        patterns.append(name if is_too_wide else pattern)
+    return f"ByName(dict.fromkeys({list(dict.fromkeys(patterns))}, Unconstrained()), default={feasible_set!r})"
 
 
 def report_unused_patterns(rule: object, names: Sequence[str]) -> None:
