@@ -17,6 +17,7 @@ Trials of single settings
     optimizer_trials  what the user's optimizer does
     inspection        the modes and the loss of the user's model
     batch_dependence  metrics that depend on the batch size
+    tensor_changes    replaced parameters, and tensors outside of the model
     privacy           private runs
     schedules         learning-rate schedules
     devices           the device for trials

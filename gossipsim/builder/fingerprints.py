@@ -43,6 +43,7 @@ from gossipsim.builder.inspection import has_user_code, link_run_objects
 from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.probe import probe
 from gossipsim.builder.run_objects import RunObjects
+from gossipsim.builder.tensor_changes import OutsideTensors, find_replaced_parameters
 from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.data.columns import OnDemand, Values, list_parts
 from gossipsim.data.forms import PerNode
@@ -190,16 +191,26 @@ def warn_about_failed_trials(fingerprints: Collection[Fingerprint]) -> list[str]
 
 
 def warn_about_trials(fingerprints: Collection[Fingerprint]) -> list[str]:
-    """Warnings about trial steps that have changed state outside of parameters and buffers."""
-    effects = {
-        "shared": "all nodes of a process share and checkpoints omit",
-        "unsaved": "evaluations and checkpoints omit",
-    }
-    changed = {(key, name) for fingerprint in fingerprints for key in effects for name in fingerprint.get(key, ())}
-    return [
-        f"training changes {name}, which {effects[key]}; if the result depends on it, make it a buffer of the model"
-        for key, name in sorted(changed)[:5]
-    ]
+    """Warnings about trial steps that have replaced parameters, or changed state outside of parameters and buffers."""
+
+    def list_names(key: str) -> list[str]:
+        return sorted({name for fingerprint in fingerprints for name in fingerprint.get(key, ())})
+
+    warnings = []
+    for name in list_names("replaced"):
+        warnings.append(
+            f"training replaces the parameter {name}, so exchanges, evaluations and the returned model miss its new "
+            f"values; change it in place: {name}.data.copy_(value)"
+        )
+    remedy = "if the result depends on it, make it a buffer of the model"
+    shared = "which all nodes of a process share and checkpoints omit"
+    for name in list_names("shared"):
+        warnings.append(f"training changes {name}, {shared}; {remedy}")
+    for name in list_names("shared_tensors"):
+        warnings.append(f"training changes {name}, {shared}; {remedy}, or a frozen submodule")
+    for name in list_names("unsaved"):
+        warnings.append(f"training changes {name}, which evaluations and checkpoints omit; {remedy}")
+    return warnings[:5]
 
 
 def find_mismatch(run: RunSpec, current: Fingerprint | None, stored: Fingerprint | None) -> str | None:
@@ -354,6 +365,10 @@ def _add_first_steps(fingerprint: Fingerprint, objects: RunObjects, facts: Facts
     count = objects.algorithm.nodes if tries_strategy else 1
     before = _read_shared_numbers(objects.run)
     nodes, samples = build_nodes(objects, config, range(count), objects.models.device)
+    models = [node.model for node in nodes]
+    parameters = dict(models[0].named_parameters())
+    problem = Problem(nodes.task)
+    outside = OutsideTensors(problem.training_step or problem.own_loss, models)
     with seeded(objects.run.seed, None, "fingerprint"):
         if tries_strategy:
             run_first_steps(objects, facts, nodes, rounds=TRIAL_STEPS, steps=TRIAL_STEPS)
@@ -362,12 +377,16 @@ def _add_first_steps(fingerprint: Fingerprint, objects: RunObjects, facts: Facts
     after = _read_shared_numbers(objects.run)
     if changed := sorted(name for name, value in after.items() if before.get(name, value) != value):
         fingerprint["shared"] = changed
-    if unsaved := _find_changed_tensors(nodes.template, next(iter(nodes)).model):
+    if changed := outside.list_changed():
+        fingerprint["shared_tensors"] = changed  # unlike "shared", it has no effect on reuse
+    if replaced := find_replaced_parameters(parameters, models[0]):
+        fingerprint["replaced"] = replaced
+    if unsaved := _find_changed_tensors(nodes.template, models[0]):
         fingerprint["unsaved"] = unsaved
     metrics = _evaluate_trial_samples(nodes, objects.data.shards, samples)
     fingerprint["digests"] |= {"first updates": _compute_digest(nodes.X), "first metrics": _compute_digest(metrics)}
     fingerprint["loss"] = [loss for loss in nodes.losses()[:1, 0].tolist() if math.isfinite(loss)]
-    if Problem(nodes.task).loads_batches:
+    if problem.loads_batches:
         requested = objects.trainer.eval_batch_size
         shards = [objects.data.shards[node] for node in objects.data.loaded_nodes]
         fingerprint["eval_batches"] = describe_evaluation_batches(nodes, shards, samples, requested)

@@ -1,0 +1,135 @@
+"""Finds the changes of tensors that a run cannot follow: replaced parameters, and tensors outside of the model."""
+
+from __future__ import annotations
+
+import inspect
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from gossipsim.introspection.references import (
+    ATOMIC_TYPES,
+    MAX_ENTRIES,
+    find_reachable,
+    list_referents,
+    read_closure,
+    read_user_globals,
+)
+from gossipsim.utils.torch_private import get_forward_hooks, get_version
+from gossipsim.utils.user_code import is_user_file, is_user_object
+
+MAX_READ_ENTRIES = 1024
+"""Entries of a tensor that are compared, evenly spaced. Its version counter covers the rest, but not `.data`."""
+
+
+def find_replaced_parameters(before: Mapping[str, nn.Parameter], model: nn.Module) -> list[str]:
+    """The names that now belong to another parameter. Frozen ones are read by name, so they may be replaced."""
+    replaced = []
+    for name, parameter in model.named_parameters():
+        original = before.get(name, parameter)
+        if original is not parameter and (original.requires_grad or parameter.requires_grad):
+            replaced.append(name)
+    return replaced
+
+
+class OutsideTensors:
+    """Notes the tensors that a loss or a training step and the nodes' models can reach, except the models' own."""
+
+    def __init__(self, loss: object, models: Sequence[nn.Module]) -> None:
+        self._loss = loss
+        self._models = models
+        self._before = self._read_states()
+
+    def list_changed(self) -> list[str]:
+        """The variables whose tensors have changed since. New tensors, such as the entries of a log, do not count."""
+        states = self._read_states()
+        return sorted({path[0] for path, state in states.items() if self._before.get(path, state) != state})
+
+    def _read_states(self) -> dict[tuple[str, ...], str]:
+        """The state of each tensor by its path, which begins with the name of a variable."""
+        classes = dict.fromkeys(type(module) for module in self._models[0].modules())
+        methods = [list(vars(cls).values()) for cls in (*classes, type(self._loss)) if is_user_object(cls)]
+        reachable = list(find_reachable([self._loss, methods]).values())
+
+        modules = [module for model in self._models for module in model.modules()]
+        skipped = [*modules, *_list_hook_outputs([*reachable, *modules])]
+        for model in self._models:
+            skipped += [*model.parameters(), *model.buffers()]
+        visited = set(map(id, skipped))
+
+        variables = _list_members(getattr(self._loss, "__self__", self._loss))
+        if isinstance(self._loss, nn.Module):  # in other modules, plain attributes are mostly outputs and caches
+            variables += [(name, value) for name, value in vars(self._loss).items() if isinstance(value, Tensor)]
+        for value in reachable:
+            variables += _list_variables(value)
+        waiting: deque[tuple[tuple[str, ...], Any]] = deque(((name,), value) for name, value in variables)
+        states = {}
+        while waiting:
+            path, value = waiting.popleft()
+            if isinstance(value, ATOMIC_TYPES) or id(value) in visited:
+                continue
+            visited.add(id(value))
+            if isinstance(value, Tensor):
+                states[path] = _read_state(value)
+            else:
+                waiting.extend(((*path, name), member) for name, member in _list_members(value))
+        return states
+
+
+def _list_variables(value: object) -> list[tuple[str, Any]]:
+    """The outer variables and the defaults of a user's function, or the arguments of a partial."""
+    if isinstance(value, partial):
+        positional = [(type(argument).__name__, argument) for argument in value.args]
+        return [*positional, *value.keywords.items()]
+    if not inspect.isfunction(value) or not is_user_file(value.__code__.co_filename):
+        return []
+    parameters = inspect.signature(value, follow_wrapped=False).parameters
+    defaults = {name: parameter.default for name, parameter in parameters.items()}
+    return list((read_user_globals(value) | read_closure(value) | defaults).items())
+
+
+def _list_members(value: Any) -> list[tuple[str, Any]]:
+    """The entries or attributes of an object that may hold state of the training."""
+    cls = type(value)
+    if hasattr(cls, "update") and (hasattr(cls, "compute") or hasattr(cls, "reset")):  # a metric only observes
+        return []
+    if isinstance(value, nn.Module):
+        members: list[tuple[str, Any]] = [*value.named_children(), *value.named_parameters(recurse=False)]
+        # A constant teacher is often left in training mode. Its BatchNorm then writes statistics, but reads none.
+        if not (value.training and getattr(value, "track_running_stats", False)):
+            members += value.named_buffers(recurse=False)
+        return members
+    if isinstance(value, dict | list | tuple):
+        if len(value) > MAX_ENTRIES:
+            return []
+        entries = value.items() if isinstance(value, dict) else enumerate(value)
+        return [(str(key), entry) for key, entry in entries]
+    if isinstance(value, SimpleNamespace) or is_user_object(cls):
+        return list(getattr(value, "__dict__", {}).items())
+    return []
+
+
+def _list_hook_outputs(objects: Sequence[object]) -> Iterator[object]:
+    """The objects in which forward hooks may leave a layer's output, as in distillation. Each step overwrites it."""
+    for module in objects:
+        if isinstance(module, nn.Module):
+            for hook in get_forward_hooks(module):
+                yield from (part for part in (hook, *list_referents(hook)) if not isinstance(part, nn.Module))
+
+
+def _read_state(tensor: Tensor) -> str:
+    """The version counter and some entries, as text, in which NaN equals itself."""
+    state: list[object] = []
+    with suppress(RuntimeError):  # a tensor from inference mode has no counter
+        state.append(get_version(tensor))
+    with suppress(RuntimeError, TypeError, ValueError):  # sparse, quantized and lazy tensors cannot be read like this
+        stride = (tensor.numel() // MAX_READ_ENTRIES) | 1  # an even stride may stay in one column
+        positions = torch.arange(0, tensor.numel(), stride, device=tensor.device)
+        state.append(tensor.detach().take(positions).tolist())
+    return repr(state)
