@@ -38,6 +38,7 @@ from gossipsim.models import LoRA
 from gossipsim.models.lora import ADAPTS_TIED_LAYERS, skips_tied_layers
 from gossipsim.models.pretrained_files import import_optional
 from gossipsim.models.transformers_models import silence_transformers
+from gossipsim.network import Mask
 from gossipsim.nodes import NodeConfig, RowLayout
 from gossipsim.objects.replicas import forget_original
 from gossipsim.results import Run, read_json, run_to_experiment, write_json
@@ -58,15 +59,13 @@ from gossipsim.trainers.buffers import (
     BUFFER_PREFIX,
     SERVER_PREFIX,
     Arrays,
-    compute_first_and_mean,
-    flatten_buffers,
+    combine_buffers,
     read_node_attributes,
     read_node_buffers,
-    restore_mean,
 )
 from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.trainers.interface import TrainerConfig
-from gossipsim.trainers.node_arrays import read_rows
+from gossipsim.trainers.node_arrays import NODE_PREFIX, read_rows
 from gossipsim.utils.sharing import is_peft_model
 from gossipsim.world import World
 from gossipsim.world.hosting import PLACEHOLDER, Hosting
@@ -103,7 +102,8 @@ def load_trained_model(run: Run, node: int | None, best: bool = False, *, for_ex
         raise ValueError(f"node {node}: the run has the nodes 0 to {run.summary['nodes'] - 1}")
     with np.load(path, allow_pickle=False) as stored:
         prefix = _choose_prefix(stored.files, node, best=best)
-        names = [name for name in stored if name.startswith((prefix + BUFFER_PREFIX, prefix + ATTRIBUTE_PREFIX))]
+        prefixes = (prefix + BUFFER_PREFIX, prefix + ATTRIBUTE_PREFIX, prefix + NODE_PREFIX)
+        names = [name for name in stored if name.startswith(prefixes)]
         arrays = {name.removeprefix(prefix): stored[name] for name in names}
     if node is None:
         _warn_about_mean(run, has_nodes=has_nodes)
@@ -172,16 +172,16 @@ def _load_model(run: Run, rows: Iterator[torch.Tensor], arrays: Arrays, node: in
     forget_original(model)
     byzantine = set(run.spec["network"].get("byzantine", {}).get("nodes", ()))
     nodes = [k for k in range(run.summary["nodes"]) if k not in byzantine] if node is None else [node]
-    layout, node_buffers = RowLayout(model), [read_node_buffers(arrays, k) for k in nodes]
-    if layout.frozen and len(nodes) > 1 and recipe.init == "independent":  # what came with the model is not stored
-        node_buffers = [
-            layout.buffers_of(recipe.initial_model(k)) | buffers for k, buffers in zip(nodes, node_buffers, strict=True)
-        ]
+    layout = RowLayout(model)
+    if node is None:
+        buffers = _average_buffers(recipe, model, arrays, np.isin(np.arange(run.summary["nodes"]), nodes))
+    else:
+        buffers = read_node_buffers(arrays, node)
     row = _average_rows(rows, set(nodes))
     with torch.no_grad():
         for p, view in zip((p for p in model.parameters() if p.requires_grad), layout.views(row), strict=True):
             p.copy_(view)
-        _restore_node_buffers(model, layout, node_buffers)
+        _restore_node_buffers(model, layout, buffers)
     restore_attributes(model, read_node_attributes(arrays, node or 0))
     return model.eval()
 
@@ -224,17 +224,27 @@ def _build_with_tied_adapters(build: Callable[[], nn.Module]) -> nn.Module:
         ADAPTS_TIED_LAYERS.reset(token)
 
 
-def _restore_node_buffers(model: nn.Module, layout: RowLayout, node_buffers: list[dict[str, torch.Tensor]]) -> None:
+def _average_buffers(recipe: NodeConfig, model: nn.Module, arrays: Arrays, mask: Mask) -> dict[str, torch.Tensor]:
+    """The buffers and frozen parameters of the averaged model, as in its evaluations. `model` is untrained."""
+    layout = RowLayout(model)
+    by_node = [read_node_buffers(arrays, node) for node in range(len(mask))]
+    names = set().union(*by_node)
+    is_independent = recipe.init == "independent" and len(mask) > 1
+    if is_independent:
+        names |= layout.frozen
+    for node, buffers in enumerate(by_node):
+        if unchanged := (names & layout.frozen) - buffers.keys():  # these are not stored
+            initial = layout.buffers_of(recipe.initial_model(node) if is_independent else model)
+            buffers.update({name: initial[name] for name in unchanged})
+    return combine_buffers(World(len(mask)), by_node, sorted(names), None if mask.all() else mask)
+
+
+def _restore_node_buffers(model: nn.Module, layout: RowLayout, buffers: dict[str, torch.Tensor]) -> None:
     """The buffers and frozen parameters of a node, or those of the averaged model."""
-    model_buffers, names = layout.buffers_of(model), list(node_buffers[0])
-    if missing := sorted(model_buffers.keys() - node_buffers[0].keys() - layout.frozen):
+    if missing := sorted(layout.buffers_of(model).keys() - buffers.keys() - layout.frozen):
         text = f"the files of this run do not have {', '.join(missing)}, which earlier versions did not store"
         warnings.warn(text, stacklevel=5)
-    if len(node_buffers) == 1:
-        restore_buffers(model, node_buffers[0])
-    elif names:
-        rows = torch.stack([flatten_buffers(buffers, names) for buffers in node_buffers])
-        restore_mean(model_buffers, names, *compute_first_and_mean(World(len(rows)), rows))
+    restore_buffers(model, buffers)
 
 
 def _check_unchanged(run: Run, initial: object) -> None:

@@ -510,6 +510,14 @@ CORRECTIONS = (
         detector="starts_workers_anew",
         is_listed=True,
     ),
+    Correction(
+        "filled_buffers",
+        revision=10,
+        text="evaluations use the trained values of buffers that start as None or with infinite entries",
+        condition=lambda run: _is_foreign(run.spec.model),
+        detector="fills_buffers",
+        is_listed=True,
+    ),
 )
 
 

@@ -48,7 +48,7 @@ from gossipsim.network.graph_files.edge_columns import find_named_ends
 from gossipsim.network.graph_files.reading import read_edges
 from gossipsim.network.renumbered import RenumberedNetwork
 from gossipsim.nodes import Nodes
-from gossipsim.nodes.buffers import read_persistent_buffers
+from gossipsim.nodes.buffers import has_filled_buffers, read_persistent_buffers
 from gossipsim.nodes.personal import Personal
 from gossipsim.optim.constrained import ConstrainedOptimizer, RuledOptimizer
 from gossipsim.optim.constraints import KSparsePolytope, NormBall
@@ -506,6 +506,17 @@ def compresses_other_widths(run: RunSpec) -> bool:
         make = nodes.make_compression
         vars(nodes)["make_compression"] = lambda *args, **kwargs: WatchedCompression(**vars(make(*args, **kwargs)))
         return not _try_rounds(run, nodes) or bool(widths)
+
+    return _run_trial(run, check)
+
+
+def fills_buffers(run: RunSpec) -> bool:
+    """Whether the first gradient sets a buffer that starts as None or with infinite entries."""
+
+    def check() -> bool:
+        nodes = _build_trial_nodes(run, needs_all=False)
+        nodes.grad()
+        return has_filled_buffers(nodes.recipe.initial_model(0), next(iter(nodes)).model)
 
     return _run_trial(run, check)
 

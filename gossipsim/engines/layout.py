@@ -137,7 +137,9 @@ def restore_buffers(model: nn.Module, values: Mapping[str, torch.Tensor | None])
     for name, value in values.items():
         path, _, attribute = name.rpartition(".")
         module = model.get_submodule(path)
-        current = getattr(module, attribute)
+        current = getattr(module, attribute, None)
+        if not hasattr(module, attribute):  # the forward pass registers it, so a new model could not load it
+            module.register_buffer(attribute, None, persistent=False)
         if value is None:
             setattr(module, attribute, None)
         elif current is None or current.shape != value.shape:  # a buffer that was empty at first, or grows
@@ -145,7 +147,14 @@ def restore_buffers(model: nn.Module, values: Mapping[str, torch.Tensor | None])
         elif isinstance(current, nn.Parameter) and have_same_values(current, value):
             continue  # the nodes share a frozen parameter until one of them writes to it
         else:
-            current.copy_(value)
+            make_writable(current).copy_(value)
+
+
+def make_writable(tensor: Tensor) -> Tensor:
+    """Gives each entry of an expanded tensor its own memory, without which torch refuses to write to it."""
+    if type(tensor) in _PLAIN_TENSOR_TYPES and tensor.layout == torch.strided and 0 in tensor.stride():
+        tensor.data = tensor.contiguous()
+    return tensor
 
 
 def have_same_values(a: Tensor, b: Tensor) -> bool:

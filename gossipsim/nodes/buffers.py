@@ -11,11 +11,16 @@ from torch import Tensor, nn
 from gossipsim.data.problem import Problem
 from gossipsim.engines.base import EngineContext, compute_loss
 from gossipsim.utils.streams import generator, seeded
-from gossipsim.utils.torch_private import list_non_persistent_buffers
+from gossipsim.utils.torch_private import get_buffer_slots, list_non_persistent_buffers
 from gossipsim.world import World
 
 MAX_TRIAL_SAMPLES = 32
 """A trial on a whole shard could need more memory than training, which may split it."""
+
+
+def list_buffer_slots(model: nn.Module) -> set[str]:
+    """The names of all registered buffers, even if they are None."""
+    return {f"{path}.{name}".lstrip(".") for path, module in model.named_modules() for name in get_buffer_slots(module)}
 
 
 def list_caches(model: nn.Module) -> set[str]:
@@ -46,9 +51,8 @@ def find_changing_buffers(context: EngineContext, template: nn.Module, world: Wo
     if not names:
         return []
     changed = _try_forward_pass(context) if context.ids else []
-    flags = torch.tensor([[name in changed for name in names]], dtype=torch.float64)
-    counts = world.all_gather(flags, world.size).sum(0).tolist()
-    return [name for name, count in zip(names, counts, strict=True) if count]
+    changed_anywhere = set().union(*world.all_gather_json(changed))
+    return [name for name in names if name in changed_anywhere]
 
 
 def _try_forward_pass(context: EngineContext) -> list[str]:
@@ -67,6 +71,17 @@ def _try_forward_pass(context: EngineContext) -> list[str]:
         comparable = [name for name in before if name in after and after[name].shape == before[name].shape]
         return [name for name in comparable if not torch.equal(after[name], before[name])]
     return list_running_statistics(model)  # the model may need augmented batches; other errors recur in training
+
+
+def has_filled_buffers(initial: nn.Module, trained: nn.Module) -> bool:
+    """Whether training has set a persistent buffer that starts as None or with infinite entries."""
+    before = read_persistent_buffers(initial)
+    for name, value in read_persistent_buffers(trained).items():
+        if name not in before:
+            return True
+        if not torch.equal(before[name], value.to(before[name].device)) and before[name].isinf().any():
+            return True
+    return False
 
 
 def view_as_real(values: Tensor) -> Tensor:

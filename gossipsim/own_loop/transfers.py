@@ -9,10 +9,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from gossipsim.engines.layout import make_writable
 from gossipsim.engines.optimizer_state import optimizer_to_tree, restore_optimizer
 from gossipsim.own_loop.optimizers import list_members
 from gossipsim.own_loop.parameters import get_local
-from gossipsim.trainers.buffers import compute_first_and_mean, flatten_buffers, restore_mean
+from gossipsim.trainers.buffers import fill_with_mean
 from gossipsim.utils.torch_private import pytree
 from gossipsim.utils.trees import PackedTrees, Tree, unflatten_tree
 from gossipsim.world import World
@@ -35,7 +36,7 @@ def average_tensors(tensors: dict[str, Tensor], world: World) -> dict[str, Tenso
     small = [name for name, values in means.items() if values.numel() <= MAX_JOINED_NUMBERS]
     for names in (small, *large):
         if names and world.size > 1:
-            restore_mean(means, names, *compute_first_and_mean(world, flatten_buffers(means, names)[None]))
+            fill_with_mean({name: means[name] for name in names}, world, [means])
     return means
 
 
@@ -49,7 +50,7 @@ def copy_model(model: nn.Module, world: World, donors: dict[int, list[int]], per
     buffers = {name: b for name, b in model.named_buffers() if b.layout == torch.strided and name not in personal}
     unequal = find_unequal_shapes(buffers, world)
     dense = [p for name, p in model.named_parameters() if p.layout == torch.strided and name not in personal]
-    tensors = [*dense, *(values for name, values in buffers.items() if name not in unequal)]
+    tensors = [*dense, *(make_writable(values) for name, values in buffers.items() if name not in unequal)]
     for donor, receivers in donors.items():
         if receivers and world.rank in (donor, *receivers):
             for tensor in filter(Tensor.numel, map(get_local, tensors)):

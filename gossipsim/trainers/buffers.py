@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import reduce
 from typing import Any
 
+import numpy as np
 import torch
 from numpy.typing import NDArray
 
@@ -12,7 +14,8 @@ from gossipsim.engines.node import read_attributes
 from gossipsim.mixing.averaging import average_masked
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes
-from gossipsim.nodes.buffers import join_buffers, view_as_real
+from gossipsim.nodes.buffers import join_buffers, list_buffer_slots, view_as_real
+from gossipsim.trainers.node_arrays import NODE_PREFIX, Form, describe_form
 from gossipsim.world import World
 
 BUFFER_PREFIX = "beside."
@@ -38,7 +41,7 @@ def list_stored_buffers(nodes: Nodes) -> list[dict[str, torch.Tensor]]:
 
     Frozen parameters are included only if they differ from those that the model is created with.
     """
-    if not nodes.layout.buffers_of(nodes.template):
+    if not (nodes.layout.frozen or list_buffer_slots(nodes.template)):
         return [{}] * len(nodes)
     by_node = [tree["buffers"] for tree in nodes.engine.node_states()]
     return [{f"{BUFFER_PREFIX}{name}": value for name, value in buffers.items()} for buffers in by_node]
@@ -74,39 +77,93 @@ def read_node_attributes(arrays: Arrays, node: int) -> dict[str, float]:
 
 def read_node_buffers(arrays: Mapping[str, NDArray[Any]], node: int) -> dict[str, torch.Tensor]:
     """The buffers and frozen parameters of one node, by name."""
-    rows = {
-        name.removeprefix(BUFFER_PREFIX): values for name, values in arrays.items() if name.startswith(BUFFER_PREFIX)
-    }
-    return {name: torch.from_numpy(values)[node if len(values) > 1 else 0].clone() for name, values in rows.items()}
+    own_prefix = f"{NODE_PREFIX}{node}."
+    buffers = {}
+    for stored_name, rows in arrays.items():
+        name = stored_name.removeprefix(own_prefix)
+        if name.startswith(BUFFER_PREFIX):
+            buffers[name.removeprefix(BUFFER_PREFIX)] = torch.from_numpy(rows)[node if len(rows) > 1 else 0].clone()
+    return buffers
 
 
-def compute_first_and_mean(
-    world: World, rows: torch.Tensor, mask: Mask | None = None
-) -> tuple[torch.Tensor, torch.Tensor]:
-    """The first row and the mean of all N rows, or of those in a mask, from the hosted ones (n, width).
+def combine_buffers(
+    world: World,
+    hosted: Sequence[Mapping[str, torch.Tensor]],
+    names: Sequence[str],
+    mask: Mask | None = None,
+    source: int = 0,
+) -> dict[str, torch.Tensor]:
+    """The named buffers of the averaged model, as new tensors. Collective.
 
-    If all nodes have the same row, the mean is bitwise identical to it.
+    Args:
+        hosted: The buffers of each hosted node, without those that are None.
+        mask: The nodes (N,) to average. None: all.
+        source: The node that provides a buffer whose shape differs between the nodes. It must also provide the numeric
+            attributes, which may hold the length of a cache. Buffers that it lacks are left out.
     """
-    only_first = torch.zeros_like(rows)
-    if (node := 0 if mask is None else int(mask.argmax())) in world.hosted:
-        only_first[0] = rows[node - world.hosted.start]
-    first = world.sum(only_first)
-    return first, first + average_masked(world, rows - first, mask)
+    source_forms = {}
+    forms: dict[str, set[Form | None]] = {name: set() for name in names}
+    for node, buffers in zip(world.hosted, hosted, strict=True):
+        node_forms = {name: describe_form(buffers[name]) for name in names if name in buffers}
+        if node == source:
+            source_forms = node_forms
+        if mask is None or mask[node]:
+            for name in names:
+                forms[name].add(node_forms.get(name))
+    by_rank = world.all_gather_json({"source": source_forms, "all": {name: list(forms[name]) for name in names}})
+    source_forms = {name: form for rank in by_rank for name, form in rank["source"].items()}
+
+    averaged = {}
+    copied = {}
+    for name, (shape, dtype) in source_forms.items():
+        all_forms = [form for rank in by_rank for form in rank["all"][name]]
+        if None in all_forms or any(other_shape != shape for other_shape, _ in all_forms):
+            copied[name] = torch.empty(shape, dtype=getattr(torch, dtype), device=world.device)
+        else:
+            widest = reduce(torch.promote_types, [getattr(torch, other_dtype) for _, other_dtype in all_forms])
+            averaged[name] = torch.empty(shape, dtype=widest, device=world.device)
+    fill_with_mean(averaged, world, hosted, mask)
+    fill_with_mean(copied, world, hosted, np.arange(world.nodes) == source)
+    return averaged | copied
 
 
-def flatten_buffers(values: Mapping[str, torch.Tensor], names: list[str]) -> torch.Tensor:
-    """The named tensors as one row of float64."""
-    return join_buffers([values[name] for name in names])
-
-
-def restore_mean(
-    buffers: Mapping[str, torch.Tensor], names: list[str], first: torch.Tensor, mean: torch.Tensor
+def fill_with_mean(
+    targets: Mapping[str, torch.Tensor],
+    world: World,
+    hosted: Sequence[Mapping[str, torch.Tensor]],
+    mask: Mask | None = None,
 ) -> None:
-    """Writes rows made by :func:`flatten_buffers` back into the tensors: the mean for floats, node 0's value for
-    integers."""
-    start = 0
-    for name in names:
-        value = view_as_real(buffers[name])
-        end = start + value.numel()
-        value.copy_((mean if value.is_floating_point() else first)[start:end].view_as(value))
-        start = end
+    """Writes the mean of all nodes' tensors, or of the nodes in a mask, into the targets of the same names. Collective.
+
+    Integers and booleans are the first node's. Entries on which the nodes agree keep their value, even if infinite.
+    """
+    views = [_view_exactly(target) for target in targets.values()]
+    sizes = [view.numel() for view in views]
+    if not any(sizes):
+        return
+    rows = torch.zeros(len(hosted), sum(sizes), dtype=torch.float64, device=world.device)
+    for node, row, buffers in zip(world.hosted, rows, hosted, strict=True):
+        if mask is None or mask[node]:
+            row.copy_(join_buffers([_view_exactly(buffers[name].to(target)) for name, target in targets.items()]))
+
+    first = _share_row(world, rows, 0 if mask is None else int(mask.argmax()))
+    # Equal entries have the difference 0, so their mean is exact. Infinite ones need no such help: inf - inf is NaN.
+    origin = torch.where(first.isfinite(), first, 0.0)
+    mean = origin + average_masked(world, rows - origin, mask)
+    for view, first_part, mean_part in zip(views, torch.split(first, sizes), torch.split(mean, sizes), strict=True):
+        view.copy_((mean_part if view.is_floating_point() else first_part).view_as(view))
+
+
+def _share_row(world: World, rows: torch.Tensor, node: int) -> torch.Tensor:
+    """The row of one node on all ranks, from the hosted rows (n, width)."""
+    only_one = torch.zeros_like(rows)
+    if node in world.hosted:
+        only_one[0] = rows[node - world.hosted.start]
+    return world.sum(only_one)
+
+
+def _view_exactly(values: torch.Tensor) -> torch.Tensor:
+    """A view as numbers that float64 holds exactly. Complex numbers and 64-bit integers become pairs."""
+    if values.dtype == torch.int64:
+        return values.unsqueeze(-1).view(torch.int32)
+    return view_as_real(values)

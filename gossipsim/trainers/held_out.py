@@ -90,9 +90,11 @@ class HeldOutSets:
             return measured[1]
         if self._world.size == 1 and (stacked := self._measure_stacked(row.unsqueeze(0), "")) is not None:
             return {name: value for name, (value,) in stacked.items()}
-        self._reported.model_at(row)
-        by_split = {split: self._metrics.measure_collectively(data) for split, data in self.sets.items()}
-        return {f"{split}_{name}": value for split, metrics in by_split.items() for name, value in metrics.items()}
+        metrics: MetricValues = {}
+        for split, data in self.sets.items():
+            self._reported.model_at(row)  # for each set: the observers of quantization also learn in evaluation mode
+            metrics |= _add_prefix(split, self._metrics.measure_collectively(data))
+        return metrics
 
     def _measure_stacked(self, rows: torch.Tensor, prefix: str) -> dict[str, list[float]] | None:
         """The held-out metrics of the models at some rows (m, d), if they can be computed at once."""
@@ -128,9 +130,9 @@ class HeldOutSets:
 
         def load_model(k: int) -> None:
             self._model.move_to(X[k])
-            restore_attributes(self._model.module, attributes[k])
-            if buffers[k]:
+            if not self._model.has_no_buffers:
                 self._model.load_buffers(buffers[k])
+            restore_attributes(self._model.module, attributes[k])
 
         def are_equal(k: int, other: int) -> bool:
             if first_entries[k] != first_entries[other] or attributes[k] != attributes[other]:

@@ -29,16 +29,16 @@ from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.engines.task_edits import find_edited_loss, find_edited_metrics
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes, list_trainable_parameters
+from gossipsim.nodes.buffers import list_buffer_slots
 from gossipsim.tasks.metrics import update_metric
 from gossipsim.tasks.reductions import SAMPLE_MEAN, Reduction, get_reductions
 from gossipsim.tasks.signatures import choose_eval_batch_size
 from gossipsim.tasks.stacked_metrics import StackedMetrics
 from gossipsim.tasks.task import Task
-from gossipsim.trainers.buffers import compute_first_and_mean, flatten_buffers, read_hosted_attributes, restore_mean
+from gossipsim.trainers.buffers import combine_buffers, read_hosted_attributes
 from gossipsim.trainers.outputs import gather_outputs, join_outputs, list_tensors, replace_tensors
 from gossipsim.utils.progress import note_progress
 from gossipsim.utils.streams import NonTorchRngs, generator, stream_key
-from gossipsim.utils.torch_private import get_buffer_slots
 from gossipsim.world import World, hide_process_group, release_freed_memory
 
 EVAL_BATCH_SIZE = 1000
@@ -105,7 +105,7 @@ class SetMetrics:
         """For a data set: samples per forward pass, and samples whose outputs are kept at a time."""
         if data not in self._sizes:
             probe_inputs = data.take_inputs(slice(min(2, self._chunk or 2)))
-            with torch.no_grad(), self._model.watch_activations() as activations:
+            with torch.no_grad(), self._model.keeping_buffers(), self._model.watch_activations() as activations:
                 size = sum(tensor.nbytes for tensor in list_tensors(self._model(probe_inputs, 0))) // len(probe_inputs)
             part_size = max(1, MAX_OUTPUT_BYTES // max(size, 1))
             largest = max(activations, default=0) // len(probe_inputs)
@@ -389,10 +389,12 @@ class EvaluationModel:
         self._node_specific: set[str] = set()  # buffers that may differ from those on other ranks
         self._non_torch_rngs = NonTorchRngs()
         self._streams: dict[int, tuple[torch.Generator, torch.Tensor]] = {}
-        self._initial_buffers = frozenset(nodes.layout.buffers_of(self.module))
-        self.has_no_buffers = not self._initial_buffers and not any(
-            get_buffer_slots(module) for module in self.module.modules()
-        )
+        self._initial_slots = list_buffer_slots(self.module)
+        self._empty_attributes = {
+            path: {name: None for name, value in vars(module).items() if value is None}
+            for path, module in self.module.named_modules()
+        }
+        self.has_no_buffers = not (self._initial_slots or nodes.layout.frozen)
 
     def __call__(self, inputs: torch.Tensor, batch: int) -> Any:
         """The output for the inputs, with the random stream of a batch."""
@@ -480,34 +482,52 @@ class EvaluationModel:
 
     def load_buffers(self, buffers: Mapping[str, torch.Tensor]) -> None:
         """Takes the buffers and frozen parameters of a node."""
-        self._note_differences(self.nodes.layout.buffers_of(self.module), [buffers])
+        own = self.nodes.layout.buffers_of(self.module)
+        self._note_differences(own, [buffers])
+        self._clear_buffers(own.keys() - buffers.keys())
         restore_buffers(self.module, buffers)
 
-    def load_mean_buffers(self, mask: Mask | None = None, attributes_of: int = 0) -> None:
-        """Takes the mean of the nodes' buffers and frozen parameters; integers are those of node 0. Collective.
-
-        Where all nodes have the same value, the mean is bitwise identical to it.
+    def load_mean_buffers(self, mask: Mask | None = None, source: int = 0) -> None:
+        """Takes the mean of the nodes' buffers and frozen parameters; see :func:`combine_buffers`. Collective.
 
         Args:
             mask: The nodes (N,) to average. None: all.
-            attributes_of: The node that gives the modules their numeric attributes.
+            source: The node that provides the numeric attributes, and the buffers of unequal shapes.
         """
+        if not self.has_no_buffers:
+            own = self.nodes.layout.buffers_of(self.module)
+            by_node = self.nodes.engine.buffers()
+            if names := self._find_changed_buffers(own, by_node):
+                combined = combine_buffers(self.world, by_node, names, mask, source)
+                self._clear_buffers(name for name in names if name in own and name not in combined)
+                restore_buffers(self.module, combined)
         if self.nodes.recipe.user_code:
             hosted = read_hosted_attributes(self.nodes)
-            chosen = [hosted[attributes_of - self.nodes.ids.start]] if attributes_of in self.nodes.ids else []
+            chosen = [hosted[source - self.nodes.ids.start]] if source in self.nodes.ids else []
             restore_attributes(self.module, all_gather_json(self.world, chosen)[0])
-        if self.has_no_buffers:
-            return
-        for name in self.nodes.layout.buffers_of(self.module).keys() - self._initial_buffers:
-            restore_buffers(self.module, {name: None})  # a buffer that an evaluation has created
-        buffers, by_node = self.nodes.layout.buffers_of(self.module), self.nodes.engine.buffers()
-        if not (names := self._find_changed_buffers(buffers, by_node)):
-            return
-        width = sum(flatten_buffers(buffers, [name]).numel() for name in names)
-        rows = torch.zeros(len(by_node), width, dtype=torch.float64, device=self.world.device)
-        for row, node_buffers in zip(rows, by_node, strict=True):
-            row.copy_(flatten_buffers(node_buffers, names))
-        restore_mean(buffers, names, *compute_first_and_mean(self.world, rows, mask))
+
+    @contextmanager
+    def keeping_buffers(self) -> Iterator[None]:
+        """A context for a trial pass, after which the buffers and the numeric attributes are restored."""
+        layout = self.nodes.layout
+        buffers = layout.buffers_of(self.module)
+        copies = {name: value.clone() for name, value in buffers.items() if name not in layout.frozen}
+        attributes = read_attributes(self.module)
+        yield
+        if self._initial_slots:
+            self.load_buffers(buffers | copies)
+            restore_attributes(self.module, attributes)
+
+    def _clear_buffers(self, names: Iterable[str]) -> None:
+        """Removes buffers that an evaluation or another node has created."""
+        for name in names:
+            path, _, attribute = name.rpartition(".")
+            module = self.module.get_submodule(path)
+            if name in self._initial_slots:
+                setattr(module, attribute, None)
+            else:
+                delattr(module, attribute)
+            vars(module).update(self._empty_attributes.get(path, {}))  # such as the length of a cache
 
     @contextmanager
     def drawing(self, piece: int) -> Iterator[None]:
@@ -530,16 +550,17 @@ class EvaluationModel:
         """The names whose value differs from this model's on any node; none for a frozen backbone."""
         self._note_differences(buffers, by_node[:1])  # most of those that differ need no further comparison
         self._note_differences(buffers, by_node[1:])
-        flags = [[float(name in self._node_specific) for name in buffers]]
+        by_rank = self.world.all_gather_json(sorted(self._node_specific))
         self._node_specific = set()
-        counts = self.world.all_gather(torch.tensor(flags, dtype=torch.float64), self.world.size).sum(0).tolist()
-        return [name for name, count in zip(buffers, counts, strict=True) if count]
+        return sorted(set().union(*by_rank))
 
     def _note_differences(
         self, buffers: Mapping[str, torch.Tensor], by_node: Sequence[Mapping[str, torch.Tensor]]
     ) -> None:
         undecided = {name: value for name, value in buffers.items() if name not in self._node_specific}
         self._node_specific |= find_unequal(undecided, by_node)
+        for node_buffers in by_node:
+            self._node_specific |= buffers.keys() ^ node_buffers.keys()
 
 
 class PartMetrics(NamedTuple):

@@ -20,6 +20,11 @@ from gossipsim.utils.trees import view_bytes
 from gossipsim.world import World
 from gossipsim.world.pieces import Bytes, collect_bytes
 
+NODE_PREFIX = "node."
+"""Prefix of an array of a single node in parameters.npz. The node's number and a dot follow it."""
+
+Form = tuple[tuple[int, ...], str]
+
 
 class StreamedArray(NamedTuple):
     """An array whose bytes arrive in pieces on rank 0. Every rank must exhaust `pieces`."""
@@ -36,13 +41,14 @@ class StreamedArray(NamedTuple):
 
 def stream_rows(world: World, X: Tensor) -> StreamedArray:
     """The rows of all nodes (N, d), from the hosted ones (n, d)."""
-    return _stream_tensors(world, X, X.shape[1:], X.dtype, world.nodes)
+    return _stream_tensors(world, X, X.shape[1:], X.dtype, range(world.nodes))
 
 
 def stream_by_name(world: World, hosted: Sequence[Mapping[str, Tensor]], prefix: str) -> dict[str, StreamedArray]:
-    """The tensors that all nodes have with one shape, from those of the hosted nodes. Collective.
+    """The tensors of all nodes, from those of the hosted nodes. Collective.
 
     Shapes are (N, ...). They are (1, ...) if the name has the `prefix`, and all nodes have the same values.
+    Unless all nodes have a tensor with one shape, each one gets an array (1, ...) under :data:`NODE_PREFIX`.
     """
     names = list(hosted[0]) if hosted else []
     own = {
@@ -61,8 +67,30 @@ def stream_by_name(world: World, hosted: Sequence[Mapping[str, Tensor]], prefix:
         dtype = functools.reduce(torch.promote_types, [getattr(torch, dtype) for dtype in dtypes])
         is_same = len(set(digests)) == 1 and digests[0] is not None
         values = [tensors[name] for tensors in hosted]
-        arrays[name] = _stream_tensors(world, values, shapes[0], dtype, 1 if is_same else world.nodes)
+        arrays[name] = _stream_tensors(world, values, shapes[0], dtype, range(1 if is_same else world.nodes))
+    remaining = [{name: value for name, value in tensors.items() if name not in arrays} for tensors in hosted]
+    return arrays | _stream_by_node(world, remaining)
+
+
+def _stream_by_node(world: World, hosted: Sequence[Mapping[str, Tensor]]) -> dict[str, StreamedArray]:
+    """One array for each tensor of each node. Collective."""
+    forms = [
+        (node, name, *describe_form(value))
+        for node, tensors in enumerate(hosted, world.hosted.start)
+        for name, value in tensors.items()
+    ]
+    arrays = {}
+    for rank_forms in world.all_gather_json(forms):
+        for node, name, shape, dtype in rank_forms:
+            values = [tensors.get(name, torch.empty(0)) for tensors in hosted]
+            array = _stream_tensors(world, values, shape, getattr(torch, dtype), range(node, node + 1))
+            arrays[f"{NODE_PREFIX}{node}.{name}"] = array
     return arrays
+
+
+def describe_form(value: Tensor) -> Form:
+    """The shape of a tensor and the name of its type, for JSON."""
+    return tuple(value.shape), str(value.dtype).removeprefix("torch.")
 
 
 def _describe(values: Sequence[Tensor], *, compares: bool) -> list[tuple[tuple[int, ...], str, str | None]]:
@@ -70,20 +98,20 @@ def _describe(values: Sequence[Tensor], *, compares: bool) -> list[tuple[tuple[i
     digest = None
     if compares and all(torch.equal(value, values[0]) for value in values):
         digest = hashlib.sha256(view_bytes(values[0]).data).hexdigest()
-    return list({(tuple(value.shape), str(value.dtype).removeprefix("torch."), digest) for value in values})
+    return list({(*describe_form(value), digest) for value in values})
 
 
 def _stream_tensors(
-    world: World, hosted: Iterable[Tensor], shape: Sequence[int], dtype: torch.dtype, count: int
+    world: World, hosted: Iterable[Tensor], shape: Sequence[int], dtype: torch.dtype, nodes: range
 ) -> StreamedArray:
-    """The tensors of the first `count` nodes as one array."""
+    """The tensors of some nodes as one array."""
     if dtype == torch.bfloat16:  # numpy does not have it
         dtype = torch.float32
-    parts = (view_bytes(value.to(dtype)) for node, value in zip(world.hosted, hosted, strict=True) if node < count)
+    parts = (view_bytes(value.to(dtype)) for node, value in zip(world.hosted, hosted, strict=True) if node in nodes)
     nbytes = math.prod(shape) * dtype.itemsize
-    sizes = [nbytes * nodes for nodes in world.count_by_rank(np.arange(world.nodes) < count)]
+    sizes = [nbytes * count for count in world.count_by_rank(np.isin(np.arange(world.nodes), nodes))]
     numpy_dtype = torch.empty(0, dtype=dtype).numpy().dtype
-    return StreamedArray((count, *shape), numpy_dtype, collect_bytes(world.transport, parts, sizes))
+    return StreamedArray((len(nodes), *shape), numpy_dtype, collect_bytes(world.transport, parts, sizes))
 
 
 def write_npz(file: IO[bytes], arrays: Mapping[str, StreamedArray]) -> None:

@@ -16,6 +16,7 @@ from gossipsim.engines.layout import find_unequal
 from gossipsim.mixing.averaging import average_masked
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes
+from gossipsim.nodes.buffers import join_buffers, read_persistent_buffers
 from gossipsim.trainers.buffers import ATTRIBUTE_PREFIX, BUFFER_PREFIX, read_hosted_attributes
 from gossipsim.trainers.evaluation_plan import EvaluationPlan
 from gossipsim.trainers.metrics import EvaluationModel, all_gather_json
@@ -44,6 +45,7 @@ class ReportedModel:
         self.honest_ids: list[int] = self.select_honest(torch.arange(self.world.nodes)).tolist()
         self.has_personal_models = self.world.nodes > 1 and (plan.is_isolated or bool(plan.personal))
         self.model = EvaluationModel(nodes)
+        self._starts_with_buffers = bool(read_persistent_buffers(nodes.template))  # later, the ranks may disagree
 
     # The nodes
 
@@ -104,15 +106,21 @@ class ReportedModel:
             description["reported_model"] = "present nodes"
         return description
 
-    def classify_statistics(self) -> str | None:
-        """Whether the nodes' running statistics are "equal" or "local"; None without any, or if models are personal."""
-        names = [name for name, _ in self.nodes.template.named_buffers() if name.endswith("running_mean")]
-        if not names or self.world.nodes == 1 or self.has_personal_models:
-            return None
+    def describe_statistics(self) -> dict[str, Any]:
+        """The fields of summary.json that name the buffers that training changes, and say if the nodes agree on them.
+
+        There are none if the nodes' models are personal.
+        """
+        if not self._starts_with_buffers or self.world.nodes == 1 or self.has_personal_models:
+            return {}
+        names = self.nodes.shared_buffers
+        if not names:
+            return {}
         hosted = self.nodes.engine.buffers() if len(self.nodes) else []
         digests = [_digest_buffers(buffers, names) for buffers in hosted]
         by_node = self.select_reported(self.gather_per_node(torch.tensor(digests, dtype=torch.float64)))
-        return "local" if len(torch.unique(by_node)) > 1 else "equal"
+        statistics = "local" if len(torch.unique(by_node)) > 1 else "equal"
+        return {"running_statistics": statistics, "changing_buffers": names}
 
     # The model
 
@@ -172,5 +180,5 @@ class ReportedModel:
 
 def _digest_buffers(buffers: Mapping[str, torch.Tensor], names: Sequence[str]) -> int:
     return zlib.crc32(
-        b"".join(buffers[name].detach().cpu().double().numpy().tobytes() for name in names if name in buffers)
+        b"".join(join_buffers([buffers[name]]).cpu().numpy().tobytes() for name in names if name in buffers)
     )

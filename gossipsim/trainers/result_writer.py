@@ -55,7 +55,7 @@ class ResultWriter:
             if self._ends_outside():
                 strategy_warnings.append(ENDS_OUTSIDE)
             end_norm = self._measure_end_norm()
-            statistics = run.evaluator.reported.classify_statistics()
+            statistics = run.evaluator.reported.describe_statistics()
             digest = hashlib.sha256()
             rows = stream_rows(world, run.nodes.X)
             rows = rows._replace(pieces=_add_to_digest(digest, rows.pieces))
@@ -70,9 +70,7 @@ class ResultWriter:
                         write_npz(file, arrays)
             if world.rank == 0:
                 summary = self._summarize(digest.hexdigest(), end_norm) | self._describe(strategy_warnings)
-                if statistics is not None:
-                    summary["running_statistics"] = statistics
-                write_json(directory / "summary.json", summary, durable=False)
+                write_json(directory / "summary.json", summary | statistics, durable=False)
 
     def _list_arrays(self, rows: StreamedArray) -> dict[str, StreamedArray]:
         """The arrays of parameters.npz, in the same order on all ranks. Collective."""

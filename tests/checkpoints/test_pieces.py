@@ -58,6 +58,11 @@ def test_streamed_arrays_are_those_of_numpy(processes, tmp_path, monkeypatch):
         "beside.promoted": np.array([[1], [0.5], [0.5]], np.float32),
         "beside.empty": np.zeros((1, 0, 2), np.float32),
         "params": np.ones((NODES, 3), np.float32),
+        "node.0.beside.ragged": np.zeros((1, 1), np.float32),
+        "node.0.beside.missing": np.ones((1, 1), np.float32),
+        "node.1.beside.ragged": np.zeros((1, 1), np.float32),
+        "node.1.beside.missing": np.ones((1, 1), np.float32),
+        "node.2.beside.ragged": np.zeros((1, 2), np.float32),
         "whole": np.arange(3),
     }
     expected = io.BytesIO()

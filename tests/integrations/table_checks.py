@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 import gossipsim as gs
-from tests.integrations import accelerate_checks, lightning_checks, reference, trainer_checks
+from tests.integrations import accelerate_checks, lightning_checks, reference, saved_model_checks, trainer_checks
 from tests.integrations.reference import DILOCO, SAMPLES, Net, assert_same_weights
 
 PAUSES = {0: (0, 5), 12: (2, 15)}
@@ -128,4 +128,4 @@ def fabric() -> None:
     )
 
 
-ON_THREE_RANKS = [accelerate, trainer, lightning, fabric, plain_loop]
+ON_THREE_RANKS = [accelerate, trainer, lightning, fabric, plain_loop, *saved_model_checks.ON_THREE_RANKS]

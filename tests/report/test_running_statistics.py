@@ -7,6 +7,8 @@ from torch import nn
 
 import gossipsim as gs
 from gossipsim.results.contest import Ranking
+from gossipsim.results.running_statistics import name_statistics
+from tests.laws.ordinary_models import make_data, make_model
 from tests.results.in_memory import make_results, make_run
 
 NODES = "local_test_accuracy_mean"
@@ -45,7 +47,7 @@ class FrozenNorm(nn.BatchNorm1d):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("norm", "expected"),
-    [(nn.BatchNorm1d(4), ["equal", "local"]), (FrozenNorm(4).eval(), ["equal"] * 2), (nn.GroupNorm(2, 4), [None] * 2)],
+    [(nn.BatchNorm1d(4), ["equal", "local"]), (FrozenNorm(4).eval(), [None] * 2), (nn.GroupNorm(2, 4), [None] * 2)],
 )
 def test_runs_record_whether_their_statistics_differ(norm, expected, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -54,3 +56,11 @@ def test_runs_record_whether_their_statistics_differ(norm, expected, tmp_path, m
     results = gs.train(model, "DigitsSupervisedTask", nodes=3, strategy=methods, steps=2, engine="loop")
     assert [run.summary.get("running_statistics") for run in results.runs] == expected
     assert ("running statistics" in results.to_markdown(NODES)) == ("local" in expected)
+
+
+def test_a_codebook_counts_like_batch_norm(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    methods = gs.sweep("FedAvg", "LocalThenGossip")
+    results = gs.train(make_model("codebook", "mask"), make_data(8, seed=0), nodes=2, strategy=methods, steps=2)
+    assert [run.summary["running_statistics"] for run in results.runs] == ["equal", "local"]
+    assert name_statistics(results.cells) == "values of the buffer layers.0.codes"

@@ -12,7 +12,7 @@ from torch.nn.functional import cosine_similarity, cross_entropy
 
 from gossipsim.nodes import RowLayout
 from gossipsim.trainers import adapter_error, batch_metrics, consensus, metrics
-from gossipsim.trainers.buffers import compute_first_and_mean, read_node_buffers, restore_mean
+from gossipsim.trainers.buffers import combine_buffers, read_node_buffers
 from gossipsim.trainers.callbacks import EMA_ROWS
 from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.trainers.evaluation import Evaluator
@@ -152,11 +152,18 @@ def test_adapter_error_compares_the_mean_product_with_the_product_of_means(monke
 
 
 def test_mean_buffers_take_integers_from_the_first_node_of_the_mask():
-    rows = torch.tensor([[9.0, 9, 9], [1, 2, 3], [3, 6, 7]], dtype=torch.float64)
-    buffers = {"mean": torch.zeros(2), "count": torch.tensor(0)}
-    restore_mean(buffers, list(buffers), *compute_first_and_mean(World(3), rows, np.arange(3) > 0))
+    values = [([9.0, 9], 9), ([1.0, 2], 3), ([3.0, 6], 7)]
+    by_node = [{"mean": torch.tensor(mean), "count": torch.tensor(count)} for mean, count in values]
+    buffers = combine_buffers(World(3), by_node, ["mean", "count"], np.arange(3) > 0)
     assert [value.tolist() for value in buffers.values()] == [[2, 4], 3]
     assert read_node_buffers({"beside.same": np.array([1]), "beside.own": np.array([2, 3])}, 1) == {"same": 1, "own": 3}
+
+
+@pytest.mark.parametrize("mask", [None, np.array([True, False, True])])
+def test_mean_buffers_keep_equal_and_infinite_entries(mask):
+    rows = torch.tensor([[0.1, -np.inf, np.inf, 1], [0.1, -np.inf, 0, 2], [0.1, -np.inf, 0, 3]], dtype=torch.float64)
+    buffers = combine_buffers(World(3), [{"bounds": row} for row in rows], ["bounds"], mask)
+    assert buffers["bounds"].tolist() == [0.1, -np.inf, np.inf, 2]
 
 
 def test_batch_norms_without_momentum_or_in_evaluation_mode_are_frozen():
