@@ -275,32 +275,67 @@ def select_candidates(
 def _build_selection(
     group: tuple[str, str, str, str], cells: Sequence[Cell], metric: str | None, targets: Targets
 ) -> Selection:
-    if own_rule := (cells[0].tuned or {}).get("selection"):  # from a join of experiments with different rules
+    tuned = cells[0].tuned or {}
+    if own_rule := tuned.get("selection"):  # from a join of experiments with different rules
         metric = own_rule["metric"]
-    has_stages = any(run.stage for cell in cells for run in cell.runs)
-    stages = ("tuning", "both") if has_stages else (None,)
-    tuning_cells = [replace(cell, runs=[run for run in cell.runs if run.stage in stages]) for cell in cells]
-    if "rank_by" in (tuned := cells[0].tuned or {}):  # from a join of experiments that rank differently
+    tuning_cells = _keep_tuning_runs(cells)
+    if "rank_by" in tuned:  # from a join of experiments that rank differently
         tuning_cells = [_set_rank_by(cell, tuned["rank_by"]) for cell in tuning_cells]
-    metric, race = _choose_rule([cell for cell in tuning_cells if cell.runs], metric, _choose_default_metric(cells))
-    candidates = [
-        _build_candidate(cell, tuning, metric, targets) for cell, tuning in zip(cells, tuning_cells, strict=True)
-    ]
+    tried = [cell for cell in tuning_cells if cell.runs]
+    metric, race = _choose_rule(tried, metric, _choose_default_metric(cells))
+
+    candidates = []
+    for cell, tuning in zip(cells, tuning_cells, strict=True):
+        candidates.append(_build_candidate(cell, tuning, metric, targets))
+    undecided = Selection(*group, metric, candidates, chosen=None)
+
     # Added or removed runs must not dethrone a winner in favor of a candidate that has nothing to show.
-    finalists = [k for k, cell in enumerate(cells) if any(run.stage in ("final", "both") for run in cell.runs)]
-    # After tuning seeds were added, an earlier winner can lack them. Its mean is then not comparable.
-    finalists = [k for k in finalists if candidates[k].seeds == max(candidates[other].seeds for other in finalists)]
+    finalists = _find_finalists(candidates)
     eligible = finalists or range(len(cells))
+
     arrived = _run_race(tuning_cells, race)
-    if fastest := [k for k in arrived if k in eligible]:
-        assert race is not None
-        best = fastest[0]
-        is_close = any(race.is_too_close(tuning_cells[best], tuning_cells[k]) for k in fastest[1:])
-        is_fastest = best == arrived[0]  # otherwise an earlier rule has selected it
-        return Selection(*group, metric, candidates, candidates[best], race if is_fastest else None, is_close)
-    ranks = [(rank, k) for k in eligible if (rank := _rank(candidates[k], tuning_cells[k], metric))]
-    winner = min(ranks)[1] if ranks else next(iter(finalists), None)
-    return Selection(*group, metric, candidates, None if winner is None else candidates[winner])
+    fastest = [index for index in arrived if index in eligible]
+    if race is not None and fastest:
+        winner, *slower = fastest
+        is_close = any(race.is_too_close(tuning_cells[winner], tuning_cells[index]) for index in slower)
+        if winner != arrived[0]:  # an earlier rule has selected it
+            race = None
+        return replace(undecided, chosen=candidates[winner], race=race, is_close=is_close)
+
+    ranks = []
+    for index in eligible:
+        rank = _rank(candidates[index], tuning_cells[index], metric)
+        if rank is not None:
+            ranks.append((rank, index))
+    if ranks:
+        _, winner = min(ranks)
+        return replace(undecided, chosen=candidates[winner])
+    if finalists:
+        return replace(undecided, chosen=candidates[finalists[0]])
+    return undecided
+
+
+def _keep_tuning_runs(cells: Sequence[Cell]) -> list[Cell]:
+    """The cells with only the runs that select. Without stages, all runs select."""
+    has_stages = any(run.stage for cell in cells for run in cell.runs)
+    if not has_stages:
+        return list(cells)
+    tuning_cells = []
+    for cell in cells:
+        runs = [run for run in cell.runs if run.stage in ("tuning", "both")]
+        tuning_cells.append(replace(cell, runs=runs))
+    return tuning_cells
+
+
+def _find_finalists(candidates: Sequence[Candidate]) -> list[int]:
+    """The indices of the candidates that have runs on the seeds of the experiment."""
+    finalists = []
+    for index, candidate in enumerate(candidates):
+        if any(run.stage in ("final", "both") for run in candidate.cell.runs):
+            finalists.append(index)
+    # After tuning seeds were added, an earlier winner can lack them. Its mean is then not comparable.
+    most_seeds = max((candidates[index].seeds for index in finalists), default=0)
+    return [index for index in finalists if candidates[index].seeds == most_seeds]
 
 
 def _set_rank_by(cell: Cell, rank_by: str | None) -> Cell:
