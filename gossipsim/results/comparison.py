@@ -6,6 +6,7 @@ Differences are B minus A, paired by seed if seeds are shared.
 
 import json
 import math
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from difflib import get_close_matches
 from pathlib import Path
@@ -159,45 +160,82 @@ def _index_cells(results: Results) -> dict[Labels, Cell]:
 
 
 def _compare_cells(labels: Labels, a: Cell, b: Cell, metric: str, tolerance: float) -> CellPair:
-    hashes = [{run.seed: run.summary.get("params_sha256") for run in cell.runs} for cell in (a, b)]
-    shared = [seed for seed, sha256 in hashes[0].items() if sha256 and hashes[1].get(seed)]
-    identical = sum(hashes[0][seed] == hashes[1][seed] for seed in shared)
-    values_a = a.values(metric)
-    values_b = b.values(metric)
-    # A gate needs evidence, so unfinished seeds count like lost ones.
-    lost_a = {run.seed for run in a.runs} - values_a.keys()
-    lost_b = {run.seed for run in b.runs} - values_b.keys()
-    # A seed that A has not run counts against B, unless A loses seeds, too.
-    incomplete = sorted(lost_b & values_a.keys() if lost_a else lost_b)
-    change = compare(b, a, metric)
-    if change is not None and lost_a and lost_b <= lost_a:
-        # Seeds that A has lost already must not hide a regression on the others.
-        survivors = compare(_drop_seeds(b, lost_b), _drop_seeds(a, lost_a), metric)
-        change = replace(survivors or change, lost_seeds=change.lost_seeds)
-    mode = b.mode(metric) or a.mode(metric)
+    digests_a = _read_parameter_digests(a)
+    digests_b = _read_parameter_digests(b)
+    shared = digests_a.keys() & digests_b.keys()
     before = a.summary(metric)
-    declined = before is not None and math.isfinite(before.mean)
-    if change is not None:
-        declined = {"max": -change.difference, "min": change.difference, None: 0.0}[mode] > tolerance
-    unchanged = False
-    if change is not None and values_a.keys() == values_b.keys():
-        unchanged = all(
-            math.isclose(value, values_b[seed], rel_tol=ROUNDING, abs_tol=tolerance) for seed, value in values_a.items()
-        )
+    change = _measure_change(a, b, metric)
+    mode = b.mode(metric) or a.mode(metric)
+    if change is None:
+        declined = before is not None and math.isfinite(before.mean)
+        unchanged = False
+    else:
+        declined = _has_declined(change, mode, tolerance)
+        unchanged = _is_unchanged(a.values(metric), b.values(metric), tolerance)
     return CellPair(
         labels,
-        before,
-        b.summary(metric),
-        change,
-        identical,
-        len(shared),
-        incomplete,
-        mode,
-        _diff_classes(a, b),
-        declined,
-        unchanged,
+        a=before,
+        b=b.summary(metric),
+        change=change,
+        same_bits=sum(digests_a[seed] == digests_b[seed] for seed in shared),
+        shared=len(shared),
+        incomplete=_list_incomplete_seeds(a, b, metric),
+        mode=mode,
+        classes=_diff_classes(a, b),
+        declined=declined,
+        unchanged=unchanged,
         cells=(a, b),
     )
+
+
+def _read_parameter_digests(cell: Cell) -> dict[int, str]:
+    """Seed -> SHA-256 of the final parameters, for the runs that have one."""
+    digests = {}
+    for run in cell.runs:
+        if digest := run.summary.get("params_sha256"):
+            digests[run.seed] = digest
+    return digests
+
+
+def _find_lost_seeds(cell: Cell, metric: str) -> set[int]:
+    """The seeds without a value. A gate needs evidence, so unfinished seeds count, too."""
+    return {run.seed for run in cell.runs} - cell.values(metric).keys()
+
+
+def _list_incomplete_seeds(a: Cell, b: Cell, metric: str) -> list[int]:
+    """The seeds that B has lost. A seed that A has not run counts against B, unless A loses seeds, too."""
+    lost = _find_lost_seeds(b, metric)
+    if _find_lost_seeds(a, metric):
+        lost = lost.intersection(a.values(metric))
+    return sorted(lost)
+
+
+def _measure_change(a: Cell, b: Cell, metric: str) -> Comparison | None:
+    """B minus A. Seeds that A has lost already must not hide a regression on the others."""
+    change = compare(b, a, metric)
+    if change is None:
+        return None
+    lost_a = _find_lost_seeds(a, metric)
+    lost_b = _find_lost_seeds(b, metric)
+    if lost_a and lost_b <= lost_a:
+        survivors = compare(_drop_seeds(b, lost_b), _drop_seeds(a, lost_a), metric)
+        if survivors is not None:
+            return replace(survivors, lost_seeds=change.lost_seeds)
+    return change
+
+
+def _has_declined(change: Comparison, mode: Mode | None, tolerance: float) -> bool:
+    if mode == "max":
+        return change.difference < -tolerance
+    if mode == "min":
+        return change.difference > tolerance
+    return False
+
+
+def _is_unchanged(before: Mapping[int, float], after: Mapping[int, float], tolerance: float) -> bool:
+    if before.keys() != after.keys():
+        return False
+    return all(math.isclose(before[seed], after[seed], rel_tol=ROUNDING, abs_tol=tolerance) for seed in before)
 
 
 def _compare_if_missed(pair: CellPair, target_metric: str, tolerance: float) -> CellPair:
