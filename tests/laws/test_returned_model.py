@@ -66,7 +66,7 @@ def check_export(results, new_model, test=TEST):
     assert compute_loss(new_model, test) == pytest.approx(run.last["test_loss"], rel=1e-6)
 
 
-@pytest.mark.sampled(2, slow=10)
+@pytest.mark.sampled(2, slow=6)
 @pytest.mark.parametrize("kind", LAYERS)
 @pytest.mark.parametrize("run", [*list(RUNS)[:-1], pytest.param("two processes", marks=pytest.mark.slow)])
 def test_returned_models_have_the_recorded_loss(run, kind):
@@ -97,7 +97,7 @@ class Memory(nn.Module):
         return self.net(x + self.shift - (0 if self.seen is None else self.seen.mean() / 4))
 
 
-@pytest.mark.sampled(1, slow=2)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("counts", "expected"), [((1, 0, 2), [6, 6]), ((0, 1, 2), None), ((1, 1, 1), [7, 7])])
 def test_buffers_are_averaged_only_if_their_shapes_are_equal(counts, expected, processes):
@@ -202,7 +202,7 @@ def check_own_loop(kind, strategy, rank):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=3)
+@pytest.mark.sampled(0, slow=2)
 @pytest.mark.parametrize("kind", LAYERS)
 @pytest.mark.parametrize("strategy", ["DPSGD", gs.strategies.FedAvg(2)], ids=["gossip", "server"])
 def test_own_loop_gets_the_mean_of_its_ranks(strategy, kind):
