@@ -6,7 +6,6 @@ Each takes the run, and observes the objects that it builds, or the first steps 
 
 from __future__ import annotations
 
-import inspect
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -79,6 +78,7 @@ from gossipsim.trainers.merging import list_batch_norms
 from gossipsim.trainers.metrics import MAX_OUTPUT_BYTES
 from gossipsim.trainers.model_metrics import find_weight_balls
 from gossipsim.trainers.record_schedule import LOG_SPACED
+from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import seeded
 from gossipsim.world import single_thread_mode
 from gossipsim.world.gpus import count_gpus
@@ -334,7 +334,7 @@ def passes_keywords(run: RunSpec) -> bool:
         return False
     outer = model.get_submodule("model") if getattr(model, "wraps_model", False) else model
     _, *further = inputs.entries
-    return bool(set(further) - inspect.signature(outer.forward).parameters.keys())
+    return bool(set(further) - get_signature(outer.forward).parameters.keys())
 
 
 def splits_text(run: RunSpec) -> bool:
