@@ -23,7 +23,7 @@ from gossipsim.builder.link_notes import list_link_notes
 from gossipsim.builder.model_source import find_model_source
 from gossipsim.builder.optimum import explain_unused_optimum
 from gossipsim.builder.probe import build_trainer, depends_on_length, probe, probe_seed
-from gossipsim.builder.rank_by import check_rank_by, declare_target
+from gossipsim.builder.rank_by import check_rank_by, declare_target, request_metrics
 from gossipsim.builder.run_objects import RunObjects
 from gossipsim.builder.schedules import check_rule_unit, describe_rule_starts
 from gossipsim.builder.shared_draws import list_shared_draws
@@ -94,6 +94,8 @@ def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
                 outcome = errors.attempt(checker.check, loaded)
             checked.append(outcome or _CheckedRun(loaded or run, ()))
         plan = _complete_plan(plan, checked, checker.fork_problem)
+        if plan.rank_by and not errors:
+            plan = request_metrics(plan)
         if plan.figures:
             plan = expand_figures(plan)
             errors.extend(errors.attempt(find_figure_errors, plan) or ())

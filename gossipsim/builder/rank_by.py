@@ -1,8 +1,9 @@
-"""Checks `rank_by` before training, as far as the configuration shows what the runs will record."""
+"""Requests the records that `rank_by` needs, and checks it before training as far as the configuration allows."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.builder.probe import probe
@@ -17,11 +18,13 @@ from gossipsim.results.metrics import (
     get_base_metric,
     is_cost,
 )
-from gossipsim.results.rank_by import add_targets
+from gossipsim.results.rank_by import add_targets, name_without_test_data
 from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.targets import parse_cost
 from gossipsim.spec import did_you_mean
+from gossipsim.trainers.model_metrics import parse_pruned_metric
 
+_MODEL_SIZES = ("nonzeros", "nonzeros_per_node", "rank")
 _OF_SETS = ("accuracy", "loss")
 _USUAL_NAMES = (
     *(name for name in KNOWN_METRICS if name not in _OF_SETS),
@@ -37,6 +40,28 @@ def declare_target(plan: Plan) -> Plan:
         return plan
     runs = [replace(run, has_targets=True) for run in plan.runs]
     return replace(plan, rank_by=cost.name, targets=add_targets(plan.targets, [plan.rank_by or ""]), runs=runs)
+
+
+def request_metrics(plan: Plan) -> Plan:
+    """The plan with the built-in metrics that `rank_by` needs, if they are recorded only on request."""
+    assert plan.rank_by is not None
+    field = resolve_metric(plan.rank_by).measured_field.removeprefix(RELATIVE)
+    entry: dict[str, Any] = {"class": None, "params": {}, "mode": None}
+    metrics = dict(plan.metrics)
+    notes = set(plan.notes)
+    if parse_pruned_metric(field) and field.startswith(("val_", "test_")):
+        metrics.setdefault(field, entry)
+        # A stored run that lacks only the counterpart is still reused.
+        metrics.setdefault(name_without_test_data(field), entry | {"is_optional": True})
+    elif field not in _MODEL_SIZES:
+        return plan
+    elif field not in metrics:
+        _, facts = probe(plan.runs[0])
+        if field not in facts.task.metric_modes:  # otherwise it is the task's own metric
+            metrics[field] = entry | {"mode": "min"}
+            notes.add(f"rank_by: lower {field} counts as better; `metrics` can set the direction")
+    runs = [replace(run, metrics=metrics) for run in plan.runs]
+    return replace(plan, metrics=metrics, runs=runs, notes=notes)
 
 
 def check_rank_by(plan: Plan) -> None:

@@ -94,11 +94,11 @@ def _has_other_source(plan: Plan, experiment: Path) -> bool:
 
 
 def define_metrics(run: RunSpec) -> dict[str, Any]:
-    """The class and params of the experiment's `metrics` that a run computes. Other entries only give a direction."""
+    """The class and params of the experiment's `metrics` that a run must have. Others may only give a direction."""
     return {
         name: {"class": spec["class"], "params": spec["params"]}
         for name, spec in run.metrics.items()
-        if spec["class"] or select_model_metrics([name], ["test"])
+        if spec["class"] or (select_model_metrics([name], ["test"]) and not spec.get("is_optional"))
     }
 
 

@@ -14,7 +14,12 @@ from gossipsim.execution.display import print_warnings, warn_undefined_metrics
 from gossipsim.execution.terminal import is_main_process
 from gossipsim.results import Results
 from gossipsim.results.run_warnings import mask_numbers, merge_stored_warnings
-from gossipsim.results.selection import format_edge_warnings, warn_about_missing_winners, warn_about_sparse_evaluations
+from gossipsim.results.selection import (
+    format_edge_warnings,
+    warn_about_missing_winners,
+    warn_about_other_metric,
+    warn_about_sparse_evaluations,
+)
 from gossipsim.results.within_round import advise_on_targets
 from gossipsim.utils.spelling import spell_option
 
@@ -57,6 +62,8 @@ class WarningReporter:
         if "radius_share" in plan.metrics and results.metrics and "radius_share" not in results.metrics:
             self.add(["metrics: no run has recorded radius_share, which needs a norm ball for each constrained weight"])
         self.add(warn_about_missing_winners(results.selections) + warn_about_sparse_evaluations(results.selections))
+        if plan.rank_by and not plan.selection.get("metric"):
+            self.add(warn_about_other_metric(results.selections, plan.rank_by))
         for advice in advise_on_targets(results.cells, results.targets):
             self.add([f"{advice}, and {spell_option('new', True)} trains the runs again with the missing evaluations"])
         if not all(path.exists() for path in self._outputs):

@@ -82,6 +82,7 @@ class Run:
         within: The settings held fixed when cells are compared; None if they are inferred.
         edges: For a run in `winners`, the tuned parameters whose value is the "smallest" or the "largest" one tried.
         rank_by: The ranking criterion of its experiment; None if it is inferred.
+        requested: The names that the user has listed under `metrics`.
         changed_files: The files that differ from its manifest, each with `name`, `problem` and `is_missing`.
         eval_batches: With `training_step` or `collate`, the batch "sizes" of the evaluations by set, and the metrics
             that are "dependent" on them.
@@ -112,6 +113,7 @@ class Run:
     within: Sequence[str] | None = field(default=None, repr=False, compare=False)
     edges: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
     rank_by: str | None = field(default=None, repr=False, compare=False)
+    requested: tuple[str, ...] = field(default=(), repr=False, compare=False, kw_only=True)
     changed_files: tuple[FileChange, ...] = field(default=(), repr=False, compare=False)
     eval_batches: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
 

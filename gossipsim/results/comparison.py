@@ -12,11 +12,16 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
-from gossipsim.results.cells import Cell
+from gossipsim.results.cells import Cell, find_rank_by, is_measured
 from gossipsim.results.differences import describe_differences
 from gossipsim.results.files import LABELS, read_json
-from gossipsim.results.metrics import Mode
-from gossipsim.results.reading import Results
+from gossipsim.results.frontier import read_cost
+from gossipsim.results.lead import Lead, choose_lead, choose_primary_metric
+from gossipsim.results.metrics import COST_COUNTERS, Mode, is_error
+from gossipsim.results.races import choose_error_race, choose_race
+from gossipsim.results.reading import Results, select_shown
+from gossipsim.results.recorded_run import is_isolated
+from gossipsim.results.run_metrics import find_metric
 from gossipsim.results.statistics import LEVEL, ROUNDING, Comparison, Summary, adjust_holm, compare, compute_p_beyond
 from gossipsim.results.targets import parse_cost
 from gossipsim.spec import is_spec
@@ -43,6 +48,7 @@ class CellPair:
         p_holm: p-value of "the difference is within the tolerance", with Holm's correction for all tested cells.
         cells: the cell of A and the cell of B.
         target_metric: the metric that is compared instead of a cost, if both cells miss its target; otherwise None.
+        cost_kept: whether the metric is a cost that has risen in no seed.
     """
 
     labels: Labels
@@ -59,6 +65,7 @@ class CellPair:
     p_holm: float | None = None
     cells: tuple[Cell, ...] = field(default=(), repr=False)
     target_metric: str | None = None
+    cost_kept: bool = False
 
     @property
     def worse(self) -> bool:
@@ -74,7 +81,9 @@ class CellPair:
     def checked(self) -> bool:
         """Whether the pair was tested, or needs no test: it is unchanged, or all seeds agree that B is not worse."""
         is_constant = self.change is not None and self.change.untested == "no variance"
-        return self.p_holm is not None or self.unchanged or (is_constant and not self.declined)
+        if (is_constant or self.cost_kept) and not self.declined:
+            return True
+        return self.p_holm is not None or self.unchanged
 
 
 @dataclass(frozen=True)
@@ -133,6 +142,94 @@ class ExperimentComparison:
         return sanitized
 
 
+def choose_compared_metric(a: Results, b: Results, *, has_tolerance: bool = False) -> str | None:
+    """The default metric: the `rank_by` of both experiments, or their first figure's metric, or the main metric.
+
+    If both converge, the cost replaces an error. A tolerance has a unit, so only `rank_by` may then change the metric.
+    """
+    rank_by = find_rank_by(a.cells)
+    has_same_rank_by = rank_by == find_rank_by(b.cells)
+    metric: str | None
+    if rank_by is not None and has_same_rank_by:
+        metric = _read_lead(a).scores[0]  # the target's metric, if no cell reaches it
+    elif not has_tolerance and (of_figure := _find_shared_figure_metric(a, b)):
+        metric = of_figure
+    else:
+        metric = _choose_main_metric(a, b)
+    if metric is None or has_tolerance or not has_same_rank_by:
+        return metric
+    return _find_shared_cost(a, b, metric) or metric
+
+
+def find_headline_metric(a: Results, b: Results) -> str | None:
+    """The quantity in the headlines of both experiments; None if they differ. It may score the nodes' own models."""
+    metric = _find_shared_figure_metric(a, b)
+    if metric is None:
+        leads = [_read_lead(a), _read_lead(b)]
+        if not all(lead.scores for lead in leads):
+            return None
+        first, second = (lead.scores[0] for lead in leads)
+        if first == second or second == leads[0].averaged:
+            metric = first
+        elif first == leads[1].averaged:  # only in B do the nodes end apart
+            metric = second
+        else:
+            return None
+    return _find_shared_cost(a, b, metric) or metric
+
+
+def resolve_compared_metric(a: Results, b: Results, name: str) -> str:
+    """The standard spelling of a metric. Raises ValueError unless both experiments can have it."""
+    cost = parse_cost(name)
+    if cost is not None and is_error(cost.metric):  # the cost of an error needs no declared target
+        is_reached = any(cell.values(cost.name) for cell in (*a.cells, *b.cells))
+        if is_reached and is_measured(a.cells, cost.name) and is_measured(b.cells, cost.name):
+            return cost.name
+    find_metric(name, a.runs)
+    return find_metric(name, b.runs).name
+
+
+def _read_lead(results: Results) -> Lead:
+    return choose_lead(select_shown(results).cells, figures=results.figures)
+
+
+def _choose_main_metric(a: Results, b: Results) -> str | None:
+    common = [name for name in a.metrics if name in b.metrics]
+    metric = choose_primary_metric(common, b.runs)
+    if any(map(is_isolated, b.runs)) and f"local_{metric}_mean" in common:
+        return f"local_{metric}_mean"  # no isolated node has the averaged model
+    return metric
+
+
+def _find_shared_figure_metric(a: Results, b: Results) -> str | None:
+    """The metric of both first figures, if it has a direction."""
+    metric = _read_lead(a).figure
+    if metric is None or metric != _read_lead(b).figure:
+        return None
+    if not all(cell.mode(metric) for cell in b.cells):
+        return None
+    return metric
+
+
+def _find_shared_cost(a: Results, b: Results, error: str) -> str | None:
+    """The cost of one accuracy, in a unit that both experiments have; None unless both have converged cells."""
+    by_labels_a = _index_cells(a)
+    by_labels_b = _index_cells(b)
+    cells_a = [cell for labels, cell in by_labels_a.items() if labels in by_labels_b]
+    cells_b = [cell for labels, cell in by_labels_b.items() if labels in by_labels_a]
+    if not cells_a or choose_error_race(cells_a, error) is None or choose_error_race(cells_b, error) is None:
+        return None
+    race = choose_race([*cells_a, *cells_b], error)
+    if race is None:
+        return None
+    converged = [cell for cell in (*cells_a, *cells_b) if read_cost(cell, race.steps) is not None]
+    # A cell that sends nothing could slow down without a change in its bytes.
+    for unit in (race.unit, "bytes"):
+        if all(read_cost(cell, COST_COUNTERS[unit]) for cell in converged):
+            return replace(race, unit=unit).cost
+    return race.steps
+
+
 def compare_experiments(
     a: Results, b: Results, metric: str, tolerance: float = 0.0, *, allow_subset: bool = False
 ) -> ExperimentComparison:
@@ -185,6 +282,7 @@ def _compare_cells(labels: Labels, a: Cell, b: Cell, metric: str, tolerance: flo
         declined=declined,
         unchanged=unchanged,
         cells=(a, b),
+        cost_kept=_is_cost_kept(a, b, metric),
     )
 
 
@@ -236,6 +334,16 @@ def _is_unchanged(before: Mapping[int, float], after: Mapping[int, float], toler
     if before.keys() != after.keys():
         return False
     return all(math.isclose(before[seed], after[seed], rel_tol=ROUNDING, abs_tol=tolerance) for seed in before)
+
+
+def _is_cost_kept(a: Cell, b: Cell, metric: str) -> bool:
+    """Whether a cost has risen in none of the shared seeds. A seed of A that misses the target has an infinite cost."""
+    if parse_cost(metric) is None:
+        return False
+    before = a.values(metric)
+    after = b.values(metric)
+    shared = [run.seed for run in a.complete if run.seed in after]
+    return bool(shared) and all(after[seed] <= before.get(seed, math.inf) for seed in shared)
 
 
 def _compare_if_missed(pair: CellPair, target_metric: str, tolerance: float) -> CellPair:

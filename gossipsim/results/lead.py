@@ -65,6 +65,7 @@ class Lead:
         rank_by: The user's quantity, if it leads. For a cost, `metric` is the metric of its target.
         of_nodes: The score of the nodes' own models, if `rank_by` names the averaged model and the scores differ.
         coarser_target: The finest cost that is reached, if no cell reaches the target of `rank_by`. It does not rank.
+        further: The metrics that the user has asked for, and the score of the nodes beside a pruned model.
     """
 
     metric: str | None
@@ -80,6 +81,7 @@ class Lead:
     rank_by: str | None = None
     of_nodes: str | None = None
     coarser_target: str | None = None
+    further: Sequence[str] = ()
 
     @property
     def scores(self) -> list[str]:
@@ -109,7 +111,7 @@ class Lead:
         speeds = [name for race in self.races for name in (race.cost, race.steps)]
         names = [self._first, self.metric, self.averaged, self.of_nodes, self.figure, self.target]
         names += [self.coarser_target, *speeds, self.cost, steps, self.clock]
-        return list(dict.fromkeys(filter(None, [*names, self.own_data, *metrics])))
+        return list(dict.fromkeys(filter(None, [*names, self.own_data, *self.further, *metrics])))
 
     def explain_columns(self, cells: Sequence[Cell], metrics: Sequence[str], title: Callable[[str], str] = str) -> str:
         """The line below a table in the terminal, whose headings have no room for the model of each metric."""
@@ -138,6 +140,23 @@ def choose_lead(cells: Sequence[Cell], requested: str | None = None, figures: Se
     """The lead of some cells. A `requested` metric ranks them if they have it."""
     if not cells:
         return Lead(None)
+    lead = _choose_scores_and_costs(cells, requested, figures)
+    return replace(lead, further=(*lead.further, *_list_requested_columns(cells)))
+
+
+def _list_requested_columns(cells: Sequence[Cell]) -> list[str]:
+    """A column for each name under `metrics`. A held-out metric is shown on the test set, if there is one."""
+    names = dict.fromkeys(name for cell in cells for run in cell.complete for name in run.requested)
+    columns = []
+    for name in names:
+        for column in (name, f"test_{name}", f"val_{name}"):
+            if any(cell.values(column) for cell in cells):
+                columns.append(column)
+                break
+    return columns
+
+
+def _choose_scores_and_costs(cells: Sequence[Cell], requested: str | None, figures: Sequence[Figure]) -> Lead:
     cost = choose_wide_cost(cells)
     budget = find_budget_counter(cells)
     clock = "sim_time" if any(read_cost(cell, "sim_time") for cell in cells) else None
@@ -168,6 +187,9 @@ def _lead_with(rank_by: str, cells: Sequence[Cell], lead: Lead) -> Lead:
     if runs and metric.startswith(("val_", "test_")):
         models = _choose_models(runs, metric)
         lead = replace(lead, note=models.note, of_nodes=models.metric if models.averaged else None)
+        unpruned, is_pruned, _ = metric.partition("_pruned_")
+        if is_pruned:  # only the averaged model is pruned
+            lead = replace(lead, further=(_choose_models(runs, unpruned).metric or unpruned,))
     else:
         default = choose_metric([run for cell in cells for run in cell.complete])
         if default.metric == metric or is_error(metric):  # the note says if no node has the model that was measured

@@ -15,6 +15,7 @@ from functools import lru_cache
 from typing import Any, Literal, NamedTuple, TypeGuard
 
 from gossipsim.results.convergence import GRADIENT_MEASURES, MEASURES
+from gossipsim.utils.spelling import get_spelling
 
 Mode = Literal["max", "min"]
 Modes = Mapping[str, Mode]
@@ -242,6 +243,14 @@ _PHRASE_MODES: dict[str, Mode] = {
     "true negative": "max",
     "average precision": "max",
 }
+_NEGATED_SCORERS = _split_words(
+    "neg_brier_score neg_log_loss neg_max_error neg_mean_absolute_error neg_mean_absolute_percentage_error "
+    "neg_mean_gamma_deviance neg_mean_poisson_deviance neg_mean_squared_error neg_mean_squared_log_error "
+    "neg_median_absolute_error neg_negative_likelihood_ratio neg_root_mean_squared_error "
+    "neg_root_mean_squared_log_error"
+)
+"""The scorers that scikit-learn negates. The prefix alone proves nothing: `neg_loss` may refer to negative pairs."""
+
 _NEUTRAL_WORDS = _split_words("std var variance difference diff delta change drop")
 _CHUNKS = re.compile(r"[^\W_]+")
 _WORDS = re.compile(r"[A-Z]+(?![a-z])\d*|[A-Z]?[a-z]+\d*|\d+")  # of RocAuc
@@ -310,12 +319,18 @@ def higher_is_better(metric: str, said: Modes | None = None) -> bool:
 
 def format_unknown_mode(recorded: str, hint: str = "") -> str:
     """Error message for a metric of unknown direction that is used for ranking, selection or a target."""
-    name = get_base_metric(recorded)
-    example = f'{{"{name}": "max"}}'
+    problem = f"it is unknown whether higher or lower {recorded}{hint} is better"
+    if get_spelling().name_argument is not None:
+        return f"{problem}; pass {format_mode_override(recorded)}"
+    example = f'{{"{get_base_metric(recorded)}": "max"}}'
     return (
-        f"it is unknown whether higher or lower {recorded}{hint} is better; write "
-        f'"metrics": {example} (or "min") in the experiment, or metric_modes = {example} in the task'
+        f'{problem}; write "metrics": {example} (or "min") in the experiment, or metric_modes = {example} in the task'
     )
+
+
+def format_mode_override(recorded: str) -> str:
+    """The argument of a Python call that sets a direction. The name without its set would replace the function."""
+    return f'overrides={{"metrics.{recorded}": "max"}} (or "min")'
 
 
 def count_local_nodes(honest: int, local_eval: bool | int) -> int:
@@ -401,6 +416,8 @@ def _format_cost_label(recorded: str, sample: str) -> str:
 
 def prefers_log_scale(recorded: str) -> bool:
     """Whether the metric spans decades: losses, errors, gaps, and costs of targets."""
+    if get_base_metric(recorded) in _NEGATED_SCORERS:
+        return False
     return is_never_negative(recorded) or "loss" in recorded or is_cost(recorded)
 
 
@@ -493,6 +510,8 @@ def _infer_mode(metric: str) -> Mode | None:
 
     The last word with a direction counts: a loss of accuracy is a loss.
     """
+    if metric.partition("_pruned_")[0] in _NEGATED_SCORERS:
+        return "max"
     words: list[str] = []
     for chunk in _CHUNKS.findall(unicodedata.normalize("NFKC", metric)):
         normalized = _normalize_word(chunk)

@@ -3,6 +3,8 @@
 from collections.abc import Sequence
 
 from gossipsim.results.metrics import AT_BEST_VAL, is_error
+from gossipsim.results.recorded_run import RecordedRun
+from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.targets import Targets, parse_cost
 
 RANKS_BY_TARGET = "ranks_by_first_target"
@@ -27,6 +29,20 @@ def name_without_test_data(metric: str) -> str:
 def list_deciding_names(rank_by: str | None) -> list[str]:
     """The ranking criterion, and its validation counterpart for selection."""
     return [rank_by, name_without_test_data(rank_by)] if rank_by else []
+
+
+def lacks_counterpart(run: RecordedRun) -> bool:
+    """Whether a run has a validation set, but has recorded the metric of `rank_by` only on the test set."""
+    if run.rank_by is None or "val_loss" not in run.recorded:
+        return False
+    field = resolve_metric(run.rank_by).measured_field
+    return field in run.recorded and name_without_test_data(field) not in run.recorded
+
+
+def explain_other_metric(rank_by: str, used: str) -> str:
+    """The end of a sentence on a choice that cannot follow `rank_by`."""
+    needed = resolve_metric(name_without_test_data(rank_by)).measured_field
+    return f"by {used} instead of rank_by, which needs {needed} in all runs"
 
 
 def add_targets(targets: Targets, names: Sequence[str]) -> dict[str, list[float]]:

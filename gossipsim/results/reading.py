@@ -17,7 +17,7 @@ from importlib import import_module
 from itertools import zip_longest
 from os import PathLike
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from gossipsim.caller import ExperimentWarning, warn_caller
 from gossipsim.config import Figure
@@ -64,12 +64,13 @@ from gossipsim.results.metrics import (
     RECORDED_COUNTERS,
     WITHIN_ROUND,
     Modes,
+    format_mode_override,
     merge_modes,
     mode_of,
     select_primary_metric,
 )
 from gossipsim.results.races import choose_cost_unit, infer_rank_by
-from gossipsim.results.rank_by import RANKS_BY_TARGET, USES_FINEST_TARGET
+from gossipsim.results.rank_by import RANKS_BY_TARGET, USES_FINEST_TARGET, explain_other_metric, lacks_counterpart
 from gossipsim.results.recorded_run import is_isolated
 from gossipsim.results.rivals import is_comparable
 from gossipsim.results.run_metrics import Metric, find_metric, list_derived_counters
@@ -86,7 +87,7 @@ from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.targets import name_cost_column, parse_cost, target_columns
 from gossipsim.results.versions import describe_version_differences
 from gossipsim.results.within_round import infer_marks
-from gossipsim.utils.containers import group_by, split_names
+from gossipsim.utils.containers import get_nested, group_by, split_names
 from gossipsim.utils.hooks import get_hook
 from gossipsim.utils.processes import Process
 from gossipsim.utils.spelling import PYTHON, spell_option, use_spelling
@@ -97,6 +98,13 @@ _START_SECONDS = 30.0
 
 _WRITE_SECONDS = 0.1
 """Seconds in which a launcher finishes a line, or moves the files of a run."""
+
+
+class BestRun(NamedTuple):
+    """A run, and the metric or cost by which it was chosen."""
+
+    run: Run
+    metric: str
 
 
 @dataclass(frozen=True)
@@ -461,10 +469,22 @@ class Results:
             ValueError: if no complete run has the metric, or its direction is unknown.
 
         Warns:
-            ExperimentWarning: if the default metric uses test data to choose among several runs.
+            ExperimentWarning: if the default metric uses test data to choose among several runs, or if the choice
+                cannot follow `rank_by`.
         """
-        if metric is None and (ranked := self._find_best_ranked()):
+        return self._choose_best(metric).run
+
+    def _choose_best(self, metric: str | None = None) -> BestRun:
+        if metric is not None or self.rank_by is None:
+            return self._find_best_by(metric)
+        if ranked := self._find_best_ranked():
             return ranked
+        best = self._find_best_by(None)
+        if best.metric != self.rank_by and len(select_shown(self).runs) > 1:
+            warn_caller([f"the best run is chosen {explain_other_metric(self.rank_by, best.metric)}"])
+        return best
+
+    def _find_best_by(self, metric: str | None) -> BestRun:
         name = metric or self._choose_default_metric()
         runs = [run for run in select_shown(self).runs if run.status == "complete"]
         if fastest := self._find_fastest(metric):
@@ -480,9 +500,15 @@ class Results:
             warn_caller([f"the best of {len(values)} runs is chosen by {name}, which biases all later tests; {remedy}"])
         return _select_best(find_metric(name, runs), values)
 
-    def _find_best_ranked(self) -> Run | None:
-        """The best run of the best cell by `rank_by`; None without it, or if only test data could decide."""
-        cells = select_shown(self).cells
+    def _find_best_ranked(self) -> BestRun | None:
+        """The best run of the best cell by `rank_by`; None if only test data could decide for some cell."""
+        cells = []
+        for cell in select_shown(self).cells:
+            measured = [run for run in cell.runs if run.status != "complete" or not lacks_counterpart(run)]
+            reduced = replace(cell, runs=measured)
+            if cell.complete and not reduced.complete:
+                return None
+            cells.append(reduced)
         name = find_rank_by(cells, to_choose=True)
         if name is None:
             return None
@@ -494,7 +520,7 @@ class Results:
         values = [(value, run) for run in runs if (value := run.value(deciding)) is not None]
         return _select_best(get_metric(cells, deciding), values)
 
-    def _find_fastest(self, metric: str | None) -> Run | None:
+    def _find_fastest(self, metric: str | None) -> BestRun | None:
         """The cheapest run of the best cell, if the metric or else the leading one is an error that has converged."""
         cells = select_shown(self).cells
         error = metric or choose_lead(cells).metric
@@ -504,7 +530,8 @@ class Results:
         if ranking.race is None:
             return None
         costs = ranking.best.values(ranking.race.cost)
-        return min(ranking.best.complete, key=lambda run: costs[run.seed])
+        cheapest = min(ranking.best.complete, key=lambda run: costs[run.seed])
+        return BestRun(cheapest, ranking.race.cost)
 
     def _choose_default_metric(self) -> str:
         names = [name for name in self.metrics if any(name in run.last for run in self.runs)]
@@ -678,17 +705,19 @@ def _read_default_score(run: Run, metric: str) -> float | None:
     return run.value(metric)
 
 
-def _select_best(metric: Metric, values: Sequence[tuple[float, Run]]) -> Run:
+def _select_best(metric: Metric, values: Sequence[tuple[float, Run]]) -> BestRun:
     runs = [run for _, run in values]
     mode = metric.mode(runs[0].modes)
     if mode is None and metric.field not in COUNTERS:  # for a cost, lower is better
         raise ValueError(
-            f"it is unknown whether higher or lower {metric.name} is better; set `metrics` in the configuration"
+            f"it is unknown whether higher or lower {metric.name} is better; set `metrics` in the configuration, "
+            f"or repeat the call with {format_mode_override(metric.field)}"
         )
     if not metric.is_comparable(runs):
         warn_caller([metric.explain_different_sets()])
     choose = max if mode == "max" else min
-    return choose(values, key=lambda pair: pair[0])[1]
+    _, best = choose(values, key=lambda pair: pair[0])
+    return BestRun(best, metric.name)
 
 
 def _read_experiment(path: Path) -> Results:
@@ -916,10 +945,20 @@ def _read_run(experiment: Path, entry: Mapping[str, Any], declared_modes: Modes)
         modes=modes,
         revision=record.revision,
         eval_batches=(record.fingerprint or {}).get("eval_batches", {}),
+        requested=_list_requested_metrics(record, declared_modes),
     )
     if status in RESULT_STATES and RunRecord.read_or_empty(directory).state != status:
         return _read_run(experiment, entry, declared_modes)  # a new attempt has begun, and removes these files
     return replace(run, history=infer_marks(run))
+
+
+def _list_requested_metrics(record: RunRecord, declared_modes: Modes) -> tuple[str, ...]:
+    """The names under `metrics`: in the experiment, or in the task that a Python call has made."""
+    names = [*record.metrics, *declared_modes]
+    of_task = get_nested(record.spec, "task.params.metrics")
+    if isinstance(of_task, Mapping):
+        names.extend(of_task)
+    return tuple(dict.fromkeys(names))
 
 
 def _drop_stale_worst(

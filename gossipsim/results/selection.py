@@ -38,6 +38,8 @@ from gossipsim.results.metrics import (
     is_number,
 )
 from gossipsim.results.races import Race, choose_error_race, find_cost_race
+from gossipsim.results.rank_by import explain_other_metric, lacks_counterpart, name_without_test_data
+from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.statistics import Summary, summarize
 from gossipsim.results.targets import Targets
 from gossipsim.utils.containers import group_by
@@ -233,6 +235,20 @@ def warn_about_missing_winners(selections: Sequence[Selection]) -> list[str]:
     ]
 
 
+def warn_about_other_metric(selections: Sequence[Selection], rank_by: str) -> list[str]:
+    """One sentence for each optimizer whose winner is not selected by the metric of `rank_by`, or by its cost."""
+    wanted = resolve_metric(name_without_test_data(rank_by))
+    groups: dict[tuple[str, str], list[Selection]] = {}
+    for selection in selections:
+        if selection.chosen and selection.metric and selection.metric not in (wanted.name, wanted.measured_field):
+            groups.setdefault((selection.optimizer, selection.metric), []).append(selection)
+    return [
+        f"tune: the winner of {optimizer}{_format_affected_cells(members, selections)} is selected "
+        f"{explain_other_metric(rank_by, metric)}; `selection` can name the metric"
+        for (optimizer, metric), members in groups.items()
+    ]
+
+
 def _format_affected_cells(members: Sequence[Selection], selections: Sequence[Selection]) -> str:
     """The cells that a warning is about; "" if it applies to all cells of the optimizer."""
     same_optimizer = [selection for selection in selections if selection.optimizer == members[0].optimizer]
@@ -344,7 +360,9 @@ def _set_rank_by(cell: Cell, rank_by: str | None) -> Cell:
 
 def _choose_rule(cells: Sequence[Cell], metric: str | None, default: str | None) -> tuple[str | None, Race | None]:
     """The selection metric, and the accuracy whose cost takes precedence over it. `metric` is the user's choice."""
-    if metric is None:
+    # Candidates that were stored without the validation metric must not lose for that reason.
+    has_gaps = any(lacks_counterpart(run) for cell in cells for run in cell.complete)
+    if metric is None and not has_gaps:
         metric = find_rank_by(cells, to_choose=True)
         if metric is not None and (race := find_cost_race(cells, metric)):
             # Below a wrong optimum, the costs would silently drop the best candidates.

@@ -58,7 +58,7 @@ def test_footnote_names_only_the_columns_that_fit(interrupted, width):
 
 def test_metric_has_a_title_in_the_terminal_and_its_key_in_python(interrupted):
     lines, results = interrupted
-    assert "Measured on the averaged model: test accuracy, 95% pruned." in lines
+    assert "Measured on the averaged model: test accuracy, 95% pruned; test accuracy." in lines
     assert "test_accuracy_pruned_0.95" in repr(results)
 
 

@@ -52,6 +52,7 @@ def test_sweep_of_the_readme_gives_its_table():
         r"^\| (\S+) \| (\w+) \| ([\d.]+)±\S+ \| ([\d.]+)±", (ROOT / "README.md").read_text(), re.MULTILINE
     )
     assert len(rows) == len(results.cells)
+    assert results.best().labels["optimizer"] == "Frank-Wolfe"
     for optimizer, graph, of_nodes, pruned in rows:
         runs = results.where(optimizer=optimizer, topology=f"{graph}_graph").runs
         # Processors round differently, and SGD's high rate amplifies that, most of all after pruning.

@@ -163,7 +163,7 @@ def test_sparse_evaluations_give_no_asterisk(every, is_clear):
         ("iterations_to_distance_0.1", "a cost begins with one of"),
         ("test_loss", "needs a test set"),
         ("bytes_sent", "no direction.*bytes_to_"),
-        ("nonzeros", "unknown whether higher or lower"),
+        ("radius_share", "unknown whether higher or lower"),
     ],
 )
 def test_mistakes_are_refused_before_training(name, message):

@@ -254,8 +254,13 @@ def export(
             typer.echo(f"{records}: {output}")
         if folder is not None:
             results, matches = _find_runs(directory, run)
-            selected = matches[0] if len(matches) == 1 else replace(results, runs=matches).best()
+            selected = matches[0]
+            reason = "as the only matching run"
+            if len(matches) > 1:
+                selected, metric = replace(results, runs=matches)._choose_best()
+                reason = f"by {metric}"
             typer.echo(f"run: {selected.directory}")
+            typer.echo(make_printable(f"chosen {reason}"))
             written = selected.export(folder, node, merged=merged, best=best)
             typer.echo(f"{'adapter' if (written / 'adapter_config.json').exists() else 'model'}: {written}")
 
@@ -270,9 +275,7 @@ def compare(
     b: Annotated[Path, typer.Argument(help="Experiment or workflow directory to compare with A.")],
     metric: Annotated[
         str | None,
-        typer.Option(
-            help="Metric to compare, e.g. test_accuracy. Default: rank_by, or else the first main metric in both."
-        ),
+        typer.Option(help="Any metric of `table`. Default: the quantity of both headlines, or else the main metric."),
     ] = None,
     json_: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     fail_on_regression: Annotated[
@@ -282,7 +285,10 @@ def compare(
             help="Exit with code 1 if a cell is worse or missing in B, or nothing can be tested.",
         ),
     ] = False,
-    tolerance: Annotated[float, typer.Option(min=0, help="Allowed regression per cell.")] = 0.0,
+    tolerance: Annotated[
+        float | None,
+        typer.Option(min=0, help="Allowed regression per cell: in --metric, rank_by, or else the main metric."),
+    ] = None,
     allow_subset: Annotated[
         bool, typer.Option("--allow-subset", help="Let B pass if its cells are a subset of the cells of A.")
     ] = False,
@@ -305,8 +311,8 @@ def compare(
         exit_with_error("--allow-subset has no effect without --fail-on-regression")
     with exit_on_error(FileNotFoundError, ValueError):
         first, second = load(a), load(b)
-        metric = _choose_metric(first, second, metric)
-        compared = compare_experiments(first, second, metric, tolerance, allow_subset=allow_subset)
+        chosen = _choose_metric(first, second, metric, has_tolerance=tolerance is not None)
+        compared = compare_experiments(first, second, chosen, tolerance or 0.0, allow_subset=allow_subset)
     if fail_on_regression and any(pair.mode is None for pair in compared.pairs):
         exit_with_error(f"--fail-on-regression: {format_unknown_mode(compared.metric)}")
     if not compared.pairs:
@@ -318,6 +324,8 @@ def compare(
         typer.echo(json.dumps(compared.as_json(), indent=2))
     else:
         _print_comparison(compared, name_metric(compared.metric, [*first.runs, *second.runs]))
+        if metric is None and (decline := _describe_headline_decline(first, second, chosen)):
+            print_plain(make_console(), decline)
         if fail_on_regression and compared.failure:
             typer.echo(f"--fail-on-regression: {compared.failure}", err=True)
     raise typer.Exit(FAILED if fail_on_regression and compared.failure else 0)
@@ -332,30 +340,35 @@ def _describe_settings(a: Results, b: Results) -> list[str]:
     return [f"{path}: {first.format_values(path)} in A, {second.format_values(path)} in B" for path in paths]
 
 
-def _choose_metric(a: Results, b: Results, metric: str | None) -> str:
+def _choose_metric(a: Results, b: Results, metric: str | None, *, has_tolerance: bool = False) -> str:
     """The metric to compare.
 
     Raises:
         ValueError: naming the available metrics, if `metric` is not one of both experiments.
     """
-    from gossipsim.results.cells import find_rank_by
-    from gossipsim.results.lead import choose_lead, choose_primary_metric
-    from gossipsim.results.recorded_run import is_isolated
-    from gossipsim.results.run_metrics import find_metric
+    from gossipsim.results.comparison import choose_compared_metric, resolve_compared_metric
 
-    common = [name for name in a.metrics if name in b.metrics]
-    rank_by = find_rank_by(a.cells)
-    if metric is None and rank_by is not None and rank_by == find_rank_by(b.cells):
-        metric = choose_lead(a.winners.cells or a.cells).scores[0]  # the target's metric, if no cell reaches it
-    selected = metric or choose_primary_metric(common, b.runs)
-    if metric is None and any(map(is_isolated, b.runs)) and f"local_{selected}_mean" in common:
-        selected = f"local_{selected}_mean"  # no isolated node has the averaged model
+    selected = metric or choose_compared_metric(a, b, has_tolerance=has_tolerance)
     try:
-        find_metric(selected or "", a.runs)
-        return find_metric(selected or "", b.runs).name
+        return resolve_compared_metric(a, b, selected or "")
     except ValueError:
+        common = [name for name in a.metrics if name in b.metrics]
         available = ", ".join(common) or "none"
         raise ValueError(f"--metric {metric}: not recorded in both experiments; available: {available}") from None
+
+
+def _describe_headline_decline(a: Results, b: Results, compared_metric: str) -> str:
+    """A line if the headline's quantity has declined, and the table shows another metric; otherwise ""."""
+    from gossipsim.results.comparison import compare_experiments, find_headline_metric
+
+    metric = find_headline_metric(a, b)
+    if metric is None or metric == compared_metric:
+        return ""
+    pairs = compare_experiments(a, b, metric).pairs
+    count = sum(pair.worse or (pair.declined and not pair.unchanged) for pair in pairs)
+    if not count:
+        return ""
+    return f"the headline's quantity has declined in {count} of {len(pairs)} cells; --metric {metric} tests it"
 
 
 def _print_comparison(compared: ExperimentComparison, title: str) -> None:
