@@ -1,5 +1,6 @@
 """The sentences about the lead of one cell, the doubt about it, and the effect of each swept setting."""
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -15,6 +16,8 @@ from gossipsim.results.rivals import METHODS, compares_topologies, get_contest_m
 from gossipsim.results.statistics import Comparison
 
 _FEW_SEEDS = 5  # with fewer, an interval reaches more than three standard errors to each side
+_MAX_DIGITS = 6  # on either side of the point; longer numbers are easier to read with an exponent
+_ROUGH_FACTOR = 1000  # from here on, a factor is rounded to three digits
 
 _REASONS: dict[Reason, str] = {
     "equal": "their means are equal",
@@ -63,36 +66,46 @@ class Gap:
     def factor(self) -> float | None:
         return self.comparison.factor or self.ratio
 
+    @property
+    def amount(self) -> float:
+        return self.factor or self.size
+
     def describe(self, verb: str) -> str:
         """Such as "tracking beats gossip by 4.2 points (ring; 95% interval: 1.1 to 7.3)"."""
-        text = f"{self.better} {verb} {self.worse} by {self.format_size()}"
         remarks = [self.margin.context] if self.margin.context else []
-        low, high = self.comparison.low, self.comparison.high
+        ends = self.comparison.low, self.comparison.high
         if self.comparison.factor_low is not None:
-            low, high = self.comparison.factor_low, self.comparison.factor_high
-        if low is not None and high is not None:
-            remarks.append(f"95% interval: {self._format(low)} to {self._format(high)}")
+            ends = self.comparison.factor_low, self.comparison.factor_high
+        amount, *interval = self.format_beside(*(end for end in ends if end is not None))
+        if interval:
+            remarks.append(f"95% interval: {' to '.join(interval)}")
+        text = f"{self.better} {verb} {self.worse} by {self.add_unit(amount)}"
         return f"{text} ({'; '.join(remarks)})" if remarks else text
 
     def format_size(self) -> str:
         """Such as "4.2 points" or "a factor of 1,200"."""
+        return self.add_unit(*self.format_beside())
+
+    def add_unit(self, amount: str) -> str:
         if self.factor is not None:
-            return f"a factor of {self.format_amount()}"
-        text = self._format(self.size)
+            return f"a factor of {amount}"
+        return f"{amount} points" if self.in_points else amount
+
+    def format_beside(self, *others: float) -> list[str]:
+        """Its amount and the other numbers of its sentence, with the decimals that the smallest one needs."""
+        values = [value * (100 if self.in_points else 1) for value in (self.amount, *others)]
+        sizes = [abs(value) for value in values if value]
+        first_digit = -math.floor(math.log10(min(sizes)))
+        decimals = min(max(first_digit + 2, 0), _MAX_DIGITS)
         if self.in_points:
-            text += " point" if text == "1" else " points"
-        return text
-
-    def format_amount(self) -> str:
-        """The number in :meth:`format_size`."""
-        if self.factor is not None and 1 < self.factor < 1.005:  # three digits would print it as 1
-            return f"{1 + float(f'{self.factor - 1:.1g}'):.15g}"
-        return self._format(self.factor or self.size)
-
-    def _format(self, value: float) -> str:
-        scale = 100 if self.in_points else 1
-        rounded = float(f"{scale * abs(value):.3g}")
-        return "−" * (value < 0) + f"{rounded:,g}"
+            decimals = 1 if first_digit <= 0 else max(2, first_digit)
+        elif self.factor is not None and 1 < self.factor < 1.005:  # three digits would print it as 1
+            decimals = -math.floor(math.log10(self.factor - 1))
+        elif first_digit >= _MAX_DIGITS or max(sizes) >= (_ROUGH_FACTOR if self.factor else 10**_MAX_DIGITS):
+            return ["−" * (value < 0) + f"{float(f'{abs(value):.3g}'):,g}" for value in values]
+        while decimals > int(self.in_points) and all(f"{value:.{decimals}f}".endswith("0") for value in values):
+            decimals -= 1
+        return [f"{value:,.{decimals}f}".replace("-", "−") for value in values]
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""The sentences of a headline. The opening selects two cells to state, and their ranking has the verdict."""
+"""The sentences of a headline. Each states one comparison of two cells."""
 
 import itertools
 import math
@@ -48,6 +48,16 @@ _STALLED_CHANGE = 0.1  # at the slowest usual rate, 1/sqrt(k), an error falls by
 
 
 @dataclass(frozen=True)
+class Duel:
+    """The comparison in a sentence. Its `gap` is None if the cells are level, or if only the best one has arrived."""
+
+    best: Cell
+    rival: Cell
+    gap: Gap | None
+    doubt: Doubt | None
+
+
+@dataclass(frozen=True)
 class Standing:
     """The rivals under one `condition`, such as "nodes=64"; it is "" if there is only one.
 
@@ -57,7 +67,6 @@ class Standing:
         single_nodes: The baselines that are stated, but do not compete.
         cut: The cost at which curves of different lengths were cut, such as "8 s"; otherwise "".
         position: The place of the condition in tables.
-        states_chance: False if the sentence about all conditions says which leads may be chance.
     """
 
     opening: Opening
@@ -68,7 +77,6 @@ class Standing:
     single_nodes: Sequence[ReferenceCell]
     cut: str
     position: int
-    states_chance: bool = True
 
     @property
     def metric(self) -> str:
@@ -79,11 +87,15 @@ class Standing:
         return has_one_node(self.ranking.best.runs[0])
 
     @cached_property
-    def rival(self) -> Cell | None:
-        """The cell beside which the best one is stated."""
-        best, *others = self.ranking.ranked
-        if not others:
+    def duel(self) -> Duel | None:
+        """The best cell against its rival; None if nothing is compared."""
+        if len(self.ranking.ranked) < 2 or not self.ranking.has_direction:
             return None
+        rival = self._choose_rival()
+        return Duel(self.ranking.best, rival, self._measure_gap(rival), self.ranking.find_doubt(rival))
+
+    def _choose_rival(self) -> Cell:
+        best, *others = self.ranking.ranked
         if self.opening.kind == "trade" and (cheaper := self._choose_cheaper()):
             return cheaper
         methods = [key for path, key in self.settings.items() if path in METHODS]
@@ -91,9 +103,7 @@ class Standing:
         of_other_methods = [cell for cell in of_other_lines if locate_cell(cell, methods) != locate_cell(best, methods)]
         if best.coordinates.graph_replacement:  # a baseline is there to be compared with the graphs
             of_other_methods.sort(key=lambda cell: bool(cell.coordinates.graph_replacement))
-        # Along a single line, the neighbor of the best cell would not show how much the setting matters.
-        comparable = list(filter(self.ranking.has_arrived, others)) or others
-        return next(iter(of_other_methods or of_other_lines), comparable[-1])
+        return (of_other_methods or of_other_lines or others)[0]
 
     def _choose_cheaper(self) -> Cell | None:
         """The cheapest cell that is close to the best, or else the best of the cheaper ones."""
@@ -118,50 +128,60 @@ class Standing:
         return max(means) - min(means)
 
     def describe(self) -> str:
-        """The best cell beside its rival: the size of their difference, their costs, and then any doubt."""
+        """The duel with its verdict, and then the sentences about other cells."""
         if not self.ranking.has_direction:
             return self._describe_range()
         race = self.ranking.race
-        sentences = [self._describe_race(race) if race else self._describe_values(), self._describe_span()]
+        claim = self._describe_race(race) if race else self._describe_values()
+        doubt = self.duel.doubt if self.duel else None
+        if doubt and self._needs_words(doubt):
+            claim += f", but {explain_doubt(doubt)}"
+        sentences = [f"{claim}.", *self._describe_third_cells()]
+        if race and (behind := self._first_behind):
+            sentences.append(f"{self._name(behind)} {self._describe_miss(behind, race)}.")
+        if span := self._span:
+            worst = self._name(span.margin.worse)
+            noun = "results" if self.axis else "graphs"
+            sentences.append(f"From best to worst ({worst}), the {noun} span {span.format_size()}.")
         if missed := self.ranking.missed_race:
             sentences.insert(0, f"No cell {describe_reaching(missed, self.ranking.cells)}.")
-        return " ".join(filter(None, sentences))
+        return " ".join(sentences)
 
     def _describe_values(self) -> str:
-        best = self.ranking.best
-        rival = self.rival
-        subject = self._name_at_best(best)
-        cost = self._choose_cost([best, rival or best])
-        value = self._format(best, cost)
+        duel = self.duel
+        cells = [duel.best, duel.rival] if duel else [self.ranking.best]
+        names = list(map(self._name_at_best, cells))
+        cost = self._choose_cost(cells)
+        values = [self._format(cell, cost) for cell in cells]
         within = f" within {self.limit}" if self.limit else ""
         if is_cost(self.metric):
-            text = f"{subject} reaches the target after {value}"
-            if rival is not None:
-                text += f", against {self._format(rival)} with {self._name_at_best(rival)}"
-        elif rival is None:
-            text = f"{subject} reaches {value}{within}"
-        else:
-            text = f"{subject} {self._describe_gap(rival)}{within}: {value} against {self._format(rival, cost)}"
-        return f"{text}{self._describe_doubt()}."
+            against = f", against {values[1]} with {names[1]}" if duel else ""
+            return f"{names[0]} reaches the target after {values[0]}{against}"
+        if duel is None:
+            return f"{names[0]} reaches {values[0]}{within}"
+        if duel.gap is None:
+            return f"{names[0]} is level with {names[1]}{within}: {values[0]} against {values[1]}"
+        size = duel.gap.format_size()
+        if not (duel.gap.factor or self.ranking.measures_error or get_metric(cells, self.metric).field in COUNTERS):
+            amount, *means = duel.gap.format_beside(*(get_ranking_mean(cell, self.metric) or 0.0 for cell in cells))
+            size = duel.gap.add_unit(amount)
+            unit = "%" if duel.gap.in_points else ""
+            values = [self._format(cell, cost, mean + unit) for cell, mean in zip(cells, means, strict=True)]
+        return f"{names[0]} leads {names[1]} by {size}{within}: {values[0]} against {values[1]}"
 
     def _describe_race(self, race: Race) -> str:
-        """Such as "EXTRA reaches 1e-10 with 77 kB in 60 steps; tracking needs 307 kB in 120. DGD stays at 7e-4.\""""
+        """Such as "EXTRA reaches 1e-10 with 77 kB in 60 steps; tracking needs 307 kB in 120"."""
         best = self.ranking.best
         preposition = {"bytes": "with", "steps": "in"}.get(race.unit, "after")
-        result = f"{self.name_accuracy()} {preposition} {_format_speed(best, race)}"
         behind = self._first_behind
         verb = "converges, and reaches" if behind and _passes_without_converging(behind, race) else "reaches"
-        text = f"{self._name_at_best(best)} {verb} {result}"
-        if self.rival is not None and self.ranking.is_best(self.rival):
-            tied = list(filter(self.ranking.is_best, self.ranking.ranked))
-            text = f"{self._list_names(tied)} tie: each {verb} {result}"
-        elif self.rival is not None and self.ranking.has_arrived(self.rival):
-            speed = _format_speed(self.rival, race)
-            text += f"; {self._name_at_best(self.rival)} needs {speed.removesuffix(' steps')}"
-        text += f"{self._describe_doubt()}."
-        if behind is None:
-            return text
-        return f"{text} {self._name(behind)} {self._describe_miss(behind, race)}."
+        result = f"{verb} {self.name_accuracy()} {preposition} {_format_speed(best, race)}"
+        if self.duel is None or not self.ranking.has_arrived(self.duel.rival):
+            return f"{self._name_at_best(best)} {result}"
+        if self.ranking.is_best(self.duel.rival):
+            return f"{self._list_names([best, self.duel.rival])} tie: each {result}"
+        speed = _format_speed(self.duel.rival, race).removesuffix(" steps")
+        return f"{self._name_at_best(best)} {result}; {self._name_at_best(self.duel.rival)} needs {speed}"
 
     def _describe_miss(self, cell: Cell, race: Race) -> str:
         """How a cell without a cost ends."""
@@ -179,18 +199,13 @@ class Standing:
 
     @cached_property
     def _span(self) -> Gap | None:
-        """In a sweep of graphs, the lead over the worst one, unless that is the rival."""
-        worst = self.ranking.ranked[-1]
-        if worst is self.rival or list(self.settings) != [TOPOLOGY] or self.axis:
+        """Along a single line or among graphs, the lead over the worst cell, unless that is the rival."""
+        ranked = self.ranking.ranked
+        if self.axis and len(set(map(self._name_line, ranked))) == 1:
+            ranked = list(filter(self.ranking.has_arrived, ranked)) or ranked
+        elif self.axis or list(self.settings) != [TOPOLOGY] or not compares_topologies(self.ranking.cells):
             return None
-        return self._measure_gap(worst) if compares_topologies(self.ranking.cells) else None
-
-    def _describe_span(self) -> str:
-        if self._span is None:
-            return ""
-        return (
-            f"From best to worst ({self._name(self._span.margin.worse)}), the graphs span {self._span.format_size()}."
-        )
+        return self._measure_gap(ranked[-1]) if self.duel and ranked[-1] is not self.duel.rival else None
 
     @cached_property
     def _first_behind(self) -> Cell | None:
@@ -213,16 +228,6 @@ class Standing:
         """The metric that separates the best cells."""
         return self.ranking.race.cost if self.ranking.race else self.metric
 
-    def _describe_gap(self, rival: Cell) -> str:
-        if self.gap is None:
-            return f"is level with {self._name_at_best(rival)}"
-        return f"leads {self._name_at_best(rival)} by {self.gap.format_size()}"
-
-    @cached_property
-    def gap(self) -> Gap | None:
-        """The lead of the best cell over its :attr:`rival`; None if they are level, or only one has arrived."""
-        return None if self.rival is None else self._measure_gap(self.rival)
-
     def _measure_gap(self, other: Cell) -> Gap | None:
         metric = self.ranking_metric
         if other.is_biased(metric) or (self.ranking.race and not self.ranking.has_arrived(other)):
@@ -237,26 +242,14 @@ class Standing:
     @property
     def has_lead(self) -> bool:
         """Whether one method is the best, and ahead of its rival."""
-        if len(self.list_winners()) > 1:
+        if self.duel is None or len(self.list_winners()) > 1:
             return False
-        return self.gap is not None or (self.rival is not None and self.rival is self._first_behind)
+        return self.duel.gap is not None or self.duel.rival is self._first_behind
 
     @property
-    def has_one_seed(self) -> bool:
-        return len(self.ranking.best.complete) == 1
-
-    @property
-    def is_significant(self) -> bool:
-        """Whether its sentence states a lead without a doubt."""
-        return self.has_lead and self.ranking.is_clear_beyond(self._best_line)
-
-    @cached_property
-    def _best_line(self) -> list[Cell]:
-        """The cells on the line of the best cell, if the figure compares lines."""
-        if not self._compares_lines:
-            return []
-        line = self._name_line(self.ranking.best)
-        return [cell for cell in self.ranking.cells if self._name_line(cell) == line]
+    def is_error_of_one_seed(self) -> bool:
+        """Convex problems are often deterministic, so the headline only mentions their single seed."""
+        return self.ranking.measures_error and len(self.ranking.best.complete) == 1
 
     def name_method(self, cell: Cell) -> str:
         """The name of a cell that recurs under other conditions: its line, if several are compared."""
@@ -269,74 +262,54 @@ class Standing:
         best = [cell for cell in self.ranking.ranked if self.ranking.is_best(cell)] or [self.ranking.best]
         return sorted(set(map(self.name_method, best)))
 
-    @cached_property
-    def _doubts(self) -> list[Doubt]:
-        """The doubts that no other part of the headline states."""
-        ranking = self.ranking
-        if self.rival is None or ranking.is_best(self.rival) or not ranking.has_direction:
-            return []
-        doubts = ranking.list_doubts_beyond(self._best_line)
-        if ranking.measures_error and self.has_one_seed:  # the headline says that once
-            doubts = [doubt for doubt in doubts if doubt.reason in ("equal", "sparse evaluations")]
-        return [doubt for doubt in doubts if not self._is_said_elsewhere(doubt)]
-
-    def _is_said_elsewhere(self, doubt: Doubt) -> bool:
-        if doubt.reason in ("chance", "one seed"):
-            return not self.states_chance
+    def _needs_words(self, doubt: Doubt) -> bool:
+        """False if the stated values already show the doubt."""
         if doubt.reason in ("some seeds reach", "some seeds converge"):
-            return doubt.cell is self._first_behind
-        return doubt.reason == "equal" and doubt.cell is self.rival  # the sentence has both costs and their steps
+            return doubt.cell is not self._first_behind
+        return doubt.reason != "equal" and not (doubt.reason == "one seed" and self.is_error_of_one_seed)
 
-    def list_stated(self) -> list[str]:
+    def _describe_third_cells(self) -> Iterator[str]:
+        """The cells besides the rival that the best one is not shown to beat. With one seed, it beats none."""
+        doubts = [doubt for doubt in self.ranking.doubts if self.duel and doubt.cell is not self.duel.rival]
+        if level := [doubt.cell for doubt in doubts if doubt.reason == "equal"]:
+            yield f"The best is level with {self._list_names(level)}."
+        uncertain = [doubt.cell for doubt in filter(self._needs_words, doubts)]
+        if uncertain and len(self.ranking.best.complete) > 1:
+            yield f"The lead is uncertain against {self._list_names(uncertain)}."
+
+    def list_stated(self) -> Iterator[str]:
         """The cost and the reason of the doubt that its sentence states. They need no caveat."""
-        if self.rival is None or not self.ranking.has_direction:
-            return []
-        stated: list[str] = [doubt.reason for doubt in self._doubts if doubt.cell is self.rival]
+        if self.duel is None:
+            return
+        if self.duel.doubt:
+            yield self.duel.doubt.reason
         if is_cost(self.ranking_metric):
-            stated.append(get_metric(self.ranking.cells, self.ranking_metric).field)
-        elif cost := self._choose_cost([self.ranking.best, self.rival]):
-            stated.append(cost)
-        return stated
-
-    def _describe_doubt(self) -> str:
-        """The doubt about the stated gap, or else about the closest other one; "" if there is none."""
-        ranking = self.ranking
-        doubts = self._doubts
-        if not doubts:
-            return ""
-        closest = doubts[0].cell
-        about_rival = [explain_doubt(doubt) for doubt in doubts if doubt.cell is self.rival]
-        if ranking.is_best(closest):
-            return f", but {', and '.join([*about_rival, f'it is level with {self._name(closest)}'])}"
-        if about_rival:
-            return f", but {about_rival[0]}"
-        return f", but its lead over {self._name(closest)} is uncertain"
+            yield get_metric(self.ranking.cells, self.ranking_metric).field
+        elif cost := self._choose_cost([self.duel.best, self.duel.rival]):
+            yield cost
 
     def list_details(self) -> Iterator[str]:
-        """Further cells of the figure, and those that may be as good as the best."""
+        """Further values and cells of the figure."""
         ranking = self.ranking
         if not ranking.has_direction:
             return
         best = ranking.best
-        if ranking.race is not None and self.gap is not None and self.gap.factor is not None:
-            yield f"The costs differ by {self.gap.format_size()}."
-        if self.rival is not None and (self.opening.over == "spectral_gap" or list(self.settings) == [TOPOLOGY]):
-            first, second = (cell.statistics("spectral_gap")[0] for cell in (best, self.rival))
+        rival = self.duel.rival if self.duel else best
+        pair = self._list_names([best, rival])
+        if ranking.race and self.duel and self.duel.gap and self.duel.gap.factor:
+            yield f"The costs of {pair} differ by {self.duel.gap.format_size()}."
+        if self.opening.over == "spectral_gap" or list(self.settings) == [TOPOLOGY]:
+            first, second = (cell.statistics("spectral_gap")[0] for cell in (best, rival))
             if first is not None and second is not None and first != second:
-                owners = f"The spectral gaps of {self._list_names([best, self.rival])}"
-                yield f"{owners if self._span else 'Their spectral gaps'} are {first:.2g} and {second:.2g}."
+                yield f"The spectral gaps of {pair} are {first:.2g} and {second:.2g}."
         further = [(single.name, single.cell) for single in self.single_nodes if single.fits(best)][:MAX_NAMES]
-        unnamed = [cell for cell in ranking.ranked[1:] if cell is not self.rival and cell is not self._first_behind]
+        unnamed = [cell for cell in ranking.ranked[1:] if cell is not rival and cell is not self._first_behind]
         further += [
             (self._name(cell), cell) for cell in unnamed[-1:] if not ranking.has_arrived(cell) and not self._span
         ]
         if further:
             cost = self._choose_cost([best, *(cell for _, cell in further)])
             yield f"For comparison: {'; '.join(f'{self._format(cell, cost)} with {name}' for name, cell in further)}."
-        close = [cell for cell in ranking.undecided if cell is not self.rival]
-        is_named = len(close) == len(self._doubts) == 1 and close[0] is self._doubts[0].cell
-        if close and not is_named:
-            yield f"Not shown to be worse than the best: {self._list_names(close)}."
         missing = [cell for cell in ranking.cells if cell.is_biased(self.metric)]
         if missing and is_cost(self.metric):
             yield f"Not every seed reaches the target with {self._list_names(missing)}."
@@ -362,8 +335,8 @@ class Standing:
             return None
         return self.ranking.choose_stated_cost(cells)
 
-    def _format(self, cell: Cell, cost: str | None = None) -> str:
-        value = format_mean(cell, self.metric, self.opening.cells)
+    def _format(self, cell: Cell, cost: str | None = None, value: str = "") -> str:
+        value = value or format_mean(cell, self.metric, self.opening.cells)
         if cost is None or not cell.statistics(cost)[0]:
             return value
         return f"{value} {format_price(cell, cost)}"
@@ -469,6 +442,8 @@ def list_standings(opening: Opening, contest: Contest) -> list[Standing]:
             ranking = whole.cut_at_common_cost(opening.over)
         cut = "" if ranking.cut is None else format_cost(ranking.cut, opening.over)
         names, axis = _choose_names(opening, ranking.cells, styles, parts)
+        if condition:  # a winner is recognized by its name, whose parts need the same order under each condition
+            names = {path: names[path] for path in (*settings, *names) if path in names}
         references = [] if any(has_one_node(cell.runs[0]) for cell in whole.cells) else single_nodes
         if ranking.ranked:
             standings.append(Standing(opening, condition, ranking, names, axis, references, cut, position))

@@ -9,6 +9,7 @@ from gossipsim.results.batch_sizes import list_unequal_batch_sizes
 from gossipsim.results.budgets import find_budget_counter, leaves_budget_unspent, read_budget
 from gossipsim.results.cell_names import name_lines
 from gossipsim.results.cells import Cell, build_grid, divides_test_set, find_rank_by, get_metric, get_ranking_mode
+from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.differences import list_disparities
 from gossipsim.results.lead import choose_wide_cost
 from gossipsim.results.metrics import COST_COUNTERS, RELATIVE, format_label, is_error
@@ -221,6 +222,10 @@ def _explain_disparities(cells: Sequence[Cell], metrics: Collection[str]) -> str
         visible.append("bytes_sent" if cost.unit == "bits" else COST_COUNTERS[cost.unit])
     if counter := find_budget_counter(cells):  # whole rounds never fill it exactly, and a large gap has its own caveat
         visible.append(counter)
+    omitted = [*visible, "within_round", "last round"]  # these two have their own caveats
+    replacements = {cell.coordinates.graph_replacement for cell in cells}
+    if TOPOLOGY in build_grid(cells).varying or replacements <= {None, "no links"}:  # the sweep is about the network
+        omitted.append("network")
     widest: dict[str, tuple[_Value, _Value]] = {}
     for rivals in group_rivals(cells).values():
         for name, (low, high) in _find_extremes(rivals, visible):
@@ -229,7 +234,7 @@ def _explain_disparities(cells: Sequence[Cell], metrics: Collection[str]) -> str
     parts = []
     named: set[str] = set()
     for name, (low, high) in widest.items():
-        if name in (*visible, "within_round", "last round"):  # which have their own caveats
+        if name in omitted:
             continue
         if len(named | {low.cell, high.cell}) > _MAX_NAMED_CELLS:
             parts.append(f"{name} from {low.text} to {high.text}")

@@ -158,23 +158,7 @@ class Ranking:
         """The cells with a value that the best one is not shown to beat, each with the reason. The closest is first."""
         with_values = [cell for cell in self.cells if cell.values(self.final_metric)]
         unranked = [cell for cell in with_values if cell.is_biased(self.final_metric) or self._is_negative(cell)]
-        return list(filter(None, map(self._find_doubt, (*self.ranked[1:], *unranked))))
-
-    def list_doubts_beyond(self, line: Collection[Cell]) -> list[Doubt]:
-        """The doubts about rivals on other lines. A line may lead even if its best point is uncertain."""
-        on_line = set(map(id, line))
-        return [doubt for doubt in self.doubts if id(doubt.cell) not in on_line]
-
-    def is_clear_beyond(self, line: Collection[Cell]) -> bool:
-        """Whether the best cell significantly beats each rival that is not on its line."""
-        return len(self.best.complete) > 1 and not self.list_doubts_beyond(line)
-
-    @property
-    def undecided(self) -> list[Cell]:
-        """The cells of the :attr:`doubts` that a test could not separate from the best one."""
-        tested = [doubt.cell for doubt in self.doubts if doubt.reason not in ("negative error", "evaluation batches")]
-        gaps = [(cell, self._compare_with_best(cell)) for cell in tested]
-        return [cell for cell, gap in gaps if gap is not None and gap.p is not None]
+        return list(filter(None, map(self.find_doubt, (*self.ranked[1:], *unranked))))
 
     @cached_property
     def is_clear(self) -> bool:
@@ -184,7 +168,8 @@ class Ranking:
     def _is_negative(self, cell: Cell) -> bool:
         return has_negative_error(cell.complete, self.metric)
 
-    def _find_doubt(self, cell: Cell) -> Doubt | None:
+    def find_doubt(self, cell: Cell) -> Doubt | None:
+        """Why the best cell is not shown to beat this one; None if it is."""
         if self._is_negative(cell):
             return Doubt(cell, "negative error")
         if self.is_best(cell):

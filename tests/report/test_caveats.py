@@ -58,7 +58,7 @@ def test_headline_states_the_real_costs_of_an_unspent_budget():
     trainer = BUDGET | {"steps": 20}
     results = make_results(make_method(GOSSIP, trainer, 0.8, 8.4e5), make_method(DIRECT, trainer, 0.9, 2.9e6))
     (section,) = _build_sections(results, [], {}, None)
-    assert "10 points: 90.0% for 2.9 MB against 80.0% for 840 kB" in section.headline.finding
+    assert "10.0 points: 90.0% for 2.9 MB against 80.0% for 840 kB" in section.headline.finding
     assert section.explorer.axes[0] == "bytes_sent"
 
 

@@ -41,7 +41,7 @@ def test_report_states_the_largest_significant_difference_with_its_interval(tmp_
     text = build_headline(tmp_path, ACCURACIES | {("star", "gossip"): (0.10, 0.89, 0.88)})
     low, high = stats.ttest_rel(ACCURACIES["ring", "tracking"], ACCURACIES["ring", "gossip"]).confidence_interval()
     assert "3 seeds gossip on complete is level with tracking on complete: 91.0% against 91.0%." in text
-    assert f"by 19 points (ring; 95% interval: {100 * low:.3g} to {100 * high:.3g})." in text
+    assert f"by 19.0 points (ring; 95% interval: {100 * low:.1f} to {100 * high:.1f})." in text
     assert "Larger, but less certain: tracking leads gossip by 26.7 points (star; 95% interval: −" in text
 
 
@@ -55,9 +55,9 @@ def test_headline_begins_with_the_methods(tmp_path: Path, by_graph: float, by_me
     }
     text = build_headline(tmp_path, accuracies, seeds=1)
     assert text.startswith(
-        f"digits · M · SGD · 1 seed tracking on star leads gossip on star by {100 * by_method:g} points"
+        f"digits · M · SGD · 1 seed tracking on star leads gossip on star by {100 * by_method:.1f} points"
     )
-    assert f"topology: star leads ring by {100 * by_graph:g} points" in text
+    assert f"topology: star leads ring by {100 * by_graph:.1f} points" in text
 
 
 @pytest.mark.slow
@@ -88,8 +88,8 @@ def test_equal_differences_of_all_seeds_are_not_taken_for_certainty(tmp_path: Pa
     accuracies = {("ring", "a"): (0.90, 0.92, 0.94), ("ring", "b"): (0.91, 0.93, 0.95)}
     _, high = stats.ttest_ind(*reversed(accuracies.values()), equal_var=False).confidence_interval()
     text = build_headline(tmp_path, accuracies)
-    assert "b leads a by 1 point: 93.0% against 92.0%, but 3 seeds are too few to be sure." in text
-    assert f"to {100 * high:.3g})" in text
+    assert "b leads a by 1.0 points: 93.0% against 92.0%, but 3 seeds are too few to be sure." in text
+    assert f"to {100 * high:.1f})" in text
 
 
 @pytest.mark.slow

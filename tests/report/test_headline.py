@@ -65,11 +65,14 @@ def test_conditions_that_miss_the_target_keep_their_place():
     assert list(dict(headline.conditions)) == ["star", "ring"]
 
 
-def test_cost_over_a_number_states_the_slowest_cell_that_has_one():
+def test_cost_over_a_number_spans_to_the_slowest_cell_that_has_one():
     rates = {2: 0.999, 4: 0.9, 8: 0.7, 16: 0.5}
     runs = [make_decay(str(nodes), rate, swept={"network.nodes": nodes}) for nodes, rate in rates.items()]
     finding = read_headline(rank(STEPS, *runs)).finding
-    assert finding == "nodes=16 reaches 1e-6 in 10 steps; nodes=4 needs 70. nodes=2 ends at 0.45."
+    assert finding == (
+        "nodes=16 reaches 1e-6 in 10 steps; nodes=8 needs 20. nodes=2 ends at 0.45. "
+        "From best to worst (nodes=4), the results span a factor of 7."
+    )
 
 
 def test_single_cell_states_its_cost():
@@ -93,7 +96,7 @@ def test_sweep_of_graphs_has_its_span():
     floors = {"complete": 0.1, "star": 0.11, "ring": 0.3}
     runs = [score(graph, 0.5, floor=floor, swept={GRAPH: graph}) for graph, floor in floors.items()]
     finding = read_headline(rank("test_accuracy", *runs)).finding
-    assert finding.endswith("From best to worst (ring), the graphs span 20 points.")
+    assert finding.endswith("From best to worst (ring), the graphs span 20.0 points.")
 
 
 def test_setup_has_only_what_is_fixed():

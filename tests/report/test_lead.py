@@ -43,7 +43,7 @@ def test_nodes_that_end_apart_come_first_in_every_view():
     for text in (repr(results), results.to_markdown(), screen.getvalue()):
         assert text.index("nodes' models") < text.index("averaged model")
         assert text.index("0.32") < text.index("0.78")
-    assert read_headline(*results.runs).finding.startswith("complete leads ring by 45 points: 77.0% against 32.0%")
+    assert read_headline(*results.runs).finding.startswith("complete leads ring by 45.0 points: 77.0% against 32.0%")
     with pytest.warns(gs.ExperimentWarning, match="chosen by test_accuracy"):
         assert results.best() is results.runs[0], "its default stays"
 
@@ -101,8 +101,8 @@ def test_nodes_that_were_not_evaluated_get_one_line():
     ("accuracy", "finding"),
     [
         (0.895, "complete leads ring by 0.5 points: 90.0% for 9 kB against 89.5% for 1 kB, but with one seed"),
-        (0.5, "complete leads ring by 40 points: 90.0% for 9 kB against 50.0% for 1 kB, but with one seed"),
-        (0.95, "ring leads complete by 5 points: 95.0% for 1 kB against 90.0% for 9 kB, but with one seed"),
+        (0.5, "complete leads ring by 40.0 points: 90.0% for 9 kB against 50.0% for 1 kB, but with one seed"),
+        (0.95, "ring leads complete by 5.0 points: 95.0% for 1 kB against 90.0% for 9 kB, but with one seed"),
     ],
 )
 def test_headline_states_the_trade(accuracy, finding):

@@ -93,14 +93,14 @@ def test_number_that_follows_from_the_method_is_no_axis():
 
 def test_headline_states_the_best_number_beside_its_baseline():
     headline = read_headline(sweep_radius().where(topology="ring"))
-    assert headline.finding == "SGD leads FW at its best (radius=2) by 10 points: 90.0% against 80.0%."
-    assert dict(headline.effects)["optimizer"].startswith("SGD beats FW by 40 points (radius=1;")
+    assert headline.finding == "SGD leads FW at its best (radius=2) by 10.0 points: 90.0% against 80.0%."
+    assert dict(headline.effects)["optimizer"].startswith("SGD beats FW by 40.0 points (radius=1;")
 
 
 def test_lead_over_a_number_states_unequal_costs():
     runs = make_seeds({"k": 1}, [0.9], seconds=2) + make_seeds({"k": 4}, [0.8])
     assert (
-        read_headline(make_results(*runs)).finding == "k=1 leads k=4 by 10 points: 90.0% in 2 s against 80.0% in 1 s."
+        read_headline(make_results(*runs)).finding == "k=1 leads k=4 by 10.0 points: 90.0% in 2 s against 80.0% in 1 s."
     )
 
 
@@ -132,7 +132,7 @@ def test_baseline_wins_if_only_it_reaches_the_target():
 
 def test_curves_are_compared_at_equal_cost():
     headline = read_headline(race(figures=[Figure(name="f", metric=METRIC, over="sim_time")]))
-    assert headline.finding == "ring leads complete by 20 points within 3 s: 80.0% against 60.0%."
+    assert headline.finding == "ring leads complete by 20.0 points within 3 s: 80.0% against 60.0%."
 
 
 def test_budget_has_a_panel_and_a_winner_per_network(tmp_path, saved):
@@ -143,9 +143,11 @@ def test_budget_has_a_panel_and_a_winner_per_network(tmp_path, saved):
         runs += make_seeds({"network.links": links, GRAPH: graph}, [value], spec=spec)
     results = make_results(*runs)
     headline = read_headline(results)
-    assert headline.finding.startswith("The winner changes within 1.5 s: star leads ring with fast, by 5 points; ring")
-    assert dict(headline.conditions)["slow"].startswith("ring leads star by 30 points within 1.5 s")
-    assert dict(headline.conditions)["fast"].startswith("star leads ring by 5 points")
+    assert (
+        headline.finding == "The winner changes within 1.5 s: star leads under 1 of 2 conditions; ring leads under 1."
+    )
+    assert dict(headline.conditions)["slow"].startswith("ring leads star by 30.0 points within 1.5 s")
+    assert dict(headline.conditions)["fast"].startswith("star leads ring by 5.0 points")
     list(draw_opening(tmp_path, find_opening(results), *get_looks(results), None))
     ends = [[line.get_ydata()[-1] for line in axes.lines] for axes in saved[0].axes]
     np.testing.assert_allclose(ends, [[0.8, 0.5], [0.85, 0.9]])
@@ -161,7 +163,7 @@ def test_one_node_is_a_line_beside_a_budget_of_bytes(tmp_path, saved):
         runs.append(make_run(*history, cell=str(swept), swept=swept, spec=spec))
     results = make_results(*runs)
     headline = read_headline(results)
-    assert headline.finding.startswith("star leads ring by 10 points within 700 B")
+    assert headline.finding.startswith("star leads ring by 10.0 points within 700 B")
     assert "For comparison: 90.0% with one node." in headline.details
     list(draw_opening(tmp_path, find_opening(results), *get_looks(results), None))
     assert read_levels(saved[0].axes[0]) == [0.9]

@@ -12,7 +12,7 @@ from gossipsim.report.page.render import _build_sections
 from gossipsim.report.style import Styles
 from gossipsim.report.typesetting import write_paper_tables
 from tests.progress.summary import print_summary
-from tests.report.planted import GRAPH, SCALED, plant_sweep
+from tests.report.planted import plant_sweep
 
 MARKDOWN_MARK = r"\*\*(0\.[3-8]\d*)[^|*]*\*\*(\\\*)?"
 LATEX_MARK = r"bf\{(0\.[3-8]\d*)[^&\n*]*(\*)?"
@@ -46,15 +46,8 @@ def check_tables(sweep, results):
     return expected
 
 
-def read_line(cell, point):
-    """The settings that a cell shares with its line, on which `point` is a place, such as "nodes=16" or "torus"."""
-    name, has_name, _ = point.partition("=")
-    axis = name if has_name else GRAPH
-    return {path: value for path, value in cell.settings.items() if not path.endswith(axis) and path != SCALED}
-
-
 def check_sentence(sweep, condition, sentence):
-    """Returns the mean of the cell that a sentence calls the best, and whether its planted lead is significant."""
+    """Returns the mean of the cell that a sentence calls the best."""
     claim, _, values = sentence.partition(": ")
     number, percent = re.match(r"([\d.]+)(%?)", values).groups()
     mean = round(float(number) / (100 if percent else 1), 3)
@@ -63,34 +56,33 @@ def check_sentence(sweep, condition, sentence):
     subject, verb, _ = re.split(" (leads|is level with) ", claim)
     names = [[value for value in cell.settings.values() if isinstance(value, str)] for cell in winners]
     assert any(all(name in f"{condition} {subject}" for name in own) for own in names), sentence
-    is_clear = sweep.is_clear(rivals)
     if len(winners) > 1:
-        assert "level with" in sentence or "at its best" in subject, sentence
-    if best := re.search(r"at its best \((.*?)\)", claim):
-        # A claim about lines, whatever the other cells on the winner's line do.
-        is_clear = sweep.is_clear(rivals, lambda a, b: read_line(a, best[1]) != read_line(b, best[1]))
-    if len(winners) == 1:
-        assert verb == "leads"
-        assert not (is_clear and ", but " in sentence), sentence
-        assert is_clear or ", but " in sentence or condition, sentence  # check_summary covers the conditions
-    return mean, is_clear
+        assert "level with" in sentence, sentence
+        return mean
+    assert verb == "leads"
+    number = re.search(r" against (\d+\.\d+)", values)[1]
+    rival_mean = round(float(number) / (100 if percent else 1), 3)
+    assert (", but " not in sentence) == sweep.is_clear(rivals, lambda _, cell: cell.mean == rival_mean), sentence
+    assert (not re.search(", but |is uncertain", sentence)) == sweep.is_clear(rivals), sentence
+    return mean
 
 
-def check_summary(finding, sentences, are_clear):
-    """The headline about all conditions agrees with the sentence about each, and with the planted leads."""
-    leads = [text for text in sentences.values() if " leads " in text and "level with" not in text]
-    sure = [
-        name for (name, text), is_clear in zip(sentences.items(), are_clear, strict=True) if is_clear and text in leads
-    ]
-    assert (", but " in finding) == (bool(leads) and not sure), finding
-    assert finding.endswith("lead is significant.") == (0 < len(sure) == len(leads)), finding
+def check_summary(finding, sentences):
+    """The headline about all conditions agrees with the sentence about each."""
+    leads = {name: text for name, text in sentences.items() if " leads " in text and "level with" not in text}
+    if len(leads) < len(sentences):  # test_headline_law.py covers ties
+        return
+    winners = {re.split(" at its best| leads", text)[0] for text in leads.values()}
+    assert finding.startswith("The winner changes") == (len(winners) > 1), finding
+    if len(winners) > 1:
+        return
+    sure = [name for name, text in leads.items() if ", but " not in text]
+    assert (", but " in finding) == (not sure), finding
+    assert ("lead is significant." in finding) == (len(sure) == len(leads)), finding
     if 0 < len(sure) < len(leads):
         assert all(name in finding.partition("significant only")[2] for name in sure), finding
-    if len(leads) == len(sentences):
-        winners = {re.split(" at its best| leads", text)[0] for text in leads}
-        assert finding.startswith("The winner changes") == (len(winners) > 1), finding
-        largest = max(float(re.search(r" by ([\d.]+)", text)[1]) for text in leads)
-        assert f"{largest:g}" in finding
+    largest = max(float(re.search(r" by ([\d.]+)", text)[1]) for text in leads.values())
+    assert f"{largest:g}" in finding
 
 
 def check_report(sweep, results, marks):
@@ -101,14 +93,13 @@ def check_report(sweep, results, marks):
         best = [entry for metric, entry in entries if metric == sweep.metric and entry and entry.mark == "best"]
         assert {(round(entry.summary.mean, 3), entry.significant) for entry in best} == marks
     headline = section.headline
-    sentences = {condition: re.split(r"(?<=\.) (?=[A-Z])", text)[0] for condition, text in headline.conditions}
-    checked = [check_sentence(sweep, *pair) for pair in (sentences or {"": headline.finding}).items()]
-    means, are_clear = zip(*checked, strict=True)
+    sentences = dict(headline.conditions)
+    means = [check_sentence(sweep, *pair) for pair in (sentences or {"": headline.finding}).items()]
     if sentences:
-        check_summary(headline.finding, sentences, are_clear)
+        check_summary(headline.finding, sentences)
     assert sorted(means) == sorted(mean for mean, _ in marks)
     if sweep.figure_axis and sweep.shape != "graphs":
-        assert {"SGD", "FW"} <= set(re.findall(r"\w+", headline.finding))
+        assert {"SGD", "FW"} <= set(re.findall(r"\w+", " ".join([headline.finding, *sentences.values()])))
     return frozenset(means)
 
 

@@ -41,7 +41,9 @@ def test_graphs_are_the_lines_and_the_subject_of_the_headline(sweep):
         sweep.cells, list_settings(sweep.cells, styles, parts), lead, choose_opening(sweep.cells, lead, ())
     )
     assert headline.finding.startswith("complete_graph leads cycle_graph under both conditions, by")
-    assert dict(headline.conditions)["nodes=4"].endswith(f"Their spectral gaps are 1 and {ring_gap(4):.2g}.")
+    assert dict(headline.conditions)["nodes=4"].endswith(
+        f"gaps of complete_graph and cycle_graph are 1 and {ring_gap(4):.2g}."
+    )
     assert [setting for setting, _ in headline.effects] == ["topology", "nodes"]
 
 

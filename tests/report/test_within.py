@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 import gossipsim as gs
 from gossipsim.cli import app
 from gossipsim.config import Figure
+from gossipsim.report.page.headline import list_headlines
 from gossipsim.report.page.render import _build_sections
 from gossipsim.results.contest import Contest
 from gossipsim.results.lead import Lead, choose_lead
@@ -82,17 +83,39 @@ def test_baseline_without_a_graph_competes_on_each():
     )
     assert ["**" in entry for entry in row.split("|")[2:-1]] == [True, False]
     finding = read_section(results).headline.finding
-    assert finding == (
-        "The winner changes: AllReduce leads GradientTracking on ring, by 5 points; "
-        "LocalThenGossip leads GradientTracking on star, by 10 points. Each lead is significant."
-    )
+    assert finding == "The winner changes: AllReduce leads on 1 of 2 graphs; LocalThenGossip leads on 1."
+    assert list_headlines(results)[1].startswith("  ring: AllReduce leads GradientTracking by 5.0 points")
+
+
+@pytest.mark.parametrize(
+    ("baseline", "graphs", "is_named"),
+    [("FedAvg", ["ring"], True), ("FedAvg", ["ring", "star"], False), ("LocalOnly", ["ring"], False)],
+)
+def test_caveat_names_a_network_that_the_sweep_hides(baseline, graphs, is_named):
+    places = [{GRAPH: graph} for graph in graphs] if len(graphs) > 1 else [{}]
+    runs = make_seeds(baseline, 0.7, **places[0])
+    if baseline == "FedAvg":
+        runs = [replace(run, summary={"over": "server"}) for run in runs]
+    for place in places:
+        runs += make_seeds("LocalThenGossip", 0.8, **place)
+    assert ("also differ: network" in make_results(*runs, swept=["strategy", *places[0]]).to_markdown()) == is_named
+
+
+def test_winner_keeps_its_name_among_other_rivals():
+    methods = {8: (["a", "b"], ["SGD", "FW", "Adam"]), 16: (["a", "b", "c"], ["SGD", "FW"])}
+    runs = []
+    for nodes, choices in methods.items():
+        for place, (strategy, optimizer) in enumerate(itertools.product(*choices)):
+            runs += make_seeds(strategy, 0.9 - place / 10, optimizer=optimizer, network__nodes=nodes)
+    finding = read_section(make_results(*runs, swept=["strategy", "network.nodes"])).headline.finding
+    assert re.match("(a, SGD|SGD, a) leads .*under both conditions", finding)
 
 
 def test_tie_is_no_change_of_the_winner():
     results = make_graphs({"ring": (0.6, 0.7), "star": (0.5, 0.7), "wheel": (0.8, 0.8)}, 0.001, within=[GRAPH])
     assert read_section(results).headline.finding == (
-        "GradientTracking leads LocalThenGossip on ring and star, by 10 to 20 points; GradientTracking is level with "
-        "LocalThenGossip on wheel. Each lead is significant."
+        "GradientTracking leads LocalThenGossip on ring and star, by 10.0 to 20.0 points; GradientTracking is level "
+        "with LocalThenGossip on wheel. Each lead is significant."
     )
 
 
@@ -123,7 +146,9 @@ def test_headline_covers_all_conditions(spread, ending):
     accuracies = {"path": (0.5, 0.52), "ring": (0.6, 0.63), "star": (0.6, 0.74)}
     figure = Figure(name="f", metric="test_accuracy", over=GRAPH, panels="strategy")
     headline = read_section(make_graphs(accuracies, spread, within=[GRAPH], figures=[figure])).headline
-    assert headline.finding.startswith("GradientTracking leads LocalThenGossip on all three graphs, by 2 to 14 points")
+    assert headline.finding.startswith(
+        "GradientTracking leads LocalThenGossip on all three graphs, by 2.0 to 14.0 points"
+    )
     assert headline.finding.endswith(ending)
     assert sorted(dict(headline.conditions)) == list(accuracies)
 

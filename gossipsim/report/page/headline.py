@@ -4,10 +4,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from gossipsim.report import metrics as report_metrics
-from gossipsim.report.across_conditions import describe_standings
+from gossipsim.report.across_conditions import WINNER_CHANGES, describe_standings
 from gossipsim.report.effects import Effect, measure_effects
 from gossipsim.report.facets import Setting
-from gossipsim.report.labels import MAX_NAMES, join_labels, split_shared_labels
+from gossipsim.report.labels import join_labels, split_shared_labels
 from gossipsim.report.opening import Opening, choose_opening
 from gossipsim.report.provenance import format_count
 from gossipsim.report.standings import Standing, describe_reaching, list_standings
@@ -104,6 +104,8 @@ def list_headlines(results: Results) -> list[str]:
             continue
         text = " ".join([headline.finding or _format_best(headline), *headline.details[:1]])
         texts.append(f"{join_labels(labels)}: {text}" if len(sections) > 1 else text)
+        if WINNER_CHANGES in headline.finding:  # only the lines have its sizes and doubts
+            texts += [f"  {condition}: {line}" for condition, line in headline.conditions]
     return texts
 
 
@@ -182,13 +184,10 @@ def _add_standings(headline: Headline, opening: Opening, standings: Sequence[Sta
     if len(compared) > 1:
         graphs = build_grid(opening.cells).shorten(TOPOLOGY)
         finding = describe_standings(compared, are_graphs=name_conditions(opening.cells) == [graphs])
-        names_significant = sum(standing.is_significant for standing in compared) <= MAX_NAMES
         conditions = []
         for standing in listed_standings:
-            is_covered = standing.has_lead and not standing.is_on_one_node and not standing.ranking.missed_race
-            line = replace(standing, states_chance=not (names_significant and is_covered))
-            further = line.list_details() if standing is first else ()
-            conditions.append((line.condition, " ".join([line.describe(), *further])))
+            further = standing.list_details() if standing is first else ()
+            conditions.append((standing.condition, " ".join([standing.describe(), *further])))
     else:
         finding = f"With {first.condition}, {first.describe()}" if first.condition else first.describe()
         remarks = list(first.list_details())
@@ -199,7 +198,7 @@ def _add_standings(headline: Headline, opening: Opening, standings: Sequence[Sta
     if target := find_target(opening.metric, opening.cells[0].runs[0].targets):
         metric, value = target
         subject = f"The target is {value:g} in {label_metric(metric, opening.cells)}."
-    if first.ranking.measures_error and first.has_one_seed:
+    if first.is_error_of_one_seed:
         subject = f"{subject.removesuffix('.')}, with one seed."
     details = [subject, *remarks]
     if not get_metric(opening.cells, opening.metric).is_comparable(
@@ -213,11 +212,6 @@ def _describe_test(effect: Effect, total: int) -> str:
     sentences = [effect.describe()]
     if effect.largest and effect.significant and effect.significant.margin is not effect.largest.margin:
         sentences.append(f"Larger, but less certain: {effect.largest.describe('leads')}.")
-    return " ".join([*sentences, *_describe_coverage(effect, total)])
-
-
-def _describe_coverage(effect: Effect, total: int) -> list[str]:
-    """A sentence if most cells have no part in an effect, as with zipped settings."""
-    if 2 * effect.tests.cells >= total:
-        return []
-    return [f"Only {effect.tests.cells} of {total} cells differ from another in this setting alone."]
+    if 2 * effect.tests.cells < total:  # as with zipped settings
+        sentences.append(f"Only {effect.tests.cells} of {total} cells differ from another in this setting alone.")
+    return " ".join(sentences)
