@@ -25,13 +25,10 @@ def format_spec(spec: str | Mapping[str, Any]) -> str:
         return spec.rpartition(".")[2]
     if spec.get("name"):
         return make_printable(str(spec["name"]))
-    params = spec.get("params")
-    arguments = dict(params) if isinstance(params, Mapping) else {}
-    arguments |= {key: value for key, value in spec.items() if key not in ("class", "params", "name", "tune")}
     module, _, class_name = str(spec["class"]).rpartition(".")
     class_name = class_name.rpartition("_")[0] if module == "gossipsim.given" else class_name  # without the digest
     pieces: list[str] = []
-    for key, value in arguments.items():
+    for key, value in list_arguments(spec).items():
         if value is None and key in spec:
             continue
         text = f"{key} per run" if value == SEED_FORMULA else f"{key}={_format_value(value)}"
@@ -40,6 +37,13 @@ def format_spec(spec: str | Mapping[str, Any]) -> str:
             break
         pieces.append(text)
     return f"{class_name}({', '.join(pieces)})" if pieces else class_name
+
+
+def list_arguments(spec: Mapping[str, Any]) -> dict[str, Any]:
+    """The params of a spec, and its further keys, such as "schedule"."""
+    params = spec.get("params")
+    arguments = dict(params) if isinstance(params, Mapping) else {}
+    return arguments | {key: value for key, value in spec.items() if key not in ("class", "params", "name", "tune")}
 
 
 def _format_value(value: Any) -> str:

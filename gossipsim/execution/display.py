@@ -14,13 +14,12 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cache, wraps
-from typing import Any, TextIO
+from functools import wraps
+from pathlib import Path
+from typing import Any
 
 from rich.console import Console, RenderableType
-from rich.live import Live
 from rich.text import Text
 
 from gossipsim.execution.executor import Observer
@@ -40,17 +39,18 @@ from gossipsim.execution.progress import (
     format_title,
     render_progress,
 )
-from gossipsim.execution.progress.titles import list_title_forms, locate_run
+from gossipsim.execution.progress.bars import TerminalBars
+from gossipsim.execution.progress.table import MetricScope, choose_metric_scopes
+from gossipsim.execution.progress.titles import list_title_forms, outline_run
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import print_plain
 from gossipsim.results import Results
+from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.metrics import MEAN_SQUARE_DISTANCE, RELATIVE
+from gossipsim.results.short_labels import shorten_run_labels
 from gossipsim.spec import did_you_mean
 from gossipsim.utils.launchers import is_under_torchrun
 from gossipsim.world import Failure
-
-REFRESH_RATE = 4
-"""Updates per second. More would slow down a run in this process."""
 
 HEARTBEAT = 30.0
 """Seconds between lines about the same run, if there are no bars."""
@@ -66,6 +66,7 @@ class _ActiveRun:
     """A running run and its latest progress."""
 
     entry: RunEntry
+    place: Coordinates
     began: float
     pace: Pace = field(default_factory=Pace)
     total: int | None = None
@@ -73,12 +74,13 @@ class _ActiveRun:
     metrics: dict[str, Any] = field(default_factory=dict)
     printed: float = 0.0
     rank_by: str | None = None
+    scope: MetricScope | None = None
 
     @property
     def main_metric(self) -> str:
         run = self.entry.run
         spec = {"network": run.network, "trainer": run.trainer, "strategy": run.strategy}
-        return format_main_metric(self.metrics, spec, self.rank_by, run.stage)
+        return format_main_metric(self.metrics, spec, self.rank_by, run.stage, self.scope)
 
     def remaining(self, now: float) -> float | None:
         return None if self.total is None else self.pace.remaining(self.total, now)
@@ -86,7 +88,7 @@ class _ActiveRun:
     def line(self, now: float) -> Line:
         speed = self.pace.speed
         return Line(
-            locate_run(self.entry.run),
+            self.place,
             self.entry.run.seed,
             step=None if self.total is None else self.pace.step,
             total=self.total,
@@ -120,13 +122,14 @@ class Display(Observer):
         self._total, self._existing = len(entries), len(entries) - len(pending)
         self._metric_width = 0
         self._jobs = 1  # maximum number of concurrent runs so far
-        self._choose_titles(entries)
+        self._places: dict[Path, Coordinates] = {}
+        self._read_entries(entries)
         self._waiting = {entry: _estimate_work(entry) for entry in pending}
         self._active: dict[RunEntry, _ActiveRun] = {}
         self._estimate = Estimate()
         self._began = time.monotonic()
         self._lock = threading.Lock()  # a separate thread draws the bars
-        self._live: Live | None = None
+        self._live: TerminalBars | None = None
         self._bar: NotebookBar | None = None
         self._prompts = ExitStack()
         self._failures = FailurePrinter(console)
@@ -136,11 +139,8 @@ class Display(Observer):
             self._bar = NotebookBar()
         elif self.console.is_terminal and not (self.console.is_dumb_terminal or self.console.quiet):
             self._prompts.enter_context(intercept_prompts(self.remove_bars))
-            self._live = Live(
-                get_renderable=self._render, console=self.console, refresh_per_second=REFRESH_RATE, transient=True
-            )
+            self._live = TerminalBars(self.console, self._render)
             self._live.start()
-            self.console.show_cursor(True)  # a killed process could not show it again
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -153,13 +153,22 @@ class Display(Observer):
         with self._lock:
             self._existing += len(entries) - self._total - len(added)
             self._total = len(entries)
-            self._choose_titles(entries)
+            self._read_entries(entries)
             self._waiting |= {entry: _estimate_work(entry) for entry in added}
+
+    def _read_entries(self, entries: Sequence[RunEntry]) -> None:
+        runs = [outline_run(entry.run) for entry in entries]
+        self._scopes = choose_metric_scopes(runs)
+        if self.console.is_terminal or self.console.is_jupyter:
+            runs = shorten_run_labels(runs)
+        for entry, run in zip(entries, runs, strict=True):
+            self._places[entry.directory] = Coordinates.of(run.labels, run.swept, run.swept_labels)
+        self._choose_titles(entries)
 
     def _choose_titles(self, entries: Sequence[RunEntry]) -> None:
         """Chooses one form for the titles of all finished runs: the longest that leaves room for the numbers."""
-        self._varying = _find_varying_labels(entries)
-        forms = [list_title_forms(locate_run(entry.run), entry.run.seed, self._varying) for entry in entries]
+        self._varying = find_varying([(self._places[entry.directory], entry.run.seed) for entry in entries])
+        forms = [list_title_forms(self._places[entry.directory], entry.run.seed, self._varying) for entry in entries]
         widths = [max(map(len, titles)) for titles in zip(*forms, strict=True)] or [0]
         room = sys.maxsize
         if self.console.is_terminal:
@@ -177,7 +186,10 @@ class Display(Observer):
         now = time.monotonic()
         with self._lock:
             self._waiting.pop(entry, None)
-            self._active[entry] = _ActiveRun(entry, began=now, printed=now, rank_by=self._rank_by)
+            scope = self._scopes[entry.run.labels["task"]]
+            self._active[entry] = _ActiveRun(
+                entry, self._places[entry.directory], began=now, printed=now, rank_by=self._rank_by, scope=scope
+            )
             self._jobs = max(self._jobs, len(self._active))
         self._update_bar()
 
@@ -212,7 +224,7 @@ class Display(Observer):
             self._update_bar()
             return
         counter = f"{position:>{len(str(self._total))}}/{self._total}"
-        title = list_title_forms(locate_run(entry.run), entry.run.seed, self._varying)[self._title_form]
+        title = list_title_forms(self._places[entry.directory], entry.run.seed, self._varying)[self._title_form]
         line = Text.assemble((counter, "dim"), " ", (status, STATUS_STYLES.get(status, "")), f" {title}")
         line.pad_right(max(0, len(f"{counter} complete ") + self._title_width - len(line)))
         metric = run.main_metric
@@ -227,7 +239,7 @@ class Display(Observer):
     def _format_title(self, entry: RunEntry, reserved: int) -> str:
         """The title of a run, shortened on a terminal to leave room for `reserved` characters."""
         width = max(20, self.console.width - reserved) if self.console.is_terminal else sys.maxsize
-        return format_title(locate_run(entry.run), entry.run.seed, self._varying, width)
+        return format_title(self._places[entry.directory], entry.run.seed, self._varying, width)
 
     def _print_heartbeat(self, entry: RunEntry, line: Line) -> None:
         share = f" ({line.step / line.total:.0%})" if line.total and line.step is not None else ""
@@ -310,10 +322,6 @@ def _estimate_work(entry: RunEntry) -> Work:
     return Work.of(entry.run.labels, {"trainer": entry.run.trainer, "network": entry.run.network})
 
 
-def _find_varying_labels(entries: Sequence[RunEntry]) -> set[str]:
-    return find_varying([(locate_run(entry.run), entry.run.seed) for entry in entries])
-
-
 # Detects `breakpoint()` and `input()`, so that progress bars can be removed before they use the terminal.
 #
 # Debuggers are detected by their base class. A wrapper of `sys.breakpointhook` would make them stop in its own frame.
@@ -321,15 +329,10 @@ def _find_varying_labels(entries: Sequence[RunEntry]) -> set[str]:
 
 _PROMPTS = ((bdb.Bdb, "__init__"), (bdb.Bdb, "reset"), (builtins, "input"))
 
-_plain_streams: ContextVar[tuple[TextIO, TextIO] | None] = ContextVar("plain_streams", default=None)
-
 
 @contextmanager
 def intercept_prompts(on_prompt: Callable[[], None]) -> Iterator[None]:
-    """In this context, calls `on_prompt` before each prompt of this process, but not of its forks.
-
-    Forks print to the present streams. The streams of the progress bars need a thread that forks do not have.
-    """
+    """In this context, calls `on_prompt` before each prompt of this process, but not of its forks."""
     process = os.getpid()
 
     def wrap_prompt(prompt: Callable[..., Any]) -> Callable[..., Any]:
@@ -341,22 +344,8 @@ def intercept_prompts(on_prompt: Callable[[], None]) -> Iterator[None]:
 
         return wrapper
 
-    _register_fork_handler()
     with ExitStack() as restore:
-        restore.callback(_plain_streams.reset, _plain_streams.set((sys.stdout, sys.stderr)))
         for owner, name in _PROMPTS:
             restore.callback(setattr, owner, name, getattr(owner, name))
             setattr(owner, name, wrap_prompt(getattr(owner, name)))
         yield
-
-
-@cache
-def _register_fork_handler() -> None:
-    """The handler has no effect outside of :func:`intercept_prompts`."""
-    os.register_at_fork(after_in_child=_restore_streams)
-
-
-def _restore_streams() -> None:
-    if (streams := _plain_streams.get()) is not None:
-        sys.stdout, sys.stderr = streams
-        _plain_streams.set(None)

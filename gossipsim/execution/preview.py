@@ -26,11 +26,13 @@ from gossipsim.execution.layout import choose_layout
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.options import Options
 from gossipsim.execution.preparation import warn_about_decisions
+from gossipsim.execution.progress.titles import outline_run
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.summary import list_label_columns
 from gossipsim.execution.terminal import print_plain, print_table
 from gossipsim.results import LABELS
 from gossipsim.results.coordinates import Coordinates, Grid
+from gossipsim.results.short_labels import shorten_run_labels
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.text_table import Column
 from gossipsim.utils.torch_private import defer_compiler
@@ -170,7 +172,8 @@ def print_cells(console: Console, experiment: Experiment, survey: dict[str, Any]
     """
     rows = [row | row["cost"] | {"optimizer": row["method"]} for row in survey["cells"]]
     labels = [name for name in LABELS if name == "optimizer" or len({row[name] for row in rows}) > 1]
-    print_table(console, _list_cost_columns(rows))
+    shown_rows = _shorten_rows(rows, experiment.plan) if console.is_terminal else rows
+    print_table(console, _list_cost_columns(shown_rows))
     if any(row["extrapolated"] for row in rows):
         print_plain(console, "~ extrapolated from the first rounds, or from the strategy's claims")
     _print_claims(console, rows)
@@ -189,6 +192,14 @@ def print_cells(console: Console, experiment: Experiment, survey: dict[str, Any]
     if survey["seconds"] is not None:
         extrapolated = f" ({survey['untimed']} cells extrapolated)" if survey["untimed"] else ""
         print_plain(console, f"estimated time: {_format_duration(survey['seconds'])}, plus the report{extrapolated}")
+
+
+def _shorten_rows(rows: list[dict[str, Any]], plan: Plan) -> list[dict[str, Any]]:
+    runs = list(map(outline_run, plan.runs))
+    shortened = {}
+    for run, short in zip(runs, shorten_run_labels(runs), strict=True):
+        shortened[tuple(run.method_labels[name] for name in LABELS)] = {**short.method_labels, "swept": short.swept}
+    return [row | shortened.get(tuple(row[name] for name in LABELS), {}) for row in rows]
 
 
 def _locate_row(row: dict[str, Any]) -> Coordinates:

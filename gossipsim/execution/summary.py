@@ -21,11 +21,14 @@ from gossipsim.results.coordinates import Grid
 from gossipsim.results.files import LABELS
 from gossipsim.results.lead import MAX_TERMINAL_METRICS, Lead, choose_lead, select_terminal_metrics
 from gossipsim.results.metrics import format_label
+from gossipsim.results.short_labels import shorten_labels
 from gossipsim.utils.text_table import Column, is_shown
 
 
 def print_results_table(console: Console, results: Results) -> None:
     """Prints the final values, as mean and standard deviation over seeds, and the notes on them."""
+    if console.is_terminal:
+        results = shorten_labels(results)
     reported = results.winners if results.winners.runs else results
     lead = choose_lead(reported.cells, figures=results.figures)
     metrics = select_terminal_metrics(reported.cells, lead)
@@ -62,7 +65,7 @@ def _print_headlines(console: Console, results: Results) -> None:
     try:
         from gossipsim.report.page.headline import list_headlines
 
-        headlines = list_headlines(results)
+        headlines = list_headlines(shorten_labels(results))
     except Exception as error:
         print_plain(console, f"warning: the headline failed ({type(error).__name__}: {error})", "yellow")
         return

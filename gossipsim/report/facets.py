@@ -17,7 +17,7 @@ from gossipsim.report.composition import ONE_NODE, Composition
 from gossipsim.report.style import Styles
 from gossipsim.results import Cell
 from gossipsim.results.coordinates import TOPOLOGY
-from gossipsim.results.rivals import METHODS, list_conditions
+from gossipsim.results.rivals import METHODS, get_within, list_conditions
 from gossipsim.utils.containers import group_by
 
 MAX_UNSPLIT_CURVES = 8  # curves in one panel
@@ -191,6 +191,12 @@ def is_crossed(cells: Sequence[Cell], settings: Mapping[str, Setting], paths: Co
     return others > 1 and count_values(cells, settings.values()) >= _MIN_REPEATS * max(own, others)
 
 
+def _is_within(path: str, within: Collection[str]) -> bool:
+    if path == TOPOLOGY:  # a graph's title includes its parameters
+        return any(name.startswith(TOPOLOGY) for name in within)
+    return path in within
+
+
 def choose_facets(
     cells: Sequence[Cell],
     styles: Styles,
@@ -198,17 +204,29 @@ def choose_facets(
     *,
     without: Collection[str] = (),
     only_if_crowded: bool = False,
+    follows_within: bool = True,
 ) -> Facets:
     """With two settings, a panel per value of one; with more, per pair of values if there is room.
+
+    The settings in `within` come first, so that a panel has the cells that the headline compares.
 
     Args:
         without: swept paths that the figure shows otherwise.
         only_if_crowded: use as few panels as the curves need.
+        follows_within: False if further panels would rename lines to which a figure refers.
     """
     settings = list_settings(cells, styles, parts, without)
     curves = list({tuple(key(cell) for key in settings.values()): cell for cell in cells}.values())
     crowded = len(curves) > MAX_UNSPLIT_CURVES
-    if only_if_crowded and not crowded:
+    within = get_within(cells) if follows_within else None
+    if within is not None:
+        conditions = list_conditions(cells)
+        titled = add_dependent(curves, settings, [path for path in settings if _is_within(path, conditions)])
+        panels = count_values(drop_baselines(curves, titled.values()), titled.values())
+        is_comparison = panels < len(curves)  # single lines are easier to read in one panel
+        if titled and is_comparison and panels <= MAX_PANELS and len(curves) <= panels * MAX_LINES:
+            return Facets.split(styles, parts, titled, without)
+    if (only_if_crowded or within is not None) and not crowded:
         return Facets.split(styles, parts, {}, without)
     counts = (1, 2) if only_if_crowded else (2, 1)
     swept = select_varying(drop_baselines(curves, settings.values()), settings)

@@ -1,5 +1,6 @@
 """The tables that users ask for: `gossipsim table`, and `to_latex`, `to_markdown` and `compare` of the results."""
 
+import sys
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -38,6 +39,7 @@ from gossipsim.results.matching import select_runs
 from gossipsim.results.reading import override_within
 from gossipsim.results.rivals import get_contest_mode
 from gossipsim.results.run_metrics import resolve_metric
+from gossipsim.results.short_labels import shorten_labels
 from gossipsim.results.tables import format_csv
 from gossipsim.utils.containers import group_by, split_names
 from gossipsim.utils.spelling import spell_option
@@ -65,6 +67,8 @@ def format_table(
     if rows and not columns:
         raise ValueError(f"{spell_option('rows')} requires {spell_option('columns')}")
     results = override_within(results, within)
+    if form == "text" and sys.stdout.isatty():
+        results = shorten_labels(results)
     cells = _select_cells(results, where)
     names = split_names(metrics)
     lead = choose_lead(cells, figures=results.figures)

@@ -10,6 +10,7 @@ Reading
     recorded_run        the interface through which metrics read a run
     coordinates         the settings of a cell
     labels              labels of swept values
+    short_labels        long default labels, shortened for display
     cell_names          short names of cells
     matching            selects runs by their settings
     hints               hints for common mistakes

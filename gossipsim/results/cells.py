@@ -86,6 +86,7 @@ class Run:
         changed_files: The files that differ from its manifest, each with `name`, `problem` and `is_missing`.
         eval_batches: With `training_step` or `collate`, the batch "sizes" of the evaluations by set, and the metrics
             that are "dependent" on them.
+        full_labels: Only within views: the stored labels, by setting and shortened label.
     """
 
     directory: Path
@@ -116,6 +117,7 @@ class Run:
     requested: tuple[str, ...] = field(default=(), repr=False, compare=False, kw_only=True)
     changed_files: tuple[FileChange, ...] = field(default=(), repr=False, compare=False)
     eval_batches: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
+    full_labels: Mapping[tuple[str, str], str] = field(default_factory=dict, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         vars(self)["_objects"] = find_object_paths(self.spec)  # keeps them alive for `model()` and `Results.config()`
@@ -435,6 +437,11 @@ def get_metric_value(run: Run, metric: str, targets: Targets, which: Literal["la
     if which == "best" and resolved.has_curve:
         resolved = replace(resolved, source="best")
     return resolved.read(run.with_targets(targets))
+
+
+def get_full_label(run: Run, path: str, label: Any) -> Any:
+    """The stored form of a label that a view has shortened. Any other label or value is unchanged."""
+    return run.full_labels.get((path, str(label)), label)
 
 
 def build_grid(cells: Iterable[Cell]) -> Grid:

@@ -12,7 +12,7 @@ from typing import Any
 
 from gossipsim.config.models import AXIS_ALIASES, Figure, Line
 from gossipsim.config.names import format_spec, shorten_paths
-from gossipsim.results.cells import Cell, Run
+from gossipsim.results.cells import Cell, Run, get_full_label
 from gossipsim.results.coordinates import TOPOLOGY, format_setting
 from gossipsim.results.files import LABELS
 from gossipsim.results.labels import Label
@@ -133,12 +133,13 @@ def _match(run: Run, path: str, wanted: Any) -> Match:
 
 def _list_values(run: Run, path: str) -> list[Any]:
     """The run's value in a setting; [] if it has none. A candidate has its method's name and its own."""
+    method = get_full_label(run, "optimizer", run.method_labels["optimizer"])
     if path == "optimizer":
-        return [run.method_labels[path], run.labels[path]]
-    columns = {"seed": run.seed, "status": run.status, "method": run.method_labels["optimizer"]}
+        return [method, get_full_label(run, path, run.labels[path])]
+    columns = {"seed": run.seed, "status": run.status, "method": method}
     columns |= run.labeled_values | run.labels | run.tuned_columns
     if path in columns:
-        return [columns[path]]
+        return [get_full_label(run, path, columns[path])]
     configured = get_nested(run.spec, path)
     return [] if configured is None else [Label.of(path, configured)]
 

@@ -83,6 +83,7 @@ from gossipsim.results.selection import (
     select_candidates,
     select_cells,
 )
+from gossipsim.results.short_labels import shorten_labels
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.targets import name_cost_column, parse_cost, target_columns
 from gossipsim.results.versions import describe_version_differences
@@ -566,13 +567,15 @@ class Results:
         states = Counter(run.status for run in self.runs)
         counts = ", ".join(f"{count} {status}" for status, count in states.items())
         title = self.name if self.sources else self.directory
-        head, *rows = self._tabulate(plain_names=True)
+        is_terminal = sys.stdout is not None and sys.stdout.isatty()
+        shown = shorten_labels(self) if is_terminal else self
+        head, *rows = shown._tabulate(plain_names=True)
         columns = [
             Column(name, texts, is_label=name in (*LABELS, "tuned"))
             for name, *texts in zip_longest(head, *rows, fillvalue="")
         ]
-        if sys.stdout is not None and sys.stdout.isatty():
-            return self._fit_to_terminal(f"{title}: {counts}", columns[: len(head)])
+        if is_terminal:
+            return shown._fit_to_terminal(f"{title}: {counts}", columns[: len(head)])
         return "\n".join(filter(None, [f"{title}: {counts}", fit_table(columns).plain, *self._list_notes()]))
 
     def _fit_to_terminal(self, title: str, columns: list[Column]) -> str:

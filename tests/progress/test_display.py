@@ -23,6 +23,8 @@ from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.header import Header
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.progress import Estimate, Line, Overall, Pace, UnderWay, Work, render_progress
+from gossipsim.execution.progress.bars import TerminalBars
+from gossipsim.execution.progress.table import choose_metric_scopes, format_main_metric
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.results import load, mean_table
 from gossipsim.results.columns import format_column
@@ -30,6 +32,7 @@ from gossipsim.results.coordinates import Coordinates
 from tests.helpers import config
 from tests.progress.summary import print_summary
 from tests.results import fake_experiment
+from tests.results.in_memory import make_run
 
 
 @pytest.fixture
@@ -130,6 +133,7 @@ def test_bars_on_a_terminal_go_away_before_a_prompt(
     monkeypatch.setattr(sys, "stdin", io.StringIO("yes\n"))
     screen, file = console(80, terminal=True)
     before = sys.stdout
+    monkeypatch.setattr(before, "isatty", lambda: True)
     with Display(screen, entries, entries) as display:
         display.started(entries[0])
         display.progressed(entries[0], message(40))
@@ -144,15 +148,72 @@ def test_bars_on_a_terminal_go_away_before_a_prompt(
     assert file.getvalue().splitlines()[-1].split("\x1b[2K")[-1].startswith("1/3 complete")
 
 
-def test_a_fork_prints_past_the_bars(entries: list[RunEntry]) -> None:
-    screen, _ = console(80, terminal=True)
-    before = sys.stdout
-    with Display(screen, entries, entries):
-        child = os.fork()
-        if child == 0:
-            os._exit(0 if sys.stdout is before else 1)
-        assert os.waitpid(child, 0)[1] == 0
-        assert sys.stdout is not before
+def read_screen(output: str) -> list[str]:
+    """The lines that a terminal has after this output."""
+    lines, row, column = [""], 0, 0
+    for count, code, text in re.findall(r"\x1b\[([\d;?]*)(\w)|([\r\n]|[^\x1b\r\n]+)", output):
+        if code == "A":
+            row -= int(count)
+        elif code == "J":
+            lines[row:] = [lines[row][:column]]
+        elif code == "K":
+            lines[row] = ""
+        elif text in ("\r", "\n"):
+            row, column = row + text.count("\n"), 0
+            lines.append("")
+        else:
+            lines[row] = lines[row][:column] + text + lines[row][column + len(text) :]
+            column += len(text)
+    return list(filter(None, lines))
+
+
+def test_bars_erase_no_printed_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = tmp_path / "terminal"
+    with path.open("a") as file, monkeypatch.context() as patch:
+        patch.setattr(file, "isatty", lambda: True)
+        patch.setattr(sys, "stdout", file)
+        screen = Console(file=file, width=80, height=24, force_terminal=True)
+        rows = ["a long bar of a run"] * 3
+        bars = TerminalBars(screen, lambda: "\n".join(rows))
+        bars.start()
+        with screen:  # the bars shrink between the rendering of a line and its output
+            screen.print("result")
+            rows.pop()
+            bars.refresh()
+        if (child := os.fork()) == 0:
+            print("fork\nagain")
+            os._exit(0)
+        os.waitpid(child, 0)
+        print("two", end=" ")
+        bars.refresh()
+        print("parts")
+        os.write(file.fileno(), b"from C\n")
+        bars.refresh()
+        during = read_screen(path.read_bytes().decode())
+        bars.stop()
+    printed = ["result", "fork", "again", "two parts", "from C"]
+    assert during == printed + rows
+    assert read_screen(path.read_bytes().decode()) == printed
+
+
+@pytest.mark.parametrize(("rivals", "shown"), [(["LocalThenGossip"], "0.29"), ([], "0.97")])
+def test_the_lines_of_a_task_share_their_metric(rivals: list[str], shown: str) -> None:
+    grid = {"strategy": ["LocalOnly", *rivals]}
+    entries = Experiment(plan(config(grid=grid, network={"nodes": 4})), Path("exp_0001")).entries
+    scores = {"test_accuracy": 0.5, "local_test_accuracy_mean": 0.29, "own_test_accuracy_mean": 0.97}
+    screen, file = console(160, terminal=False)
+    with Display(screen, entries, entries) as display:
+        display.started(entries[0])
+        display.progressed(entries[0], message(40) | {"metrics": scores | {"personal_spread": 1.0}})
+        display.ended(entries[0], "complete", None)
+    assert f" {shown} " in file.getvalue()
+
+
+def test_a_baseline_beside_tuning_runs_shows_their_metric() -> None:
+    scope = choose_metric_scopes([make_run(stage="tuning"), make_run()])["T"]
+    record = {"test_loss": 1.0, "val_loss": 2.0}
+    names = [format_main_metric(record, stage=stage, scope=scope).split()[0] for stage in ("tuning", None, "final")]
+    assert names == ["val_loss", "val_loss", "test_loss"]
 
 
 def test_the_best_value_of_each_metric_is_bold(tmp_path: Path) -> None:

@@ -8,19 +8,28 @@ import sys
 import time
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from gossipsim.execution.progress.table import Line, Overall, format_duration, format_main_metric
+from gossipsim.execution.progress.table import (
+    Line,
+    MetricScope,
+    Overall,
+    choose_metric_scopes,
+    format_duration,
+    format_main_metric,
+)
 from gossipsim.execution.progress.titles import find_varying, format_title
 from gossipsim.results import FINAL_STATES, LABELS, read_json, read_lock_holders
+from gossipsim.results.cells import Run
 from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.files import RUN_RECORD
 from gossipsim.results.lock import is_locked
 from gossipsim.results.metrics import WITHIN_ROUND
 from gossipsim.results.rank_by import RANKS_BY_TARGET
 from gossipsim.results.run_record import RunRecord
+from gossipsim.results.short_labels import shorten_run_labels
 from gossipsim.spec import make_printable
 
 SILENCE_SECONDS = 300.0
@@ -39,6 +48,7 @@ class RunState:
         silent: Seconds since the last record, if more than `SILENCE_SECONDS`.
         seconds: Time for training and evaluation, up to the last evaluation.
         error: Why it has failed.
+        short_labels, scope: The labels and the kind of metric beside its bar.
     """
 
     directory: str
@@ -57,6 +67,8 @@ class RunState:
     spec: dict[str, Any] = field(default_factory=dict)
     stage: str | None = None
     error: str | None = None
+    short_labels: Mapping[str, str] | None = None
+    scope: MetricScope | None = None
 
     @property
     def work(self) -> Work:
@@ -64,12 +76,12 @@ class RunState:
 
     def line(self, rank_by: str | None = None) -> Line:
         return Line(
-            self.labels,
+            self.short_labels or self.labels,
             self.seed,
             step=self.step,
             total=self.total_steps,
             loss=self.loss,
-            metric=format_main_metric(self.metrics, self.spec, rank_by, self.stage),
+            metric=format_main_metric(self.metrics, self.spec, rank_by, self.stage, self.scope),
             speed=self.speed,
             remaining=self.remaining,
             silent=self.silent,
@@ -201,12 +213,27 @@ def read_snapshot(directory: Path, before: Snapshot | None = None) -> Snapshot:
     now = time.time()
     known = {run.directory: run for run in before.runs} if before is not None else {}
     runs = [_read_run(directory, entry, known.get(entry["directory"]), now) for entry in plan["runs"]]
+    runs = _relate_runs(runs, plan["runs"])
     began = _read_mtime(directory / "env.json")
     elapsed = max(0.0, now - began) if began else 0.0
     has_launcher = was_locked or bool(read_lock_holders(directory)) or (directory / "slurm" / "jobs.json").exists()
     may_grow = was_locked and any(map(plan.get("selection", {}).get, ("seeds", "widen")))
     name = plan.get("name", directory.name)
     return Snapshot(directory, name, runs, elapsed, has_launcher, _get_rank_by(plan), may_grow)
+
+
+def _relate_runs(states: list[RunState], entries: list[dict[str, Any]]) -> list[RunState]:
+    """The states with their short labels and scopes, which depend on the other runs."""
+    runs = []
+    for state, entry in zip(states, entries, strict=True):
+        listed = {name: entry[name] for name in ("tuned", "stage", "swept_labels") if name in entry}
+        runs.append(Run(Path(), "", state.seed, dict(state.labels), entry.get("swept", {}), spec=state.spec, **listed))
+    scopes = choose_metric_scopes(runs)
+    related = []
+    for state, run in zip(states, shorten_run_labels(runs), strict=True):
+        labels = Coordinates.of(run.labels, run.swept, run.swept_labels)
+        related.append(replace(state, short_labels=labels, scope=scopes[state.labels["task"]]))
+    return related
 
 
 def read_rank_by(directory: Path) -> str | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +16,10 @@ from rich.text import Text
 from gossipsim.execution.progress.titles import format_title
 from gossipsim.results import is_finite
 from gossipsim.results.cells import Run, clamp_rounding_error, read_local_nodes
-from gossipsim.results.lead import choose_metric
-from gossipsim.results.metrics import AVERAGED_MODEL, RELATIVE, get_node_prefix, is_error
+from gossipsim.results.lead import choose_metric, prefers_own_data
+from gossipsim.results.metrics import AVERAGED_MODEL, PERSONAL_SPREAD, RELATIVE, get_node_prefix, is_error
 from gossipsim.results.rank_by import list_deciding_names
+from gossipsim.utils.containers import group_by
 
 STATUS_STYLES = {
     "complete": "green",
@@ -181,11 +182,36 @@ def _render_overall(overall: Overall, width: int) -> Table:
     return table
 
 
+@dataclass(frozen=True)
+class MetricScope:
+    """The data on which all lines of a task are scored, so that they can be compared.
+
+    Attributes:
+        prefers_own_data: Whether each node's own test data leads, as in the final table.
+        has_tuning_stage: Whether some runs only tune. The runs beside them then show no test metric either.
+    """
+
+    prefers_own_data: bool
+    has_tuning_stage: bool
+
+
+def choose_metric_scopes(runs: Sequence[Run]) -> dict[str, MetricScope]:
+    """The scope of each task, from the configurations of all runs."""
+    scopes = {}
+    for task, members in group_by(runs, lambda run: run.labels["task"]).items():
+        scopes[task] = MetricScope(
+            prefers_own_data=prefers_own_data([replace(run, status="complete") for run in members]),
+            has_tuning_stage=any(run.stage == "tuning" for run in members),
+        )
+    return scopes
+
+
 def format_main_metric(
     metrics: Mapping[str, Any],
     spec: Mapping[str, Any] | None = None,
     rank_by: str | None = None,
     stage: str | None = None,
+    scope: MetricScope | None = None,
 ) -> str:
     """The main metric of a record, e.g. `test_accuracy 0.94`. `spec` is the configuration of its run.
 
@@ -193,7 +219,14 @@ def format_main_metric(
     metrics, since they must not guide the search.
     """
     record = {name: value for name, value in metrics.items() if is_finite(value)}
-    if stage == "tuning":
+    hides_test_data = stage == "tuning"
+    if scope is not None:
+        hides_test_data = scope.has_tuning_stage and stage != "final"
+        if scope.prefers_own_data:  # this field of a record lets the nodes' own data lead
+            record.setdefault(PERSONAL_SPREAD, 0.0)
+        else:
+            record.pop(PERSONAL_SPREAD, None)
+    if hides_test_data:
         record = {name: value for name, value in record.items() if "test_" not in name}
     run = Run(Path(), key="", seed=0, labels={}, swept={}, spec=dict(spec or {}), history=[record])
     if ranked := _format_ranked_metric(run, rank_by):

@@ -5,9 +5,11 @@ With :class:`~gossipsim.results.coordinates.Coordinates` as `labels`, that also 
 
 import sys
 from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
 
 from gossipsim.config.names import format_cell_label, shorten_paths
 from gossipsim.config.runs import RunSpec
+from gossipsim.results.cells import Run
 from gossipsim.results.coordinates import UNSWEPT, Coordinates, Grid
 from gossipsim.results.files import LABELS
 
@@ -17,6 +19,21 @@ _SEPARATOR = " / "
 def locate_run(run: RunSpec) -> Coordinates:
     """The coordinates of a planned run."""
     return Coordinates.of(run.labels, run.cell, run.swept_labels)
+
+
+def outline_run(run: RunSpec) -> Run:
+    """A planned run as a result without records."""
+    return Run(
+        Path(),
+        "",
+        run.seed,
+        run.labels,
+        run.cell,
+        tuned=run.tuned,
+        spec=run.resolved(),
+        stage=run.stage,
+        swept_labels=run.swept_labels,
+    )
 
 
 def find_varying(runs: Sequence[tuple[Mapping[str, str], int]]) -> set[str]:

@@ -38,6 +38,7 @@ from gossipsim.report.style import Styles
 from gossipsim.results import Mode, Results, Run, is_finite, safe_name
 from gossipsim.results.cells import Cell
 from gossipsim.results.files import write_bytes
+from gossipsim.results.short_labels import shorten_labels
 from gossipsim.results.within_round import select_for_axis
 from gossipsim.utils.waiting import explain_wait
 
@@ -84,6 +85,8 @@ def animate(results: Results, run: Run, path: Path | None = None, options: Anima
     options = options or AnimationOptions()
     path = path or build_default_path(results, run)
     _check_format(path)
+    results = shorten_labels(results)
+    run = next((short for short in results.runs if short.full_labels and short.directory == run.directory), run)
     film = build_film(results, run, options.metric, options.value, options.most)
     with mpl.rc_context():
         configure_matplotlib([film.title, film.subtitle])

@@ -176,6 +176,11 @@ def _warn_of_namesakes(figure: Figure, cells: Sequence[Cell], groups: Sequence[L
     return [f"Not shown: {'; '.join(names)}."]
 
 
+def refers_to_lines(figure: Figure) -> bool:
+    """Whether published points or references name lines of a figure. Its lines then keep their full names."""
+    return bool(figure.published) or any(isinstance(reference.through, str) for reference in figure.references)
+
+
 def _choose_facets(cells: Sequence[Cell], figure: Figure, styles: Styles, parts: Composition) -> Facets:
     """The panels given in the configuration, else as many as the lines need."""
     without = [] if figure.over in COUNTERS else [figure.over, *parts.find_dependent_paths(figure.over)]
@@ -189,7 +194,12 @@ def _choose_facets(cells: Sequence[Cell], figure: Figure, styles: Styles, parts:
         return Facets.split(styles, parts, {}, without)
     # Panels shorten the names of lines, to which published points and references may refer.
     return choose_facets(
-        cells, styles, parts, without=without, only_if_crowded=bool(figure.published or figure.references)
+        cells,
+        styles,
+        parts,
+        without=without,
+        only_if_crowded=bool(figure.published or figure.references),
+        follows_within=not refers_to_lines(figure),
     )
 
 

@@ -25,7 +25,7 @@ from gossipsim.report.curves import choose_x_axis, list_extra_axes
 from gossipsim.report.facets import choose_facets
 from gossipsim.report.figures.chart import format_call, frame_chart, render_chart
 from gossipsim.report.figures.curve_chart import build_curves, chart_curves, list_run_notes
-from gossipsim.report.figures.custom import chart_figure, collect_texts, draw_custom_figures
+from gossipsim.report.figures.custom import chart_figure, collect_texts, draw_custom_figures, refers_to_lines
 from gossipsim.report.figures.final_values import draw_finals
 from gossipsim.report.figures.frame import Frame
 from gossipsim.report.figures.frontier import draw_trade_off
@@ -55,6 +55,7 @@ from gossipsim.results import COUNTERS, Cell, Results, safe_name
 from gossipsim.results.cells import label_metric, list_plotted_metrics
 from gossipsim.results.lead import choose_lead
 from gossipsim.results.rivals import METHODS
+from gossipsim.results.short_labels import shorten_labels
 
 MAX_METRICS = 14  # per task and model
 MAX_STEP_METRICS = 6
@@ -91,9 +92,11 @@ def open_drawings(results: Results, provenance: Provenance, metric: str | None) 
         yield list(_list_drawings(results, provenance, metric))
 
 
-def _list_drawings(results: Results, provenance: Provenance, requested: str | None) -> Iterator[Drawing]:
-    looks = Styles.from_results(results), Composition.from_results(results)
-    yield partial(draw_custom_figures, results, *looks, provenance)
+def _list_drawings(stored: Results, provenance: Provenance, requested: str | None) -> Iterator[Drawing]:
+    results = shorten_labels(stored)
+    in_custom_figures = stored if any(map(refers_to_lines, stored.figures)) else results
+    looks = Styles.from_results(in_custom_figures), Composition.from_results(in_custom_figures)
+    yield partial(draw_custom_figures, in_custom_figures, *looks, provenance)
     styles = Styles.from_results(results.winners)
     parts = Composition.from_results(results.winners)
     for directory, cells in group_by_folder(results.winners, "plots").items():
@@ -105,7 +108,7 @@ def _list_drawings(results: Results, provenance: Provenance, requested: str | No
         yield partial(_draw_comparisons, directory, cells, styles, parts, provenance, results, requested)
     if results.selections:
         yield partial(_draw_tuning, results, provenance)
-    yield partial(_draw_setup, results, provenance)
+    yield partial(_draw_setup, stored, provenance)  # the setup has the full labels, which also name its files
 
 
 def _draw_comparisons(

@@ -18,7 +18,7 @@ from gossipsim.report.curves import choose_x_axis, explain_missing_axis
 from gossipsim.report.facets import Facets, add_dependent, choose_facets, list_settings
 from gossipsim.report.figures.chart import Chart
 from gossipsim.report.figures.curve_chart import build_curves, chart_curves
-from gossipsim.report.figures.custom import chart_custom_figure
+from gossipsim.report.figures.custom import chart_custom_figure, refers_to_lines
 from gossipsim.report.figures.final_values import chart_final_values
 from gossipsim.report.figures.frontier import chart_costs, chart_trade_off, select_priced_cells
 from gossipsim.report.figures.graph_properties import chart_property, chart_spectral_gap, select_drawable_cells
@@ -32,8 +32,8 @@ from gossipsim.report.provenance import format_count
 from gossipsim.report.style import Styles, make_distinct
 from gossipsim.report.tuning import sweep_candidates
 from gossipsim.results import COUNTERS, Cell, Results
-from gossipsim.results.cells import build_grid
-from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY
+from gossipsim.results.cells import build_grid, get_full_label
+from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY, Grid
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.matching import list_axis_settings, resolve_figure
 from gossipsim.results.metrics import GRAPH_PROPERTIES, format_unknown_mode
@@ -41,6 +41,7 @@ from gossipsim.results.races import get_task_and_model
 from gossipsim.results.reading import select_shown
 from gossipsim.results.rivals import compares_topologies, is_condition
 from gossipsim.results.run_metrics import find_metric, list_derived_counters
+from gossipsim.results.short_labels import shorten_labels
 from gossipsim.results.within_round import advise_on_axis
 from gossipsim.spec import did_you_mean
 
@@ -106,6 +107,8 @@ def plot(results: Results, metric: str | None = None, x: str = "epoch", ax: Any 
     request = _Request(metric, x, **options)
     if ax is not None and request.panels:
         raise ValueError("panels need a figure of their own; give either panels or ax")
+    if not _needs_full_labels(results, request):
+        results = shorten_labels(results)
     earlier_lines = 0
     if ax is not None:
         earlier_lines = len(ax.lines)
@@ -125,6 +128,13 @@ def plot(results: Results, metric: str | None = None, x: str = "epoch", ax: Any 
         source = request.overlay.source
     record_source(axes.lines[earlier_lines:], source)
     return axes
+
+
+def _needs_full_labels(results: Results, request: _Request) -> bool:
+    if request.metric is not None:
+        return False
+    figures = [*results.figures, _find_figure(results, request.figure)]
+    return any(refers_to_lines(figure) for figure in figures if figure is not None)
 
 
 def _describe_source(results: Results, metric: str | None) -> LineSource:
@@ -220,10 +230,7 @@ def _match_colors(colors: Mapping[str, Any], cells: Sequence[Cell]) -> dict[tupl
         known: dict[str, None] = {}
         is_used = False
         for cell in cells:
-            names = {*cell.labels.values(), cell.runs[0].method_labels["optimizer"]}
-            for path in cell.coordinates.swept:
-                for value in (grid.label(cell.coordinates, path), cell.coordinates.swept[path].short_label):
-                    names |= {value, f"{grid.shorten(path)}={value}"}
+            names = _list_names(cell, grid)
             known |= dict.fromkeys(sorted(names))
             if _consists_of(" ".join(str(label).split()), names):
                 painted[cell.labels["optimizer"], cell.labels["cell"]] = to_hex(colors[label])
@@ -231,6 +238,19 @@ def _match_colors(colors: Mapping[str, Any], cells: Sequence[Cell]) -> dict[tupl
         if not is_used:
             raise ValueError(f"colors: no cell has the label {label!r}{did_you_mean(str(label), known)}")
     return painted
+
+
+def _list_names(cell: Cell, grid: Grid) -> set[str]:
+    """The labels of a cell, as a legend shows them and in full."""
+    run = cell.runs[0]
+    names = set()
+    for path, label in (*cell.labels.items(), *run.method_labels.items()):
+        names |= {label, get_full_label(run, path, label)}
+    for path, coordinate in cell.coordinates.swept.items():
+        full_label = get_full_label(run, path, coordinate.short_label)
+        for value in (grid.label(cell.coordinates, path), coordinate.short_label, full_label):
+            names |= {value, f"{grid.shorten(path)}={value}"}
+    return names
 
 
 def _consists_of(label: str, names: Collection[str]) -> bool:
@@ -328,6 +348,8 @@ def _resolve_axis(results: Results, x: str) -> str:
     field = x if x in results.metrics else AXIS_ALIASES.get(x, x)
     available = [*results.metrics, *list_derived_counters(results.runs)]
     if field not in available:
+        if any(x in run.tuned_values for run in results.runs):
+            raise ValueError(f"x: {x!r} is tuned, and only the winners are drawn; pass candidates=True for all values")
         counters = [name for name in COUNTERS if name in available]
         settings = list_axis_settings(results.paths, results.metrics)
         raise ValueError(
@@ -340,7 +362,10 @@ def _resolve_axis(results: Results, x: str) -> str:
 def _chart_report_figure(results: Results, request: _Request) -> Chart:
     """One of `figures`, or else the first figure of the report."""
     if replace(request, colors=None, figure=None, overlay=None) != _Request(None) or request.color_by is not None:
-        raise ValueError("without a metric, plot draws a figure of the report, and takes only ax and a dict of colors")
+        message = "without a metric, plot draws a figure of the report, and takes only ax and a dict of colors"
+        if any(request.x in run.tuned_values for run in results.runs):
+            message += f"; for the tuned values of {request.x}, pass a metric and candidates=True"
+        raise ValueError(message)
     plotted_results = select_shown(results)
     figure = _find_figure(results, request.figure)
     if figure is None:

@@ -40,7 +40,7 @@ from gossipsim.report.tables import (
 )
 from gossipsim.report.typesetting import ALL_METRICS, TARGET_COSTS
 from gossipsim.results import Results, Run, read_json
-from gossipsim.results.cells import clamp_rounding_error, format_seeds, format_verdicts, label_metric
+from gossipsim.results.cells import clamp_rounding_error, format_seeds, format_verdicts, get_full_label, label_metric
 from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.metrics import COST_AXES
@@ -50,6 +50,7 @@ from gossipsim.results.rivals import compares_topologies
 from gossipsim.results.run_warnings import merge_stored_warnings
 from gossipsim.results.selection import format_edge_warnings, warn_about_sparse_evaluations
 from gossipsim.results.sharing import RUNNING_AT, format_progress
+from gossipsim.results.short_labels import shorten_labels
 from gossipsim.results.statistics import ROUNDING
 from gossipsim.results.within_round import advise_on_axis, advise_on_targets
 from gossipsim.utils.containers import flatten_nested
@@ -112,6 +113,8 @@ class Shards:
 
 def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance, metric: str | None = None) -> str:
     """The text of report.html."""
+    stored = results  # the setup has the full labels
+    results = shorten_labels(results)
     pictures = _embed_pictures(results, plots)
     parts = _build_sections(results.winners, [plot for plot in plots if plot.section != "tuning"], pictures, metric)
     film = build_player(results.winners)
@@ -130,7 +133,7 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance,
         progress=_describe_progress(results),
         states=count_states(results),
         engines=list_engines(results.runs),
-        tiles=sections.build_tiles(results),
+        tiles=sections.build_tiles(stored),
         sections=parts,
         player=film,
         selections=results.selections,
@@ -138,10 +141,10 @@ def render_page(results: Results, plots: Sequence[Plot], provenance: Provenance,
         shared_by_candidates=shared_by_candidates,
         tuning_pictures=by_section["tuning"],
         edges=format_edge_warnings(results.selections) + warn_about_sparse_evaluations(results.selections),
-        networks=sections.build_networks(results.runs),
+        networks=sections.build_networks(stored.runs),
         asked_pictures=[each for each in by_section["asked"] if not any(each is part.opening for part in parts)],
         network_pictures=by_section["network"],
-        shards=_build_shards(results, pictures),
+        shards=_build_shards(stored, pictures),
         failures=sections.list_failures(results.runs),
         warnings=merge_stored_warnings(results.runs),
         environment={path: sections.format_property(value) for path, value in environment.items()},
@@ -239,7 +242,8 @@ def _format_call(results: Results, plot: Plot) -> str:
     if not plot.call:
         return ""
     if plot.task and len(set(map(get_task_and_model, results.cells))) > 1:
-        task, model = (json.dumps(label, ensure_ascii=False) for label in (plot.task, plot.model))
+        task = json.dumps(get_full_label(results.runs[0], "task", plot.task), ensure_ascii=False)
+        model = json.dumps(get_full_label(results.runs[0], "model", plot.model), ensure_ascii=False)
         return f"results.where(task={task}, model={model}).{plot.call}"
     return f"results.{plot.call}"
 

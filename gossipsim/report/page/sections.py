@@ -13,7 +13,7 @@ from gossipsim.report.page import svg
 from gossipsim.report.page.explorer import format_swept_value, name_dimensions
 from gossipsim.report.provenance import format_count
 from gossipsim.results import Cell, Results, Run
-from gossipsim.results.cells import build_grid
+from gossipsim.results.cells import build_grid, get_full_label
 from gossipsim.results.columns import format_budget
 from gossipsim.results.coordinates import COMPONENTS, TOPOLOGY
 from gossipsim.results.recorded_run import has_one_node
@@ -102,7 +102,7 @@ def describe_setup(cells: Sequence[Cell]) -> str:
     nodes = _find_shared(_describe_setting(run, "network.nodes") for run in runs)
     return join_labels(
         [
-            _find_shared(run.method_labels["optimizer"] for run in runs),
+            _find_shared(get_full_label(run, "optimizer", run.method_labels["optimizer"]) for run in runs),
             _name_shared_part(linked, "strategy"),
             nodes and format_count(runs[0].spec["network"]["nodes"], "node"),
             _name_shared_part(on_graphs, TOPOLOGY),
