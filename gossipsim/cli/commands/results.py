@@ -374,9 +374,14 @@ def _describe_headline_decline(a: Results, b: Results, compared_metric: str) -> 
 def _print_comparison(compared: ExperimentComparison, title: str) -> None:
     from gossipsim.report.labels import join_labels, split_shared_labels
     from gossipsim.results.caveats import list_caveats_on_values
+    from gossipsim.results.short_labels import shorten_run_labels
 
     console = make_console()
-    shared, distinct = split_shared_labels([pair.cells[0].coordinates for pair in compared.pairs])
+    cells = [pair.cells[0] for pair in compared.pairs]
+    runs = [(cell.complete or cell.runs)[0] for cell in cells]
+    if console.is_terminal and not compared.only_a:  # a cell without a partner may differ in any parameter
+        runs = shorten_run_labels(runs)
+    shared, distinct = split_shared_labels([run.coordinates for run in runs])
     names = [join_labels(labels.values()) for labels in distinct]
     _print_pairs(console, compared, names, title)
     if shared:
