@@ -59,6 +59,7 @@ from gossipsim.introspection.identity import Identity, identify_object
 from gossipsim.introspection.references import find_reachable, read_closure, read_globals
 from gossipsim.introspection.values import UNKNOWN, describe_object
 from gossipsim.nodes import NodeConfig, Nodes
+from gossipsim.nodes.buffers import has_filled_buffers
 from gossipsim.optim.roles import record_assignments
 from gossipsim.results.existing import is_own_seed, read_run_directories, read_stored_run
 from gossipsim.results.files import INPUTS, find_experiments
@@ -265,7 +266,9 @@ def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> F
                 with deterministic_mode(objects.models.device), record_assignments() as assignments:
                     _add_first_steps(fingerprint, objects, choose_start(facts), build_dry_run_config(objects, facts))
                 if any(assignment.needs_compiled_call_order() for assignment in assignments):
-                    fingerprint["corrections"] = ["compiled_roles"]  # no setting shows it to `gs.load`
+                    fingerprint.setdefault("corrections", []).append(
+                        "compiled_roles"
+                    )  # no setting shows it to `gs.load`
             if builds_on_exact_method(objects):
                 fingerprint.setdefault("corrections", []).append("inherited_rounding")
             group = link_run_objects(run)
@@ -383,6 +386,8 @@ def _add_first_steps(fingerprint: Fingerprint, objects: RunObjects, facts: Facts
         fingerprint["replaced"] = replaced
     if unsaved := _find_changed_tensors(nodes.template, models[0]):
         fingerprint["unsaved"] = unsaved
+    if has_filled_buffers(nodes.template, models[0]):
+        fingerprint.setdefault("corrections", []).append("filled_buffers")
     metrics = _evaluate_trial_samples(nodes, objects.data.shards, samples)
     fingerprint["digests"] |= {"first updates": _compute_digest(nodes.X), "first metrics": _compute_digest(metrics)}
     fingerprint["loss"] = [loss for loss in nodes.losses()[:1, 0].tolist() if math.isfinite(loss)]

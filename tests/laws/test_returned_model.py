@@ -128,7 +128,7 @@ def test_earlier_runs_are_reused_unless_training_fills_a_buffer(build, is_reused
     stored = train(build, data, nodes=2)
     file = stored.runs[0].directory / "run.json"
     record = read_json(file)
-    record["fingerprint"].pop("corrections", None)
+    assert record["fingerprint"].pop("corrections", []) == ([] if is_reused else ["filled_buffers"])
     write_json(file, record | {"revision": 9})
     assert (train(build, data, nodes=2).directory == stored.directory) == is_reused
 
