@@ -90,10 +90,11 @@ class HeldOutSets:
             return measured[1]
         if self._world.size == 1 and (stacked := self._measure_stacked(row.unsqueeze(0), "")) is not None:
             return {name: value for name, (value,) in stacked.items()}
+        self._reported.model_at(row)
         metrics: MetricValues = {}
         for split, data in self.sets.items():
-            self._reported.model_at(row)  # for each set: the observers of quantization also learn in evaluation mode
-            metrics |= _add_prefix(split, self._metrics.measure_collectively(data))
+            with self._model.keeping_buffers():  # the observers of quantization also learn in evaluation mode
+                metrics |= _add_prefix(split, self._metrics.measure_collectively(data))
         return metrics
 
     def _measure_stacked(self, rows: torch.Tensor, prefix: str) -> dict[str, list[float]] | None:

@@ -508,13 +508,20 @@ class EvaluationModel:
 
     @contextmanager
     def keeping_buffers(self) -> Iterator[None]:
-        """A context for a trial pass, after which the buffers and the numeric attributes are restored."""
+        """A context for forward passes. If they change buffers, these and the numeric attributes are restored.
+
+        Otherwise the attributes stay: one may be the length of a cache that is not a buffer.
+        """
+        if not self._initial_slots:
+            yield
+            return
         layout = self.nodes.layout
         buffers = layout.buffers_of(self.module)
         copies = {name: value.clone() for name, value in buffers.items() if name not in layout.frozen}
         attributes = read_attributes(self.module)
         yield
-        if self._initial_slots:
+        after = layout.buffers_of(self.module)
+        if after.keys() != buffers.keys() or find_unequal(copies, [after]):
             self.load_buffers(buffers | copies)
             restore_attributes(self.module, attributes)
 

@@ -80,6 +80,31 @@ def test_constants_and_caches_survive_in_one_model():
     check_returned_models(train(partial(make_model, *kinds), nodes=2, steps=2))
 
 
+class PlainCache(nn.Linear):
+    """Keeps its positions and their number in plain attributes."""
+
+    def __init__(self):
+        super().__init__(4, 3)
+        self.register_buffer("frequencies", torch.arange(4.0))
+        self.length = 0
+
+    def forward(self, x):
+        if x.shape[1] > self.length:
+            self.length = x.shape[1]
+            self.positions = torch.outer(torch.arange(self.length), self.frequencies).cos()
+        return super().forward(x * self.positions[: x.shape[1]]).mean(1)
+
+
+def test_a_shorter_test_set_does_not_shrink_a_cache():
+    inputs = torch.randn(8, 5, 4, generator=torch.Generator().manual_seed(0))
+    labels = torch.arange(8) % 3
+    short = (inputs[:, :3], labels)
+    results = train(PlainCache, (inputs, labels), val=(inputs + 1, labels), test=short, nodes=2, steps=2)
+    model = PlainCache()
+    model.load_state_dict(results.model().state_dict())
+    assert compute_loss(model, short) == pytest.approx(results.runs[0].last["test_loss"], rel=1e-6)
+
+
 class Memory(nn.Module):
     """Subtracts the mean of the large inputs of its training. Only they change its state."""
 
