@@ -21,7 +21,8 @@ from gossipsim.introspection.references import (
     read_closure,
     read_user_globals,
 )
-from gossipsim.utils.torch_private import get_forward_hooks, get_version
+from gossipsim.utils.signatures import get_signature
+from gossipsim.utils.torch_private import get_forward_hooks, get_version, list_non_persistent_buffers
 from gossipsim.utils.user_code import is_user_file, is_user_object
 
 MAX_READ_ENTRIES = 1024
@@ -89,7 +90,7 @@ def _list_variables(value: object) -> list[tuple[str, Any]]:
         return [*positional, *value.keywords.items()]
     if not inspect.isfunction(value) or not is_user_file(value.__code__.co_filename):
         return []
-    parameters = inspect.signature(value, follow_wrapped=False).parameters
+    parameters = get_signature(value, follow_wrapped=False).parameters
     defaults = {name: parameter.default for name, parameter in parameters.items()}
     return list((read_user_globals(value) | read_closure(value) | defaults).items())
 
@@ -100,11 +101,7 @@ def _list_members(value: Any) -> list[tuple[str, Any]]:
     if hasattr(cls, "update") and (hasattr(cls, "compute") or hasattr(cls, "reset")):  # a metric only observes
         return []
     if isinstance(value, nn.Module):
-        members: list[tuple[str, Any]] = [*value.named_children(), *value.named_parameters(recurse=False)]
-        # A constant teacher is often left in training mode. Its BatchNorm then writes statistics, but reads none.
-        if not (value.training and getattr(value, "track_running_stats", False)):
-            members += value.named_buffers(recurse=False)
-        return members
+        return _list_module_members(value)
     if isinstance(value, dict | list | tuple):
         if len(value) > MAX_ENTRIES:
             return []
@@ -113,6 +110,21 @@ def _list_members(value: Any) -> list[tuple[str, Any]]:
     if isinstance(value, SimpleNamespace) or is_user_object(cls):
         return list(getattr(value, "__dict__", {}).items())
     return []
+
+
+def _list_module_members(module: nn.Module) -> list[tuple[str, Any]]:
+    """The children and tensors of a module, except those that the forward pass of a constant teacher writes."""
+    members: list[tuple[str, Any]] = list(module.named_children())
+    clips_weights = isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None
+    if not clips_weights:
+        members += module.named_parameters(recurse=False)
+    buffers = module.named_buffers(recurse=False)
+    if not module.training:
+        caches = list_non_persistent_buffers(module)  # such as positions, which grow with the longest input
+        members += [(name, buffer) for name, buffer in buffers if name not in caches]
+    elif not getattr(module, "track_running_stats", False):  # in training mode, BatchNorm reads no statistics
+        members += buffers
+    return members
 
 
 def _list_hook_outputs(objects: Sequence[object]) -> Iterator[object]:

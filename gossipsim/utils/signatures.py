@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 
-def get_signature(function: Callable[..., Any]) -> inspect.Signature:
+def get_signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Like `inspect.signature`, but an undefined name in an annotation becomes a `ForwardRef`.
 
     From Python 3.14, annotations can use names that are imported under `TYPE_CHECKING`, without quotes.
@@ -16,4 +16,4 @@ def get_signature(function: Callable[..., Any]) -> inspect.Signature:
         from annotationlib import Format
 
         options["annotation_format"] = Format.FORWARDREF
-    return inspect.signature(function, **options)
+    return inspect.signature(function, follow_wrapped=follow_wrapped, **options)

@@ -2,12 +2,14 @@
 
 import ast
 import importlib
+import runpy
 import sys
 
 import pytest
 import torch
 
 import gossipsim as gs
+from gossipsim.builder.tensor_changes import OutsideTensors
 from gossipsim.introspection.module_source import _ast_to_tuples
 from tests.helpers import config, spec
 
@@ -74,3 +76,10 @@ def test_import_is_hashed_as_lazy_only_if_it_is():
     assert _ast_to_tuples(statement) == ("Import", [names])
     statement.is_lazy = 1
     assert _ast_to_tuples(statement) == ("Import", [names, ("is_lazy", "1")])
+
+
+def test_trial_steps_accept_a_loss_with_names_for_type_checkers(tmp_path):
+    file = tmp_path / "losses.py"
+    file.write_text(HEADER + ANNOTATED)
+    loss = runpy.run_path(str(file))["cost"]
+    assert OutsideTensors(loss, [torch.nn.Identity()]).list_changed() == []

@@ -87,6 +87,24 @@ def test_constants_metrics_logs_and_the_model_do_not_count():
     assert list_changed(step, model) == []
 
 
+class GrowingTeacher(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embedding = nn.Embedding(4, 1, max_norm=1.0)
+        self.register_buffer("positions", torch.arange(0), persistent=False)
+
+    def forward(self, length):
+        if length > len(self.positions):
+            self.positions = torch.arange(length)
+        return self.embedding(self.positions[:length])
+
+
+def test_a_constant_teacher_may_grow_a_cache_and_clip_its_embedding():
+    teacher = GrowingTeacher().eval()
+    lengths = iter([2, 3])
+    assert list_changed(lambda: teacher(next(lengths))) == []
+
+
 class Quantizer(nn.Linear):
     def __init__(self, form):
         super().__init__(3, 3)
