@@ -224,7 +224,8 @@ def _explain_disparities(cells: Sequence[Cell], metrics: Collection[str]) -> str
         visible.append(counter)
     omitted = [*visible, "within_round", "last round"]  # these two have their own caveats
     replacements = {cell.coordinates.graph_replacement for cell in cells}
-    if TOPOLOGY in build_grid(cells).varying or replacements <= {None, "no links"}:  # the sweep is about the network
+    sweeps_network = TOPOLOGY in build_grid(cells).varying or replacements <= {None, "no links"}
+    if sweeps_network and "server" not in replacements:  # a grid lists a server under the name of each graph
         omitted.append("network")
     widest: dict[str, tuple[_Value, _Value]] = {}
     for rivals in group_rivals(cells).values():
