@@ -256,7 +256,8 @@ def _format_ranked_metric(run: Run, rank_by: str | None) -> str:
             text = f"{name} {clamp_rounding_error(value, name, [run]):.4g}"
             default = choose_metric([run])
             has_note = default.note and (default.metric == name or is_error(name))
-            if has_note or run.metric(name).is_averaged([run]):
+            is_pruned = "_pruned_" in name  # only the averaged model is pruned, and the name fills a narrow line
+            if not is_pruned and (has_note or run.metric(name).is_averaged([run])):
                 return f"{text} ({AVERAGED_MODEL})"
             return text
     return ""
