@@ -5,6 +5,7 @@ building         that object from its specs
 rounds           one round of the strategy, and whether it is a step
 attributes       saves the state in the strategy's attributes
 optimizer_state  gossip of momentum and other state of optimizers
+buffer_averaging gossip of BatchNorm's statistics and other buffers
 personal         the strategy on the shared parameters only
 unused           warnings about the settings that a run has not used
 global_draws     whether the strategy draws from global random generators

@@ -13,7 +13,7 @@ from gossipsim.algorithm.rounds import RoundRunner, connect
 from gossipsim.compression import Compressor
 from gossipsim.config.models import DEFAULT_TOPOLOGY, DEFAULT_WEIGHTS
 from gossipsim.mixing import Mix
-from gossipsim.network import Byzantine, LabelFlip, Links, Network
+from gossipsim.network import Byzantine, LabelFlip, Links, Network, rows_sent
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import Personal
@@ -79,6 +79,23 @@ class Algorithm:
         return self.nodes > 1 and self.claims.over == "none"
 
     @property
+    def averages_buffers(self) -> bool:
+        """Whether `average_buffers` is set and applies. A server sends the buffers with its own messages."""
+        has_peers = self.nodes > 1 and self.claims.over not in ("server", "none")
+        return has_peers and bool(self.network_spec.get("average_buffers"))
+
+    def find_buffer_obstacle(self, *, is_private: bool) -> str | None:
+        """Why the settings rule out `average_buffers`; None if they do not."""
+        if is_private:
+            return "privacy adds no noise to buffers, so sending them would make epsilon invalid"
+        if self.byzantine is not None:
+            return "attacks and defenses do not cover buffers, so their average would trust the Byzantine nodes"
+        needs = self.claims.needs
+        if "column_stochastic" in needs and not needs & {"row_stochastic", "doubly_stochastic"}:
+            return f"{type(self.strategy).__name__} corrects its sums with push-sum weights, which buffers do not have"
+        return None
+
+    @property
     def flips_labels(self) -> bool:
         """Whether the attackers train on flipped labels instead of forging messages."""
         return self.byzantine is not None and isinstance(self.byzantine.attack, LabelFlip)
@@ -114,7 +131,9 @@ class Algorithm:
         """
         if mix is None:
             mix = self.connect(nodes)
-        return RoundRunner(self.strategy, nodes, mix, personal, mixes_state=mixes_state)
+        return RoundRunner(
+            self.strategy, nodes, mix, personal, mixes_state=mixes_state, averages_buffers=self.averages_buffers
+        )
 
     def find_traffic_claims(self, optimizer: OptimizerFacts) -> Claims:
         """The claims with the messages that follow from the network, the feasible sets and the compressor."""
@@ -134,6 +153,13 @@ class Algorithm:
             sizes[0] = sizes[0][0] + buffer_bytes, sizes[0][1] + buffer_bytes
         return sizes
 
+    def _count_buffer_bytes(self, optimizer: OptimizerFacts, edges: float) -> float:
+        """The bytes that `average_buffers` adds to a round on a graph with this number of directed edges."""
+        if not self.averages_buffers:
+            return 0
+        messages = edges if self.uses_graph else rows_sent(self.claims.collective, self.nodes)
+        return messages * optimizer.averaged_buffer_bytes
+
     def compute_costs(self, optimizer: OptimizerFacts) -> dict[str, Any]:
         """Number of parameters, bytes per message and per round, bytes of one copy of all rows, and the SLEM of W.
 
@@ -145,11 +171,12 @@ class Algorithm:
         message = sum(map(sum, sizes)) / (2 * len(sizes))
         on_graph = claims.over == "graph"
         edges = self.network.mean_messages if on_graph else 0
+        buffer_bytes = self._count_buffer_bytes(optimizer, edges)
         return {
             "parameters": optimizer.parameters,
             "message_bytes": round(message),
             "messages_in_turn": sizes,
-            "bytes_per_round": round(claims.messages_per_exchange(self.nodes, edges) * message),
+            "bytes_per_round": round(claims.messages_per_exchange(self.nodes, edges) * message + buffer_bytes),
             "row_bytes": self.nodes * optimizer.parameters * optimizer.itemsize,
             "slem": self.network.mean_slem if on_graph else None,
         }
@@ -168,7 +195,8 @@ class Algorithm:
         total: int = cycles * sum(both_ways) + sum(both_ways[:rest])
         if begun and claims.over == "server" and claims.fragments is None and claims.collective is None:
             total += messages[0][1]
-        return round(total * claims.messages_per_exchange(self.nodes, edges) / 2)
+        buffer_bytes = rounds * self._count_buffer_bytes(optimizer, edges)
+        return round(total * claims.messages_per_exchange(self.nodes, edges) / 2 + buffer_bytes)
 
     def simulate_round(self, optimizer: OptimizerFacts) -> float | None:
         """The mean simulated seconds of the first rounds, from the claims.
@@ -185,6 +213,7 @@ class Algorithm:
             return None
         everyone = np.ones(self.nodes, dtype=bool)
         sizes = self.count_message_bytes(optimizer, optimizer.shared_buffer_bytes)
+        buffer_bytes = optimizer.averaged_buffer_bytes if self.averages_buffers else 0
         for round_, local_steps in enumerate(filter(None, steps)):
             message, answer = sizes[round_ % len(sizes)]
             for _ in range(local_steps):
@@ -197,6 +226,10 @@ class Algorithm:
                 clock.from_server(everyone, answer)
             elif claims.over != "none":
                 clock.meet(everyone, message, claims.collective)
+            if buffer_bytes and self.uses_graph:
+                clock.exchange(self.network.matrix(round_), buffer_bytes)
+            elif buffer_bytes:
+                clock.meet(everyone, buffer_bytes, self.claims.collective)
         return clock.now / rounds
 
     def describe_network(self) -> dict[str, Any]:

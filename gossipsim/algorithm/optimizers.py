@@ -79,6 +79,12 @@ class OptimizerFacts:
         return sum(nbytes for name, nbytes in self.statistics.items() if name not in self.personal.buffers)
 
     @property
+    def averaged_buffer_bytes(self) -> int:
+        """The size of the statistics that `average_buffers` sends, which excludes their integer counters."""
+        shared = self.statistics.keys() - self.personal.buffers
+        return sum(self.statistics[name] for name in shared if not name.endswith("num_batches_tracked"))
+
+    @property
     def parameters(self) -> int:
         """The length of a row."""
         return sum(shape.numel() for shape in self.shapes)

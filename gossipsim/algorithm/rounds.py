@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, nullcontext
 import torch
 
 from gossipsim.algorithm.attributes import PartState
+from gossipsim.algorithm.buffer_averaging import BufferAveraging
 from gossipsim.algorithm.global_draws import GlobalDraws, describe_global_draws
 from gossipsim.algorithm.optimizer_state import mix_optimizer_state
 from gossipsim.algorithm.personal import Personalized
@@ -48,6 +49,7 @@ class RoundRunner:
     Args:
         personal: The parameters and buffers that the strategy does not see.
         mixes_state: Average the optimizer state whenever parameters are exchanged.
+        averages_buffers: Average the buffers after each round that communicates.
 
     Attributes:
         strategy: The strategy as it was given.
@@ -56,7 +58,16 @@ class RoundRunner:
         draws: Watches the global random generators.
     """
 
-    def __init__(self, strategy: Strategy, nodes: Nodes, mix: Mix, personal: Personal, *, mixes_state: bool) -> None:
+    def __init__(
+        self,
+        strategy: Strategy,
+        nodes: Nodes,
+        mix: Mix,
+        personal: Personal,
+        *,
+        mixes_state: bool,
+        averages_buffers: bool = False,
+    ) -> None:
         self.nodes = nodes
         self.mix = mix
         self.strategy = getattr(strategy, "__wrapped__", strategy)  # injected faults wrap it
@@ -74,6 +85,8 @@ class RoundRunner:
         with self._seed_draws(-1):
             self._personalized.init(nodes, mix)
         self.state = PartState(self.strategy)
+        # After `init`, which has set the personal buffers aside.
+        self._buffer_averaging = BufferAveraging(nodes, mix, self.name) if averages_buffers else None
 
     def _seed_draws(self, round_: int) -> AbstractContextManager[None]:
         return self.draws.seed(self.nodes, round_) if self._seeds_draws else nullcontext()
@@ -83,12 +96,13 @@ class RoundRunner:
 
         Raises:
             OutOfSteps: The run has ended within the round.
-            ValueError: The run would never end.
+            ValueError: The run would never end, or its buffers cannot be averaged.
         """
         nodes = self.nodes
         mix = self.mix
         nodes.step_clock.begin_round(mix.round)
         earlier_exchanges = mix.exchanges
+        mix.last_all_reduce = None
 
         # Strategies need no code for absent nodes: whatever they write to the rows of these nodes is undone.
         if mix.complete:
@@ -99,8 +113,11 @@ class RoundRunner:
             if mix.clock is not None:
                 mix.clock.pass_by(~mix.present)
 
-        if self._mixes_state and mix.exchanges > earlier_exchanges:
+        has_exchanged = mix.exchanges > earlier_exchanges
+        if self._mixes_state and has_exchanged:
             mix_optimizer_state(nodes, mix)
+        if self._buffer_averaging is not None:
+            self._buffer_averaging.end_round(has_exchanged=has_exchanged)
         mix.round += 1
         nodes.step_clock.end_round()
 

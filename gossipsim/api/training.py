@@ -97,6 +97,7 @@ def train(
     strategy: Sweepable[StrategyLike] = DEFAULT_STRATEGY,
     partition: Sweepable[PartitionLike] = DEFAULT_PARTITION,
     personal: Sweepable[Sequence[str] | None] = None,
+    average_buffers: Sweepable[bool] = False,
     merge: Sweepable[bool] | None = None,
     privacy: Sweepable[Mapping[str, float] | None] = None,
     byzantine: Sweepable[Mapping[str, Any] | None] = None,
@@ -168,6 +169,7 @@ def train(
         partition: How the samples are split among the nodes: one of :mod:`gossipsim.data` such as `Dirichlet(0.1)`, a
             function (labels, nodes, generator), or the indices of each node, as a list or as {client: indices}.
         personal: Parameters that each node trains but never sends, as shell patterns of their names: `["head.*"]`.
+        average_buffers: Whether to average buffers, such as BatchNorm's statistics, after each round that communicates.
         merge: Whether to average the models of the online nodes once after the last step.
         privacy: DP-SGD on every node, such as `{"noise_multiplier": 1.0, "max_grad_norm": 1.0, "delta": 1e-5}`.
         byzantine: Malicious nodes, such as `{"nodes": [2, 7], "attack": "sign_flip"}`. The attack can be a function.
@@ -270,6 +272,8 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> dict[str, Any]:
         config["trainer"]["params"]["init"] = "independent"
     if arguments["byzantine"] is not None:
         config["network"]["byzantine"] = grid.register("network.byzantine", arguments["byzantine"])
+    if arguments["average_buffers"] is not False:
+        config["network"]["average_buffers"] = grid.register("network.average_buffers", arguments["average_buffers"])
     config["strategy"] = grid.register("strategy", arguments["strategy"])
     config["partition"] = grid.register("partition", arguments["partition"], _convert_partition)
     if isinstance(arguments["lr"], Sweep):

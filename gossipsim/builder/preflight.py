@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import torch
 
 from gossipsim.algorithm.checks import VARIANT_WARNING, check_algorithm
+from gossipsim.builder.buffer_checks import check_buffer_averaging, warn_buffer_averaging
 from gossipsim.builder.build import CELL, collect_warnings
 from gossipsim.builder.cache import cached, clear_caches, select_specs
 from gossipsim.builder.checks import find_errors
@@ -223,12 +224,14 @@ def _check_run(plan: Plan, objects: RunObjects, facts: Facts) -> list[Issue]:
     key = [select_specs(run, *CELL), objects.algorithm.steps]
     errors.attempt(cached, "algorithm", key, lambda: check_algorithm(objects.algorithm, facts.optimizer))
     errors.extend(find_errors(plan, objects.trainer, objects.algorithm, facts))
+    errors.attempt(check_buffer_averaging, objects, facts)
     errors.attempt(run_trials, objects, facts)
     errors.attempt(run_seed_trials, objects, facts)
     with locate_errors(run.origins):
         errors.raise_if_any()
         about_targets = map(run.origins.locate, warn_targets("targets", plan.targets, run, facts))
-        return [*collect_warnings(objects, facts), *about_targets]
+        about_buffers = map(run.origins.locate, warn_buffer_averaging(plan, objects, facts))
+        return [*collect_warnings(objects, facts), *about_targets, *about_buffers]
 
 
 def add_node_files(run: RunSpec) -> RunSpec:

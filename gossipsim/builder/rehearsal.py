@@ -21,6 +21,7 @@ from functools import partial
 from typing import Any, Literal, NamedTuple
 
 from gossipsim.algorithm import Algorithm
+from gossipsim.algorithm.buffer_averaging import CannotAverageBuffers
 from gossipsim.algorithm.building import build_strategy
 from gossipsim.algorithm.rounds import RoundRunner
 from gossipsim.builder.cache import FACT_BYTES, cache_key, cached, select_specs
@@ -197,7 +198,7 @@ def _try_rehearsal(objects: RunObjects, facts: Facts, detail: Detail, direct: Di
                     return _Outcome(direct(Rehearsal(runner, period)))
                 finally:
                     nodes.step_clock.detach()
-    except RunRefused as refusal:
+    except (RunRefused, CannotAverageBuffers) as refusal:
         return _Outcome(refusal=str(refusal))
     except Exception as error:  # user code can raise anything
         return _Outcome(error=f"{type(error).__name__}: {format_error_line(error)}")

@@ -229,6 +229,7 @@ def finalize_sections(sections: dict[str, Any]) -> dict[str, Any]:
             "nodes": network["nodes"],
             **{part: finalize_spec(network[part]) for part in NETWORK_SPECS if network.get(part) is not None},
             **({"byzantine": byzantine | {"attack": finalize_spec(byzantine["attack"])}} if byzantine else {}),
+            **({"average_buffers": True} if network.get("average_buffers") else {}),  # false stays out of the key
         },
     }
 

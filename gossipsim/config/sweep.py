@@ -47,7 +47,7 @@ TUNED_STRATEGY = "strategy."
 
 _SCHEDULE_KEYS = (*SPEC_KEYS, "every")
 _OPTIMIZER_KEYS = (*SPEC_KEYS, "schedule", "clip_grad_norm", "decay_only")
-_NETWORK_KEYS = ("nodes", *NETWORK_SPECS, "byzantine")
+_NETWORK_KEYS = ("nodes", *NETWORK_SPECS, "byzantine", "average_buffers")
 _ALL_SPEC_KEYS = {*_SCHEDULE_KEYS, *_OPTIMIZER_KEYS, "tune"}
 
 
@@ -122,6 +122,8 @@ def find_path_problem(dotted: str, other_keys: tuple[str, ...] = ()) -> str | No
             )
         if rest[0] == "nodes":
             return f"network.nodes is a number and has no '{rest[1]}'" if rest[1:] else None
+        if rest[0] == "average_buffers":
+            return f"network.average_buffers is a boolean and has no '{rest[1]}'" if rest[1:] else None
         if rest[0] == "byzantine":
             return None  # its keys are checked in each cell
         first, rest = f"network.{rest[0]}", rest[1:]

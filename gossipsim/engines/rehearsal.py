@@ -88,6 +88,9 @@ class RowsRehearsal(Engine):
     def buffers(self) -> list[dict[str, Tensor]]:
         return [{} for _ in self._X]
 
+    def select_buffers(self, rows: Sequence[int], names: Sequence[str]) -> list[list[Tensor]]:
+        return []
+
     def node_states(self) -> list[Tree]:
         return [{} for _ in self._X]
 

@@ -30,7 +30,7 @@ from gossipsim.mixing.neighborhoods import Rule, ServerCombiner
 from gossipsim.mixing.plan import MixingPlan, build_mixing_plan
 from gossipsim.mixing.sparse import Message, Sparse
 from gossipsim.mixing.state import MixState, RoundState
-from gossipsim.network import Collective, Mask, Matrix, as_matrix, rows_sent
+from gossipsim.network import Collective, Mask, Matrix, as_matrix
 from gossipsim.network.clock import Seconds
 from gossipsim.utils.streams import draws
 from gossipsim.world import IncomingRows, World
@@ -338,6 +338,7 @@ class Mix(MixState):
         Raises:
             ValueError: X is not a matrix with a row per hosted node, or the peers are not a table of IDs.
         """
+        self.used.add("gather")
         own = _get_rows(X)
         if own.ndim != 2 or len(own) != len(self.world.hosted):
             expected = f"({len(self.world.hosted)}, width), a row per hosted node"
@@ -368,6 +369,7 @@ class Mix(MixState):
         returns the new row. Unlike :meth:`gather`, it needs the memory of only one neighborhood. Messages are not
         compressed.
         """
+        self.used.add("aggregate")
         state = self.get_round_state()
         count = partial(self._record_exchange, row_bytes(X))
         return self._send(state.delivery.W, state.plan, X, count, rule=rule).finish(out)
@@ -382,10 +384,12 @@ class Mix(MixState):
             messages: Number of rows to count as sent; the caller then advances the clock. 0 if they are part of an
                 exchange that has been counted. Default: one row to every neighbor, in traffic and time, as in `mix(X)`.
         """
+        self.used.add("by")
         return self._begin_by(M, X, messages).finish()
 
     def by_each(self, matrices: Sequence[Matrix], rows: Sequence[torch.Tensor]) -> Iterator[torch.Tensor]:
         """Yields `by(M, X)` for matrices that partition the edges. They are sent and counted as one exchange."""
+        self.used.add("by_each")
 
         def begin(k: int) -> Exchange:
             return self._begin_by(matrices[k], rows[k], messages=0 if k else None)
@@ -420,6 +424,8 @@ class Mix(MixState):
                 Only "server" can sum compressed rows, so with compression the other algorithms fall back to the
                 default.
         """
+        self.used.add("all-reduce")
+        self.last_all_reduce = (self.present, weights, collective)
         if not isinstance(G, Compressed):
             mean = self._all_reduce(G, self.present, weights, collective)
         elif collective == "server":
@@ -434,6 +440,8 @@ class Mix(MixState):
         """The mean (d,) of the nodes in a mask (N,), by default of all, with the traffic and time of an all-reduce."""
         if of is None:
             of = np.ones(self.world.nodes, dtype=bool)
+        self.used.add("all-reduce")
+        self.last_all_reduce = (of, None, collective)
         return self._all_reduce(X, of, None, collective)
 
     def mean(self, X: torch.Tensor, of: Mask, weights: Weights | None = None) -> torch.Tensor:
@@ -444,15 +452,8 @@ class Mix(MixState):
         self, X: torch.Tensor | Compressed, mask: Mask, weights: Weights | None, collective: Collective | None
     ) -> torch.Tensor:
         """The mean (d,) of the nodes in a mask (N,). `collective` changes only the simulated cost, not the result."""
-        self._charge_all_reduce(mask, _count_bytes(X), collective)
+        self.charge_all_reduce(mask, _count_bytes(X), collective)
         return self._prepare_average(X, mask, weights).among_all(self.world.collectives)
-
-    def _charge_all_reduce(
-        self, mask: Mask, nbytes: int, collective: Collective | None, departures: Seconds | None = None
-    ) -> None:
-        self.traffic.count(rows_sent(collective, int(mask.sum())), nbytes)
-        if self.clock is not None:
-            self.clock.meet(mask, nbytes, collective, departures)
 
     def _prepare_average(self, X: torch.Tensor | Compressed, mask: Mask, weights: Weights | None) -> Average:
         self.averaged = True
@@ -485,7 +486,7 @@ class Mix(MixState):
         self.used.add("server with buffers" if extra_bytes else "server")
         self._working = None
         if self.server_collective is not None:
-            self._charge_all_reduce(self.present, row_bytes(_get_rows(X)) + extra_bytes, self.server_collective)
+            self.charge_all_reduce(self.present, row_bytes(_get_rows(X)) + extra_bytes, self.server_collective)
         else:
             nbytes = _count_bytes(X) + extra_bytes
             self.traffic.count(int(taking_part.sum()), nbytes)
@@ -573,7 +574,7 @@ class Mix(MixState):
         def finish() -> torch.Tensor:
             nbytes = _count_bytes(X) + extra_bytes
             if self.server_collective is not None:
-                self._charge_all_reduce(taking_part, nbytes, self.server_collective, departures)
+                self.charge_all_reduce(taking_part, nbytes, self.server_collective, departures)
                 return wait()
             self.traffic.count(2 * int(taking_part.sum()), nbytes)  # uplink and downlink
             if self.clock is not None:

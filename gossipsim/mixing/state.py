@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from gossipsim.mixing.averaging import Weights
 from gossipsim.mixing.conservation import Conservation
 from gossipsim.mixing.disagreement import Disagreement
 from gossipsim.mixing.edges import Edges
@@ -23,7 +24,7 @@ from gossipsim.mixing.messages import Compressed
 from gossipsim.mixing.neighborhoods import Neighborhoods
 from gossipsim.mixing.plan import MixingPlan, build_mixing_plan
 from gossipsim.network import Byzantine, Clock, Collective, Delivery, Links, Mask, Matrix, Network, among, messages
-from gossipsim.network.clock import Ids, Seconds
+from gossipsim.network.clock import Ids, Seconds, rows_sent
 from gossipsim.utils.streams import draws
 from gossipsim.world import World
 
@@ -98,7 +99,9 @@ class MixState:
         clock: Simulated time of every node, if the links have a clock.
         conservation: Checks that exchanges preserve the mean of all rows.
         used: Contains "weights" once the strategy has used W, "edges" once it has sent along the graph in its own way,
-            and "attack" once messages to a server could be forged.
+            and "attack" once messages to a server could be forged. "by", "by_each", "gather" and "aggregate" stand
+            for calls of these operations, and "all-reduce" for `average` and `merge`.
+        last_all_reduce: The participants, weights and algorithm of this round's latest `average` or `merge`.
         server_buffers: Moves the buffers of the model with the messages of a server. Its class is in the strategies.
         server_collective: The all-reduce that is charged instead of the messages to a server and back.
     """
@@ -117,6 +120,7 @@ class MixState:
     clock: Clock | None = field(init=False)
     conservation: Conservation = field(init=False, repr=False)
     used: set[str] = field(default_factory=set, init=False)
+    last_all_reduce: tuple[Mask, Weights | None, Collective | None] | None = field(default=None, init=False, repr=False)
     server_buffers: Any = field(default=None, init=False, repr=False)
     server_collective: Collective | None = field(default=None, init=False)
     _rounds: dict[int, RoundState] = field(default_factory=dict, repr=False)  # by position in the period
@@ -287,6 +291,14 @@ class MixState:
             pairs = sent.senders * self.nodes + sent.receivers
             arrives = np.isin(pairs, arrived.senders * self.nodes + arrived.receivers)
             self.clock.deliver_with_drops(sent.senders, sent.receivers, nbytes, arrives)
+
+    def charge_all_reduce(
+        self, mask: Mask, nbytes: int, collective: Collective | None, departures: Seconds | None = None
+    ) -> None:
+        """Records an all-reduce of `nbytes` per node among the nodes in a mask (N,)."""
+        self.traffic.count(rows_sent(collective, int(mask.sum())), nbytes)
+        if self.clock is not None:
+            self.clock.meet(mask, nbytes, collective, departures)
 
     # Between rounds: deferred updates and checkpoints.
 

@@ -175,7 +175,7 @@ def traffic(config: Config, processes: Sequence[int] = (1, 2), rounds: int = 4) 
 
     If the traffic is random (`claims.random_traffic`), it only has to be the same for every number of processes.
     """
-    parts = parts_of(config)
+    parts = parts_of(config, {"network.average_buffers": False})  # claims cover only the strategy's own messages
     counts = []
     buffer_bytes = 0
     for nodes, mix in states(parts, rounds):
@@ -447,6 +447,7 @@ def _find_loop_obstacle(parts: Parts) -> str | None:
         "another trainer": not isinstance(trainer, SupervisedTrainer) or config.device != "cpu",
         f"more than {MAX_LOOP_NODES} nodes": parts.count > MAX_LOOP_NODES,
         "simulated links or attacks": parts.links is not None or parts.byzantine is not None,
+        "average_buffers": parts.objects.algorithm.averages_buffers,
         "a task with a set or a regularizer": parts.oracles.belong_to_task,
         "local epochs": _has_local_epochs(parts),
         "gradients on whole shards": parts.claims.sarah is not None,

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from gossipsim.algorithm.buffer_averaging import find_operation_obstacle, group_float_buffers
 from gossipsim.algorithm.feasibility import ENDS_OUTSIDE, has_infeasible_node
 from gossipsim.algorithm.rounds import UNCOUNTED_MEAN
 from gossipsim.algorithm.unused import warn_unused_settings
@@ -55,7 +56,7 @@ class ResultWriter:
             if self._ends_outside():
                 strategy_warnings.append(ENDS_OUTSIDE)
             end_norm = self._measure_end_norm()
-            statistics = run.evaluator.reported.describe_statistics()
+            statistics = self._describe_statistics()
             digest = hashlib.sha256()
             rows = stream_rows(world, run.nodes.X)
             rows = rows._replace(pieces=_add_to_digest(digest, rows.pieces))
@@ -92,6 +93,31 @@ class ResultWriter:
             best_nodes = stream_by_name(world, watcher.node_models, BUFFER_PREFIX)
         arrays |= {name: StreamedArray.of(values) for name, values in single.items()}
         return arrays | {f"{BEST_NODES_PREFIX}{name}": array for name, array in best_nodes.items()}
+
+    def _describe_statistics(self) -> dict[str, Any]:
+        """The fields on changing buffers. They say if `average_buffers` is on, or would be no remedy. Collective."""
+        run = self._run
+        fields = run.evaluator.reported.describe_statistics()
+        if not fields:
+            return fields
+        if not self._can_average_buffers():
+            if fields["running_statistics"] == "local":
+                fields["buffer_averaging"] = "unavailable"
+        elif run.components.algorithm.averages_buffers:
+            fields["buffer_averaging"] = "on"
+        return fields
+
+    def _can_average_buffers(self) -> bool:
+        run = self._run
+        algorithm = run.components.algorithm
+        used = run.loop.runner.list_used_operations() or set()
+        if algorithm.claims.over == "server" or not (run.mix.exchanges or "all-reduce" in used):
+            return False
+        if algorithm.find_buffer_obstacle(is_private=run.trainer.privacy is not None):
+            return False
+        if find_operation_obstacle(algorithm.name, used):
+            return False
+        return bool(group_float_buffers(run.nodes.template, run.nodes.shared_buffers))
 
     def _ends_outside(self) -> bool:
         """Whether a node of a complete run is not feasible. Collective."""

@@ -140,6 +140,7 @@ CHANGES = {
         "nodes": [{"nodes": 2, "partition": "IID"}],
         "partition": [{"partition": SHARDS[::-1]}],
         "personal": [{"personal": ["head.weight"]}],
+        "average_buffers": [{"average_buffers": True}],
         "merge": [{"merge": True}],
         "privacy": [{"privacy": {"noise_multiplier": 1.0}}],
         "byzantine": [{"byzantine": {"nodes": [1, 2], "attack": "sign_flip"}}],

@@ -1,0 +1,80 @@
+"""The checks of `network.average_buffers` before a run. A run on which it has no effect is never refused."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+
+from gossipsim.algorithm.buffer_averaging import CannotAverageBuffers, group_float_buffers
+from gossipsim.algorithm.requirements import PRIVACY
+from gossipsim.builder.cache import cached, select_specs
+from gossipsim.builder.dry_run import build_dry_run_config, build_nodes
+from gossipsim.builder.facts import Facts
+from gossipsim.builder.inspection import has_user_code
+from gossipsim.builder.rehearsal import Rehearsal, RehearsalFailed, RunRefused, rehearse
+from gossipsim.builder.run_objects import RunObjects
+from gossipsim.config import Issue, Plan
+from gossipsim.config.build_errors import config_error
+from gossipsim.nodes import OutOfSteps
+
+PATH = "network.average_buffers"
+
+MAX_STEPS = 1000
+"""Rehearsed steps, which take about half a second. An operation that is first called later ends the run itself."""
+
+BUILT_IN_ROUNDS = 2
+"""Built-in strategies call all their operations from the start. The user's may have phases."""
+
+
+def check_buffer_averaging(objects: RunObjects, facts: Facts) -> None:
+    """Raises ConfigError if the run has buffers to average, and their average has no sound meaning."""
+    algorithm = objects.algorithm
+    if not algorithm.averages_buffers or not _has_float_buffers(objects, facts):
+        return
+    if obstacle := algorithm.find_buffer_obstacle(is_private=PRIVACY in facts.settings):
+        raise config_error(PATH, str(CannotAverageBuffers(obstacle)))
+    rounds = MAX_STEPS if has_user_code(objects.run.strategy) else BUILT_IN_ROUNDS
+    steps = min(algorithm.steps or MAX_STEPS, MAX_STEPS)
+    try:
+        with suppress(RehearsalFailed):  # no evidence against the run, whose rounds have the same check
+            rehearse(objects, facts, "buffers", partial(_run_first_rounds, rounds=rounds, steps=steps))
+    except RunRefused as refusal:
+        raise config_error(PATH, str(refusal)) from None
+
+
+def warn_buffer_averaging(plan: Plan, objects: RunObjects, facts: Facts) -> Iterator[Issue]:
+    """Warns about negative weights, and if the setting has no effect and cannot be meant for other cells."""
+    run = objects.run
+    algorithm = objects.algorithm
+    if not run.network.get("average_buffers"):
+        return
+    if algorithm.nodes == 1:
+        if all(other.network["nodes"] == 1 for other in plan.runs):
+            yield Issue.at(PATH, "it has no effect, because a single node sends nothing")
+    elif not algorithm.averages_buffers:
+        if all(other.strategy == plan.runs[0].strategy for other in plan.runs):
+            yield Issue.at(PATH, f"it has no effect, because {algorithm.name} does not average with neighbors")
+    elif not _has_float_buffers(objects, facts):
+        if all((other.model, other.trainer) == (plan.runs[0].model, plan.runs[0].trainer) for other in plan.runs):
+            yield Issue.at(PATH, "it has no effect, because training changes no shared floating-point buffer")
+    elif algorithm.uses_graph and algorithm.network.matrix(0).min() < 0:
+        yield Issue.at(PATH, "negative mixing weights can make a running variance negative; use nonnegative weights")
+
+
+def _has_float_buffers(objects: RunObjects, facts: Facts) -> bool:
+    def try_model() -> bool:
+        nodes, _ = build_nodes(objects, build_dry_run_config(objects, facts), [0], objects.models.device)
+        names = [name for name in nodes.shared_buffers if name not in facts.optimizer.personal.buffers]
+        return bool(group_float_buffers(nodes.template, names))
+
+    return cached("has float buffers", select_specs(objects.run, "model", "trainer"), try_model)
+
+
+def _run_first_rounds(rehearsal: Rehearsal, rounds: int, steps: int) -> tuple[()]:
+    clock = rehearsal.runner.nodes.step_clock
+    clock.total = steps
+    with suppress(OutOfSteps):
+        while rehearsal.runner.mix.round < rounds and clock.step < steps:
+            rehearsal.run_round()
+    return ()
