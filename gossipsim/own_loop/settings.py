@@ -248,7 +248,7 @@ def _find_delay_problems(algorithm: Algorithm, facts: OptimizerFacts, settings: 
     if not algorithm.claims.tolerates_delays:
         yield (
             f"{format_spec(algorithm.strategy_spec)} does not claim tolerates_delays, and late messages can make a "
-            "method diverge; use 0, or LocalThenGossip, DPSGD or GradientTracking"
+            "method diverge; use 0, or LocalThenGossip, DPSGD or GradientTracking, without several exchanges"
         )
     W = algorithm.network.matrix(0)
     if algorithm.network.period != 1:

@@ -4,6 +4,7 @@ The interface
     strategy              claims and rounds
     local_steps           the local steps of a round
     round_lengths         their numbers before a run
+    exchanges             an averaging of several exchanges
     stability             rates and stable step sizes
     named                 published names of special cases
 

@@ -34,6 +34,7 @@ from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Momentum, PositiveInt
+from gossipsim.strategies.exchanges import mix_repeatedly, scale_claims
 from gossipsim.strategies.strategy import Claims
 
 # A template for a strategy with state. Y and G_old are rows of `nodes`, so checkpoints store them, and a run resumes
@@ -51,11 +52,22 @@ class GradientTracking:
         momentum: Momentum mu of the tracked gradients. 0 tracks the gradients themselves.
         sarah: Steps q between gradients on whole shards, for variance reduction. Default: only minibatch gradients are
             used.
+        exchanges: Exchanges K per averaging of X and of Y, so W^K takes the place of W. Each one counts in bytes and
+            time.
     """
 
     _mixes_first_gradient: ClassVar[bool] = False
+    exchanges: int = 1
+    __exchanges = 1  # a subclass may give any other name its own meaning
 
-    def __init__(self, variant: Variant = "atc", momentum: Momentum = 0.0, sarah: PositiveInt | None = None) -> None:
+    def __init__(
+        self,
+        variant: Variant = "atc",
+        momentum: Momentum = 0.0,
+        sarah: PositiveInt | None = None,
+        *,
+        exchanges: PositiveInt = 1,
+    ) -> None:
         if sarah is not None and momentum > 0:
             raise ValueError(f"momentum must be 0 with sarah, got {momentum}")
         self.variant = variant
@@ -72,6 +84,9 @@ class GradientTracking:
             exact_prox=True,
             tolerates_delays=sarah is None and not self._mixes_first_gradient,
         )
+        if exchanges > 1:  # attributes enter the keys of stored runs
+            self.exchanges = self.__exchanges = exchanges
+            self.claims = scale_claims(self.claims, exchanges)
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
         pass  # `nodes.rows` creates zeros on first use, and the first round computes the first gradient
@@ -80,6 +95,7 @@ class GradientTracking:
         X = nodes.X
         Y = nodes.rows("Y")
         G_old = nodes.rows("G_old")
+        exchanges = self.__exchanges
 
         # diging and semi mix the old Y, so it can be sent while the gradients are computed.
         exchange = None
@@ -98,25 +114,28 @@ class GradientTracking:
         if mix.round == 0:
             Y[:] = G
             if self._mixes_first_gradient:
-                mix.update(Y)
+                mix_repeatedly(mix, Y, exchanges)
             if self.variant == "diging":
-                mix.update(X)
+                mix_repeatedly(mix, X, exchanges)
         elif exchange is None:  # atc
             Y -= G_old
             Y += G
-            mix.update(Y)
+            mix_repeatedly(mix, Y, exchanges)
         else:
             if self.variant == "diging":  # X is sent only now, because a pass through the model may write to it
                 mix.together(exchange, X, out=(Y, X))
+                for _ in range(exchanges - 1):
+                    mix.together(Y, X, out=(Y, X))
             else:
                 exchange.finish(out=Y)
+                mix_repeatedly(mix, Y, exchanges - 1)
             Y -= G_old
             Y += G
         G_old[:] = G
 
         nodes.apply(Y)
         if self.variant != "diging":
-            mix.update(X)
+            mix_repeatedly(mix, X, exchanges)
 
     def _estimate_sarah_gradient(self, nodes: Nodes, round_: int, V: torch.Tensor) -> torch.Tensor:
         """SARAH's next gradient estimate, given the previous estimate V."""
@@ -143,6 +162,7 @@ class GradientTracking:
         return 1, -2 * w - mu + gain, w * w + 2 * w * mu - gain, -w * w * mu
 
 
+@checked
 class DeFW(GradientTracking):
     """Decentralized Frank-Wolfe, with the optimizer `FrankWolfe`: gradient tracking that also mixes the first gradient.
 
@@ -151,12 +171,15 @@ class DeFW(GradientTracking):
     The first step usually has size 1, so its direction matters. On a complete graph this is centralized Frank-Wolfe.
 
     Source: Wai et al., IEEE TAC 2017, as in the authors' code, github.com/hoitowai/defw.
+
+    Args:
+        exchanges: Exchanges per averaging of X and of Y, as in `GradientTracking`.
     """
 
     _mixes_first_gradient = True
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, *, exchanges: PositiveInt = 1) -> None:
+        super().__init__(exchanges=exchanges)
 
 
 @checked

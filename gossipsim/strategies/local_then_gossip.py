@@ -1,7 +1,7 @@
-"""Local steps, then one exchange: D-SGD in its adapt-then-combine form (ATC), local SGD for `local_steps` > 1.
+"""Local steps, then gossip: D-SGD in its adapt-then-combine form (ATC), local SGD for `local_steps` > 1.
 
     X <- X - eta G(X)      local_steps times
-    X <- W X
+    X <- W X               exchanges times
 
 Exact only under homogeneous data: on f_i = 1/2 (x - b_i)^T H (x - b_i) it stops at (I - W (I - eta H))^-1 eta W H b;
 stable iff eta h < 2 (equal curvature h, symmetric W). One node: the plain optimizer.
@@ -16,6 +16,7 @@ from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import PositiveInt
+from gossipsim.strategies.exchanges import mix_repeatedly, scale_claims
 from gossipsim.strategies.local_steps import Steps, choose_local_steps, steps_of, train_locally
 from gossipsim.strategies.strategy import Claims
 
@@ -27,18 +28,23 @@ from gossipsim.strategies.strategy import Claims
 class LocalThenGossip:
     """`apply(G(X))` `local_steps` times, then `X = W X`.
 
-    `nodes.descend()` is `nodes.apply(nodes.grad())`, and `mix.update(X)` is `X[:] = mix(X)`, with fewer copies.
+    `nodes.descend()` is `nodes.apply(nodes.grad())`. An exchange is `mix.update(X)`: `X[:] = mix(X)` with fewer copies.
 
     Args:
-        local_steps: Optimizer steps between two exchanges, or a rule such as `GrowingSteps`.
+        local_steps: Optimizer steps between two averagings, or a rule such as `GrowingSteps`.
         local_epochs: Passes of each node over its own shard per round, instead of `local_steps`. A step of the run is
             then a whole round.
+        exchanges: Exchanges K per averaging, so W^K takes the place of W. Each one counts in bytes and time.
     """
 
     local_epochs: int | None = None
+    exchanges: int = 1
     __epochs: int | None = None  # a subclass may give any other name its own meaning
+    __exchanges = 1
 
-    def __init__(self, local_steps: Steps = 1, *, local_epochs: PositiveInt | None = None) -> None:
+    def __init__(
+        self, local_steps: Steps = 1, *, local_epochs: PositiveInt | None = None, exchanges: PositiveInt = 1
+    ) -> None:
         self.local_steps = choose_local_steps(local_steps, 1, local_epochs)
         characteristic = None
         if local_epochs is not None:
@@ -54,6 +60,9 @@ class LocalThenGossip:
             keeps_feasible=True,
             tolerates_delays=True,
         )
+        if exchanges > 1:  # attributes enter the keys of stored runs
+            self.exchanges = self.__exchanges = exchanges
+            self.claims = scale_claims(self.claims, exchanges)
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
         pass  # the only state is the parameters and the optimizers, which `nodes` holds
@@ -61,7 +70,7 @@ class LocalThenGossip:
     def round(self, nodes: Nodes, mix: Mix) -> None:
         steps = steps_of(self.local_steps, mix.round)
         train_locally(nodes, nodes.descend, steps, self.__epochs, reset_optimizer=False)
-        mix.update(nodes.X)
+        mix_repeatedly(mix, nodes.X, self.__exchanges)
 
 
 def _characteristic(w: float, a: float, local_steps: int) -> tuple[float, ...]:

@@ -20,6 +20,7 @@ from gossipsim.network import spectrum
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import PositiveInt
+from gossipsim.strategies.exchanges import mix_repeatedly
 from gossipsim.strategies.strategy import Claims
 from gossipsim.utils.spelling import spell_value
 
@@ -62,9 +63,8 @@ class MultiGossip:
         nodes.descend()
         if self.chebyshev:
             nodes.X[:] = self._mix_chebyshev(nodes.X, mix)
-            return
-        for _ in range(self.exchanges):
-            mix.update(nodes.X)
+        else:
+            mix_repeatedly(mix, nodes.X, self.exchanges)
 
     def _mix_chebyshev(self, X: torch.Tensor, mix: Mix) -> torch.Tensor:
         before, now = X, mix(X)
