@@ -21,7 +21,8 @@ from gossipsim.config.models import (
     suggest_full_path,
 )
 from gossipsim.spec import Path, describe_value, did_you_mean, locate
-from gossipsim.spec.short_names import expand_short_name
+from gossipsim.spec.locate import locate_or_none
+from gossipsim.spec.short_names import expand_short_name, find_builtin_paths
 from gossipsim.spec.signature import SPEC_KEYS
 from gossipsim.spec.text import Mismatch
 from gossipsim.utils.spelling import get_spelling
@@ -190,11 +191,18 @@ def set_at_path(document: Any, path: Path, value: Any) -> str | None:
         child = container.get(index) if isinstance(container, dict) else container[int(index)]
         if child is None:
             child = {}
-        elif isinstance(child, str) and path[depth + 1] in _ALL_SPEC_KEYS and "params" not in path[: depth + 1]:
-            child = {"class": child}
+        elif isinstance(child, str) and path[depth + 1] in _ALL_SPEC_KEYS:
+            is_param = "params" in path[: depth + 1]
+            if not is_param or _is_class_name(child):
+                child = {"class": child}
         container[index] = child
         container = child
     return None
+
+
+def _is_class_name(text: str) -> bool:
+    """Whether a string among params names a built-in part, or is the import path of a class or function."""
+    return bool(find_builtin_paths(text)) or callable(locate_or_none(text))
 
 
 def join_path(path: Path) -> str:

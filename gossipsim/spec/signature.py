@@ -241,6 +241,8 @@ def _read_signature_cached(target: Any, leading: int) -> AcceptedParams | None:
     except (TypeError, ValueError):
         return None
     accepted = AcceptedParams()
+    if _has_no_constructor(target):
+        return accepted
     function = target.__init__ if inspect.isclass(target) else target
     scope = getattr(inspect.unwrap(function), "__globals__", {})
     for parameter in parameters[leading:]:
@@ -254,6 +256,14 @@ def _read_signature_cached(target: Any, leading: int) -> AcceptedParams | None:
             else:
                 accepted.defaults[parameter.name] = parameter.default
     return accepted
+
+
+def _has_no_constructor(target: Any) -> bool:
+    """Whether a built-in class has only the placeholder of a Protocol, which shows `**kwargs` but takes none."""
+    if not _is_built_in(target):
+        return False
+    constructors = [vars(base)["__init__"] for base in target.__mro__[:-1] if "__init__" in vars(base)]
+    return {getattr(constructor, "__module__", None) for constructor in constructors} == {"typing"}
 
 
 def _resolve_annotation(annotation: Any, scope: dict[str, Any]) -> Any:
