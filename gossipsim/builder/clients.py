@@ -7,9 +7,12 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from gossipsim.config import RunSpec
-from gossipsim.data.assigned import FromFile
+from gossipsim.data.assigned import ByColumn, FromFile
 from gossipsim.data.problem import Problem
 from gossipsim.spec.build import iter_specs
+from gossipsim.tasks.least_squares import LeastSquares
+from gossipsim.tasks.markov_text import MarkovTextTask
+from gossipsim.tasks.matrix_completion import MatrixCompletionTask
 from gossipsim.tasks.node_files import is_per_node_path
 from gossipsim.world.hosting import PLACEHOLDER
 
@@ -31,6 +34,13 @@ def list_node_names(run: RunSpec, task: Any, partition: Any) -> list[str]:
 def list_client_names(task: Any, partition: Any) -> list[str]:
     """The names that the user has given to the clients."""
     return list(map(str, Problem(task).node_names or _find_listed_clients(partition) or ()))
+
+
+def has_data_per_node(task: Any, partition: Any) -> bool:
+    """Whether the user has decided which node gets which data. `partition` is None if the task has its own shards."""
+    if partition is None:
+        return not isinstance(task, LeastSquares | MarkovTextTask | MatrixCompletionTask)  # these make up their shards
+    return isinstance(partition, FromFile | ByColumn) or _find_listed_clients(partition) is not None
 
 
 def explain_renumbering(run: RunSpec, partition: Any) -> str | None:

@@ -7,6 +7,7 @@ The first of these that has names gives the order of the nodes. Links without na
   V1, V2, ...
 - In a list of pairs, headings such as `sender` and `receiver`, or `source` and `destination`, give the direction.
   Otherwise the sender comes first, as in `frame.stack()`.
+- Data per node that meet a labeled graph by position give a warning, unless the labels ascend.
 - A run with one node ignores absent and slow nodes that are given by name.
 - To decide whether the order matters, a user's model of times is compared at 16 steps.
 - A strategy that uses no graph counts in the clients' order, unless the links have a `PerEdge`, a labeled table or a
@@ -26,7 +27,7 @@ import numpy as np
 
 from gossipsim.algorithm import Algorithm
 from gossipsim.algorithm.link_checks import may_have_server
-from gossipsim.builder.clients import list_client_names
+from gossipsim.builder.clients import has_data_per_node, list_client_names
 from gossipsim.builder.data import RunData
 from gossipsim.builder.summary import describe_data
 from gossipsim.config import Issue
@@ -35,7 +36,7 @@ from gossipsim.network import Constant, Exponential, Links, LogNormal, Network, 
 from gossipsim.network.durations import Table, is_site_table, to_names
 from gossipsim.network.renumbered import RenumberedModel, RenumberedNetwork
 from gossipsim.network.schedule import ScheduledNetwork
-from gossipsim.network.site_labels import agree_by_position, are_generic, find_shared_words
+from gossipsim.network.site_labels import agree_by_position, are_ascending, are_generic, find_shared_words
 
 _MAX_LISTED_POSITIONS = 12  # about one line of a warning
 _SAMPLED_STEPS = 16  # of a user's model; each costs a value for all pairs of nodes
@@ -72,7 +73,7 @@ def align_by_names(data: RunData | None, algorithm: Algorithm) -> tuple[Algorith
     has_site_tables = any(table.site_names or isinstance(table, PerEdge) for table in tables)
     has_places = has_site_tables or links.given_site is not None
     has_sites = has_places or bool(named)
-    if not has_sites and not (algorithm.uses_graph and algorithm.network.node_names):
+    if not has_sites and not (algorithm.uses_graph and any(_list_graph_names(algorithm.network))):
         return algorithm, alignment
 
     clients = list_client_names(data.task, data.partition) or describe_data(data).get("node_names", [])
@@ -88,6 +89,9 @@ def align_by_names(data: RunData | None, algorithm: Algorithm) -> tuple[Algorith
 
     if has_sites:
         alignment.names = _choose_names(to_names(clients), algorithm, tables, named, alignment)
+    is_by_position = algorithm.uses_graph and not graph_order
+    if is_by_position and not alignment.warnings and (clients or has_data_per_node(data.task, data.partition)):
+        alignment.warnings.extend(_warn_graph_order(algorithm.network, clients))
     if links is algorithm.links:
         aligner = _LinkAligner(links, algorithm, clients, graph_order, alignment)
         algorithm = replace(algorithm, links=aligner.align())
@@ -122,6 +126,28 @@ def _check_graph_names(of_graph: list[str], clients: list[str], *, has_sites: bo
         raise config_error("network.topology", f"{problem}; give both the same names")
     problem = "the graph's nodes and the clients are paired by position, not by their names"
     yield Issue.at("network.topology", f"{problem}, since {cause}")
+
+
+def _warn_graph_order(network: Network, clients: list[str]) -> Iterator[Issue]:
+    """Warns once if data per node meet the labels of a graph by position, in a surprising order."""
+    for labels in _list_graph_names(network):
+        if _is_expected_order(labels, clients):
+            continue
+        problem = f"the data are matched to the graph's nodes by position, in the order {abbreviate_names(labels)}"
+        remedy = "relabel the nodes 0 to n - 1 in the order of the data, as with networkx.relabel_nodes"
+        if not isinstance(network, ScheduledNetwork):
+            remedy = f"name the data after the nodes, as in gs.per_node({{label: data}}), or {remedy}"
+        yield Issue.at("network.topology", f"{problem}; {remedy}")
+        return
+
+
+def _is_expected_order(labels: list[str], clients: list[str]) -> bool:
+    """Whether labels follow the clients of the same names, in any case. Other labels should ascend."""
+    folded_labels = [label.casefold() for label in labels]
+    folded_clients = [client.casefold() for client in clients]
+    if sorted(folded_labels) == sorted(folded_clients):
+        return folded_labels == folded_clients
+    return are_ascending(labels)
 
 
 def _choose_names(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from string import digits
 
@@ -27,3 +28,19 @@ def are_generic(labels: Sequence[str]) -> bool:
         return True
     prefix = labels[0].rstrip(digits)
     return find_count_start([label.removeprefix(prefix) for label in labels]) is not None
+
+
+def are_ascending(labels: Sequence[str]) -> bool:
+    """Whether numbers ascend by value, and other labels alphabetically or by the numbers in them.
+
+    >>> [are_ascending(text.split()) for text in ("-1 2.5 10", "1 10 2", "n2 n10", "n10 n2", "a B", "b a")]
+    [True, False, True, True, True, False]
+    """
+    try:
+        return list(labels) == sorted(labels, key=float)
+    except ValueError:
+        return list(labels) in (sorted(labels), sorted(labels, key=_split_numbers))
+
+
+def _split_numbers(label: str) -> list[int | str]:
+    return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", label.casefold())]

@@ -1,0 +1,44 @@
+"""The warning about data per node that meet a labeled graph by position."""
+
+import warnings
+
+import networkx as nx
+import pytest
+import torch
+
+import gossipsim as gs
+
+PAIR = torch.linspace(0, 1, 12).view(6, 2), torch.linspace(0, 1, 6).view(6, 1)
+LISTED = gs.per_node([PAIR] * 3)
+NAMED = gs.per_node(dict.fromkeys("cab", PAIR))
+
+
+def schedule(labels):
+    return gs.network.Schedule(lambda round_: nx.path_graph(labels))
+
+
+@pytest.mark.parametrize(
+    ("data", "topology", "order"),
+    [
+        (LISTED, nx.path_graph([3, 1, 2]), "3, 1, 2"),
+        (LISTED, nx.path_graph([2.0, 0.0, 1.0]), "2.0, 0.0, 1.0"),
+        (LISTED, schedule([3, 1, 2]), "3, 1, 2"),
+        (NAMED, nx.path_graph("ABC"), "A, B, C"),
+        (NAMED, schedule("abc"), "a, b, c"),
+        (LISTED, nx.path_graph([2, 0, 1]), None),
+        (LISTED, nx.path_graph([1, 2, 10]), None),
+        (NAMED, nx.path_graph("bca"), None),
+        (NAMED, schedule("cab"), None),
+        (gs.per_node(dict.fromkeys([1, 2, 3], PAIR)), nx.path_graph([3, 1, 2]), None),
+        (PAIR, nx.path_graph([3, 1, 2]), None),
+    ],
+)
+def test_surprising_order_is_named(data, topology, order):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        gs.train(torch.nn.Linear(2, 1), data, topology=topology, steps=1, engine="loop")
+    text = " ".join(str(warning.message) for warning in caught)
+    if order is None:
+        assert "by position" not in text
+    else:
+        assert f"by position, in the order {order};" in text
