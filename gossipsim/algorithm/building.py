@@ -16,12 +16,13 @@ from gossipsim.compression import Compressor
 from gossipsim.config import ConfigError, Issue
 from gossipsim.config.build_errors import BuildErrors, config_errors_at
 from gossipsim.network import Byzantine, Links, Network, Schedule
-from gossipsim.network.generators import build_topology
+from gossipsim.network.generators import Draw, build_topology, count_allowed_draws
 from gossipsim.network.network import FieldMessage, check_growth
 from gossipsim.network.schedule import ScheduledNetwork
+from gossipsim.network.topologies import DisconnectedError
 from gossipsim.spec import build, build_callable
-from gossipsim.spec.build import Spec
-from gossipsim.spec.formulas import find_variables, substitute_constants, uses_rounds
+from gossipsim.spec.build import BuildError, Spec
+from gossipsim.spec.formulas import find_variables, substitute_constants, uses_rounds, uses_seed
 from gossipsim.strategies import Claims, Strategy, claims_of
 from gossipsim.utils.streams import seeded
 
@@ -62,24 +63,46 @@ def to_network_issue(message: str) -> Issue:
     return Issue(("network", "topology"), message)
 
 
-def build_network(spec: Spec, rounds: int | None = None, seed: int = 0) -> Network:
+def build_network(spec: Spec, rounds: int | None = None, seed: int = 0, must_connect: bool = False) -> Network:
     """The graph with its mixing weights. `rounds` is the length of the run, for a schedule of graphs.
 
     One node needs no graph, so it also runs with one that does not exist in that size, such as a torus.
+
+    Args:
+        must_connect: Whether the strategy refuses a disconnected graph, so a random graph per seed is drawn again.
     """
     try:
-        return _build_given_network(spec, rounds, seed)
+        return _draw_network(spec, rounds, seed, must_connect)
     except ConfigError:
         if spec["nodes"] > 1:
             raise
         return Network(1, nx.empty_graph(1), name="one node")
 
 
-def _build_given_network(spec: Spec, rounds: int | None, seed: int) -> Network:
+def _draw_network(spec: Spec, rounds: int | None, seed: int, must_connect: bool) -> Network:
+    """The first draw that neither the generator nor the strategy refuses as disconnected."""
     nodes = spec["nodes"]
     with config_errors_at("network.topology"):
         check_growth(spec["topology"]["class"], spec["topology"]["params"], nodes)
-        topology, draw = build_topology(spec["topology"], nodes, seed)
+        for redraws in range(count_allowed_draws(spec["topology"])):
+            try:
+                topology, draw = build_topology(spec["topology"], nodes, seed, redraws)
+            except BuildError as error:
+                if isinstance(error.__cause__, DisconnectedError):
+                    continue
+                raise
+            network = _add_weights(spec, topology, draw, rounds, seed)
+            network.redraws = redraws
+            with network_errors():
+                # The graphs of a schedule may be disconnected.
+                if not must_connect or isinstance(topology, Schedule) or network.is_connected:
+                    return network
+        topology, draw = build_topology(spec["topology"], nodes, seed)  # the error describes the first draw
+    return _add_weights(spec, topology, draw, rounds, seed)
+
+
+def _add_weights(spec: Spec, topology: Any, draw: Draw | None, rounds: int | None, seed: int) -> Network:
+    nodes = spec["nodes"]
     with seeded_build("network.weights"):
         weights = build_callable(spec["weights"])
     with network_errors():
@@ -96,7 +119,7 @@ def build_algorithm(
     network_spec: Spec,
     seed: int,
     steps: int | None,
-    make_network: Callable[[Spec, int | None, int], Network] = build_network,
+    make_network: Callable[[Spec, int | None, int, bool], Network] = build_network,
     *,
     shortens_last_round: bool = False,
 ) -> Algorithm:
@@ -110,8 +133,9 @@ def build_algorithm(
         ConfigError: listing the errors of all parts.
     """
     errors = BuildErrors()
-    network = errors.attempt(make_network, network_spec, None, seed)
     built = errors.attempt(build_strategy, strategy_spec, seed)
+    must_connect = built is not None and _needs_connected_draw(network_spec, built[1])
+    network = errors.attempt(make_network, network_spec, None, seed, must_connect)
     links = errors.attempt(_build_links, network_spec)
     compressor = errors.attempt(_build_compressor, network_spec)
     byzantine = errors.attempt(_build_byzantine, network_spec, seed)
@@ -121,7 +145,7 @@ def build_algorithm(
     if isinstance(network, ScheduledNetwork) and steps is not None:
         with config_errors_at("strategy"):
             rounds = count_rounds(strategy, steps, seed, shortens_last_round=shortens_last_round)
-        network = make_network(network_spec, rounds, seed)
+        network = make_network(network_spec, rounds, seed, must_connect)
     return Algorithm(
         strategy_spec,
         network_spec,
@@ -135,6 +159,10 @@ def build_algorithm(
         steps,
         shortens_last_round,
     )
+
+
+def _needs_connected_draw(network_spec: Spec, claims: Claims) -> bool:
+    return claims.over == "graph" and "connected" in claims.needs and uses_seed(network_spec["topology"])
 
 
 def build_strategy(spec: Spec, seed: int) -> tuple[Strategy, Claims]:

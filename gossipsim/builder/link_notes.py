@@ -1,4 +1,4 @@
-"""Lines for the start of an experiment: what its simulated links charge, and what its records send over real ones."""
+"""Lines for the start of an experiment: how its links are drawn and charged, and what its records send."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ from gossipsim.world import blocks
 def list_link_notes(objects: RunObjects, facts: Facts) -> list[str]:
     """The lines about one run."""
     notes = [
+        _describe_redraws(objects.algorithm),
         _describe_speeds(objects.algorithm),
         _describe_server_site(objects),
         _describe_charged_mean(objects),
@@ -35,6 +36,12 @@ def list_link_notes(objects: RunObjects, facts: Facts) -> list[str]:
         *objects.alignment.notes,
     ]
     return [note for note in notes if note is not None]
+
+
+def _describe_redraws(algorithm: Algorithm) -> str | None:
+    if not algorithm.uses_graph or not algorithm.network.redraws:
+        return None
+    return "the random graphs are conditioned on being connected: disconnected ones are drawn again"
 
 
 def _describe_speeds(algorithm: Algorithm) -> str | None:

@@ -279,14 +279,14 @@ def _evaluate_formulas(run: RunSpec, steps: int | None, epoch_length: int | None
     return replace(run, optimizer=optimizer, strategy=strategy, network=network)
 
 
-def load_network(spec: Spec, rounds: int | None, seed: int) -> Network:
+def load_network(spec: Spec, rounds: int | None, seed: int, must_connect: bool = False) -> Network:
     """A network that runs share, with its spectrum once that is computed. Seeds share it unless it may draw."""
-    build_for_seed = partial(build_network, spec, rounds, seed)
+    build_for_seed = partial(build_network, spec, rounds, seed, must_connect)
     if not uses_seed(spec["topology"]):
         network = cached("network", [spec, rounds], build_for_seed, lambda _: BUDGET // 16)
         if network.seed == seed or not network.calls_user_code:
             return network
-    return cached("network", [spec, rounds, seed], build_for_seed, lambda _: BUDGET // 16)
+    return cached("network", [spec, rounds, seed, must_connect], build_for_seed, lambda _: BUDGET // 16)
 
 
 def _has_personal_models(trainer: object, algorithm: Algorithm) -> bool:

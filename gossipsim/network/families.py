@@ -18,7 +18,7 @@ import numpy as np
 import scipy  # loads subpackages on first use
 from scipy.sparse.csgraph import minimum_spanning_tree
 
-from gossipsim.network.topologies import DiGraph, Graph, build_directed, build_undirected
+from gossipsim.network.topologies import DiGraph, DisconnectedError, Graph, build_directed, build_undirected
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import PositiveInt
 
@@ -118,7 +118,7 @@ def geometric(n: PositiveInt, radius: float | None = None, seed: int = 0) -> Gra
     if not nx.is_connected(graph):
         distances = scipy.spatial.distance.cdist(points, points)
         min_radius = float(minimum_spanning_tree(distances).max())
-        raise ValueError(
+        raise DisconnectedError(
             f"geometric: {n} nodes drawn with seed {seed} are not connected at radius {radius:.6g}; "
             f"take a radius of at least {math.ceil(min_radius * 1e4) / 1e4:.4f}, or pass another seed to geometric"
         )

@@ -116,6 +116,9 @@ class Network:
     draw: Draw | None = None
     """The origin of the topology, if it is a static random graph."""
 
+    redraws = 0
+    """Number of random draws that were rejected before this one, because they were not connected."""
+
     def __init__(
         self, nodes: int, topology: Any, weights: Weights | None = None, name: str | None = None, seed: int = 0
     ) -> None:
@@ -166,6 +169,11 @@ class Network:
         return _is_user_code(self.topology) or _is_user_code(self._base_weights)
 
     @property
+    def is_connected(self) -> bool:
+        """Whether each node reaches all others, over the edges of all rounds."""
+        return len(self._component_sizes) == 1
+
+    @property
     def first_graph(self) -> Graph:
         """The graph that reports draw."""
         return self.graph(0)
@@ -199,6 +207,7 @@ class Network:
         `edges` counts the edges of all rounds together (directed graphs: arcs). `max_degree` is the largest degree in
         any round (directed graphs: the larger of in- and out-degree). `connected` means strongly connected for directed
         graphs, and over a whole period for graphs that change. `random` is present if a static graph is a random draw.
+        `redraws` is present if disconnected draws were rejected, and counts them.
 
         Time-varying networks: `slem` is the mean per round, ``slem_period ** (1 / rounds)``, of the product over one
         period; `slem_rounds` has the value of each round; `exact_after` is the number of rounds that give the exact
@@ -218,7 +227,7 @@ class Network:
             "nodes": self.nodes,
             "edges": self._union.number_of_edges(),
             "directed": self.graph(0).is_directed(),
-            "connected": len(self._component_sizes) == 1,
+            "connected": self.is_connected,
             "max_degree": max(_find_max_degree(self.graph(r)) for r in self._rounds),
             "time_varying": varying,
             "period": self.period,
@@ -238,6 +247,8 @@ class Network:
                 certificate["exact_after"] = exact_after(matrices) if self._slem_period == 0 else None
         if self.draw is not None:
             certificate["random"] = True
+        if self.redraws:
+            certificate["redraws"] = self.redraws
         if self.period is None:
             certificate["rounds_examined"] = len(self._rounds)
         if self._expected_slem is not None:
@@ -258,7 +269,7 @@ class Network:
         warnings: list[str] = []
         if self.period is None and self._repeat_problems:
             return list(self._repeat_problems), []
-        if len(self._component_sizes) > 1:
+        if not self.is_connected:
             (errors if "connected" in needs else warnings).append(self._describe_disconnected())
         sums = needs & {"row_stochastic", "column_stochastic", "doubly_stochastic"}
         for required in sorted(sums):

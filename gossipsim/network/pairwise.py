@@ -26,7 +26,7 @@ import networkx as nx
 
 from gossipsim.network.network import check_growth
 from gossipsim.network.spectrum import find_extreme_eigenvalues
-from gossipsim.network.topologies import Graph, build_undirected, number_nodes
+from gossipsim.network.topologies import DisconnectedError, Graph, build_undirected, number_nodes
 from gossipsim.network.weights import MaxDegree, graph_to_adjacency
 from gossipsim.spec import BuildError, build, checked
 from gossipsim.spec.kinds import NODE_COUNT_PARAMS
@@ -139,6 +139,7 @@ def build_base_graph(family: str, graph: str | Graph, n: int) -> Graph:
             topology = build(path, seed=0, **dict.fromkeys(NODE_COUNT_PARAMS, n))
         except BuildError as error:
             raise ValueError(f"{family}: graph: {error}") from error
+    remedy = 'use one of any size, such as "ring", or a spec'
     problem = None
     if not isinstance(topology, nx.Graph):
         problem = f"must be a static graph, got {type(topology).__name__}"
@@ -147,9 +148,9 @@ def build_base_graph(family: str, graph: str | Graph, n: int) -> Graph:
     elif topology.number_of_nodes() != n:
         problem = f"has {topology.number_of_nodes()} nodes, but there are {n} in the network"
     elif not nx.is_connected(topology):
-        problem = "must be connected"
+        raise DisconnectedError(f"{family}: graph: must be connected; {remedy}")
     if problem is not None:
-        raise ValueError(f'{family}: graph: {problem}; use one of any size, such as "ring", or a spec')
+        raise ValueError(f"{family}: graph: {problem}; {remedy}")
     index = number_nodes(topology)
     support = build_undirected(n, ((index[u], index[v]) for u, v in topology.edges() if u != v))
     if not isinstance(graph, str) and any(weight != 1 for *_, weight in topology.edges(data="weight", default=1)):

@@ -23,6 +23,7 @@ class RenumberedNetwork(Network):
         self._order = list(order)
         super().__init__(original.nodes, original.topology, original.weights, original.name, original.seed)
         self.draw = original.draw
+        self.redraws = original.redraws
         self.node_names = [original.node_names[old] for old in order]
 
     def _build_graph(self, round: int) -> Graph:  # noqa: A002

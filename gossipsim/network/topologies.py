@@ -235,6 +235,10 @@ def les_miserables() -> Graph:
     return graph
 
 
+class DisconnectedError(ValueError):
+    """A generator refuses a graph that is not connected. Another random draw may succeed."""
+
+
 def number_nodes(graph: Graph) -> dict[Hashable, int]:
     """Numbers the nodes from 0 to n - 1: by their names if these are the integers 0..n-1 (also as text), else in order.
 

@@ -130,10 +130,10 @@ def build_setup(parameters: UserParameters, optimizers: list[Any], settings: Set
 
 
 def _build_algorithm(settings: Settings, nodes: int) -> Algorithm:
-    def make_network(spec: Spec, rounds: int | None, seed: int) -> Network:
+    def make_network(spec: Spec, rounds: int | None, seed: int, must_connect: bool) -> Network:
         if nodes == 1:  # so a script with a graph of several nodes also runs as a single process
             return Network(1, nx.empty_graph(1), name="one node")
-        return build_network(spec, rounds, seed)
+        return build_network(spec, rounds, seed, must_connect)
 
     section: dict[str, Any] = {"nodes": nodes}
     if settings.topology is not RING:

@@ -13,6 +13,11 @@ LISTED = gs.per_node([PAIR] * 3)
 NAMED = gs.per_node(dict.fromkeys("cab", PAIR))
 
 
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
 def schedule(labels):
     return gs.network.Schedule(lambda round_: nx.path_graph(labels))
 

@@ -12,7 +12,7 @@ from gossipsim.builder.probe import probe
 from gossipsim.config import plan
 from gossipsim.execution.header import describe_shared_draws
 from gossipsim.results.existing import digest_cell
-from tests.helpers import config, spec
+from tests.helpers import config, spec, with_params
 
 BARABASI = "networkx.barabasi_albert_graph"
 
@@ -88,12 +88,67 @@ def test_header_is_silent_unless_several_seeds_use_the_graph(settings):
 @pytest.mark.slow
 def test_advice_for_a_disconnected_draw_works():
     sparse = partial(nx.erdos_renyi_graph, p=0.3)
-    broken = [seed for seed in range(6) if not nx.is_connected(sparse(8, seed=seed))]
     with pytest.raises(gs.ConfigError) as error:
         check(sparse)
     check(partial(sparse, seed=int(re.search(r"pass seed=(\d+)", str(error.value))[1])))
 
-    with pytest.raises(gs.ConfigError) as error:
-        check(partial(sparse, seed="=seed"), range(6))
-    assert sorted(map(int, re.findall(r"run with seed (\d+)", str(error.value)))) == broken
-    check(partial(sparse, seed="=seed"), set(range(6)) - set(broken))
+
+SPARSE = spec("networkx.erdos_renyi_graph", p=0.3, seed="=seed")
+
+
+def test_only_disconnected_draws_are_replaced():
+    planned = check(SPARSE, range(6), grid={"strategy": ["LocalThenGossip", "GradientTracking"]})
+    graphs = {}
+    for run, network in zip(planned.runs, list_networks(planned), strict=True):
+        first = nx.erdos_renyi_graph(8, 0.3, seed=run.seed)
+        edges = list_edges([network.graph(0)])
+        assert nx.is_connected(network.graph(0))
+        assert (edges == list_edges([first])) == nx.is_connected(first)
+        assert graphs.setdefault(run.seed, edges) == edges
+    assert len(set(map(str, graphs.values()))) == 6
+    assert any("conditioned on being connected" in note for note in planned.notes)
+
+
+@pytest.mark.parametrize(
+    "topology",
+    [
+        spec("gossipsim.network.geometric", radius=0.35, seed="=seed"),
+        spec("gossipsim.network.PairwiseGossip", graph=with_params(SPARSE, n=8)),
+        spec("networkx.gnm_random_graph", m="=7+seed", seed="=seed*1000"),
+        partial(lambda n, state: nx.erdos_renyi_graph(n, 0.3, state), state="=seed"),
+        partial(lambda n, seed: nx.erdos_renyi_graph(n, 0.2), seed="=seed"),
+    ],
+)
+def test_other_generators_are_drawn_again(topology):
+    (network,) = list_networks(check(topology, [0]))
+    assert network.certificate()["redraws"] > 0
+    assert 7 <= network.certificate()["edges"] < 20
+
+
+@pytest.mark.parametrize("params", [{"p": 0.01}, {"seed": 0}])
+def test_hopeless_graphs_and_fixed_seeds_are_refused(params):
+    with pytest.raises(gs.ConfigError, match="is not connected"):
+        check(with_params(SPARSE, **params), [0])
+
+
+def test_strategy_that_accepts_any_graph_keeps_the_first_draw():
+    class Tolerant(gs.strategies.LocalAndGossip):
+        claims = gs.strategies.Claims(needs=frozenset())
+
+    (network,) = list_networks(check(SPARSE, [0], strategy=Tolerant))
+    assert not nx.is_connected(network.graph(0))
+
+
+def test_fixed_seed_stays_beside_another_formula():
+    with pytest.raises(gs.ConfigError, match="is not connected"):
+        check(spec("networkx.gnm_random_graph", m="=seed", seed=0), [7])
+
+
+@pytest.mark.slow
+def test_header_and_report_name_the_condition(tmp_path, monkeypatch, blank_plots, capsys):
+    monkeypatch.chdir(tmp_path)
+    results = gs.run(
+        config(nodes=8, topology=SPARSE, seeds=[0, 1], trainer={"steps": 2, "engine": "loop"}), report=True
+    )
+    assert "conditioned on being connected" in " ".join(capsys.readouterr().out.split())
+    assert "conditioned on being connected" in next(results.directory.rglob("*.html")).read_text()

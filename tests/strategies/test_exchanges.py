@@ -27,6 +27,11 @@ METHODS = {
 }
 
 
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
 def train(strategy, **options):
     model = nn.Linear(3, 1, bias=False).double()
     nn.init.zeros_(model.weight)

@@ -98,6 +98,7 @@ class Section:
     advice: list[str]
     files: str
     shares_random_graph: bool
+    has_redrawn_graph: bool
 
 
 @dataclass(frozen=True)
@@ -289,6 +290,7 @@ def _build_sections(
                 advice=advise_on_axis(cells, "round") + advise_on_targets(cells, results.targets),
                 files=files.relative_to(results.directory).as_posix(),
                 shares_random_graph=any(map(sections.shares_random_graph, cells)),
+                has_redrawn_graph=any(map(sections.has_redrawn_graph, cells)),
             )
         )
     return page_sections

@@ -251,6 +251,11 @@ def shares_random_graph(cell: Cell) -> bool:
     return len(runs) > 1 and all(run.summary.get("graph") == runs[0].summary.get("graph") for run in runs)
 
 
+def has_redrawn_graph(cell: Cell) -> bool:
+    """Whether a seed of a cell has rejected a disconnected draw of its random graph."""
+    return any(run.graph_properties.get("redraws") for run in cell.runs)
+
+
 def format_property(value: object) -> str:
     """
     >>> [format_property(value) for value in (True, 0.123456789, None, [1, 2], "a.B")]
