@@ -13,6 +13,7 @@ from gossipsim.results.contest import Doubt, Reason, doubt_comparison
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.effects import Margin, PairTests, run_pair_tests
 from gossipsim.results.rivals import METHODS, compares_topologies, get_contest_mode
+from gossipsim.results.running_statistics import name_statistics
 from gossipsim.results.statistics import Comparison
 
 _FEW_SEEDS = 5  # with fewer, an interval reaches more than three standard errors to each side
@@ -26,7 +27,6 @@ _REASONS: dict[Reason, str] = {
     "lost seeds": "there is no test with lost seeds",
     "negative error": "there is no test with a negative error",
     "opposite order": "the seeds that both have give the opposite order",
-    "running statistics": "BatchNorm's statistics may explain that, since the averaged models do not confirm it",
     "evaluation batches": "the batch sizes of the evaluations may explain that (set eval_batch_size)",
     "some seeds converge": "some seeds of both converge",
     "some seeds reach": "some seeds of both reach the target",
@@ -36,6 +36,8 @@ _REASONS: dict[Reason, str] = {
 
 def explain_doubt(doubt: Doubt) -> str:
     """The clause that follows "but"."""
+    if doubt.reason == "running statistics":
+        return f"the {name_statistics([doubt.cell])} may explain that, since the averaged models do not confirm it"
     if doubt.reason != "chance":
         return _REASONS[doubt.reason]
     if doubt.seeds < _FEW_SEEDS:

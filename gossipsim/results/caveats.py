@@ -16,7 +16,14 @@ from gossipsim.results.metrics import COST_COUNTERS, RELATIVE, format_label, is_
 from gossipsim.results.negative_errors import CAUSES, ends_negative
 from gossipsim.results.races import choose_race, find_cost_race, get_task_and_model
 from gossipsim.results.rivals import group_rivals
-from gossipsim.results.running_statistics import find_fair_metric, read_statistics
+from gossipsim.results.running_statistics import (
+    can_average_buffers,
+    find_fair_metric,
+    is_led_by_nodes,
+    keeps_statistics_local,
+    name_statistics,
+    read_statistics,
+)
 from gossipsim.results.setbacks import ends_worse, format_losses
 from gossipsim.results.short_rounds import explain_short_rounds
 from gossipsim.results.targets import parse_cost
@@ -183,6 +190,18 @@ def _pays_all_to_all(cell: Cell) -> bool:
 
 
 def _explain_statistics(cells: Sequence[Cell], metrics: Collection[str]) -> str:
+    """Names the buffers that stay on each node, and the remedy if there is one."""
+    local = list(filter(keeps_statistics_local, cells))
+    caveat = _compare_averaged_models(cells, metrics)
+    if not caveat and local and is_led_by_nodes(metrics):
+        scope = "" if len(local) == len(cells) else f" in {len(local)} of {len(cells)} entries"
+        caveat = f"The {name_statistics(local)} stay on each node{scope}. That alone can make the nodes' models worse."
+    if caveat and any(map(can_average_buffers, local)):
+        caveat += " The setting average_buffers averages them."
+    return caveat
+
+
+def _compare_averaged_models(cells: Sequence[Cell], metrics: Collection[str]) -> str:
     """Gives the best averaged model of either kind, under the first condition that has both."""
     for rivals, metric in itertools.product(group_rivals(cells).values(), metrics):
         averaged = find_fair_metric(rivals, metric)
@@ -196,7 +215,7 @@ def _explain_statistics(cells: Sequence[Cell], metrics: Collection[str]) -> str:
         choose = max if rivals[0].mode(averaged) == "max" else min
         equal, local = choose(values["equal"]), choose(values["local"])
         return (
-            f"The running statistics of BatchNorm are averaged with {equal.cell}, but stay on each node with "
+            f"The {name_statistics(rivals)} are averaged with {equal.cell}, but stay on each node with "
             f"{local.cell}. That alone can separate the nodes' models. "
             f"The {format_label(averaged)} of their averaged models is {equal.text} and {local.text}."
         )

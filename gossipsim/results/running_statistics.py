@@ -1,21 +1,39 @@
-"""Rivals of which only some average the buffers that training changes, such as BatchNorm's statistics or a codebook.
+"""Whether cells average the buffers that training changes, such as BatchNorm's statistics or a codebook.
 
-A server averages them. Over a graph, each node keeps the statistics of its own shard, and is tested with them on all
-classes. So the nodes' models can differ by several points although their parameters are equal. The averaged model has
-the mean of the statistics under every strategy.
+A server averages them, and so does `average_buffers`. Otherwise, each node keeps the statistics of its own shard, and
+is tested with them on all classes. So the nodes' models can differ by several points although their parameters are
+equal. The averaged model has the mean of the statistics under every strategy.
 """
 
 from collections.abc import Iterable
 
 from gossipsim.results.cells import Cell
 from gossipsim.results.metrics import HELD, name_single_model
+from gossipsim.results.recorded_run import is_isolated
 
 _BATCH_NORM_BUFFERS = ("running_mean", "running_var", "num_batches_tracked")
 
 
 def read_statistics(cell: Cell) -> str | None:
-    """Whether the nodes of a cell end with "equal" or with "local" statistics; None if that does not apply."""
+    """Whether the nodes of a cell end with "equal" or with "local" statistics; None if that does not apply.
+
+    With `average_buffers` they are "averaged": as close as the graph brings them, and by the user's own choice.
+    """
+    if any(run.summary.get("buffer_averaging") == "on" for run in cell.complete):
+        return "averaged"
     return next(filter(None, (run.summary.get("running_statistics") for run in cell.complete)), None)
+
+
+def keeps_statistics_local(cell: Cell) -> bool:
+    """Whether the nodes communicate, but not their statistics. A server's clients differ only within a round."""
+    if read_statistics(cell) != "local" or any(map(is_isolated, cell.complete)):
+        return False
+    return not (cell.coordinates.graph_replacement == "server" and cell.ends_within_round)
+
+
+def can_average_buffers(cell: Cell) -> bool:
+    """Whether `average_buffers` would be accepted for a cell, and would have an effect."""
+    return not any(run.own_loop or run.summary.get("buffer_averaging") == "unavailable" for run in cell.complete)
 
 
 def name_statistics(cells: Iterable[Cell]) -> str:
@@ -33,6 +51,19 @@ def find_fair_metric(cells: Iterable[Cell], metric: str) -> str | None:
     """The same metric of the averaged model, if the statistics may decide `metric` among these cells."""
     if not {"equal", "local"} <= set(map(read_statistics, cells)):
         return None
-    prefix = "best_" if metric.startswith("best_") else ""
-    averaged = prefix + name_single_model(metric.removeprefix(prefix).removeprefix(HELD))
+    averaged = _name_averaged_model(metric)
     return None if averaged == metric else averaged
+
+
+def is_led_by_nodes(metrics: Iterable[str]) -> bool:
+    """Whether the first held-out score among the metrics of a view belongs to the nodes' own models."""
+    for metric in metrics:
+        averaged = _name_averaged_model(metric)
+        if averaged.removeprefix("best_").startswith(("test_", "val_")):
+            return averaged != metric
+    return False
+
+
+def _name_averaged_model(metric: str) -> str:
+    prefix = "best_" if metric.startswith("best_") else ""
+    return prefix + name_single_model(metric.removeprefix(prefix).removeprefix(HELD))

@@ -1,4 +1,4 @@
-"""BatchNorm does not decide the winner between a server and gossip."""
+"""BatchNorm does not decide the winner without a word."""
 
 from dataclasses import replace
 
@@ -6,7 +6,8 @@ import pytest
 from torch import nn
 
 import gossipsim as gs
-from gossipsim.results.contest import Ranking
+from gossipsim.report.effects import explain_doubt
+from gossipsim.results.contest import Doubt, Ranking
 from gossipsim.results.running_statistics import name_statistics
 from tests.laws.ordinary_models import make_data, make_model
 from tests.results.in_memory import make_results, make_run
@@ -61,6 +62,36 @@ def test_runs_record_whether_their_statistics_differ(norm, expected, tmp_path, m
 def test_a_codebook_counts_like_batch_norm(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     methods = gs.sweep("FedAvg", "LocalThenGossip")
-    results = gs.train(make_model("codebook", "mask"), make_data(8, seed=0), nodes=2, strategy=methods, steps=2)
+    results = gs.train(
+        make_model("codebook", "mask"), make_data(8, seed=0), test=0.25, nodes=2, strategy=methods, steps=2
+    )
     assert [run.summary["running_statistics"] for run in results.runs] == ["equal", "local"]
     assert name_statistics(results.cells) == "values of the buffer layers.0.codes"
+    for text in (results.to_markdown(NODES), explain_doubt(Doubt(results.cells[1], "running statistics"))):
+        assert "layers.0.codes" in text
+        assert "BatchNorm" not in text
+
+
+def test_local_statistics_are_named_if_the_nodes_lead():
+    results = make_results(*make_seeds("ring", "local", 0.9, 0.95), *make_seeds("star", "local", 0.8, 0.95))
+    for view in (repr(results), results.to_markdown(), results.to_latex()):
+        assert "BatchNorm stay on each node" in view
+    assert "BatchNorm" not in results.to_markdown("test_accuracy")
+
+
+@pytest.mark.parametrize(
+    ("settings", "has_caveat", "has_remedy"),
+    [
+        ({}, True, True),
+        ({"strategy": "AllReduce"}, True, True),
+        ({"strategy": "PushSum"}, True, False),
+        ({"strategy": "StaleGossip"}, True, False),
+        ({"strategy": "LocalOnly"}, False, False),
+        ({"strategy": gs.sweep("FedAvg", "LocalThenGossip"), "average_buffers": True}, False, False),
+    ],
+)
+def test_caveat_names_the_setting_only_if_it_helps(settings, has_caveat, has_remedy, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    results = gs.train(make_model("codebook"), make_data(16, seed=0), test=0.25, nodes=4, steps=2, **settings)
+    view = results.to_markdown(NODES).replace("\\", "")
+    assert ("stay on each node" in view, "average_buffers" in view) == (has_caveat, has_remedy)
