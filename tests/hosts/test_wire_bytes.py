@@ -56,6 +56,14 @@ STRANGERS = {"RelaySGD": [2, 3], "CECA": [], "AskPeers": []}
 class Case(NamedTuple):
     strategy: dict[str, Any]
     compression: dict[str, Any] | None = None
+    average_buffers: bool = False
+
+
+def build_normalized_model() -> torch.nn.Module:
+    """Its statistics are larger than its parameters, so an error in their bytes exceeds the tolerance."""
+    norms = [torch.nn.BatchNorm1d(4096, affine=False) for _ in range(4)]
+    widen = [torch.nn.Flatten(), torch.nn.Linear(64, 2), torch.nn.Linear(2, 4096)]
+    return torch.nn.Sequential(*widen, *norms, torch.nn.Linear(4096, 2), torch.nn.Linear(2, 10))
 
 
 class AskPeers:
@@ -124,6 +132,9 @@ def list_cases() -> dict[str, Case]:
         cases[f"CHOCO with {name}"] = Case(make_strategy("CHOCO", compressor=compressor))
         for strategy in compressing:
             cases[f"{name_strategy(strategy)} with {name}"] = Case(strategy, compressor)
+    cases["LocalThenGossip with buffers"] = Case(make_strategy("LocalThenGossip"), average_buffers=True)
+    cases["LocalThenGossip with Sign and buffers"] = cases["LocalThenGossip with Sign"]._replace(average_buffers=True)
+    cases["AllReduce with buffers"] = Case(make_strategy("AllReduce", collective="ring"), average_buffers=True)
     return cases
 
 
@@ -146,6 +157,9 @@ def make_config(case: Case, steps: int) -> dict[str, Any]:
     )
     content["trainer"]["params"] |= {"local_eval": False, "on_divergence": "record"}
     content["network"] |= {"compression": case.compression} if case.compression else {}
+    if case.average_buffers:
+        content["network"]["average_buffers"] = True
+        content["tasks"][0]["models"] = [spec(f"{__name__}.build_normalized_model")]
     return content
 
 

@@ -1,0 +1,249 @@
+"""`average_buffers` against a plain PyTorch loop, with its costs, its refusals and the laws."""
+
+import copy
+import json
+import sys
+import warnings
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import gossipsim as gs
+from gossipsim import testing
+from gossipsim.builder.forecast import forecast_from_claims, forecast_run
+from gossipsim.config import plan
+from gossipsim.testing.laws import parts_of
+from tests import warm
+from tests.helpers import DIGITS, config, spec
+from tests.laws.grids import check_layout, fingerprints
+from tests.laws.ordinary_models import make_data, make_model
+
+NODES = 4
+RING = torch.tensor([[1, 1, 0, 1], [1, 1, 1, 0], [0, 1, 1, 1], [1, 0, 1, 1]], dtype=torch.float64) / 3
+MEAN = torch.full((NODES, NODES), 1 / NODES, dtype=torch.float64)
+STATISTICS_BYTES = 2 * 3 * 8  # three means and three variances, without the counter
+INPUTS = torch.randn(24, 64, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+LABELS = torch.arange(24) % 10
+SHARDS = torch.arange(24).view(NODES, -1).tolist()
+LOSSY = spec("gossipsim.network.Links", drop=0.3, churn={"leave": 0.2, "back": 0.5}, latency=0.1)
+
+
+@pytest.fixture(autouse=True)
+def _work_elsewhere(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def build_model():
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 3), nn.BatchNorm1d(3), nn.Tanh(), nn.Linear(3, 10))
+
+
+def train(model=build_model, **changes):
+    arguments = {"partition": SHARDS, "steps": 6, "batch_size": None, "eval_every": None, "engine": "loop"}
+    arguments |= {"optimizer": torch.optim.SGD, "lr": 0.1, "average_buffers": True}
+    if not isinstance(model, nn.Module):
+        model = model()
+    return gs.train(model.double(), (INPUTS, LABELS), **arguments | changes)
+
+
+def configure(strategy="LocalThenGossip", **network):
+    trainer = {"steps": 8, "batch_size": 8, "eval_every": 4, "log_every": 1, "engine": "loop"}
+    content = config(DIGITS, f"{__name__}.build_model", trainer=trainer, strategy=strategy)
+    content["network"] |= {"average_buffers": True, **network}
+    return content
+
+
+class Alternating:
+    """A silent round, a round with two exchanges, and an all-reduce. It has no claims."""
+
+    def init(self, nodes, mix):
+        pass
+
+    def round(self, nodes, mix):
+        nodes.descend()
+        if mix.round % 3 == 1:
+            nodes.X[:] = mix(mix(nodes.X))
+        elif mix.round % 3 == 2:
+            nodes.X[:] = mix.average(nodes.X)
+
+
+class GathersLate(Alternating):
+    def round(self, nodes, mix):
+        super().round(nodes, mix)
+        if mix.round == 20:
+            mix.gather(nodes.X)
+
+
+@torch.no_grad()
+def mix_plainly(W, models, names):
+    for name in names:
+        tensors = [model.state_dict()[name] for model in models]
+        for tensor, mixed in zip(tensors, torch.tensordot(W, torch.stack(tensors), 1), strict=True):
+            tensor.copy_(mixed)
+
+
+def check_against_plain_loop(run, initial, matrices):
+    """`matrices` has, for each step, None or the matrices of the parameters and of the statistics."""
+    models = [copy.deepcopy(initial) for _ in SHARDS]
+    for pair in matrices:
+        for model, shard in zip(models, SHARDS, strict=True):
+            model.zero_grad()
+            nn.functional.cross_entropy(model(INPUTS[shard]), LABELS[shard]).backward()
+            torch.optim.SGD(model.parameters(), lr=0.1).step()
+        if pair is not None:
+            mix_plainly(pair[0], models, dict(initial.named_parameters()))
+            mix_plainly(pair[1], models, ["2.running_mean", "2.running_var"])
+    for node, model in enumerate(models):
+        torch.testing.assert_close(run.model(node).state_dict(), model.state_dict(), rtol=0, atol=1e-13)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "matrices"),
+    [
+        (gs.strategies.LocalThenGossip(local_steps=2), [None, (RING, RING)] * 3),
+        ("AllReduce", [(MEAN, MEAN)] * 3),
+        (Alternating, [None, (RING @ RING, RING), (MEAN, MEAN), None, (RING @ RING, RING)]),
+    ],
+)
+def test_run_equals_a_plain_loop(strategy, matrices):
+    model = build_model().double()
+    (run,) = train(model, strategy=strategy, steps=len(matrices)).runs
+    check_against_plain_loop(run, model, matrices)
+
+
+def test_buffers_are_dropped_with_the_parameters():
+    model = build_model().double()
+    links = gs.network.Links(drop=0.4)
+    (run,) = train(model, links=links).runs
+    delivered = [links.deliver(gs.network.as_matrix(RING.numpy()), t, run.seed).W for t in range(6)]
+    assert min(W.count_nonzero() for W in delivered) < 12
+    check_against_plain_loop(run, model, [[torch.from_numpy(W.toarray())] * 2 for W in delivered])
+
+
+@pytest.mark.parametrize("strategy", ["LocalThenGossip", "AllReduce"])
+def test_absent_node_keeps_its_buffers(strategy):
+    links = spec("gossipsim.network.Links", absences=[{"nodes": [1], "leave": 0, "back": 9}])
+    *_, (nodes, _) = testing.states(parts_of(configure(strategy, links=links)), 2)
+    means = nodes.read_buffers()[:, :3]
+    assert means.any(dim=1).tolist() == [True, False, True, True]
+
+
+def test_buffers_travel_uncompressed_and_take_time():
+    links = gs.network.Links(latency=0.5)
+    local, averaged = train(average_buffers=gs.sweep(False, True), compression="Sign", links=links, steps=1).runs
+    assert averaged.last["bytes_sent"] - local.last["bytes_sent"] == 8 * STATISTICS_BYTES
+    assert (local.last["sim_time"], averaged.last["sim_time"]) == (0.5, 1.0)
+    assert np.array_equal(local.parameters(), averaged.parameters())
+    variances = torch.stack([local.model(node)[2].running_var for node in range(NODES)])
+    torch.testing.assert_close(averaged.model(0)[2].running_var, RING[0] @ variances, rtol=0, atol=1e-15)
+
+
+@pytest.mark.parametrize("strategy", ["LocalThenGossip", spec("AllReduce", collective="ring")])
+def test_forecasts_include_the_buffers(strategy):
+    content = configure(strategy, links=spec("gossipsim.network.Links", latency=0.5, uplink=1e3))
+    last = gs.run(content).runs[0].last
+    parts = parts_of(content)
+    for forecast in (forecast_run(parts.objects, parts.facts, 1), forecast_from_claims(parts.objects, parts.facts, 1)):
+        assert forecast.bytes_sent == 8 * forecast.bytes_per_round == last["bytes_sent"]
+        assert 8 * forecast.sim_seconds_per_round == pytest.approx(last["sim_time"])
+
+
+def test_budget_pays_for_the_buffers():
+    per_round = 8 * (8 * sum(p.numel() for p in build_model().parameters()) + STATISTICS_BYTES)
+    (run,) = train(steps=None, budget={"bytes_sent": 3 * per_round - 1}).runs
+    assert run.last["bytes_sent"] == 2 * per_round
+
+
+def test_personal_buffers_stay_local():
+    model = build_model().append(nn.BatchNorm1d(10))
+    (run,) = train(model, personal=["5.*"], topology="complete").runs
+    first, second = run.model(0), run.model(1)
+    torch.testing.assert_close(first[2].running_mean, second[2].running_mean)
+    assert not torch.allclose(first[5].running_mean, second[5].running_mean)
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"strategy": "FedAvg", "byzantine": {"nodes": [1], "attack": "sign_flip"}},
+        {"strategy": "LocalOnly"},
+        {"nodes": 1, "partition": "IID"},
+        {"model": nn.Linear(64, 10), "strategy": "PushSum"},
+    ],
+)
+def test_other_runs_are_unchanged(changes):
+    with pytest.warns(gs.ExperimentWarning, match="average_buffers: it has no effect"):
+        off, on = train(average_buffers=gs.sweep(False, True), steps=2, **changes).runs
+    assert testing.fingerprint(on) == testing.fingerprint(off)
+
+
+def test_baselines_of_a_sweep_get_no_warning():
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        train(strategy=gs.sweep("LocalOnly", "FedAvg", "LocalThenGossip"), steps=1)
+    assert not [warning for warning in caught if "average_buffers" in str(warning.message)]
+
+
+def test_negative_weights_get_a_warning():
+    with pytest.warns(gs.ExperimentWarning, match="running variance negative"):
+        train(topology="complete", mixing=(1.4 * MEAN - 0.4 * torch.eye(NODES).double()).numpy(), steps=1)
+
+
+def test_false_keeps_the_key():
+    absent = configure()
+    del absent["network"]["average_buffers"]
+    keys = [plan(content).runs[0].key for content in (absent, configure(average_buffers=False), configure())]
+    assert keys[0] == keys[1] != keys[2]
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"strategy": "PushSum"}, "push-sum"),
+        ({"byzantine": {"nodes": [1], "attack": "sign_flip"}}, "Byzantine"),
+        ({"strategy": "ADPSGD"}, r"mix\.by\)"),
+        ({"strategy": "StaleGossip"}, "mix.by_each"),
+        ({"strategy": "ClippedGossip"}, "mix.aggregate"),
+        ({"strategy": GathersLate, "steps": 30}, "mix.gather"),
+    ],
+)
+def test_unsound_runs_are_refused_before_training(changes, reason, tmp_path):
+    with pytest.raises(gs.ConfigError, match=f"average_buffers: .*{reason}"):
+        train(**changes)
+    assert not list(tmp_path.rglob("history.jsonl"))
+
+
+def test_privacy_is_refused():
+    privacy = {"noise_multiplier": 1.0}
+    with pytest.raises(gs.ConfigError, match="average_buffers: privacy"):
+        gs.train(make_model("codebook"), make_data(8, seed=0), nodes=2, privacy=privacy, average_buffers=True)
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(0, slow=1)
+@pytest.mark.parametrize("transport", ["shm", "gloo"])
+def test_layout(transport, tmp_path, monkeypatch):
+    if transport == "gloo":
+        monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
+        monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    grid = {"strategy": ["LocalThenGossip", "GradientTracking", "AllReduce"]}
+    assert len(check_layout(configure(links=LOSSY) | {"grid": grid}, 3, tmp_path)) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(0, slow=1)
+@pytest.mark.parametrize("strategy", ["GradientTracking", "AllReduce", f"{__name__}.Alternating"])
+def test_resume(strategy):
+    assert testing.resume(configure(strategy, links=LOSSY), hosted=((2, "loop"), (1, "loop"), (1, "loop"))) == 4
+
+
+@pytest.mark.slow
+def test_torchrun_has_the_bits_of_one_process(tmp_path):
+    (tmp_path / "c.json").write_text(json.dumps(configure()))
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    warm.run([*torchrun, "-m", "gossipsim.runner", "--config", "c.json"], cwd=tmp_path, check=True)
+    (run,) = gs.load(tmp_path / "wf").runs
+    assert [testing.fingerprint(run)] == fingerprints(configure(), 1, tmp_path / "alone")
