@@ -65,7 +65,7 @@ class BufferAveraging:
         mix = self._mix
         if not self._groups:
             return
-        if obstacle := find_operation_obstacle(self._strategy_name, mix.used):
+        if obstacle := find_operation_obstacle(self._strategy_name, mix.called):
             raise CannotAverageBuffers(obstacle)
         if mix.last_all_reduce is None:
             if not has_exchanged:

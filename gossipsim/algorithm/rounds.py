@@ -152,6 +152,7 @@ class RoundRunner:
         if self.used_earlier is None:
             return None
         used = {*self.used_earlier, *self.nodes.used, *self.mix.used, *getattr(self.mix.compress, "used", ())}
+        used |= self.mix.called
         if self.nodes.has_applied:
             used.add("apply")
         return used

@@ -338,7 +338,7 @@ class Mix(MixState):
         Raises:
             ValueError: X is not a matrix with a row per hosted node, or the peers are not a table of IDs.
         """
-        self.used.add("gather")
+        self.called.add("gather")
         own = _get_rows(X)
         if own.ndim != 2 or len(own) != len(self.world.hosted):
             expected = f"({len(self.world.hosted)}, width), a row per hosted node"
@@ -369,7 +369,7 @@ class Mix(MixState):
         returns the new row. Unlike :meth:`gather`, it needs the memory of only one neighborhood. Messages are not
         compressed.
         """
-        self.used.add("aggregate")
+        self.called.add("aggregate")
         state = self.get_round_state()
         count = partial(self._record_exchange, row_bytes(X))
         return self._send(state.delivery.W, state.plan, X, count, rule=rule).finish(out)
@@ -384,12 +384,12 @@ class Mix(MixState):
             messages: Number of rows to count as sent; the caller then advances the clock. 0 if they are part of an
                 exchange that has been counted. Default: one row to every neighbor, in traffic and time, as in `mix(X)`.
         """
-        self.used.add("by")
+        self.called.add("by")
         return self._begin_by(M, X, messages).finish()
 
     def by_each(self, matrices: Sequence[Matrix], rows: Sequence[torch.Tensor]) -> Iterator[torch.Tensor]:
         """Yields `by(M, X)` for matrices that partition the edges. They are sent and counted as one exchange."""
-        self.used.add("by_each")
+        self.called.add("by_each")
 
         def begin(k: int) -> Exchange:
             return self._begin_by(matrices[k], rows[k], messages=0 if k else None)
@@ -424,7 +424,7 @@ class Mix(MixState):
                 Only "server" can sum compressed rows, so with compression the other algorithms fall back to the
                 default.
         """
-        self.used.add("all-reduce")
+        self.called.add("all-reduce")
         self.last_all_reduce = (self.present, weights, collective)
         if not isinstance(G, Compressed):
             mean = self._all_reduce(G, self.present, weights, collective)
@@ -440,7 +440,7 @@ class Mix(MixState):
         """The mean (d,) of the nodes in a mask (N,), by default of all, with the traffic and time of an all-reduce."""
         if of is None:
             of = np.ones(self.world.nodes, dtype=bool)
-        self.used.add("all-reduce")
+        self.called.add("all-reduce")
         self.last_all_reduce = (of, None, collective)
         return self._all_reduce(X, of, None, collective)
 

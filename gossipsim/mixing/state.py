@@ -99,8 +99,9 @@ class MixState:
         clock: Simulated time of every node, if the links have a clock.
         conservation: Checks that exchanges preserve the mean of all rows.
         used: Contains "weights" once the strategy has used W, "edges" once it has sent along the graph in its own way,
-            and "attack" once messages to a server could be forged. "by", "by_each", "gather" and "aggregate" stand
-            for calls of these operations, and "all-reduce" for `average` and `merge`.
+            and "attack" once messages to a server could be forged.
+        called: Contains "by", "by_each", "gather" and "aggregate" after a call of that operation, and "all-reduce"
+            after `average` or `merge`.
         last_all_reduce: The participants, weights and algorithm of this round's latest `average` or `merge`.
         server_buffers: Moves the buffers of the model with the messages of a server. Its class is in the strategies.
         server_collective: The all-reduce that is charged instead of the messages to a server and back.
@@ -120,6 +121,7 @@ class MixState:
     clock: Clock | None = field(init=False)
     conservation: Conservation = field(init=False, repr=False)
     used: set[str] = field(default_factory=set, init=False)
+    called: set[str] = field(default_factory=set, init=False)
     last_all_reduce: tuple[Mask, Weights | None, Collective | None] | None = field(default=None, init=False, repr=False)
     server_buffers: Any = field(default=None, init=False, repr=False)
     server_collective: Collective | None = field(default=None, init=False)

@@ -23,6 +23,7 @@ from tests.laws.ordinary_models import make_data, make_model
 NODES = 4
 RING = torch.tensor([[1, 1, 0, 1], [1, 1, 1, 0], [0, 1, 1, 1], [1, 0, 1, 1]], dtype=torch.float64) / 3
 MEAN = torch.full((NODES, NODES), 1 / NODES, dtype=torch.float64)
+COLUMN_STOCHASTIC = np.outer([0.1, 0.2, 0.3, 0.4], np.ones(NODES))
 STATISTICS_BYTES = 2 * 3 * 8  # three means and three variances, without the counter
 INPUTS = torch.randn(24, 64, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 LABELS = torch.arange(24) % 10
@@ -73,6 +74,10 @@ class GathersLate(Alternating):
         super().round(nodes, mix)
         if mix.round == 20:
             mix.gather(nodes.X)
+
+
+class AcceptsAnyWeights(Alternating):
+    claims = gs.strategies.Claims(needs=frozenset())
 
 
 @torch.no_grad()
@@ -207,6 +212,7 @@ def test_false_keeps_the_key():
         ({"strategy": "StaleGossip"}, "mix.by_each"),
         ({"strategy": "ClippedGossip"}, "mix.aggregate"),
         ({"strategy": GathersLate, "steps": 30}, "mix.gather"),
+        ({"strategy": AcceptsAnyWeights, "topology": "complete", "mixing": COLUMN_STOCHASTIC}, "do not sum to one"),
     ],
 )
 def test_unsound_runs_are_refused_before_training(changes, reason, tmp_path):
