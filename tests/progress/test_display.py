@@ -10,6 +10,7 @@ import sys
 from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -172,6 +173,7 @@ def test_bars_erase_no_printed_line(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     with path.open("a") as file, monkeypatch.context() as patch:
         patch.setattr(file, "isatty", lambda: True)
         patch.setattr(sys, "stdout", file)
+        patch.setattr(sys, "stderr", SimpleNamespace(write=file.write, flush=file.flush))
         screen = Console(file=file, width=80, height=24, force_terminal=True)
         rows = ["a long bar of a run"] * 3
         bars = TerminalBars(screen, lambda: "\n".join(rows))
@@ -182,6 +184,9 @@ def test_bars_erase_no_printed_line(tmp_path: Path, monkeypatch: pytest.MonkeyPa
             bars.refresh()
         if (child := os.fork()) == 0:
             print("fork\nagain")
+            for percent in (0, 50, 100):
+                print(f"\r{percent}%", end="", flush=True)
+            print()
             os._exit(0)
         os.waitpid(child, 0)
         print("two", end=" ")
@@ -191,7 +196,7 @@ def test_bars_erase_no_printed_line(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         bars.refresh()
         during = read_screen(path.read_bytes().decode())
         bars.stop()
-    printed = ["result", "fork", "again", "two parts", "from C"]
+    printed = ["result", "fork", "again", "100%", "two parts", "from C"]
     assert during == printed + rows
     assert read_screen(path.read_bytes().decode()) == printed
 

@@ -46,11 +46,15 @@ class TerminalBars:
     def is_stopped(self) -> bool:
         return self._stopped.is_set()
 
+    @property
+    def is_in_fork(self) -> bool:
+        return os.getpid() != self._process
+
     def start(self) -> None:
         self.refresh()
         for name in ("stdout", "stderr"):
             stream = getattr(sys, name)
-            if stream is not None and stream.isatty():
+            if hasattr(stream, "isatty") and stream.isatty():  # a script's own stream may only write and flush
                 self._wrap_stream(sys, name)
         if self._console.file is self._terminal:  # otherwise, it follows sys.stdout
             self._wrap_stream(self._console, "file")
@@ -85,7 +89,7 @@ class TerminalBars:
             self.refresh()
 
     def print_lines(self, stream: IO[str], lines: str) -> None:
-        if os.getpid() != self._process:  # a fork has an outdated frame, and maybe a lock that is never released
+        if self.is_in_fork:  # a fork has an outdated frame, and maybe a lock that is never released
             _write(stream, _ERASE_BELOW + lines)
             return
         with self._lock:
@@ -118,7 +122,10 @@ class _LineStream:
         self.write("".join(lines))
 
     def flush(self) -> None:
-        if self._unfinished:  # the next line would overwrite it
+        if self._bars.is_in_fork and "\r" in self._unfinished:  # tqdm in a worker would print a line per update
+            self._stream.write(self._unfinished + "\r")
+            self._unfinished = self._unfinished[self._unfinished.rindex("\r") :]
+        elif self._unfinished:  # the next line would overwrite it
             self.write("\n")
         self._stream.flush()
 
