@@ -47,7 +47,7 @@ class CellPair:
         unchanged: whether both have the same seeds, and each has kept its value within the tolerance.
         p_holm: p-value of "the difference is within the tolerance", with Holm's correction for all tested cells.
         cells: the cell of A and the cell of B.
-        target_metric: the metric that is compared instead of a cost, if both cells miss its target; otherwise None.
+        target_metric: the metric that is compared instead, if both cells have no value; otherwise None.
         cost_kept: whether the metric is a cost that has risen in no seed.
     """
 
@@ -231,15 +231,20 @@ def _find_shared_cost(a: Results, b: Results, error: str) -> str | None:
 
 
 def compare_experiments(
-    a: Results, b: Results, metric: str, tolerance: float = 0.0, *, allow_subset: bool = False
+    a: Results, b: Results, metric: str, tolerance: float = 0.0, *, allow_subset: bool = False, guards_all: bool = False
 ) -> ExperimentComparison:
-    """Matches the winners of both experiments, and tests whether they differ by more than `tolerance`."""
+    """Matches the winners of both experiments, and tests whether they differ by more than `tolerance`.
+
+    With `guards_all`, cells that lack the metric are compared by the main metric, as SGD is beside `fw_gap`.
+    """
     cells_a = _index_cells(a)
     cells_b = _index_cells(b)
     common = [labels for labels in cells_a if labels in cells_b]
     pairs = [_compare_cells(labels, cells_a[labels], cells_b[labels], metric, tolerance) for labels in common]
     if (cost := parse_cost(metric)) and any(pair.a or pair.b for pair in pairs):
         pairs = [_compare_if_missed(pair, cost.metric, tolerance) for pair in pairs]
+    if guards_all and (main_metric := _choose_main_metric(a, b)):
+        pairs = [_compare_if_missed(pair, main_metric, tolerance) for pair in pairs]
     adjusted = adjust_holm([compute_p_beyond(pair.change, tolerance) if pair.change else None for pair in pairs])
     return ExperimentComparison(
         metric,
@@ -347,10 +352,10 @@ def _is_cost_kept(a: Cell, b: Cell, metric: str) -> bool:
 
 
 def _compare_if_missed(pair: CellPair, target_metric: str, tolerance: float) -> CellPair:
-    """Compares a cell without costs by the target's metric. Otherwise it would pass a gate beside the other cells."""
-    if pair.a or pair.b:
-        return pair
+    """Compares a cell without values by another metric. Otherwise it would pass a gate beside the other cells."""
     a, b = pair.cells
+    if pair.a or pair.b or not (a.values(target_metric) or b.values(target_metric)):
+        return pair
     return replace(_compare_cells(pair.labels, a, b, target_metric, tolerance), target_metric=target_metric)
 
 

@@ -2,6 +2,7 @@
 
 import json
 import math
+from dataclasses import replace
 
 import pytest
 from typer.testing import CliRunner
@@ -80,3 +81,17 @@ def test_decline_of_the_nodes_gets_a_line_and_the_averaged_model_decides(gate, b
     code, text = gate(a, b)
     assert code == 0
     assert "--metric local_test_accuracy_mean" in text
+
+
+def test_cell_without_the_metric_of_the_figure_is_still_guarded(gate):
+    def study(accuracy):
+        results = score(0.9)
+        baseline = make_run({"test_accuracy": accuracy})
+        baseline = replace(baseline, labels=baseline.labels | {"optimizer": "baseline"})
+        return replace(results, runs=[*results.runs, baseline])
+
+    assert gate(study(0.9), study(0.9))[0] == 0
+    code, text = gate(study(0.9), study(0.3))
+    assert code == 1
+    assert "lacks test_f1 in A and in B, so its row compares test_accuracy" in text
+    assert gate(study(0.9), study(0.3), "--metric", "test_f1")[0] == 0

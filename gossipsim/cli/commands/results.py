@@ -312,7 +312,10 @@ def compare(
     with exit_on_error(FileNotFoundError, ValueError):
         first, second = load(a), load(b)
         chosen = _choose_metric(first, second, metric, has_tolerance=tolerance is not None)
-        compared = compare_experiments(first, second, chosen, tolerance or 0.0, allow_subset=allow_subset)
+        guards_all = metric is None and tolerance is None and (first.rank_by is None or first.rank_by != second.rank_by)
+        compared = compare_experiments(
+            first, second, chosen, tolerance or 0.0, allow_subset=allow_subset, guards_all=guards_all
+        )
     if fail_on_regression and any(pair.mode is None for pair in compared.pairs):
         exit_with_error(f"--fail-on-regression: {format_unknown_mode(compared.metric)}")
     if not compared.pairs:
@@ -389,7 +392,7 @@ def _print_comparison(compared: ExperimentComparison, title: str) -> None:
     cells = [cell for pair in compared.pairs for cell in pair.cells]
     for caveat in list_caveats_on_values(cells, [compared.metric]):
         print_plain(console, caveat)
-    _print_cell_differences(console, compared.pairs, names)
+    _print_cell_differences(console, compared.pairs, names, compared.metric)
     _print_experiment_differences(console, compared)
     _print_totals(console, compared.pairs)
 
@@ -407,7 +410,9 @@ def _print_pairs(console: Console, compared: ExperimentComparison, names: list[s
     print_table(console, [Column(head, texts, head == "cell") for head, texts in zip(heads, columns, strict=True)])
 
 
-def _print_cell_differences(console: Console, pairs: Sequence[CellPair], names: list[str]) -> None:
+def _print_cell_differences(console: Console, pairs: Sequence[CellPair], names: list[str], metric: str) -> None:
+    from gossipsim.results.metrics import is_cost
+
     by_difference = group_by(zip(names, pairs, strict=True), lambda row: row[1].differs)
     for difference, members in by_difference.items():
         if not difference:
@@ -418,7 +423,8 @@ def _print_cell_differences(console: Console, pairs: Sequence[CellPair], names: 
         print_plain(console, f"B differs from A in {difference} ({cells})")
     for name, pair in zip(names, pairs, strict=True):
         if pair.target_metric:
-            print_plain(console, f"{name} misses the target in A and in B, so its row compares {pair.target_metric}")
+            reason = "misses the target" if is_cost(metric) else f"lacks {metric}"
+            print_plain(console, f"{name} {reason} in A and in B, so its row compares {pair.target_metric}")
         for part, (in_a, in_b) in pair.classes.items():
             print_plain(console, f"warning: {' · '.join(pair.labels)}: the {part} is {in_a} in A, but {in_b} in B")
 
