@@ -51,8 +51,10 @@ def request_metrics(plan: Plan) -> Plan:
     notes = set(plan.notes)
     if parse_pruned_metric(field) and field.startswith(("val_", "test_")):
         metrics.setdefault(field, entry)
-        # A stored run that lacks only the counterpart is still reused.
-        metrics.setdefault(name_without_test_data(field), entry | {"is_optional": True})
+        run_by_task = {repr(run.task): run for run in plan.runs}
+        if any("val" in facts.task.splits for _, facts in map(probe, run_by_task.values())):
+            # A stored run that lacks only the counterpart is still reused.
+            metrics.setdefault(name_without_test_data(field), entry | {"is_optional": True})
     elif field not in _MODEL_SIZES:
         return plan
     elif field not in metrics:

@@ -101,3 +101,10 @@ def test_advice_on_a_direction_works_in_train(has_task):
     results = gs.train(model, overrides=advice, **options)
     assert results.best().last["val_margin"] == max(run.last["val_margin"] for run in results.runs)
     assert "_floor" in repr(results)
+
+
+def test_counterpart_is_not_requested_without_a_validation_set():
+    data = torch.utils.data.TensorDataset(torch.eye(4), torch.arange(4))
+    results = gs.train(torch.nn.Linear(4, 4), data, test=data, lr=0.1, nodes=1, steps=1, batch_size=2, rank_by=TEST)
+    assert TEST in results.runs[0].last
+    assert VAL not in str(results.runs[0].summary.get("warnings"))
