@@ -94,3 +94,10 @@ def test_panels_follow_within(within):
     results = study("SGD", grid={"network.topology": ["ring", "star"], "network.nodes": [4, 6, 8]})
     cells = replace(results, within=within).cells
     assert choose_facets(cells, Styles.from_cells(cells), Composition.from_cells(cells)).paths == tuple(within)
+
+
+def test_another_experiment_on_the_same_axes_shows_its_parameters():
+    axes = study(frank_wolfe(lr=1)).plot("val_loss")
+    study(frank_wolfe()).plot("val_loss", ax=axes)
+    plt.close(axes.figure)
+    assert ["".join(text.get_text().split()) for text in axes.get_legend().texts] == [SFW, FULL.replace(" ", "")]

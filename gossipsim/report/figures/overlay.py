@@ -1,6 +1,6 @@
 """Adds a chart to the user's axes. Their earlier content stays in view and in the legend."""
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -34,7 +34,8 @@ class LineSource(NamedTuple):
     experiment: Hashable
     cells: frozenset[tuple[str, ...]]
     metric: str | None
-    is_panel: bool = False
+    is_panel: bool
+    full_labels: Mapping[tuple[str, str], str]
 
 
 _SOURCES: WeakKeyDictionary[Line2D, LineSource] = WeakKeyDictionary()
@@ -47,6 +48,17 @@ def record_source(lines: Sequence[Line2D], source: LineSource) -> None:
 def find_sources(axes: Axes, experiment: Hashable) -> dict[Line2D, LineSource]:
     """The lines of an experiment on the axes, in the order in which they were drawn."""
     return {line: _SOURCES[line] for line in axes.lines if line in _SOURCES and _SOURCES[line].experiment == experiment}
+
+
+def has_label_clash(axes: Axes, full_labels: Mapping[tuple[str, str], str]) -> bool:
+    """Whether a short label already stands for other parameters on the axes. Lines do not name tasks or models."""
+    sources = [_SOURCES[line] for line in axes.lines if line in _SOURCES]
+    for (path, short), full in full_labels.items():
+        if path in ("task", "model"):
+            continue
+        if any(source.full_labels.get((path, short), full) != full for source in sources):
+            return True
+    return False
 
 
 def list_colors(axes: Axes) -> frozenset[str]:

@@ -23,7 +23,7 @@ from gossipsim.report.figures.final_values import chart_final_values
 from gossipsim.report.figures.frontier import chart_costs, chart_trade_off, select_priced_cells
 from gossipsim.report.figures.graph_properties import chart_property, chart_spectral_gap, select_drawable_cells
 from gossipsim.report.figures.opening import chart_opening
-from gossipsim.report.figures.overlay import LineSource, find_sources, list_colors, record_source
+from gossipsim.report.figures.overlay import LineSource, find_sources, has_label_clash, list_colors, record_source
 from gossipsim.report.figures.settings import is_customized
 from gossipsim.report.figures.user_frame import show_chart, use_user_sizes
 from gossipsim.report.metrics import list_step_metrics
@@ -108,7 +108,9 @@ def plot(results: Results, metric: str | None = None, x: str = "epoch", ax: Any 
     if ax is not None and request.panels:
         raise ValueError("panels need a figure of their own; give either panels or ax")
     if not _needs_full_labels(results, request):
-        results = shorten_labels(results)
+        shortened = shorten_labels(results)
+        if ax is None or not has_label_clash(ax, _get_full_labels(shortened)):
+            results = shortened
     earlier_lines = 0
     if ax is not None:
         earlier_lines = len(ax.lines)
@@ -130,6 +132,10 @@ def plot(results: Results, metric: str | None = None, x: str = "epoch", ax: Any 
     return axes
 
 
+def _get_full_labels(results: Results) -> Mapping[tuple[str, str], str]:
+    return results.runs[0].full_labels if results.runs else {}
+
+
 def _needs_full_labels(results: Results, request: _Request) -> bool:
     if request.metric is not None:
         return False
@@ -146,7 +152,7 @@ def _describe_source(results: Results, metric: str | None) -> LineSource:
     in_whole = _list_line_colors(whole, styles)
     in_panel = _list_line_colors(cells, styles.restrict(_select_panel(cells, whole, styles)))
     is_panel = any(color != in_whole[labels] for labels, color in in_panel.items())
-    return LineSource(experiment, frozenset(in_panel), metric, is_panel)
+    return LineSource(experiment, frozenset(in_panel), metric, is_panel, _get_full_labels(results))
 
 
 def _list_line_colors(cells: Sequence[Cell], styles: Styles) -> dict[tuple[str, ...], str]:
