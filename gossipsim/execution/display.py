@@ -231,8 +231,12 @@ class Display(Observer):
         if self.console.is_terminal:  # without a further note, the value is always that of the nodes
             metric = metric.removesuffix(" (nodes)").replace("_", " ")
         self._metric_width = max(self._metric_width, len(metric))
-        numbers = filter(None, [metric.ljust(self._metric_width), f"{seconds:.1f} s"])
-        line.append(f" {' '.join(numbers)}", "dim")
+        if self._metric_width:
+            line.append(f" {metric.ljust(self._metric_width)}", "dim")
+        duration = f" {seconds:.1f} s"
+        wraps_alone = len(line) <= self.console.width < len(line) + len(duration)
+        if not (self.console.is_terminal and wraps_alone):
+            line.append(duration, "dim")
         print_plain(self.console, line)
         self._failures.ended(entry, status, failure)
 

@@ -121,7 +121,7 @@ def format_number(value: float | None, metric: str = "") -> str:
         return format_bytes(value)
     if value == int(value) and abs(value) < 1e7:
         return f"{int(value)}"
-    return f"{value:.4f}" if 1e-2 <= abs(value) < 10 else f"{value:#.4g}"
+    return f"{value:.4f}" if 1e-2 <= abs(value) < 10 else f"{value:#.4g}".removesuffix(".")
 
 
 def is_share(cells: Sequence[Cell], metric: str) -> bool:
@@ -192,8 +192,10 @@ def format_with_spread(mean: float | None, std: float | None, metric: str = "") 
 
     >>> format_with_spread(0.91234, 0.00456), format_with_spread(0.5, None), format_with_spread(3e-8, 1.23e-9)
     ('0.9123 ± 0.0046', '0.5000', '3.000e-08 ± 1.2e-09')
+    >>> format_with_spread(7207.3, 5.1962)
+    '7207 ± 5.2'
     """
     if std is None or mean is None or resolve_metric(metric).unit == "bytes":
         return format_number(mean, metric)
-    std_text = f"{std:.4f}" if 1e-3 <= std < 10 else f"{std:.2g}"
+    std_text = f"{std:.4f}" if 1e-3 <= std < 10 and abs(mean) < 10 else f"{std:.2g}"
     return f"{format_number(mean, metric)} ± {std_text}"

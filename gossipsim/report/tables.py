@@ -6,6 +6,7 @@ Numbers are means over the complete seeds of a cell. Their marks come from a
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass, field, replace
@@ -602,7 +603,8 @@ def build_entry(cell: Cell, ranking: Ranking, *, count: bool = False) -> Entry |
     summary = clamp_summary(summary, metric, cell.complete)
     resolved = get_metric([cell], metric)
     if resolved.source == "network" or metric == "step":
-        if len(set(cell.values(metric).values())) == 1:  # it has a spread only if each seed has its own graph or links
+        # It has a spread only if each seed has its own graph or links. Isomorphic graphs differ by rounding.
+        if all(math.isclose(value, summary.mean) for value in cell.values(metric).values()):
             summary = replace(summary, std=None, ci95=None)
         return Entry(summary, cell=cell)
     seeds = ""

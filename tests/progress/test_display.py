@@ -356,3 +356,15 @@ def test_candidates_do_not_show_their_test_metrics(stage: Any, shown: str) -> No
         display.progressed(entries[0], {"step": 6, "total": 6, "metrics": {"val_accuracy": 0.8, "test_accuracy": 0.9}})
         display.ended(entries[0], "complete", None)
     assert re.findall(r"\w+_accuracy \S+", file.getvalue()) == [shown]
+
+
+def test_a_duration_gets_no_line_of_its_own(entries: list[RunEntry]) -> None:
+    for width in range(40, 56):
+        screen, file = console(width, terminal=True)
+        display = Display(screen, entries, entries)
+        display.started(entries[0])
+        display.progressed(entries[0], message(40) | {"metrics": {"test_accuracy": 0.9512}})
+        display.ended(entries[0], "complete", None)
+        (line,) = file.getvalue().splitlines()
+        assert "0.9512" in line
+    assert line.endswith(" s")
