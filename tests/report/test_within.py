@@ -89,7 +89,12 @@ def test_baseline_without_a_graph_competes_on_each():
 
 @pytest.mark.parametrize(
     ("baseline", "graphs", "is_named"),
-    [("FedAvg", ["ring"], True), ("FedAvg", ["ring", "star"], False), ("LocalOnly", ["ring"], False)],
+    [
+        ("FedAvg", ["ring"], True),
+        ("FedAvg", ["ring", "star"], True),
+        ("AllReduce", ["ring", "star"], False),
+        ("LocalOnly", ["ring"], False),
+    ],
 )
 def test_caveat_names_a_network_that_the_sweep_hides(baseline, graphs, is_named):
     places = [{GRAPH: graph} for graph in graphs] if len(graphs) > 1 else [{}]
