@@ -20,7 +20,7 @@ from gossipsim.config import Issue, RunSpec
 from gossipsim.config.build_errors import abbreviate_names
 from gossipsim.network import Network
 from gossipsim.results.metrics import get_base_metric, get_node_prefix
-from gossipsim.strategies import AllReduce, Claims, MoTEF, PowerSGD, convergence_rate, stability_limit
+from gossipsim.strategies import AllReduce, Claims, PowerSGD, convergence_rate, stability_limit
 from gossipsim.tasks.signatures import warn_vocabularies
 from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.trainers.record_schedule import advise_fewer_evaluations, ends_with_slow_evaluation, evaluates_too_often
@@ -28,9 +28,6 @@ from gossipsim.utils.spelling import spell_entry
 
 MAX_SPECTRUM_NODES = 500
 """Maximum number of nodes for computing all eigenvalues of W."""
-
-MIN_DRIFTING_STEPS = 1000
-"""From this length on, rounding in float32 can shift MoTEF's tracked gradient by 1e-4 of its first value."""
 
 _eigenvalues: WeakKeyDictionary[Network, list[float]] = WeakKeyDictionary()
 
@@ -104,24 +101,11 @@ def warn_seed(run: RunSpec, trainer: Any, algorithm: Algorithm, facts: Facts) ->
         for text in warn_schedule_length(facts.schedule, algorithm.steps, is_explicit=is_explicit):
             yield Issue.at("optimizer.schedule", text)
     yield from warn_no_exchange(algorithm)
-    yield from _warn_drift(algorithm, facts)
     if algorithm.claims.by_samples and min(sizes) < max(sizes):
         yield Issue.at(
             "strategy",
             f"{algorithm.name} weights nodes by their samples, here {min(sizes)} to {max(sizes)}, and minimizes the "
             "mean over all samples; train_loss, suboptimality and distance refer to the mean over the nodes",
-        )
-
-
-def _warn_drift(algorithm: Algorithm, facts: Facts) -> Iterator[Issue]:
-    """MoTEF adds up compressed messages, and keeps their rounding errors. The noise of small batches is far larger."""
-    if not isinstance(algorithm.strategy, MoTEF) or algorithm.nodes == 1 or facts.config.dtype != torch.float32:
-        return
-    if algorithm.steps is not None and algorithm.steps >= MIN_DRIFTING_STEPS and _has_full_batches(facts):
-        yield Issue.at(
-            "trainer.params.dtype",
-            f"in float32, {algorithm.name} can drift from the optimum: each step shifts its tracked gradient by up "
-            'to 1e-7 of the first gradient; set it to "float64" to compare small errors',
         )
 
 

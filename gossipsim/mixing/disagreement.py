@@ -11,20 +11,23 @@ The types and devices are handled as in :mod:`gossipsim.mixing.kernel`.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 
-from gossipsim.mixing.kernel import CACHE_BYTES, choose_block_width
+from gossipsim.mixing.kernel import CACHE_BYTES, choose_block_width, combine_rows
 from gossipsim.mixing.plan import Integers, MixingPlan, Sums, Term, find_repeated_sums, get_address, list_terms
 from gossipsim.network import Matrix
 from gossipsim.world import IncomingRows
 from gossipsim.world.columns import get_sum_dtype, split_columns
 
 if TYPE_CHECKING:
+    from gossipsim.mixing.messages import Compressed
+    from gossipsim.mixing.mix import Mix
     from gossipsim.native import Native
 
 ROW_SUM_TOLERANCE = 1e-12
@@ -80,6 +83,49 @@ class Disagreement:
             )
         if arriving is not None:
             arriving.release()
+
+
+def mix_and_add_disagreements(
+    mix: Mix, messages: Sequence[Compressed], totals: Sequence[torch.Tensor]
+) -> list[torch.Tensor]:
+    """Returns `mix.together(*messages)`, and adds Q - W Q of each message Q to its total (n, d) in float64.
+
+    The receivers widen the messages, so the same bytes travel.
+    """
+    disagreement = mix.get_round_state().disagreement
+    if mix.byzantine is not None or not disagreement.is_row_stochastic:  # as in `mix.disagreement`
+        results = mix.together(*messages)
+        for message, mixed, total in zip(messages, results, totals, strict=True):
+            total.add_(message.rows).sub_(mixed)
+        return results
+
+    exchanges = [mix.begin(message) for message in messages]
+    for exchange, total in zip(exchanges, totals, strict=True):
+        assert exchange.unsent_in is None, "the kernel needs whole rows"
+        exchange.kernel = partial(_combine_and_add, disagreement, total)
+    return mix.together(*exchanges)
+
+
+def _combine_and_add(
+    disagreement: Disagreement,
+    total: torch.Tensor,
+    plan: MixingPlan,
+    X: torch.Tensor,
+    arriving: IncomingRows | None,
+    out: torch.Tensor,
+) -> None:
+    """Writes W X to `out`, and adds X - W X to `total`. Only one block of columns is widened at a time."""
+    received = X[:0] if arriving is None else arriving.wait()
+
+    def as_incoming(rows: torch.Tensor) -> IncomingRows | None:
+        return IncomingRows.there(rows) if len(rows) else None
+
+    combine_rows(plan, X, as_incoming(received), out)
+    for columns in split_columns(X, len(X) + len(received)):
+        hosted = X[:, columns].double()
+        differences = torch.empty_like(hosted)
+        disagreement.combine_rows(plan, hosted, as_incoming(received[:, columns].double()), differences)
+        total[:, columns].add_(differences)
 
 
 @cache

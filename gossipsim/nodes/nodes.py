@@ -328,19 +328,26 @@ class Nodes:
             return self.oracles.prox(X, steps)
         return X.index_put((rows,), self.oracles.prox(X[rows], steps[rows.to(steps.device)]))
 
-    def learning_rates(self) -> torch.Tensor:
+    def learning_rates(self, *, allow_zero: bool = False) -> torch.Tensor:
         """The current learning rate of each entry of the rows, (n, d). It can differ between parameter groups.
 
+        Args:
+            allow_zero: Accept a rate of zero, as at the start of a warm-up. The strategy must not divide by it.
+
         Raises:
-            ValueError: An optimizer has no learning rate, or it is zero.
+            ValueError: An optimizer has no learning rate, or it is zero without `allow_zero`.
         """
         self.used.add("lr")
         rates = torch.zeros_like(self.X)
         self.engine.write_learning_rates(rates)
-        if not (rates > 0).all():
-            name = type(self.engine.optimizers[0]).__name__
-            raise ValueError(f"this strategy divides by the learning rate: {name} must have an `lr` above 0")
-        return rates
+        if not rates.numel() or rates.amin() > 0:
+            return rates
+        optimizer = self.engine.optimizers[0]
+        has_rates = all("lr" in group for group in optimizer.param_groups)
+        if allow_zero and has_rates and rates.amin() == 0:
+            return rates
+        name = type(optimizer).__name__
+        raise ValueError(f"this strategy divides by the learning rate: {name} must have an `lr` above 0")
 
     def step_size(self) -> torch.Tensor:
         """The step size gamma of Frank-Wolfe in the current step, (n, 1). See :meth:`compute_step_size`."""

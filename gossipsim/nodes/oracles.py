@@ -137,6 +137,8 @@ class Oracles:
             if (regularizer := self.regularizer) is None:
                 return self._call_set(self._all_sets[index], "project", rows)
             sizes = steps[:, self._layout.slices[index].start].tolist()
+            # A schedule can reach zero, but a user's operator may refuse that step, or divide by it.
+            sizes = [size or torch.finfo(torch.float32).tiny for size in sizes]
             return torch.stack([regularizer.prox(x.clone(), step) for x, step in zip(rows, sizes, strict=True)])
 
         try:

@@ -273,8 +273,8 @@ class SharedNodes(Nodes):
         with self._on_models() as whole:
             return self._narrow(whole.prox(self._widen(X, whole.X), step))
 
-    def learning_rates(self) -> Tensor:
-        return self._narrow(self._whole.learning_rates())
+    def learning_rates(self, *, allow_zero: bool = False) -> Tensor:
+        return self._narrow(self._whole.learning_rates(allow_zero=allow_zero))
 
     def read_buffers(self) -> Tensor:
         return self._whole.read_buffers()

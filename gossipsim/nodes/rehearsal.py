@@ -32,7 +32,7 @@ class RehearsalNodes(Nodes):
         self.oracles = _IdleOracles(task, self.template, self.template_optimizer)
         self.oracles.step_rule = None
 
-    def learning_rates(self) -> Tensor:
+    def learning_rates(self, *, allow_zero: bool = False) -> Tensor:
         rates = torch.empty_like(self.X)
         self.engine.write_learning_rates(rates)
         return rates
@@ -63,10 +63,10 @@ class RehearsalNodes(Nodes):
 class NodesWithoutRates(RehearsalNodes):
     """For a strategy whose costs may depend on its rates. Reading one ends the rehearsal, for one with optimizers."""
 
-    def learning_rates(self) -> Tensor:
+    def learning_rates(self, *, allow_zero: bool = False) -> Tensor:
         if not self.X.is_meta:  # a tensor without values cannot mislead
             raise ValueError("it reads the learning rates")
-        return super().learning_rates()
+        return super().learning_rates(allow_zero=allow_zero)
 
     def compute_step_size(self, default: Callable[[int], float] | None = None) -> float:
         raise ValueError("it reads the step size")

@@ -24,6 +24,8 @@ Source: Koloskova, Stich and Jaggi, "Decentralized Stochastic Optimization and G
 Communication", ICML 2019, algorithm 2, theorem 2 for gamma, and the appendix for the memory-efficient form.
 
 Notes:
+    Xhat - S is summed in float64, so rounding does not move the mean. Messages keep the type of X.
+
     The default gamma solves E(1 - gamma beta T)^2 = 1 for beta = 2, the largest possible. T is the number of rounds
     between two messages about an entry, geometric with mean 1/delta as RandK's are. That gives 1 for Q = I, and half of
     delta if that is small.

@@ -15,11 +15,14 @@ Training", ICCV 2021, algorithm 2.
 
 from functools import partial
 
+import torch
+
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Momentum
 from gossipsim.strategies.dmsgd import HeavyBall
+from gossipsim.strategies.rates import divide_by_rates
 from gossipsim.strategies.strategy import Claims
 
 
@@ -51,7 +54,9 @@ class DecentLaM:
         pass
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        M, eta, G = nodes.rows("M"), nodes.learning_rates(), nodes.grad()
+        M, eta, G = nodes.rows("M"), nodes.learning_rates(allow_zero=True), nodes.grad()
         psi = nodes.X - eta * G
-        direction, M[:] = self._average(M, G + (psi - mix(psi)) / eta)
+        # A rate near zero magnifies the rounding error of W psi. Only float64 has the digits to spare.
+        D = psi - mix(psi) if psi.dtype == torch.float64 else mix.disagreement(psi)
+        direction, M[:] = self._average(M, G + divide_by_rates(D, eta))
         nodes.apply(direction)

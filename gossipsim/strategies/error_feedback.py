@@ -6,11 +6,13 @@ import torch
 
 from gossipsim.compression import Compressor
 from gossipsim.mixing import Mix
+from gossipsim.mixing.disagreement import mix_and_add_disagreements
 from gossipsim.mixing.messages import Compressed
 from gossipsim.nodes import Nodes
 from gossipsim.spec.formulas import ByRound, eval_fraction
 from gossipsim.spec.ranges import Formula, Fraction
 from gossipsim.utils.spelling import spell_value
+from gossipsim.world.columns import split_columns
 
 Gamma = Fraction | Formula | ByRound | None
 
@@ -23,7 +25,12 @@ def default_gamma(delta: float) -> float:
 
 
 class ErrorFeedback:
-    """Keeps Xhat in the rows "known" and W Xhat in the rows "around", with a prefix for each matrix that is mixed."""
+    """Keeps Xhat in the rows "known" and W Xhat in the rows "around", with a prefix for each matrix that is mixed.
+
+    The two are rounded separately, so their difference does not sum to zero over the nodes. Below float64, that would
+    move the mean in every round. The rows "known_disagreement" then hold Xhat - W Xhat in float64, and "around" is
+    only kept for subclasses that read it.
+    """
 
     def __init__(self, compressor: Compressor, gamma: Gamma) -> None:
         if not isinstance(compressor, Compressor):
@@ -45,6 +52,8 @@ class ErrorFeedback:
 
     def encode(self, nodes: Nodes, X: torch.Tensor, prefix: str = "") -> Compressed:
         """Xhat += Q(X - Xhat) at the nodes. Returns the message for their neighbors."""
+        if _needs_wider_sum(nodes):
+            _provide_disagreement(nodes, prefix)  # while "known" and "around" still belong to the same round
         known = nodes.rows(f"{prefix}known")
         message = nodes.compress(X - known, self.compressor)
         known += message.rows
@@ -52,11 +61,39 @@ class ErrorFeedback:
 
     def send(self, nodes: Nodes, mix: Mix, messages: Mapping[str, Compressed]) -> None:
         """Updates W Xhat with the results of :meth:`encode`, by prefix."""
-        for prefix, mixed in zip(messages, mix.together(*messages.values()), strict=True):
+        if _needs_wider_sum(nodes):
+            totals = [_provide_disagreement(nodes, prefix) for prefix in messages]
+            results = mix_and_add_disagreements(mix, list(messages.values()), totals)
+        else:
+            results = mix.together(*messages.values())
+        for prefix, mixed in zip(messages, results, strict=True):
             nodes.rows(f"{prefix}around").add_(mixed)
 
     def pull(self, nodes: Nodes, mix: Mix, X: torch.Tensor, prefix: str = "") -> None:
         """X += gamma (W - I) Xhat, without communication."""
         gamma = self._default if self._gamma is None else eval_fraction(self._gamma, mix.round, "gamma")
-        known, around = nodes.rows(f"{prefix}known"), nodes.rows(f"{prefix}around")
-        X -= gamma * (known - around)  # in this order exactly X for one node, -0.0 included
+        if _needs_wider_sum(nodes):
+            disagreement = _provide_disagreement(nodes, prefix)
+            for columns in split_columns(X):
+                X[:, columns].sub_(disagreement[:, columns].to(X.dtype).mul_(gamma))
+        else:
+            known, around = nodes.rows(f"{prefix}known"), nodes.rows(f"{prefix}around")
+            X -= gamma * (known - around)  # in this order exactly X for one node, -0.0 included
+
+
+def _needs_wider_sum(nodes: Nodes) -> bool:
+    """Whether "known" minus "around" is too coarse. For one node, it is exactly zero."""
+    return nodes.X.dtype != torch.float64 and nodes.world.nodes > 1
+
+
+def _provide_disagreement(nodes: Nodes, prefix: str) -> torch.Tensor:
+    """Xhat - W Xhat in float64. It starts from the other rows, since states of 0.4.0 and earlier have only those."""
+    name = f"{prefix}known_disagreement"
+    is_new = name not in nodes.get_named_rows()
+    disagreement = nodes.rows(name, dtype=torch.float64)
+    if is_new:
+        known = nodes.rows(f"{prefix}known")
+        around = nodes.rows(f"{prefix}around")
+        for columns in split_columns(known):
+            disagreement[:, columns] = known[:, columns].double() - around[:, columns]
+    return disagreement

@@ -44,7 +44,7 @@ class NIDS:
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         X, U, psi_old = nodes.X, nodes.rows("U"), nodes.rows("psi")
-        G, eta = nodes.grad(), nodes.learning_rates()
+        G, eta = nodes.grad(), nodes.learning_rates(allow_zero=True)
         nodes.end_step()  # the message depends on the gradient, so it leaves after the step in simulated time
         psi = X - eta * G
         if mix.round > 0:

@@ -42,7 +42,7 @@ class PGEXTRA:
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         X, U = nodes.X, nodes.rows("U")
-        G, eta = nodes.grad(), nodes.learning_rates()
+        G, eta = nodes.grad(), nodes.learning_rates(allow_zero=True)
         D = mix.disagreement(X)
         Z = (X - D).sub_(eta * G).sub_(U)
         U += D.div_(2)

@@ -18,6 +18,7 @@ from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Momentum
+from gossipsim.strategies.rates import divide_by_rates
 from gossipsim.strategies.strategy import Claims
 
 
@@ -48,9 +49,15 @@ class QGDSGDm:
         M = nodes.grad()
         M += self.momentum * M_hat  # in place: each temporary is as large as all rows
         nodes.apply(M)
-        psi = nodes.X.clone()
-        mix.update(nodes.X)
-        M += psi.sub_(nodes.X).div_(nodes.learning_rates())
+        # A rate near zero magnifies the rounding error of W psi. Only float64 has the digits to spare.
+        if nodes.X.dtype == torch.float64:
+            psi = nodes.X.clone()
+            mix.update(nodes.X)
+            D = psi.sub_(nodes.X)
+        else:
+            D = mix.disagreement(nodes.X)
+            nodes.X -= D
+        M += divide_by_rates(D, nodes.learning_rates(allow_zero=True))
         M_hat[:] = self._update_buffer(M_hat, M)
 
     def _update_buffer(self, M_hat: torch.Tensor, moved: torch.Tensor) -> torch.Tensor:
