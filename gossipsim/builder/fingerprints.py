@@ -65,7 +65,20 @@ from gossipsim.results.existing import is_own_seed, read_run_directories, read_s
 from gossipsim.results.files import INPUTS, find_experiments
 from gossipsim.spec import format_error_line
 from gossipsim.spec.user_frames import format_user_frames, join_frames
-from gossipsim.strategies import D2, EXTRA, LTADMM, NIDS, OPAPC, PGEXTRA, ExactDiffusion, Scaffnew
+from gossipsim.strategies import (
+    CHOCO,
+    D2,
+    EXTRA,
+    LTADMM,
+    NIDS,
+    OPAPC,
+    PGEXTRA,
+    DecentLaM,
+    ExactDiffusion,
+    MoTEF,
+    QGDSGDm,
+    Scaffnew,
+)
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.outputs import get_logits
 from gossipsim.trainers.components import SampleSets
@@ -271,6 +284,8 @@ def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> F
                     )  # no setting shows it to `gs.load`
             if builds_on_exact_method(objects):
                 fingerprint.setdefault("corrections", []).append("inherited_rounding")
+            if builds_on_rounded_mean(objects, facts):
+                fingerprint.setdefault("corrections", []).append("inherited_mean_rounding")
             group = link_run_objects(run)
             if any(generator.needs_correction() for generator in group.generators):
                 fingerprint.setdefault("corrections", []).append("problem_noise")
@@ -302,6 +317,14 @@ def builds_on_exact_method(objects: RunObjects) -> bool:
         if isinstance(part, Scaffnew) and getattr(part, "over", "graph") == "graph":
             return True
     return False
+
+
+def builds_on_rounded_mean(objects: RunObjects, facts: Facts) -> bool:
+    """Like :func:`builds_on_exact_method` for CHOCO, MoTEF, DecentLaM and QGDSGDm in float32."""
+    if objects.algorithm.nodes == 1 or facts.config.dtype == torch.float64 or not has_user_code(objects.run.strategy):
+        return False
+    parts = find_reachable(objects.algorithm.strategy).values()
+    return any(isinstance(part, CHOCO | MoTEF | DecentLaM | QGDSGDm) for part in parts)
 
 
 def _describe_start(objects: RunObjects, facts: Facts, node_config: NodeConfig) -> Fingerprint:

@@ -503,6 +503,22 @@ CORRECTIONS = (
         is_listed=True,
     ),
     Correction(
+        "mean_rounding",
+        revision=10,
+        text="in float32, CHOCO, MoTEF, BEER, DecentLaM and QGDSGDm no longer magnify rounding errors of the mean",
+        condition=lambda run: (
+            run.strategy in ("BEER", "CHOCO", "DecentLaM", "MoTEF", "QGDSGDm") and _exchanges_in_float32(run)
+        ),
+    ),
+    Correction(
+        "inherited_mean_rounding",
+        revision=10,
+        text="in float32, the built-in method within the strategy no longer magnifies rounding errors of the mean",
+        condition=lambda run: run.strategy is None and _exchanges_in_float32(run),
+        detector="inherits_mean_rounding",
+        is_listed=True,
+    ),
+    Correction(
         "worker_state",
         revision=10,
         text="the workers of a DataLoader no longer read other data than the calling process",
@@ -552,6 +568,10 @@ def _may_tell_nodes_apart(run: RunSpec) -> bool:
         return True
     has_positions = bool(kinds & {"PerNode", "Stragglers"}) or _may_set_links(run, "absences")
     return has_positions and _may_name_nodes(run)
+
+
+def _exchanges_in_float32(run: Settings) -> bool:
+    return bool(run.spec.network["nodes"] != 1 and run.trainer_params.get("dtype") != "float64")
 
 
 def _is_exact_on_graph(run: Settings) -> bool:

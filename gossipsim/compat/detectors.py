@@ -24,7 +24,13 @@ from gossipsim.algorithm.link_checks import may_have_server
 from gossipsim.builder.data import needs_groups
 from gossipsim.builder.dry_run import build_dry_run_config, build_nodes, can_try_all_nodes, run_first_steps
 from gossipsim.builder.facts import Facts
-from gossipsim.builder.fingerprints import Fingerprint, builds_on_exact_method, has_unforked_loader, try_runs
+from gossipsim.builder.fingerprints import (
+    Fingerprint,
+    builds_on_exact_method,
+    builds_on_rounded_mean,
+    has_unforked_loader,
+    try_runs,
+)
 from gossipsim.builder.inspection import has_user_code, link_run_objects
 from gossipsim.builder.model_factory import build_node_optimizer
 from gossipsim.builder.models import build_model_optimizer
@@ -663,6 +669,11 @@ def times_joint_messages(run: RunSpec) -> bool:
 def inherits_rounding(run: RunSpec) -> bool:
     """Whether the user's strategy derives from a built-in one that adds up X - W X, or holds one."""
     return builds_on_exact_method(probe(run)[0])
+
+
+def inherits_mean_rounding(run: RunSpec) -> bool:
+    """Whether the user's strategy derives from CHOCO, MoTEF, DecentLaM or QGDSGDm, or holds one."""
+    return builds_on_rounded_mean(*probe(run))
 
 
 def moves_speeds(run: RunSpec) -> bool:

@@ -5,6 +5,7 @@ The interface
     local_steps           the local steps of a round
     round_lengths         their numbers before a run
     exchanges             an averaging of several exchanges
+    rates                 division by a learning rate that can be zero
     stability             rates and stable step sizes
     named                 published names of special cases
 

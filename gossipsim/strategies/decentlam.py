@@ -58,5 +58,5 @@ class DecentLaM:
         psi = nodes.X - eta * G
         # A rate near zero magnifies the rounding error of W psi. Only float64 has the digits to spare.
         D = psi - mix(psi) if psi.dtype == torch.float64 else mix.disagreement(psi)
-        direction, M[:] = self._average(M, G + divide_by_rates(D, eta))
+        direction, M[:] = self._average(M, divide_by_rates(D, eta).add_(G))
         nodes.apply(direction)

@@ -102,9 +102,9 @@ def test_unaffected_run_is_reused() -> None:
     [
         ("NoLoCo", {}, ["noloco_momentum"]),
         ("NoLoCo", {"outer_momentum": 0.3}, []),
-        ("MoTEF", {}, ["motef_start"]),
-        ("MoTEF", {"momentum": 0.0}, []),
-        ("BEER", {}, []),
+        ("MoTEF", {}, ["motef_start", "mean_rounding"]),
+        ("MoTEF", {"momentum": 0.0}, ["mean_rounding"]),
+        ("BEER", {}, ["mean_rounding"]),
     ],
 )
 def test_corrections_of_methods_affect_only_changed_runs(strategy: str, params: Any, expected: list[str]) -> None:

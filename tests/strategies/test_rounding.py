@@ -1,4 +1,4 @@
-"""Every strategy that claims to be exact reaches the optimum in float32, and stays there. MoTEF drifts slowly.
+"""Every strategy that claims to be exact reaches the optimum in float32, and stays there.
 
 The weights are thirds, the nodes' minima are far apart, and the optimum is far from zero.
 """
@@ -7,12 +7,10 @@ from functools import cache
 
 import numpy as np
 import pytest
+import torch
 
 from gossipsim import strategies
-from gossipsim.builder.build import collect_warnings
-from gossipsim.builder.probe import probe
 from gossipsim.compression import TopK
-from gossipsim.config import plan
 from gossipsim.strategies.strategy import claims_of
 from gossipsim.testing.laws import parts_of
 from gossipsim.testing.rounds import states
@@ -26,6 +24,7 @@ ARGUMENTS = {
     "Scaffnew": {"probability": 0.9},
     "OPAPC": {"L": 4.0, "mu": 1.0},
     "MoTEF": {"compressor": TopK(0.5), "gamma": 0.4},
+    "BEER": {"compressor": TopK(0.5), "gamma": 0.4},
     "CHOCO": {"compressor": TopK(0.5)},
     "KGT": {"local_steps": 2},
     "SCAFFOLD": {"local_steps": 2},
@@ -56,7 +55,9 @@ def measure_errors(name, dtype, lr, rounds):
     return [np.abs(nodes.X.numpy() - CENTERS.mean(0)).max() / LAST_DIGIT for nodes, _ in trajectory]
 
 
-@pytest.mark.parametrize("name", ["D2", "EXTRA", "ExactDiffusion", "LTADMM", "NIDS", "OPAPC", "PGEXTRA", "Scaffnew"])
+@pytest.mark.parametrize(
+    "name", ["BEER", "D2", "EXTRA", "ExactDiffusion", "LTADMM", "NIDS", "OPAPC", "PGEXTRA", "Scaffnew"]
+)
 def test_sums_of_disagreements_do_not_drift(name):
     assert measure_errors(name, "float32", lr=0.3, rounds=250)[-1] < 10
 
@@ -68,26 +69,64 @@ def test_four_times_the_steps_do_not_leave_the_optimum(name):
     lr = 0.1
     assert measure_errors(name, "float64", lr, rounds=600)[-1] < 1
     errors = measure_errors(name, "float32", lr, rounds=2400)
-    if name == "MoTEF":  # the limit in docs/methods.md: up to one last digit of the first gradient per round
-        assert errors[-1] < len(errors)
-    else:  # an error below one last digit over lr gives a step that rounding loses
-        assert max(errors[600:]) < 2 / lr
+    assert max(errors[600:]) < 2 / lr  # an error below one last digit over lr gives a step that rounding loses
 
 
-@pytest.mark.parametrize(
-    ("name", "nodes", "options", "is_warned"),
-    [
-        ("MoTEF", 3, {}, True),
-        ("BEER", 3, {}, True),
-        ("MoTEF", 1, {}, False),
-        ("MoTEF", 3, {"dtype": "float64"}, False),
-        ("MoTEF", 3, {"steps": 999}, False),
-        ("MoTEF", 3, {"batch_size": 2}, False),
-        ("GradientTracking", 3, {}, False),
-    ],
-)
-def test_long_and_precise_run_of_motef_warns_in_float32(name, nodes, options, is_warned):
-    task = spec("gossipsim.tasks.LogisticTask", samples=30, dim=2)
-    trainer = FULL_BATCHES | {"dtype": "float32", "steps": 1000} | options
-    (run,) = plan(config(task, nodes=nodes, strategy=spec(f"gossipsim.strategies.{name}"), trainer=trainer)).runs
-    assert any("can drift" in str(issue) for issue in collect_warnings(*probe(run))) == is_warned
+@pytest.mark.parametrize(("name", "prefix"), [("CHOCO", ""), ("MoTEF", ""), ("MoTEF", "V ")])
+def test_disagreement_of_the_estimates_sums_to_zero(name, prefix):
+    parts = build_parts("float32", "networkx.cycle_graph", 0.3)
+    *_, (nodes, mix) = states(parts, 10, strategy=build_strategy(name))
+    known = nodes.rows(f"{prefix}known").numpy()
+    disagreement = nodes.rows(f"{prefix}known_disagreement").numpy()
+    assert np.abs(disagreement.sum(0)).max() < 1e-12
+    assert disagreement == pytest.approx(known - mix.matrix @ known, abs=4 * LAST_DIGIT)
+    assert nodes.rows(f"{prefix}around").numpy() == pytest.approx(mix.matrix @ known, abs=4 * LAST_DIGIT)
+
+
+@pytest.mark.parametrize("name", ["CHOCO", "MoTEF"])
+def test_state_without_the_disagreement_continues(name):
+    parts = build_parts("float32", "networkx.cycle_graph", 0.3)
+    *_, (saved, _) = states(parts, 3, strategy=build_strategy(name))
+    *_, (expected, _) = states(parts, 6, strategy=build_strategy(name))
+    added = [row for row in saved.get_named_rows() if row.endswith("known_disagreement")]
+    assert added
+    for nodes, _ in states(parts, 6, strategy=build_strategy(name)):
+        if nodes.step == 3:
+            for row in added:
+                del nodes._kept.rows[row]
+    torch.testing.assert_close(nodes.X, expected.X, rtol=0, atol=8 * LAST_DIGIT)
+
+
+@pytest.mark.parametrize(("name", "momentum", "share"), [("DecentLaM", "M", 1), ("QGDSGDm", "M^", 0.1)])
+def test_tiny_rate_adds_no_rounding_error_to_the_momentum(name, momentum, share):
+    trajectory = states(build_parts("float32", "networkx.cycle_graph", 1e-10), 2, strategy=build_strategy(name))
+    nodes, _ = next(trajectory)
+    nodes.X[:] = torch.from_numpy(CENTERS[0])
+    nodes.rows(momentum).zero_()
+    list(trajectory)
+    assert nodes.rows(momentum).numpy() == pytest.approx(share * (CENTERS[0] - CENTERS), abs=2 * LAST_DIGIT)
+
+
+@pytest.mark.parametrize("name", ["DecentLaM", "LTADMM", "NIDS", "PGEXTRA", "QGDSGDm", "Scaffnew"])
+def test_rates_of_zero_leave_the_mean_alone_and_training_continues(name):
+    parts = build_parts("float32", "networkx.cycle_graph", 0.0)
+    rates = [0.3] * 5 + [0.0] + [0.3] * 200 + [0.0] * 2  # from the second round on
+    means = []
+    for (nodes, _), rate in zip(states(parts, len(rates), strategy=build_strategy(name)), rates, strict=True):
+        means.append(nodes.X.mean(0).numpy())
+        for optimizer in nodes.engine.optimizers:
+            optimizer.param_groups[0]["lr"] = rate
+    assert means[6] == pytest.approx(means[5], abs=8 * LAST_DIGIT)
+    assert means[-1] == pytest.approx(CENTERS.mean(0), abs=0.01)
+
+
+def test_rate_of_zero_needs_permission_and_a_missing_rate_is_refused():
+    parts = build_parts("float32", "networkx.cycle_graph", 0.0)
+    with pytest.raises(ValueError, match="`lr` above 0"):
+        list(states(parts, 1, strategy=strategies.OPAPC()))
+    ((nodes, _),) = states(parts, 1)
+    assert not nodes.learning_rates(allow_zero=True).any()
+    for optimizer in nodes.engine.optimizers:
+        del optimizer.param_groups[0]["lr"]
+    with pytest.raises(ValueError, match="`lr` above 0"):
+        nodes.learning_rates(allow_zero=True)
