@@ -93,6 +93,7 @@ def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
             outcome = None
             if loaded := errors.attempt(loader.load_task, run):
                 outcome = errors.attempt(checker.check, loaded)
+            errors.blame_run(run.title)
             checked.append(outcome or _CheckedRun(loaded or run, ()))
         plan = _complete_plan(plan, checked, checker.fork_problem)
         if plan.rank_by and not errors:

@@ -75,6 +75,11 @@ class BuildErrors:
             self._cause = self._cause or error.__cause__
             return None
 
+    def blame_run(self, title: str) -> None:
+        """Notes on the first exception which run has raised it, for `--debug`. Call it after checking each run."""
+        if self._cause is not None:
+            vars(self._cause).setdefault("run_title", title)
+
     def extend(self, issues: Iterable[Issue]) -> None:
         self._issues.update(dict.fromkeys(issues))
 

@@ -83,6 +83,12 @@ class RunSpec:
         return self.labels["task"], self.labels["model"], self.labels["cell"], (self.tuned or self.labels)["optimizer"]
 
     @property
+    def title(self) -> str:
+        """E.g. `digits / CNN / SGD(lr=0.1) / topology=ring / seed 0`, without labels that are "default"."""
+        labels = [self.labels[name] for name in ("task", "model", "optimizer", "cell")]
+        return " / ".join([*(label for label in labels if label != "default"), f"seed {self.seed}"])
+
+    @property
     def communication(self) -> str:
         """A text that is equal for runs with the same strategy and network."""
         return to_canonical_json([self.strategy, self.network])

@@ -38,6 +38,7 @@ Executors
     torchrun_job      what rank 0 decides for them
     slurm             Slurm jobs
     rank_errors       exceptions of forked ranks
+    post_mortem       the debugger of --debug
     faults            injected faults
 
 Output

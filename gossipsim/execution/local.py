@@ -25,6 +25,7 @@ from gossipsim.execution.executor import (
     mark_interrupted,
     simulate_run,
 )
+from gossipsim.execution.post_mortem import PostMortem
 from gossipsim.execution.rank_errors import pack_exception, unpack_exception
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.given import is_instance
@@ -66,6 +67,7 @@ class LocalExecutor:
             works. If this process cannot fork, it executes all runs itself. Otherwise, GPU runs are always forked.
         raises: Whether the first failed run raises its exception, once it is recorded. Runs in progress are then ended.
         cores: Number of cores available to "auto". None: all cores that this process may use.
+        post_mortem: The debugger for runs that fail in this process.
     """
 
     processes: int | str = "auto"
@@ -73,6 +75,7 @@ class LocalExecutor:
     in_process: bool = True
     raises: bool = False
     cores: int | None = None
+    post_mortem: PostMortem | None = None
 
     def _can_fork(self, run: RunSpec) -> bool:
         """Whether new ranks could execute a run. A cluster job starts as a new process, which can always fork."""
@@ -147,7 +150,7 @@ class LocalExecutor:
                     if self.runs_in_process(entry.run):
                         pool.stop_idle()
                         try:
-                            _run_in_process(entry, observer, request, raises=self.raises)
+                            _run_in_process(entry, observer, request, self.post_mortem, raises=self.raises)
                         except ResumeRefuted as refuted:
                             discard_resume(entry, observer, str(refuted))
                             queue.appendleft(entry)
@@ -349,7 +352,9 @@ class _RankPool:
             emit({"status": status})
 
 
-def _run_in_process(entry: RunEntry, observer: Observer, request: StopRequest, *, raises: bool) -> None:
+def _run_in_process(
+    entry: RunEntry, observer: Observer, request: StopRequest, post_mortem: PostMortem | None, *, raises: bool
+) -> None:
     """Executes a run in this process, which hosts all nodes."""
 
     def handle_message(message: dict[str, Any]) -> None:
@@ -371,6 +376,8 @@ def _run_in_process(entry: RunEntry, observer: Observer, request: StopRequest, *
             mark_interrupted(entry)
             raise
         end_run(entry, observer, "failed", locate_failure(Failure.of(error, rank=0), entry.run, 1))
+        if post_mortem is not None:
+            post_mortem.inspect_run(error, entry.title)
         if raises:
             raise
     except BaseException:

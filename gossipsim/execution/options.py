@@ -26,7 +26,7 @@ class Options:
         chooses_layout: Whether the pending runs decide on `jobs`; see :mod:`~gossipsim.execution.layout`.
         submits_jobs: Whether a cluster executes the runs, so the GPUs and forks of this machine are not checked.
         render: Puts warnings into the caller's terms.
-        debug: Whether failed runs go first, and finished and locked experiments are passed over.
+        debug: Whether failed runs go first, and a failure opens pdb. Finished and locked experiments are skipped.
     """
 
     config: str | Path | Mapping[str, Any]

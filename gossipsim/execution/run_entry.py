@@ -67,9 +67,7 @@ class RunEntry:
 
     @property
     def title(self) -> str:
-        """E.g. `digits / CNN / SGD(lr=0.1) / topology=ring / seed 0`, without labels that are "default"."""
-        parts = [self.run.labels[name] for name in LABELS if self.run.labels[name] != "default"]
-        return " / ".join([*parts, f"seed {self.run.seed}"])
+        return self.run.title
 
     @property
     def description(self) -> dict[str, Any]:

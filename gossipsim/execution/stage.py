@@ -26,6 +26,7 @@ from gossipsim.execution.layout import choose_layout
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.newest import warn_about_conflicts
 from gossipsim.execution.options import Options
+from gossipsim.execution.post_mortem import PostMortem
 from gossipsim.execution.preparation import count_copies, describe_changes, describe_unextended, prepare_runs
 from gossipsim.execution.progress.snapshot import read_rank_by
 from gossipsim.execution.reuse import gather_evidence, warn_about_stored_metrics
@@ -69,6 +70,8 @@ class Stage:
     Attributes:
         ranks: The torchrun executor. None: the runs are executed by this process or its forks.
         locks: Locks held between stages. None: each stage releases the experiment's lock, as cluster jobs require.
+        post_mortem: The debugger of a command with `--debug`.
+        trained: The keys of the runs that the stages have started so far.
     """
 
     options: Options
@@ -78,6 +81,8 @@ class Stage:
     ranks: TorchrunExecutor | None = None
     header: Header = field(default_factory=Header)
     locks: HeldLocks | None = None
+    post_mortem: PostMortem | None = None
+    trained: set[str] = field(default_factory=set)
 
     def with_options(self, **changes: Any) -> Stage:
         return replace(self, options=replace(self.options, **changes))
@@ -152,6 +157,7 @@ class Stage:
     def execute(self, plan: Plan, experiment: Experiment, decisions: Sequence[Decision]) -> Execution:
         """Executes the pending runs. After an error or an interrupt, it still writes the tables of finished runs."""
         pending = list_pending(decisions)
+        self.trained.update(entry.run.key for entry in pending)
         executor, layout = self._choose_executor(experiment.plan, pending)
         self._print_start(experiment, decisions, executor, layout)
         ahead = WorkAhead(plan, self.decide, self.warnings.add)
@@ -182,7 +188,9 @@ class Stage:
         if self.ranks is not None:
             return self.ranks, None
         jobs, layout, cores = choose_layout([entry.run for entry in pending], self.options)
-        executor = LocalExecutor(self.options.processes, jobs, raises=self.options.raises, cores=cores)
+        executor = LocalExecutor(
+            self.options.processes, jobs, raises=self.options.raises, cores=cores, post_mortem=self.post_mortem
+        )
         is_forked = not all(map(executor.runs_in_process, plan.runs))
         if is_forked and (len(plan.runs) > 1 or executor.count(plan.runs[0]) > _FEW_RANKS):
             # Some engines import this module. Importing it before the fork is faster than in every rank.
@@ -203,6 +211,8 @@ class Stage:
         for line in describe_unextended(decisions, "shorter run elsewhere"):
             print_plain(self.console, line)
         self.header.print_once(self.console, layout)
+        if self.options.debug and not self.trained and not experiment.plan.has_next_stage:
+            print_plain(self.console, "nothing to debug: all runs have a result; --new trains them again", "yellow")
 
     def _describe_interruption(self, plan: Plan, directory: Path) -> str:
         experiment = Experiment(plan, directory, self.evidence)
@@ -238,7 +248,7 @@ def begin_launch(plan: Plan, options: Options, console: Console, warnings: Warni
     if plan.runs[0].faults:  # injected faults are not part of the key, and only occur in training
         options = replace(options, reuse=False)
     evidence = Evidence() if is_under_torchrun() else gather_evidence(plan, reuse=options.reuse)
-    return Stage(options, console, warnings, evidence)
+    return Stage(options, console, warnings, evidence, post_mortem=PostMortem() if options.debug else None)
 
 
 @reduce_garbage_collection()

@@ -97,8 +97,8 @@ def run(
         bool,
         typer.Option(
             "--debug",
-            help="Use one process, and start with the failed runs. If the experiment is finished or still running, "
-            "start a new one.",
+            help="Use one process, start with the failed runs, and open pdb at the first failure on a terminal. "
+            "If the experiment is finished or still running, start a new one.",
         ),
     ] = False,
 ) -> None:
@@ -147,7 +147,12 @@ def run_experiment(options: Options) -> int:
         with nullcontext() if is_under_torchrun() else _sigterm_as_ctrl_c():
             results = launch(replace(options, prints_table=True), console, everywhere=False)
     except ConfigError as error:
-        return report_errors(str(error))
+        code = report_errors(str(error))
+        if options.debug:
+            from gossipsim.execution.post_mortem import inspect_checks
+
+            inspect_checks(error)
+        return code
     except CannotWrite as error:
         print_error(str(error))
         return FAILED
