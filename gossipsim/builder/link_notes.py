@@ -32,7 +32,6 @@ def list_link_notes(objects: RunObjects, facts: Facts) -> list[str]:
         _describe_server_site(objects),
         _describe_charged_mean(objects),
         _describe_idle_budget(objects),
-        _describe_monitoring(objects, facts),
         *objects.alignment.notes,
     ]
     return [note for note in notes if note is not None]
@@ -125,7 +124,7 @@ def _describe_charged_mean(objects: RunObjects) -> str | None:
     return f'in simulated time, {name} {charged}; collective="direct" gives the cost under torchrun'
 
 
-def _describe_monitoring(objects: RunObjects, facts: Facts) -> str | None:
+def describe_monitoring(objects: RunObjects, facts: Facts) -> str | None:
     """Says if the records of a job on several machines will send more than its algorithm."""
     trainer = objects.trainer
     algorithm = objects.algorithm

@@ -20,7 +20,7 @@ from gossipsim.builder.data import get_hosting, get_loader_order, load_task, tas
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.figure_errors import expand_figures, expand_within, find_figure_errors
 from gossipsim.builder.inspection import find_label_unit, has_user_code, link_run_objects
-from gossipsim.builder.link_notes import list_link_notes
+from gossipsim.builder.link_notes import describe_monitoring, list_link_notes
 from gossipsim.builder.model_source import find_model_source
 from gossipsim.builder.optimum import explain_unused_optimum
 from gossipsim.builder.probe import build_trainer, depends_on_length, probe, probe_seed
@@ -65,6 +65,7 @@ class _CheckedRun:
     uses_graph: bool = False
     is_as_published: bool = False
     rule_start: tuple[str, float] | None = None  # the unit and the first rate, if the schedule is a rule
+    monitoring_note: str | None = None
 
 
 def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
@@ -135,6 +136,7 @@ def _complete_plan(plan: Plan, outcomes: Sequence[_CheckedRun], fork_problem: st
         plan,
         runs=runs,
         notes=plan.notes.union(about_rules, *(outcome.notes for outcome in outcomes)),
+        monitoring_note=next(filter(None, (outcome.monitoring_note for outcome in outcomes)), None),
         shared_draws=plan.shared_draws.union(*(outcome.shared_draws for outcome in outcomes)),
         graph_users=plan.graph_users.union(outcome.run.communication for outcome in outcomes if outcome.uses_graph),
         expected_warnings=plan.expected_warnings.union(_list_expected_warnings(outcomes)),
@@ -216,6 +218,7 @@ class _RunChecker:
             uses_graph=objects.algorithm.uses_graph,
             is_as_published=all(warning.kind != VARIANT_WARNING for warning in warnings),
             rule_start=rule_start,
+            monitoring_note=describe_monitoring(objects, facts),
         )
 
 

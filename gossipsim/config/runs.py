@@ -154,6 +154,7 @@ class Plan:
     warnings: list[Issue] = field(default_factory=list, compare=False, repr=False)  # about the configuration itself
     within: list[str] | None = None
     rank_by: str | None = None
+    monitoring_note: str | None = None  # about the first cell whose records will send more than its algorithm
 
     @property
     def first_stage(self) -> Plan:

@@ -39,6 +39,9 @@ class Observer(Protocol):
     def noted(self, entry: RunEntry, text: str) -> None:
         return
 
+    def noted_monitoring(self, text: str) -> None:
+        return
+
     def warned(self, entry: RunEntry, text: str) -> None:
         return
 
@@ -144,7 +147,9 @@ def mark_interrupted(entry: RunEntry) -> None:
 
 def forward_message(observer: Observer, entry: RunEntry, message: dict[str, Any]) -> None:
     """Forwards a message of a run to the observer."""
-    if "note" in message:
+    if "monitoring" in message:
+        observer.noted_monitoring(message["note"])
+    elif "note" in message:
         observer.noted(entry, message["note"])
     elif "warning" in message:
         observer.warned(entry, message["warning"])
@@ -186,6 +191,10 @@ class ObserverGroup:
     def noted(self, entry: RunEntry, text: str) -> None:
         for observer in self._observers:
             observer.noted(entry, text)
+
+    def noted_monitoring(self, text: str) -> None:
+        for observer in self._observers:
+            observer.noted_monitoring(text)
 
     def warned(self, entry: RunEntry, text: str) -> None:
         for observer in self._observers:
@@ -235,6 +244,16 @@ class RunWarnings(Observer):
     def _report(self, entry: RunEntry) -> None:
         if warnings := warn_about_failed_trials([entry.fingerprint or {}]):
             self._warn(warnings)
+
+
+class MonitoringNotes(Observer):
+    """Passes on the notes about the traffic that records cause."""
+
+    def __init__(self, note: Callable[[str], None]) -> None:
+        self._note = note
+
+    def noted_monitoring(self, text: str) -> None:
+        self._note(text)
 
 
 class TotalStepsWriter(Observer):

@@ -25,6 +25,7 @@ class Header:
 
     def __init__(self) -> None:
         self._printed: set[str] = set()
+        self._has_monitoring_note = False
 
     def print(
         self,
@@ -50,10 +51,17 @@ class Header:
             lines[:0] = [title, describe_training(plan, executor.count, executor.describe_route)]
         for line in lines:
             self.print_once(console, line)
+        self.print_monitoring_note(console, plan.monitoring_note)
         if pending and plan.study is not None:
             print_plain(console, f"stage: {_describe_stage(plan.study)}")
         if suggests_exp_id and not existing:
             self.print_once(console, experiment.suggest_experiment())
+
+    def print_monitoring_note(self, console: Console, note: str | None) -> None:
+        """Prints only the first note of a command, be it a forecast or a measurement. All have the same remedy."""
+        if note and not self._has_monitoring_note:
+            self._has_monitoring_note = True
+            print_plain(console, note)
 
     def print_once(self, console: Console, line: str | None) -> None:
         if line and line not in self._printed:

@@ -19,7 +19,14 @@ from gossipsim.execution.code_folder import store_code
 from gossipsim.execution.decisions import Decision, list_pending, put_errors_last, put_failures_first
 from gossipsim.execution.display import Display, print_warnings
 from gossipsim.execution.evidence import Evidence
-from gossipsim.execution.executor import Executor, ObserverGroup, RunCollector, RunWarnings, TotalStepsWriter
+from gossipsim.execution.executor import (
+    Executor,
+    MonitoringNotes,
+    ObserverGroup,
+    RunCollector,
+    RunWarnings,
+    TotalStepsWriter,
+)
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.header import Header
 from gossipsim.execution.layout import choose_layout
@@ -171,7 +178,8 @@ class Stage:
                 if experiment.plan.has_next_stage and self.options.skip_existing:
                     find_more = partial(ahead.find_runs, experiment, display)
                 run_warnings = RunWarnings(self.warnings.add)
-                observer = ObserverGroup(display, executed, run_warnings, TotalStepsWriter(), tracking)
+                notes = MonitoringNotes(partial(self.header.print_monitoring_note, self.console))
+                observer = ObserverGroup(display, executed, run_warnings, notes, TotalStepsWriter(), tracking)
                 executor.execute(pending, observer, find_more)
             self.evidence.replays.remove_incomplete_states(executed.directories)
             if pending:  # with the modules that the runs have imported

@@ -110,6 +110,9 @@ class Tracking:
     def noted(self, entry: RunEntry, text: str) -> None:
         pass
 
+    def noted_monitoring(self, text: str) -> None:
+        pass
+
     def warned(self, entry: RunEntry, text: str) -> None:
         pass
 

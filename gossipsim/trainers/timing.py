@@ -83,7 +83,7 @@ class RunTimer:
         clock = self._nodes.step_clock
         is_representative = self._mix.round >= MIN_ROUNDS or clock.step >= clock.total
         if is_representative and (advice := self.traffic.advise(totals, clock.step)):
-            self._emit({"note": advice})
+            self._emit({"note": advice, "monitoring": True})
         of_evaluations = timing | {"eval_seconds": self._eval_seconds - self._record_seconds}
         if advice := self._cost.advise(of_evaluations, int(clock.total)):
             self._emit({"note": advice})

@@ -66,3 +66,9 @@ def test_warnings_have_short_class_names_except_in_code():
     console = Console(file=io.StringIO(), width=200)
     print_warnings(console, ["gossipsim.optim.FrankWolfe needs gossipsim.tasks.TableTask(path)"])
     assert read_lines(console) == ["warning: FrankWolfe needs gossipsim.tasks.TableTask(path)"]
+
+
+def test_note_on_monitoring_is_printed_once_per_command(place, monkeypatch):
+    monkeypatch.setattr("gossipsim.trainers.real_traffic.RealTraffic.advise", lambda *_: "monitoring has caused much")
+    outcome = place.run(config(trainer={"steps": 2, "engine": "loop"}, seeds=[0, 1]))
+    assert outcome.out.count("monitoring has caused much") == 1
