@@ -7,11 +7,13 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
+from gossipsim.cli.commands.arguments import report_errors
 from gossipsim.execution.display import print_warnings
 from gossipsim.execution.launch import launch
 from gossipsim.execution.options import Options
 from gossipsim.execution.summary import print_results_table
 from gossipsim.results import load
+from tests.helpers import config
 
 
 def read_lines(console):
@@ -72,3 +74,10 @@ def test_note_on_monitoring_is_printed_once_per_command(place, monkeypatch):
     monkeypatch.setattr("gossipsim.trainers.real_traffic.RealTraffic.advise", lambda *_: "monitoring has caused much")
     outcome = place.run(config(trainer={"steps": 2, "engine": "loop"}, seeds=[0, 1]))
     assert outcome.out.count("monitoring has caused much") == 1
+
+
+def test_errors_wrap_between_words_on_a_terminal(monkeypatch, capsys):
+    for name, value in {"FORCE_COLOR": "1", "TERM": "xterm", "COLUMNS": "24"}.items():
+        monkeypatch.setenv(name, value)
+    report_errors("c.json:3: network.nodes: expected [a number]")
+    assert capsys.readouterr().err == "c.json:3: network.nodes:\nexpected [a number]\n"

@@ -11,7 +11,7 @@ from typing import Annotated, NoReturn
 
 import typer
 
-from gossipsim.execution.terminal import BAD_CONFIGURATION, is_main_process
+from gossipsim.execution.terminal import BAD_CONFIGURATION, is_main_process, print_error
 from gossipsim.spec import make_printable
 
 CONFIG_HELP = "Experiment file, or name of a built-in experiment. `gossipsim run` lists them."
@@ -89,7 +89,7 @@ def report_errors(errors: str) -> int:
     if is_main_process() or os.environ.get("LOCAL_RANK") == "0":  # a file can be missing on one machine only
         prefix = "" if is_main_process() else f"rank {os.environ['RANK']}: "
         for line in errors.split("\n") if errors else ():
-            typer.echo(prefix + make_printable(line), err=True)
+            print_error(prefix + make_printable(line))
     else:
         time.sleep(EXIT_DELAY)  # torchrun ends rank 0 as soon as another rank exits
     return BAD_CONFIGURATION
