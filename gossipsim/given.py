@@ -210,7 +210,7 @@ def _instance_to_spec(value: Any) -> dict[str, Any] | None:
     if not cls.__module__.startswith("gossipsim.") or (path := _find_import_path(cls)) is None:
         return None
     parameters = get_signature(cls).parameters
-    attributes = {name: getattr(value, name, _MISSING) for name in parameters}
+    attributes = {name: _get_argument(value, name, _MISSING) for name in parameters}
     arguments = getattr(value, "arguments", getattr(value, RECORDED_ARGUMENTS, attributes))
     has_varargs = any(parameter.kind is inspect.Parameter.VAR_POSITIONAL for parameter in parameters.values())
     if has_varargs or any(param is _MISSING for param in arguments.values()):
@@ -225,6 +225,20 @@ def _instance_to_spec(value: Any) -> dict[str, Any] | None:
         if _builds_equal_object(value, params):
             return {"class": path, "params": params, **_find_label(value)}
     return _convert_arguments(value, path, params)
+
+
+def _get_argument(value: object, name: str, default: Any) -> Any:
+    """The attribute that holds an argument of the constructor.
+
+    A built-in constructor may store it as `self.__name`, which leaves the public name to the user's subclasses.
+    """
+    cls = type(value)
+    if str(getattr(cls.__init__, "__module__", None)).startswith("gossipsim."):
+        for base in cls.__mro__:
+            private_name = f"_{base.__name__}__{name}"
+            if private_name in vars(base):
+                return getattr(value, private_name)
+    return getattr(value, name, default)
 
 
 def _convert_arguments(value: Any, path: str, arguments: dict[str, Any]) -> dict[str, Any] | None:
@@ -275,7 +289,7 @@ def _format_name(value: object) -> str:
     # Required arguments distinguish the variants of a strategy. For models and data, they are mostly sizes.
     is_strategy = hasattr(type(value), "init") and hasattr(type(value), "round")
     defaults = {param.name: param.default for param in parameters if is_strategy or param.default is not param.empty}
-    arguments = {name: getattr(value, name, default) for name, default in defaults.items()}
+    arguments = {name: _get_argument(value, name, default) for name, default in defaults.items()}
     labels = [f"{n}={v}" for n, v in arguments.items() if isinstance(v, int | float | str) and v != defaults[n]]
     return _format_call(type(value).__name__, labels)
 

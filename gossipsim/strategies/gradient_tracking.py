@@ -57,7 +57,6 @@ class GradientTracking:
     """
 
     _mixes_first_gradient: ClassVar[bool] = False
-    exchanges: int = 1
     __exchanges = 1  # a subclass may give any other name its own meaning
 
     def __init__(
@@ -85,7 +84,7 @@ class GradientTracking:
             tolerates_delays=sarah is None and not self._mixes_first_gradient,
         )
         if exchanges > 1:  # attributes enter the keys of stored runs
-            self.exchanges = self.__exchanges = exchanges
+            self.__exchanges = exchanges
             self.claims = scale_claims(self.claims, exchanges)
 
     def init(self, nodes: Nodes, mix: Mix) -> None:

@@ -38,7 +38,6 @@ class LocalThenGossip:
     """
 
     local_epochs: int | None = None
-    exchanges: int = 1
     __epochs: int | None = None  # a subclass may give any other name its own meaning
     __exchanges = 1
 
@@ -61,7 +60,7 @@ class LocalThenGossip:
             tolerates_delays=True,
         )
         if exchanges > 1:  # attributes enter the keys of stored runs
-            self.exchanges = self.__exchanges = exchanges
+            self.__exchanges = exchanges
             self.claims = scale_claims(self.claims, exchanges)
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
