@@ -130,8 +130,8 @@ def _check_graph_names(of_graph: list[str], clients: list[str], *, has_sites: bo
 
 def _warn_graph_order(network: Network, clients: list[str]) -> Iterator[Issue]:
     """Warns once if data per node meet the labels of a graph by position, in a surprising order."""
-    for labels in _list_graph_names(network):
-        if _is_expected_order(labels, clients):
+    for labels, keys in zip(_list_graph_names(network), network.list_node_keys(), strict=True):
+        if _is_expected_order(labels, keys, clients):
             continue
         problem = f"the data are matched to the graph's nodes by position, in the order {abbreviate_names(labels)}"
         remedy = "relabel the nodes 0 to n - 1 in the order of the data, as with networkx.relabel_nodes"
@@ -141,13 +141,14 @@ def _warn_graph_order(network: Network, clients: list[str]) -> Iterator[Issue]:
         return
 
 
-def _is_expected_order(labels: list[str], clients: list[str]) -> bool:
+def _is_expected_order(labels: list[str], keys: list[str], clients: list[str]) -> bool:
     """Whether labels follow the clients of the same names, in any case. Other labels should ascend."""
     folded_labels = [label.casefold() for label in labels]
     folded_clients = [client.casefold() for client in clients]
     if sorted(folded_labels) == sorted(folded_clients):
         return folded_labels == folded_clients
-    return are_ascending(labels)
+    # Numbered nodes may have their names in an attribute. The data then follow the numbers.
+    return are_ascending(labels) or are_ascending(keys)
 
 
 def _choose_names(

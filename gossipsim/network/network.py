@@ -173,6 +173,11 @@ class Network:
         """Whether each node reaches all others, over the edges of all rounds."""
         return len(self._component_sizes) == 1
 
+    def list_node_keys(self) -> list[list[str]]:
+        """For each phase, the nodes of the user's graph by their numbers. Their attributes may give other names."""
+        nodes = sorted(self._numbers, key=self._numbers.__getitem__)
+        return [list(map(str, nodes))]
+
     @property
     def first_graph(self) -> Graph:
         """The graph that reports draw."""

@@ -131,6 +131,9 @@ class ScheduledNetwork(Network):
         """The names of the nodes in each phase, which numbers its own graph."""
         return [phase.node_names for phase in self._phases]
 
+    def list_node_keys(self) -> list[list[str]]:
+        return [keys for phase in self._phases for keys in phase.list_node_keys()]
+
     def keeps_phase(self, index: int, names: Sequence[str]) -> bool:
         """Whether a phase has the same W with its nodes in the order of `names`, as a complete graph does."""
         phase = self._phases[index]

@@ -18,6 +18,12 @@ def _in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+def with_cities(numbers):
+    graph = nx.path_graph(numbers)
+    nx.set_node_attributes(graph, dict(zip(numbers, ["Rome", "Bern", "Oslo"], strict=True)), "name")
+    return graph
+
+
 def schedule(labels):
     return gs.network.Schedule(lambda round_: nx.path_graph(labels))
 
@@ -30,6 +36,8 @@ def schedule(labels):
         (LISTED, schedule([3, 1, 2]), "3, 1, 2"),
         (NAMED, nx.path_graph("ABC"), "A, B, C"),
         (NAMED, schedule("abc"), "a, b, c"),
+        (LISTED, with_cities([3, 1, 2]), "Rome, Bern, Oslo"),
+        (LISTED, with_cities([0, 1, 2]), None),
         (LISTED, nx.path_graph([2, 0, 1]), None),
         (LISTED, nx.path_graph([1, 2, 10]), None),
         (NAMED, nx.path_graph("bca"), None),
