@@ -96,6 +96,7 @@ nav:
       - results.md
       - clusters.md
       - reuse.md
+      - debugging.md
       - speed.md
       - own_loop.md
       - extend.md
