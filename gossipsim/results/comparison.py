@@ -171,7 +171,7 @@ def find_headline_metric(a: Results, b: Results) -> str | None:
         first, second = (lead.scores[0] for lead in leads)
         if first == second or second == leads[0].averaged:
             metric = first
-        elif first == leads[1].averaged:  # only in B do the nodes end apart
+        elif first == leads[1].averaged:  # the nodes' final models differ only in B
             metric = second
         else:
             return None

@@ -115,7 +115,7 @@ def test_setup_has_only_what_is_fixed():
 def test_question_names_what_decides():
     results = rank("test_accuracy", score("a", 0.5, floor=0.1), score("b", 0.5, floor=0.2))
     question = read_question(results)
-    assert question.startswith("Ranked by test_accuracy; no swept setting is held fixed. rank_by and within change")
+    assert question.startswith("Ranked by test_accuracy; no swept setting is held fixed. Set rank_by to choose")
     assert 'rank_by="suboptimality"' in question
     assert "local_test_accuracy_mean" in question
     assert read_question(results, "train_loss").startswith("Ranked by train_loss (set by --metric);")

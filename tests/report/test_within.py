@@ -198,7 +198,7 @@ def test_report_takes_within_and_says_what_it_has_held_fixed(tmp_path, monkeypat
     for options, name in (([], "strategy"), (["--within", "topology"], "topology")):
         assert CliRunner().invoke(app, ["report", str(results.directory), *options]).exit_code == 0
         page = (results.directory / "report.html").read_text()
-        assert f"{name} held fixed. <code>rank_by</code> and <code>within</code> change this" in page
+        assert f"{name} held fixed. Set <code>rank_by</code> to choose the metric" in page
 
 
 def make_scored(strategy, whole, own, **fields):

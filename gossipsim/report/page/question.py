@@ -25,24 +25,23 @@ def describe_question(
     if not lead.scores:
         return Markup()
     clauses = [_describe_tuning(results, cells)]
-    advice = "`rank_by` changes"
     if len(cells) > 1:
         clauses = [_describe_ranking(cells, lead, opening, requested), *clauses, _describe_conditions(cells, opening)]
-        advice = "`rank_by` and `within` change"
     else:
         clauses.insert(0, f"Scored by `{opening.metric if opening.figure else lead.rank_by or lead.metric}`")
+    advice = "Set `rank_by` to choose the metric"
     if requested == lead.metric or opening.figure or (results.selections and results.selection.get("metric")):
-        advice += " the rest"
-    else:
-        advice += " this"
+        advice += " wherever no other setting names one"
     if error := _find_unused_error(cells, lead, opening):
         advice += f', as in `rank_by="{error}"`'
     text = f"{'; '.join(filter(None, clauses))}. {advice}."
+    if len(cells) > 1:
+        text += " Set `within` to choose the fixed settings."
     if lead.of_nodes:
-        text += f" The nodes end apart, and the score of their own models is `{lead.of_nodes}`."
+        text += f" The nodes' final models differ, and their score is `{lead.of_nodes}`."
     elif lead.averaged:
         text += (
-            f" The nodes end apart: `{lead.metric}` scores their own models, and `{lead.averaged}` the averaged model."
+            f" The nodes' final models differ: `{lead.metric}` scores them, and `{lead.averaged}` the averaged model."
         )
     return _mark_code(text)
 
