@@ -118,7 +118,6 @@ nav:
           - reference/python/integrations.md
           - reference/python/laws.md
           - reference/python/types.md
-          - reference/python/rules.md
       - algorithms.md
       - reference/parts.md
       - reference/configuration.md

@@ -547,9 +547,13 @@ def configuration() -> str:
     schema = experiment_schema()
     text = (ROOT / "docs" / "reference" / "configuration.head.md").read_text()
     lines = [text, "## Experiment", "", *_keys(schema), ""]
+    spec_keys = list(_keys(schema["$defs"]["Spec"]["anyOf"][1]))
     for name, each in schema["$defs"].items():
         fields = each["anyOf"][1] if "anyOf" in each else each
-        lines += [f"## {name}", "", escape(fields.get("description", "")), "", *_keys(fields), ""]
+        keys = list(_keys(fields))
+        if name != "Spec" and set(spec_keys) <= set(keys):
+            keys = ["- The keys of a [spec](#spec).", *(key for key in keys if key not in spec_keys)]
+        lines += [f"## {name}", "", escape(fields.get("description", "")), "", *keys, ""]
     return "\n".join(lines)
 
 
