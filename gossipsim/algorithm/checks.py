@@ -12,7 +12,7 @@ from gossipsim.algorithm.advice import recommend_for_directed_graph, recommend_f
 from gossipsim.algorithm.algorithm import Algorithm
 from gossipsim.algorithm.attack_checks import warn_attacks_and_defenses
 from gossipsim.algorithm.building import network_errors, to_network_issue
-from gossipsim.algorithm.feasibility import WRONG_ORACLE
+from gossipsim.algorithm.feasibility import COARSE_PARAMETERS, WRONG_ORACLE
 from gossipsim.algorithm.link_checks import check_links, warn_server_links
 from gossipsim.algorithm.optimizers import OptimizerFacts
 from gossipsim.algorithm.requirements import Setting, find_unsupported_settings
@@ -214,6 +214,8 @@ def warn_constraints(algorithm: Algorithm, optimizer: OptimizerFacts) -> Iterato
     is_network = algorithm.nodes > 1
     if optimizer.has_wrong_oracle:
         yield Issue.at("task.params.constraint" if oracles.belong_to_task else "optimizer", WRONG_ORACLE)
+    if optimizer.has_coarse_parameters:
+        yield Issue.at("optimizer", COARSE_PARAMETERS)
     if oracles.is_constrained and (cause := find_infeasibility(algorithm)) is not None:
         metric = "see feasibility_worst" if oracles.has_violation else "give the set a projection to measure that"
         yield Issue.at("strategy", f"{cause}, so nodes can be infeasible, and their loss below the optimum; {metric}")

@@ -25,6 +25,10 @@ WRONG_ORACLE = (
     "projection as the method `project` of an object. Until then fw_gap is not a bound"
 )
 ENDS_OUTSIDE = "the run ends outside its feasible set, so its results are not those of the constrained problem"
+COARSE_PARAMETERS = (
+    "in 16 bits, a short Frank-Wolfe step cannot shrink the parameters, so they can leave their feasible set; keep "
+    "them in float32, and use torch.autocast for the forward pass"
+)
 
 Pairs = list[tuple[Tensor, ConstraintSet]]
 
@@ -54,6 +58,23 @@ def finish_optimizer(optimizer: torch.optim.Optimizer, model: nn.Module) -> None
 
 def _overrides_make_feasible(optimizer: ConstrainedOptimizer) -> bool:
     return type(optimizer).make_feasible is not ConstrainedOptimizer.make_feasible
+
+
+def needs_differences(optimizer: torch.optim.Optimizer, dtype: torch.dtype) -> bool:
+    """Whether exchanges must average from differences, so that the nodes stay in their set.
+
+    Rounded weights scale the parameters in each exchange. Frank-Wolfe never projects, and a step of 2/(t+2) becomes
+    too short to undo that.
+    """
+    return getattr(optimizer, "_needs_unbiased_averages", False) and dtype == torch.float32
+
+
+def has_coarse_parameters(optimizer: torch.optim.Optimizer, oracles: Oracles, model: nn.Module) -> bool:
+    """Whether Frank-Wolfe steps have to keep a parameter of 16 bits in a bounded set."""
+    if not getattr(optimizer, "lmo_based", False):
+        return False
+    pairs = _pair_with_sets(list_trainable_parameters(model), oracles)
+    return any(p.dtype in (torch.float16, torch.bfloat16) for p, _ in pairs)
 
 
 def has_wrong_oracle(oracles: Oracles, model: nn.Module, objectives: Sequence[Callable[[Tensor], Tensor]] = ()) -> bool:

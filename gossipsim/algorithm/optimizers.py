@@ -10,7 +10,7 @@ from itertools import compress
 import torch
 from torch import nn
 
-from gossipsim.algorithm.feasibility import has_wrong_oracle
+from gossipsim.algorithm.feasibility import has_coarse_parameters, has_wrong_oracle, needs_differences
 from gossipsim.engines.node import needs_closure
 from gossipsim.engines.optimizer_state import BUILT_IN_PACKAGES
 from gossipsim.nodes import list_trainable_parameters
@@ -40,6 +40,8 @@ class OptimizerFacts:
         personal: The parameters and buffers that are never sent.
         warnings: Guesses that it has made when it was built, and settings that its scheduler has replaced.
         emulated_type: A type in which its step multiplies, and which this processor emulates; or None.
+        has_coarse_parameters: Whether it takes Frank-Wolfe steps on parameters of 16 bits.
+        needs_differences: Whether its parameters are averaged from differences.
     """
 
     name: str
@@ -59,6 +61,8 @@ class OptimizerFacts:
     warnings: tuple[str, ...] = ()
     emulated_type: str | None = None
     has_wrong_oracle: bool = False
+    has_coarse_parameters: bool = False
+    needs_differences: bool = False
 
     @property
     def normalizes_steps(self) -> bool:
@@ -112,6 +116,8 @@ def inspect_optimizer(
         itemsize=parameters[0].itemsize,
         oracles=oracles,
         has_wrong_oracle=has_wrong_oracle(oracles, model, getattr(task, "objectives", ())),
+        has_coarse_parameters=has_coarse_parameters(optimizer, oracles, model),
+        needs_differences=needs_differences(optimizer, parameters[0].dtype),
         statistics={name: model.get_buffer(name).nbytes for name in list_running_statistics(model)},
     )
 

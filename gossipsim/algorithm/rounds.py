@@ -12,6 +12,7 @@ import torch
 
 from gossipsim.algorithm.attributes import PartState
 from gossipsim.algorithm.buffer_averaging import BufferAveraging
+from gossipsim.algorithm.feasibility import needs_differences
 from gossipsim.algorithm.global_draws import GlobalDraws, describe_global_draws
 from gossipsim.algorithm.optimizer_state import mix_optimizer_state
 from gossipsim.algorithm.personal import Personalized
@@ -37,7 +38,9 @@ def connect(
 ) -> Mix:
     """Builds the `Mix` of these nodes, and charges their work to its clock if compute time is simulated. Collective."""
     compress = None if compressor is None else nodes.make_compression(compressor)
-    mix = Mix(nodes.world, network, links, nodes.recipe.seed, compress, byzantine=byzantine)
+    from_differences = needs_differences(nodes.template_optimizer, nodes.recipe.dtype)
+    seed = nodes.recipe.seed
+    mix = Mix(nodes.world, network, links, seed, compress, byzantine=byzantine, from_differences=from_differences)
     if mix.clock is not None and mix.clock.computes:
         nodes.charge_work_to(mix.clock)
     return mix

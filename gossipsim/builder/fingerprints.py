@@ -286,6 +286,8 @@ def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> F
                 fingerprint.setdefault("corrections", []).append("inherited_rounding")
             if builds_on_rounded_mean(objects, facts):
                 fingerprint.setdefault("corrections", []).append("inherited_mean_rounding")
+            if gossips_given_frank_wolfe(objects, facts):
+                fingerprint.setdefault("corrections", []).append("given_frank_wolfe")
             group = link_run_objects(run)
             if any(generator.needs_correction() for generator in group.generators):
                 fingerprint.setdefault("corrections", []).append("problem_noise")
@@ -296,6 +298,15 @@ def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> F
         return fingerprint
     except (Exception, SystemExit) as error:
         return {"error": f"{type(error).__name__}: {format_error_line(error)}", "frames": format_user_frames(error)}
+
+
+def gossips_given_frank_wolfe(objects: RunObjects, facts: Facts) -> bool:
+    """Whether nodes may gossip in float32 with a `FrankWolfe` that is an object, a subclass or a function's result."""
+    algorithm = objects.algorithm
+    is_named = objects.run.optimizer["class"].startswith("gossipsim.optim.")
+    if is_named or algorithm.nodes == 1 or not facts.optimizer.needs_differences:
+        return False
+    return algorithm.uses_graph or algorithm.name.endswith(".Teleportation") or has_user_code(objects.run.strategy)
 
 
 def has_unforked_loader(objects: RunObjects) -> bool:

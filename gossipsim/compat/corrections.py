@@ -27,6 +27,7 @@ from gossipsim.config.runs import SECTIONS
 from gossipsim.results import RESULT_STATES
 from gossipsim.results.cells import Run, read_local_nodes
 from gossipsim.results.existing import StoredRun, read_stored_run, read_stored_runs
+from gossipsim.results.networks import name_graph_replacement
 from gossipsim.spec.build import iter_specs
 
 
@@ -534,7 +535,33 @@ CORRECTIONS = (
         detector="fills_buffers",
         is_listed=True,
     ),
+    Correction(
+        "frank_wolfe_averages",
+        revision=10,
+        text="in float32, averaging no longer pushes FrankWolfe out of its set",
+        condition=lambda run: _names_frank_wolfe(run.spec) and _may_gossip_in_float32(run),
+    ),
+    Correction(
+        "given_frank_wolfe",
+        revision=10,
+        text="in float32, averaging no longer pushes the given FrankWolfe optimizer out of its set",
+        condition=lambda run: _is_foreign({"class": run.spec.optimizer["class"]}),
+        detector="hides_frank_wolfe",
+        is_listed=True,
+    ),
 )
+
+
+def _names_frank_wolfe(run: RunSpec) -> bool:
+    path = run.optimizer["class"]
+    return bool(path.startswith("gossipsim.optim.") and "FrankWolfe" in path.split("."))
+
+
+def _may_gossip_in_float32(run: Settings) -> bool:
+    """Whether several nodes may multiply float32 rows by a mixing matrix."""
+    if run.trainer_params.get("dtype") == "float64" or run.spec.network["nodes"] == 1:
+        return False
+    return run.strategy in (None, "Teleportation") or name_graph_replacement(run.spec.strategy) is None
 
 
 def _may_mix_sets(run: RunSpec) -> bool:

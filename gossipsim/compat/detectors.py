@@ -28,6 +28,7 @@ from gossipsim.builder.fingerprints import (
     Fingerprint,
     builds_on_exact_method,
     builds_on_rounded_mean,
+    gossips_given_frank_wolfe,
     has_unforked_loader,
     try_runs,
 )
@@ -138,6 +139,11 @@ def draws_weights(run: RunSpec) -> bool:
 def is_constrained(run: RunSpec) -> bool:
     """Whether a parameter has a bounded set."""
     return probe(run)[1].optimizer.oracles.is_constrained
+
+
+def hides_frank_wolfe(run: RunSpec) -> bool:
+    """Whether the user's optimizer is a `FrankWolfe` that gossips in float32."""
+    return gossips_given_frank_wolfe(*probe(run))
 
 
 def shares_other_radii(run: RunSpec) -> bool:

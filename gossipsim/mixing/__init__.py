@@ -7,6 +7,7 @@ Node i's new row is the sum over its closed neighborhood in ascending node ID, s
 This order is part of the definition: the bits then depend neither on the number of processes nor on where a neighbor is
 hosted. A dense matmul, `add_(x, alpha=w)` or a sum that starts from zeros would give other bits. A single node has
 W = [[1]] and keeps its row exactly. For rows of 16 bits, W and acc are float32, and the result is rounded once.
+Runs of `FrankWolfe` in float32 add up differences instead, in the same order; see :mod:`~gossipsim.mixing.kernel`.
 """
 
 from gossipsim.mixing.averaging import Weights

@@ -11,6 +11,11 @@ together.
     16 bits                     converted to float32 block by block, with float32 weights, and rounded once
     on a GPU                    a sparse product
 
+Rounded weights need not sum to one: three times float32(1/3) is 1 + 3e-8, so each exchange enlarges the rows. A plan
+with `from_differences` avoids that in float32. Equal rows of W have the same first term, so they still give equal bits.
+
+    target = source[first] + sum_k weights[k] * (source[k] - source[first])              for k = first + 1, ...
+
 Rows are processed in blocks of columns that fit into a cache. If rows are replaced by their sums, each block of the old
 rows is copied first. If a sum needs mostly the same rows as the previous one, whole rows are read in place.
 """
@@ -116,6 +121,10 @@ def exchange_in_parts(world: World, plan: MixingPlan, X: torch.Tensor, out: torc
         kernel(plan, X[:, part], arriving, out[:, part])
 
 
+def _uses_differences(plan: MixingPlan, X: torch.Tensor) -> bool:
+    return plan.from_differences and X.dtype == torch.float32
+
+
 # With machine code.
 
 
@@ -152,7 +161,8 @@ def _prepare_arguments(plan: MixingPlan, X: torch.Tensor, *, overwritten: bool) 
     elif copies_rows or (n > MAX_IN_PLACE_ROWS and width < d):
         copies_rows = True
         width = choose_block_width(CACHE_BYTES, n, d, itemsize)
-    return n, d, width, int(copies_rows), distinct.count, *distinct.addresses, copied.count, *copied.addresses
+    flags = int(copies_rows), int(_uses_differences(plan, X))
+    return n, d, width, *flags, distinct.count, *distinct.addresses, copied.count, *copied.addresses
 
 
 def choose_block_width(budget: int, rows: int, columns: int, itemsize: int) -> int:
@@ -182,7 +192,9 @@ def _combine_in_blocks(plan: MixingPlan, X: torch.Tensor, received: torch.Tensor
         if len(received):
             available = torch.cat([available, received[:, columns]])
         available = available.to(get_sum_dtype(X.dtype))
-        if X.is_cuda:
+        if _uses_differences(plan, X):
+            out[:, columns] = _average_with_torch(plan, available)
+        elif X.is_cuda:
             _combine_on_gpu(plan, available, out[:, columns])
         else:
             out[:, columns] = combine_with_torch(available, plan.terms, len(X))
@@ -205,6 +217,22 @@ def combine_with_torch(available: torch.Tensor, terms: list[Term], rows: int) ->
         else:
             mixed.index_add_(0, term.rows, addend)
     return mixed
+
+
+def _average_with_torch(plan: MixingPlan, available: torch.Tensor) -> torch.Tensor:
+    """The sums from differences, with the bits of the machine code: (available rows, d) -> (hosted rows, d)."""
+    terms, sum_of_row = plan.distinct_terms
+    count = plan.sums(torch.float32)[0].count
+    pivots = available.new_zeros(count, available.shape[1])
+    totals = torch.full_like(pivots, -0.0)  # adding to -0.0 changes no number
+    for k, term in enumerate(terms):
+        rows = slice(None) if term.rows is None else term.rows
+        neighbors = available.index_select(0, term.sources)
+        if k == 0:
+            pivots[rows] = neighbors
+        else:
+            totals[rows] += neighbors.sub_(pivots[rows]).mul_(term.weights)
+    return pivots.add_(totals).index_select(0, sum_of_row)
 
 
 def _combine_on_gpu(plan: MixingPlan, available: torch.Tensor, out: torch.Tensor) -> None:

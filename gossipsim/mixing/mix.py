@@ -408,7 +408,7 @@ class Mix(MixState):
 
         self.used.add("weights")  # the strategy may have derived M from `mix.network`
         M = as_matrix(M)
-        plan = build_mixing_plan(M, self.world)
+        plan = self._build_plan(M)
         return self._send(M, plan, X, count, overlaps=False)
 
     # Means over all nodes, which ignore the graph.

@@ -45,6 +45,7 @@ class MixingPlan:
         hosted: Indices of the hosted messages, which are the columns of W.
         halo: Indices of the received messages, ascending.
         device: Device of the rows.
+        from_differences: Whether float32 rows are averaged from their differences; see :mod:`~gossipsim.mixing.kernel`.
         prepared: Cache of the kernel's arguments by type, width and placement of the rows.
     """
 
@@ -58,6 +59,7 @@ class MixingPlan:
     hosted: range
     halo: Integers
     device: torch.device = field(default_factory=lambda: torch.device("cpu"))
+    from_differences: bool = False
     prepared: dict[tuple[torch.dtype, int, bool], tuple[int, ...]] = field(default_factory=dict, repr=False)
     _sums: dict[torch.dtype, tuple[Sums, Sums]] = field(default_factory=dict, repr=False)
     _tensors: dict[torch.dtype, list[torch.Tensor]] = field(default_factory=dict, repr=False)
@@ -116,8 +118,15 @@ class MixingPlan:
         """The same sums for torch operations: the k-th terms of all rows, for ascending k."""
         return list_terms(self.starts, self.positions, self.weights, self.device)
 
+    @cached_property
+    def distinct_terms(self) -> tuple[list[Term], torch.Tensor]:
+        """Like :attr:`terms` for the distinct sums in float32, with the index of each row's sum."""
+        sums, _ = self.sums(torch.float32)
+        terms = list_terms(sums.starts, sums.positions, sums.weights, self.device)
+        return terms, torch.from_numpy(sums.number_rows(self.rows)).to(self.device)
 
-def build_mixing_plan(W: Matrix, world: World) -> MixingPlan:
+
+def build_mixing_plan(W: Matrix, world: World, *, from_differences: bool = False) -> MixingPlan:
     """The plan of this process for W (N, N). Rows without entries give zeros.
 
     If each node has m different messages, W is (N, N m), and the messages of node i start at column i m.
@@ -160,6 +169,7 @@ def build_mixing_plan(W: Matrix, world: World) -> MixingPlan:
         hosted=hosted,
         halo=halo,
         device=world.device,
+        from_differences=from_differences,
     )
 
 

@@ -18,7 +18,7 @@ import torch
 
 from gossipsim.mixing.averaging import Weights
 from gossipsim.mixing.conservation import Conservation
-from gossipsim.mixing.disagreement import Disagreement
+from gossipsim.mixing.disagreement import ROW_SUM_TOLERANCE, Disagreement
 from gossipsim.mixing.edges import Edges
 from gossipsim.mixing.messages import Compressed
 from gossipsim.mixing.neighborhoods import Neighborhoods
@@ -90,6 +90,7 @@ class MixState:
         compress: Compresses the rows of every exchange, (n, d) -> :class:`Compressed`. None: no compression.
         byzantine: Nodes that forge their messages over the graph. None: all are honest.
         defers: Whether rows that no node needs yet may stay out of date until :meth:`catch_up`.
+        from_differences: Whether float32 rows are averaged from their differences, if the rows of W sum to one.
 
     Attributes:
         traffic: Messages and bytes sent so far.
@@ -118,6 +119,7 @@ class MixState:
     averaged: bool = False
     byzantine: Byzantine | None = None
     defers: bool = False
+    from_differences: bool = field(default=False, kw_only=True)
     clock: Clock | None = field(init=False)
     conservation: Conservation = field(init=False, repr=False)
     used: set[str] = field(default_factory=set, init=False)
@@ -214,14 +216,18 @@ class MixState:
         if self.links is not None and self.links.loses:
             delivery = self.links.deliver(W, self.round, self.seed)
             present = self.links.present(self.round, self.world.nodes, self.seed)
-            return RoundState(W, delivery, present, build_mixing_plan(delivery.W, self.world))
+            return RoundState(W, delivery, present, self._build_plan(delivery.W))
 
         # A schedule returns the same matrix throughout a phase, so the last plan still holds.
         if self._cached is not None:
             _, previous = self._cached
             if previous.delivery.W is W:
                 return previous
-        return RoundState(W, Delivery(W, messages(W)), None, build_mixing_plan(W, self.world))
+        return RoundState(W, Delivery(W, messages(W)), None, self._build_plan(W))
+
+    def _build_plan(self, W: Matrix) -> MixingPlan:
+        """This process's part of W X. All of W decides on the form of the sums, so all processes choose the same."""
+        return build_mixing_plan(W, self.world, from_differences=self.from_differences and _has_unit_row_sums(W))
 
     # Delivery of individual messages.
 
@@ -339,3 +345,10 @@ class MixState:
         self.traffic = Traffic(state["messages"], state["bytes_sent"])
         if self.clock is not None:
             self.clock.load_state_dict(state["clock"])
+
+
+def _has_unit_row_sums(W: Matrix) -> bool:
+    """Whether each row sums to one, apart from the empty rows of nodes that do not take part."""
+    row_sums = W @ np.ones(W.shape[1])
+    has_entries = np.diff(W.indptr) > 0
+    return bool((np.abs(row_sums[has_entries] - 1) <= ROW_SUM_TOLERANCE).all())

@@ -52,6 +52,7 @@ def sums(
     columns: int,
     width: int,
     copies_rows: int,
+    from_differences: int,
     count: int,
     starts: Integers,
     sources: Integers,
@@ -79,6 +80,7 @@ def sums(
         columns: Length of a row.
         width: Number of columns to process at a time.
         copies_rows: Whether to copy hosted rows to `scratch` first, because `out` overwrites them.
+        from_differences: Whether a sum is its first row plus the weighted differences of the others from that row.
         count: Number of sums.
         starts: Position of each sum's first term, (formed + 1).
         sources: Row of each term. Those from `n` on are received rows.
@@ -105,7 +107,10 @@ def sums(
                 for c in range(size):
                     scratch[p * size + c] = hosted.first[p * stride + c]
             hosted = _Block(scratch, size)
-        _compute_block(size, formed, hosted, received, results)
+        if from_differences:
+            _average_block(size, formed, hosted, received, results)
+        else:
+            _compute_block(size, formed, hosted, received, results)
         _compute_block(size, copies, results, received, results)
 
 
@@ -142,6 +147,47 @@ def _compute_strip(width: int, column: int, terms: tuple[_Sums, int, _Block, _Re
             totals[c] += weight * row[column + c]
     for c in range(width):
         target[column + c] = totals[c]
+
+
+def _average_block(size: int, sums: _Sums, hosted: _Block, received: _Received, results: _Block) -> None:
+    """Like :func:`_compute_block`, from differences."""
+    for i in range(sums.length):
+        target = moved(results.first, sums.targets[i] * results.stride)
+        if sums.starts[i] == sums.starts[i + 1]:
+            for c in range(size):
+                target[c] = 0.0
+            continue
+        terms = sums, i, hosted, received
+        pivot = _find_row(sums.sources[sums.starts[i]], hosted, received)
+        column = 0
+        while size - column >= 4 * LANES:  # the pivot takes the other half of the registers
+            _average_strip(4 * LANES, column, terms, pivot, target)
+            column += 4 * LANES
+        while size - column >= LANES:
+            _average_strip(LANES, column, terms, pivot, target)
+            column += LANES
+        while column < size:
+            _average_strip(1, column, terms, pivot, target)
+            column += 1
+
+
+def _average_strip(
+    width: int, column: int, terms: tuple[_Sums, int, _Block, _Received], pivot: Floats, target: Floats
+) -> None:
+    """Computes `width` columns of sum i from the differences to `pivot`, the row of its first term."""
+    sums, i, hosted, received = terms
+    center = registers(pivot)
+    totals = registers(pivot)
+    for c in range(width):
+        center[c] = pivot[column + c]
+        totals[c] = -0.0
+    for k in range(sums.starts[i] + 1, sums.starts[i + 1]):
+        row = _find_row(sums.sources[k], hosted, received)
+        weight = sums.weights[k]
+        for c in range(width):
+            totals[c] += weight * (row[column + c] - center[c])
+    for c in range(width):
+        target[column + c] = center[c] + totals[c]
 
 
 def _find_row(p: int, hosted: _Block, received: _Received) -> Floats:

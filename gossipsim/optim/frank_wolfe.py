@@ -86,6 +86,8 @@ class FrankWolfe(RuledOptimizer):
     tensor([ 0.6000, -0.8000])
     """
 
+    _needs_unbiased_averages = True  # see `algorithm.feasibility.needs_differences`
+
     def __init__(
         self,
         params: Params,

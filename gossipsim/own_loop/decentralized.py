@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from gossipsim.algorithm.feasibility import ENDS_OUTSIDE, has_infeasible_node
+from gossipsim.algorithm.feasibility import COARSE_PARAMETERS, ENDS_OUTSIDE, has_coarse_parameters, has_infeasible_node
 from gossipsim.api.arguments import RING
 from gossipsim.api.types import CompressionLike, MixingLike, StrategyLike, TopologyLike
 from gossipsim.caller import warn_caller
@@ -405,7 +405,10 @@ class Decentralized:
         finally:
             self._finish(waits=has_joined)
         if is_infeasible:
-            warn_caller([f"{ENDS_OUTSIDE}; for a feasible start, create the optimizer with for_model(model, ...)"])
+            remedy = "for a feasible start, create the optimizer with for_model(model, ...)"
+            if has_coarse_parameters(self._setup.optimizer, self._member.rounds.nodes.oracles, self._setup.model):
+                remedy = COARSE_PARAMETERS
+            warn_caller([f"{ENDS_OUTSIDE}; {remedy}"])
 
     def __enter__(self) -> Self:
         return self

@@ -43,6 +43,7 @@ class OptimizerList:
     def __init__(self, members: Sequence[Optimizer]) -> None:
         self.members = list(members)
         self.proximal = next(filter(None, (getattr(member, "proximal", None) for member in members)), None)
+        self._needs_unbiased_averages = any(getattr(member, "_needs_unbiased_averages", False) for member in members)
         if any(hasattr(member, "lmo_based") for member in members):
             self.lmo_based = any(getattr(member, "lmo_based", False) for member in members)
 

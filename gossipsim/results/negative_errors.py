@@ -48,6 +48,6 @@ def _estimate_tolerance(run: RecordedRun, first_error: float) -> float:
     tolerance += OPTIMUM_TOLERANCE * min(scale, loss_scale)  # a distant start makes the optimum no less precise
     tolerance += min(SIXTH_DIGIT * loss, MAX_TYPED_SHARE * scale)
     if "fw_gap" in run.last and run.last.get("feasibility") != 0:
-        # Frank-Wolfe never projects, so the rounding of each step can take it further out of its set.
+        # Rounded weights can enlarge the model in each exchange, as with StochasticFrankWolfe and in earlier releases.
         tolerance += run.last.get("step", 0) * epsilon * scale
     return tolerance

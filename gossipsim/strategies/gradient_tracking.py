@@ -168,6 +168,8 @@ class DeFW(GradientTracking):
         Y <- W (Y - G_old + G)      X <- W ((1 - gamma) X + gamma lmo(Y))      from Y = G_old = 0
 
     The first step usually has size 1, so its direction matters. On a complete graph this is centralized Frank-Wolfe.
+    One limit: Y keeps a rounding error where a gradient is exactly zero, and an oracle such as `Linf` takes a full step
+    along it. With sparse features, use `GradientTracking(momentum=0.9)` or an `L2` ball.
 
     Source: Wai et al., IEEE TAC 2017, as in the authors' code, github.com/hoitowai/defw.
 

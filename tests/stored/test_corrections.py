@@ -60,7 +60,7 @@ def make_config(strategy: str = "DeFW", steps: int = 4, seed: int = 0) -> dict[s
         "tasks": [{"task": task, "models": ["gossipsim.models.Vector"], "optimizers": [optimizer]}],
         "strategy": f"gossipsim.strategies.{strategy}",
         "network": {"nodes": 4},
-        "trainer": spec("gossipsim.trainers.SupervisedTrainer", steps=steps, checkpoint_every=2),
+        "trainer": spec("gossipsim.trainers.SupervisedTrainer", steps=steps, checkpoint_every=2, dtype="float64"),
         "seeds": [seed],
     }
 
@@ -109,6 +109,8 @@ def test_unaffected_run_is_reused() -> None:
 )
 def test_corrections_of_methods_affect_only_changed_runs(strategy: str, params: Any, expected: list[str]) -> None:
     config = make_config() | {"strategy": spec(f"gossipsim.strategies.{strategy}", **params)}
+    config["trainer"]["params"]["dtype"] = "float32"
+    config["tasks"][0]["optimizers"] = [spec("torch.optim.SGD", lr=0.1)]
     assert list_corrections(plan(config).runs[0]) == expected
 
 

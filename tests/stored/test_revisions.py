@@ -49,7 +49,7 @@ def make_config(strategy: str = "DeFW", seeds: tuple[int, ...] = (0,), nodes: in
         "tasks": [{"task": task, "models": ["gossipsim.models.Vector"], "optimizers": [OPTIMIZER]}],
         "strategy": f"gossipsim.strategies.{strategy}",
         "network": {"nodes": nodes},
-        "trainer": helpers.spec("gossipsim.trainers.SupervisedTrainer", steps=2, engine="loop"),
+        "trainer": helpers.spec("gossipsim.trainers.SupervisedTrainer", steps=2, engine="loop", dtype="float64"),
         "seeds": list(seeds),
     }
 
