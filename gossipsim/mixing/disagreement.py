@@ -90,7 +90,8 @@ def mix_and_add_disagreements(
 ) -> list[torch.Tensor]:
     """Returns `mix.together(*messages)`, and adds Q - W Q of each message Q to its total (n, d) in float64.
 
-    The receivers widen the messages, so the same bytes travel.
+    The receivers widen the messages, so the same bytes travel. The results may overwrite the messages, which saves
+    the time to allocate them.
     """
     disagreement = mix.get_round_state().disagreement
     if mix.byzantine is not None or not disagreement.is_row_stochastic:  # as in `mix.disagreement`
@@ -103,7 +104,7 @@ def mix_and_add_disagreements(
     for exchange, total in zip(exchanges, totals, strict=True):
         assert exchange.unsent_in is None, "the kernel needs whole rows"
         exchange.kernel = partial(_combine_and_add, disagreement, total)
-    return mix.together(*exchanges)
+    return mix.together(*exchanges, out=[message.rows for message in messages])
 
 
 def _combine_and_add(
@@ -120,12 +121,12 @@ def _combine_and_add(
     def as_incoming(rows: torch.Tensor) -> IncomingRows | None:
         return IncomingRows.there(rows) if len(rows) else None
 
-    combine_rows(plan, X, as_incoming(received), out)
-    for columns in split_columns(X, len(X) + len(received)):
+    for columns in split_columns(X, 2 * (len(X) + len(received))):  # a widened row takes the cache of two
         hosted = X[:, columns].double()
         differences = torch.empty_like(hosted)
         disagreement.combine_rows(plan, hosted, as_incoming(received[:, columns].double()), differences)
         total[:, columns].add_(differences)
+    combine_rows(plan, X, as_incoming(received), out)  # last, because `out` may be X
 
 
 @cache

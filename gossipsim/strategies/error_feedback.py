@@ -60,7 +60,7 @@ class ErrorFeedback:
         return message
 
     def send(self, nodes: Nodes, mix: Mix, messages: Mapping[str, Compressed]) -> None:
-        """Updates W Xhat with the results of :meth:`encode`, by prefix."""
+        """Updates W Xhat with the results of :meth:`encode`, by prefix. It may overwrite their rows."""
         if _needs_wider_sum(nodes):
             totals = [_provide_disagreement(nodes, prefix) for prefix in messages]
             results = mix_and_add_disagreements(mix, list(messages.values()), totals)

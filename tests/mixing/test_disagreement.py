@@ -8,7 +8,7 @@ import torch
 
 from gossipsim.mixing import Compressed, Mix
 from gossipsim.mixing.conservation import MeanMoved
-from gossipsim.mixing.disagreement import Disagreement
+from gossipsim.mixing.disagreement import Disagreement, mix_and_add_disagreements
 from gossipsim.native.row_sums import differences
 from gossipsim.network import Byzantine, Links, Network, SignFlip
 from gossipsim.world import World, columns
@@ -103,3 +103,22 @@ def test_corrupted_messages_are_noticed(monkeypatch):
     mix.disagreement(draw_rows())
     with pytest.raises(MeanMoved):
         mix.conservation.check()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("graph", GRAPHS)
+def test_totals_have_the_precision_of_float64_on_any_processes(graph, dtype, monkeypatch):
+    monkeypatch.setattr(columns, "MIN_BLOCK_COLUMNS", 16)
+    monkeypatch.setitem(columns.BLOCK_NUMBERS, "cpu", 16)
+    X = draw_rows(dtype)
+
+    def add_to_ones(world):
+        rows = X[list(world.hosted)]
+        total = torch.ones_like(rows, dtype=torch.float64)
+        mix_and_add_disagreements(build_mix(graph, world), [Compressed(rows, 8)], [total])
+        return total
+
+    total = add_to_ones(World(N))
+    rows = X.double().numpy()
+    np.testing.assert_allclose(total, 1 + rows - build_mix(graph).matrix @ rows, rtol=0, atol=1e-12)
+    assert bits(torch.cat(on_threads(3, N, add_to_ones))) == bits(total)

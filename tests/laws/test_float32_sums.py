@@ -1,0 +1,17 @@
+"""The laws for the strategies whose sums differ between float32 and float64."""
+
+import pytest
+
+from gossipsim.testing import laws
+from tests.helpers import FULL_BATCHES, config
+from tests.subjects import STRATEGIES
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(0, slow=1)
+@pytest.mark.parametrize("strategy", ["CHOCO, top-k", "MoTEF", "DecentLaM", "QG-DSGDm"])
+def test_layout_resume_and_traffic(strategy):
+    experiment = config(strategy=STRATEGIES[strategy], nodes=5, trainer=FULL_BATCHES | {"dtype": "float32"})
+    laws.layout(experiment, processes=(1, 2))
+    laws.resume(experiment)
+    laws.traffic(experiment)
