@@ -60,15 +60,6 @@ def _overrides_make_feasible(optimizer: ConstrainedOptimizer) -> bool:
     return type(optimizer).make_feasible is not ConstrainedOptimizer.make_feasible
 
 
-def needs_differences(optimizer: torch.optim.Optimizer, dtype: torch.dtype) -> bool:
-    """Whether exchanges must average from differences, so that the nodes stay in their set.
-
-    Rounded weights scale the parameters in each exchange. Frank-Wolfe never projects, and a step of 2/(t+2) becomes
-    too short to undo that.
-    """
-    return getattr(optimizer, "_needs_unbiased_averages", False) and dtype == torch.float32
-
-
 def has_coarse_parameters(optimizer: torch.optim.Optimizer, oracles: Oracles, model: nn.Module) -> bool:
     """Whether Frank-Wolfe steps have to keep a parameter of 16 bits in a bounded set."""
     if not getattr(optimizer, "lmo_based", False):

@@ -10,7 +10,8 @@ from itertools import compress
 import torch
 from torch import nn
 
-from gossipsim.algorithm.feasibility import has_coarse_parameters, has_wrong_oracle, needs_differences
+from gossipsim.algorithm.feasibility import has_coarse_parameters, has_wrong_oracle
+from gossipsim.algorithm.rounds import needs_differences
 from gossipsim.engines.node import needs_closure
 from gossipsim.engines.optimizer_state import BUILT_IN_PACKAGES
 from gossipsim.nodes import list_trainable_parameters

@@ -12,7 +12,6 @@ import torch
 
 from gossipsim.algorithm.attributes import PartState
 from gossipsim.algorithm.buffer_averaging import BufferAveraging
-from gossipsim.algorithm.feasibility import needs_differences
 from gossipsim.algorithm.global_draws import GlobalDraws, describe_global_draws
 from gossipsim.algorithm.optimizer_state import mix_optimizer_state
 from gossipsim.algorithm.personal import Personalized
@@ -27,6 +26,15 @@ from gossipsim.strategies.strategy import Strategy, claims_of
 
 UNCOUNTED_MEAN = "uncounted mean"
 """Marks a call of `nodes.mean` within a round, which averages without counting any traffic."""
+
+
+def needs_differences(optimizer: torch.optim.Optimizer, dtype: torch.dtype) -> bool:
+    """Whether exchanges must average from differences, so that the nodes stay in their set.
+
+    Rounded weights scale the parameters in each exchange. Frank-Wolfe never projects, and a step of 2/(t+2) becomes
+    too short to undo that.
+    """
+    return getattr(optimizer, "_needs_unbiased_averages", False) and dtype == torch.float32
 
 
 def connect(

@@ -86,7 +86,7 @@ class FrankWolfe(RuledOptimizer):
     tensor([ 0.6000, -0.8000])
     """
 
-    _needs_unbiased_averages = True  # see `algorithm.feasibility.needs_differences`
+    _needs_unbiased_averages = True  # see `algorithm.rounds.needs_differences`
 
     def __init__(
         self,
