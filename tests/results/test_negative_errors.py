@@ -116,7 +116,7 @@ def solve_lasso_in_float32():
     return gs.train(
         gs.models.Vector,
         gs.tasks.LassoTask,
-        optimizer=partial(gs.optim.FrankWolfe, constraint=gs.optim.constraints.L1(5.0)),
+        optimizer=partial(gs.optim.StochasticFrankWolfe, constraint=gs.optim.constraints.L1(5.0), step_size="2/(t+2)"),
         strategy=gs.sweep("DeFW", "DSGD"),
         nodes=8,
         batch_size=None,
