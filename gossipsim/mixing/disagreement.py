@@ -33,6 +33,9 @@ if TYPE_CHECKING:
 ROW_SUM_TOLERANCE = 1e-12
 """A row of W sums to one if only the rounding of its weights in float64 is missing."""
 
+MIN_GPU_BLOCKS = 8
+"""Without machine code, a block needs many temporaries in float64. Whole rows would not fit beside stacked nodes."""
+
 
 class Disagreement:
     """The part of one process in X - W X.
@@ -121,7 +124,11 @@ def _combine_and_add(
     def as_incoming(rows: torch.Tensor) -> IncomingRows | None:
         return IncomingRows.there(rows) if len(rows) else None
 
-    for columns in split_columns(X, 2 * (len(X) + len(received))):  # a widened row takes the cache of two
+    blocks = split_columns(X, 2 * (len(X) + len(received)))  # a widened row takes the cache of two
+    if not X.is_cpu and len(blocks) < MIN_GPU_BLOCKS:
+        width = X.shape[1] // MIN_GPU_BLOCKS + 1
+        blocks = [slice(start, start + width) for start in range(0, X.shape[1], width)]
+    for columns in blocks:
         hosted = X[:, columns].double()
         differences = torch.empty_like(hosted)
         disagreement.combine_rows(plan, hosted, as_incoming(received[:, columns].double()), differences)

@@ -86,3 +86,14 @@ def test_given_step_size_precedes_the_strategys(optimizer, is_named, default, ga
     nodes = make_nodes(optimizer=optimizer, names_step_size=is_named)
     nodes.step = 6
     assert nodes.compute_step_size(default) == gamma
+
+
+def test_prox_with_a_step_of_zero_suits_an_operator_that_divides_by_it():
+    class Ridge(L1):
+        def prox(self, x, step):
+            return x * (1 / step) / (1 / step + 1)
+
+    nodes = make_nodes()
+    nodes.oracles.regularizer = Ridge(1.0)
+    assert_values(nodes.prox(CENTERS, 1.0), CENTERS / 2)
+    assert_values(nodes.prox(CENTERS, 0.0), CENTERS)
