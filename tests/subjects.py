@@ -87,6 +87,11 @@ STRATEGIES |= {
 }
 """Strategies that have no row above are subjects with their defaults."""
 
+PLAIN_ON_ONE_NODE = list(STRATEGIES)
+"""Subjects of the law `degenerate`. FedProx is not one: its proximal term also changes the steps of a single node."""
+
+STRATEGIES["FedProx"] = {"class": "gossipsim.strategies.FedProx", "params": {"local_steps": 2, "mu": 0.1}}
+
 SOME = list(STRATEGIES)[::3]
 """For learners that are slow."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +15,18 @@ from gossipsim import testing
 from tests import warm
 from tests.helpers import with_params
 from tests.laws.grids import check_layout, fingerprints
-from tests.subjects import CLOSURES, LEARNERS, OPTIMIZERS, SOME, STRATEGIES, SYMMETRIC, TOPOLOGIES, TREES, experiment
+from tests.subjects import (
+    CLOSURES,
+    LEARNERS,
+    OPTIMIZERS,
+    PLAIN_ON_ONE_NODE,
+    SOME,
+    STRATEGIES,
+    SYMMETRIC,
+    TOPOLOGIES,
+    TREES,
+    experiment,
+)
 
 CNN, FRANK_WOLFE = "CNN with dropout, SGD momentum", "logistic regression, Frank-Wolfe"
 QUADRATIC = "noisy quadratic, SGD with schedule and clipping"
@@ -34,11 +45,12 @@ def _usable(*topologies: str) -> list[str]:
     return [name for name in STRATEGIES if name not in refused and (name not in TREES or set(topologies) == {"star"})]
 
 
-def _with_learners(first: str, others: Sequence[str]) -> list[Any]:
+def _with_learners(first: str, others: Sequence[str], strategies: Collection[str] = STRATEGIES) -> list[Any]:
     """One learner with all strategies, and in the slow suite others with some."""
+    some = [name for name in SOME if name in strategies]
     return [
-        *((first, strategy) for strategy in STRATEGIES),
-        *(pytest.param(learner, strategy, marks=pytest.mark.slow) for learner in others for strategy in SOME),
+        *((first, strategy) for strategy in strategies),
+        *(pytest.param(learner, strategy, marks=pytest.mark.slow) for learner in others for strategy in some),
     ]
 
 
@@ -191,7 +203,8 @@ def test_layout_of_independent_starts_and_augmented_data() -> None:
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
-    ("learner", "strategy"), _with_learners(QUADRATIC, [name for name in LEARNERS if name != QUADRATIC])
+    ("learner", "strategy"),
+    _with_learners(QUADRATIC, [name for name in LEARNERS if name != QUADRATIC], PLAIN_ON_ONE_NODE),
 )
 def test_one_node_is_a_plain_loop(learner: str, strategy: str) -> None:
     config = experiment(learner, strategy)

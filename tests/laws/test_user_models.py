@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 
 from gossipsim import testing
 from tests import helpers
-from tests.subjects import CLOSURES, STRATEGIES
+from tests.subjects import CLOSURES, PLAIN_ON_ONE_NODE, STRATEGIES
 
 # torch's Adagrad builds sparse tensors without choosing whether to check them.
 pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks are implicitly disabled")
@@ -222,7 +222,7 @@ def test_one_node_is_a_plain_loop(subject: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "strategy", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in STRATEGIES]
+    "strategy", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in PLAIN_ON_ONE_NODE]
 )
 def test_branches_with_every_strategy(strategy: str) -> None:
     testing.degenerate(_config("unused branches") | {"strategy": STRATEGIES[strategy]})
