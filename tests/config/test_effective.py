@@ -115,7 +115,9 @@ def test_files_beside_the_original_are_found(write, name, text, changes):
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, expensive=["equal_time*", "optimizers_*", "sparse_*", "strategies_*", "which_graph*"])
+@pytest.mark.sampled(
+    0, expensive=["equal_time*", "optimizers_*", "pruning_tuning", "sparse_*", "strategies_*", "which_graph*"]
+)
 @pytest.mark.parametrize("name", list_builtin_experiments())
 def test_stored_form_of_shipped_experiment_gives_the_same_keys(name):
     planned = plan(name)
