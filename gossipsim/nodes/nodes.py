@@ -385,6 +385,10 @@ class Nodes:
         """
         return self._kept.provide_rows(name, self.layout.d if width is None else width, dtype)
 
+    def has_rows(self, name: str) -> bool:
+        """Whether :meth:`rows` has created this matrix, or a loaded state has contained it."""
+        return name in self._kept.rows
+
     def server(self, name: str, width: int | None = None, dtype: torch.dtype | None = None) -> torch.Tensor:
         """State of a server: a named vector (d,) or (width,), initially zero and identical on every process.
 

@@ -83,13 +83,13 @@ class ErrorFeedback:
 
 def _needs_wider_sum(nodes: Nodes) -> bool:
     """Whether "known" minus "around" is too coarse. For one node, it is exactly zero."""
-    return nodes.X.dtype != torch.float64 and nodes.world.nodes > 1
+    return nodes.X.dtype != torch.float64 and len(nodes.acting) > 1
 
 
 def _provide_disagreement(nodes: Nodes, prefix: str) -> torch.Tensor:
     """Xhat - W Xhat in float64. It starts from the other rows, since states of 0.4.0 and earlier have only those."""
     name = f"{prefix}known_disagreement"
-    is_new = name not in nodes.get_named_rows()
+    is_new = not nodes.has_rows(name)
     disagreement = nodes.rows(name, dtype=torch.float64)
     if is_new:
         known = nodes.rows(f"{prefix}known")
