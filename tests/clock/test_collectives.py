@@ -4,7 +4,7 @@ import pytest
 
 import gossipsim as gs
 from gossipsim.builder.forecast import forecast_run
-from gossipsim.builder.link_notes import list_link_notes
+from gossipsim.builder.link_notes import describe_monitoring
 from gossipsim.builder.probe import probe
 from gossipsim.config import plan
 from tests.helpers import FULL_BATCHES, SGD, config, spec
@@ -88,7 +88,8 @@ def test_job_on_several_machines_names_expensive_monitoring(local_steps, monitor
     for name, value in {"TORCHELASTIC_RUN_ID": "job", "WORLD_SIZE": "4", "LOCAL_WORLD_SIZE": "1"}.items():
         monkeypatch.setenv(name, value)
     expected = "1.2 kB between ranks, and the algorithm 640 bytes"  # 5 means of 6 rows, 2 exchanges of 8
-    assert [expected in note for note in list_link_notes(objects, facts)] == [True] * is_named
+    note = describe_monitoring(objects, facts)
+    assert (expected in note) if is_named else (note is None)
 
 
 @pytest.mark.parametrize(("name", "options"), [("DiLoCo", {}), ("StreamingDiLoCo", {"fragments": 1, "delay": 0})])
