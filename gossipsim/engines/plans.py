@@ -56,8 +56,8 @@ MAX_BATCH_PRODUCTS = 1 << 28
 STACKED_GPU_COPIES = 24
 """Upper bound of the memory of stacked nodes on a GPU, in multiples of their rows.
 
-The strategy is unknown here. On the simulated GPU, the largest ones peak at 12 (BEER, MoTEF), and the state of an
-optimizer adds up to 3 (AMSGrad). Stacking adds two copies of the rows, and up to 7 during a step (Scion).
+The strategy is unknown here. BEER and MoTEF need the most, and a test on the simulated GPU shows that they fit. An
+optimizer's state adds up to 3 (AMSGrad). Stacking adds two copies of the rows, and up to 7 during a step (Scion).
 """
 
 MIN_IMAGE_SIZE = 28 * 28
