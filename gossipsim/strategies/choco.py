@@ -70,7 +70,7 @@ class CHOCO:
         )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        self._gossip.init(nodes, "CHOCO")
+        self._gossip.init(nodes, "CHOCO", has_own_round=type(self).round is not CHOCO.round)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         nodes.repeat(nodes.descend, steps_of(self.local_steps, mix.round))

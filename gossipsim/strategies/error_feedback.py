@@ -29,8 +29,10 @@ class ErrorFeedback:
 
     The two are rounded separately, so their difference does not sum to zero over the nodes. Below float64, that would
     move the mean in every round. The rows "known_disagreement" then hold Xhat - W Xhat in float64, and "around" is
-    only kept for subclasses that read it.
+    only kept for subclasses. If one of them writes to "known" or "around", the sum starts again from these rows.
     """
+
+    _has_own_round = False
 
     def __init__(self, compressor: Compressor, gamma: Gamma) -> None:
         if not isinstance(compressor, Compressor):
@@ -40,8 +42,13 @@ class ErrorFeedback:
             )
         self.compressor, self._gamma, self._default = compressor, gamma, 0.0
 
-    def init(self, nodes: Nodes, method: str) -> None:
-        """Computes the default of gamma. Raises ValueError if the compressor is not a contraction."""
+    def init(self, nodes: Nodes, method: str, *, has_own_round: bool = True) -> None:
+        """Computes the default of gamma. Raises ValueError if the compressor is not a contraction.
+
+        Args:
+            has_own_round: Whether the round is the user's. Noticing its writes takes another matrix of rows.
+        """
+        self._has_own_round = has_own_round
         delta = self.compressor.contraction(nodes.X.shape[1], nodes.shapes)
         if delta <= 0:
             raise ValueError(
@@ -54,31 +61,51 @@ class ErrorFeedback:
         """Xhat += Q(X - Xhat) at the nodes. Returns the message for their neighbors."""
         if _needs_wider_sum(nodes):
             _provide_disagreement(nodes, prefix)  # while "known" and "around" still belong to the same round
+            self._follow_writes(nodes, prefix)
         known = nodes.rows(f"{prefix}known")
         message = nodes.compress(X - known, self.compressor)
         known += message.rows
+        self._note_estimates(nodes, prefix)
         return message
 
     def send(self, nodes: Nodes, mix: Mix, messages: Mapping[str, Compressed]) -> None:
-        """Updates W Xhat with the results of :meth:`encode`, by prefix. It may overwrite their rows."""
+        """Updates W Xhat with the results of :meth:`encode`, by prefix. A built-in round lets it overwrite them."""
         if _needs_wider_sum(nodes):
+            if self._has_own_round:
+                messages = {prefix: message.clone() for prefix, message in messages.items()}
             totals = [_provide_disagreement(nodes, prefix) for prefix in messages]
             results = mix_and_add_disagreements(mix, list(messages.values()), totals)
         else:
             results = mix.together(*messages.values())
         for prefix, mixed in zip(messages, results, strict=True):
             nodes.rows(f"{prefix}around").add_(mixed)
+            self._note_estimates(nodes, prefix)
 
     def pull(self, nodes: Nodes, mix: Mix, X: torch.Tensor, prefix: str = "") -> None:
         """X += gamma (W - I) Xhat, without communication."""
         gamma = self._default if self._gamma is None else eval_fraction(self._gamma, mix.round, "gamma")
         if _needs_wider_sum(nodes):
+            self._follow_writes(nodes, prefix)
             disagreement = _provide_disagreement(nodes, prefix)
             for columns in split_columns(X):
                 X[:, columns].sub_(disagreement[:, columns].to(X.dtype).mul_(gamma))
         else:
             known, around = nodes.rows(f"{prefix}known"), nodes.rows(f"{prefix}around")
             X -= gamma * (known - around)  # in this order exactly X for one node, -0.0 included
+
+    def _note_estimates(self, nodes: Nodes, prefix: str) -> None:
+        """Keeps "known" minus "around" in rows, so that a resumed run notices the same writes."""
+        if self._has_own_round and _needs_wider_sum(nodes):
+            nodes.rows(f"{prefix}noted_disagreement")[:] = nodes.rows(f"{prefix}known") - nodes.rows(f"{prefix}around")
+
+    def _follow_writes(self, nodes: Nodes, prefix: str) -> None:
+        """Restarts the sum of each node whose estimates the user's round has changed."""
+        if not self._has_own_round:
+            return
+        known = nodes.rows(f"{prefix}known")
+        around = nodes.rows(f"{prefix}around")
+        changed = (known - around != nodes.rows(f"{prefix}noted_disagreement")).any(dim=1)
+        _provide_disagreement(nodes, prefix)[changed] = known[changed].double() - around[changed]
 
 
 def _needs_wider_sum(nodes: Nodes) -> bool:

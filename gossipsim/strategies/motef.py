@@ -57,7 +57,7 @@ class MoTEF:
         return M, M
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        self._gossip.init(nodes, "MoTEF")
+        self._gossip.init(nodes, "MoTEF", has_own_round=type(self).round is not MoTEF.round)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         V, M = nodes.rows("V"), nodes.rows("M")

@@ -97,6 +97,47 @@ def test_state_without_the_disagreement_continues(name):
     torch.testing.assert_close(nodes.X, expected.X, rtol=0, atol=8 * LAST_DIGIT)
 
 
+class ResetsEstimates(strategies.CHOCO):
+    def round(self, nodes, mix):
+        if mix.round == 3:
+            nodes.rows("known").zero_()
+            nodes.rows("around").zero_()
+        super().round(nodes, mix)
+
+
+class SendsExactEstimates(strategies.MoTEF):
+    def round(self, nodes, mix):
+        super().round(nodes, mix)
+        if mix.round == 2:
+            nodes.rows("known")[:] = nodes.X
+            nodes.rows("around")[:] = mix(nodes.X)
+
+
+class ReadsMessage(strategies.CHOCO):
+    def round(self, nodes, mix):
+        nodes.descend()
+        message = self._gossip.encode(nodes, nodes.X)
+        self._gossip.send(nodes, mix, {"": message})
+        self._gossip.pull(nodes, mix, nodes.X)
+        nodes.X -= 0.1 * message.rows
+
+
+@pytest.mark.parametrize("subclass", [ResetsEstimates, SendsExactEstimates, ReadsMessage])
+def test_own_round_with_error_feedback_agrees_with_float64(subclass):
+    rows = {}
+    for dtype in ("float32", "float64"):
+        *_, (nodes, _) = states(build_parts(dtype, "networkx.cycle_graph", 0.3), 6, strategy=subclass(TopK(0.5)))
+        rows[dtype] = nodes.X.numpy()
+    assert rows["float32"] == pytest.approx(rows["float64"], abs=8 * LAST_DIGIT)
+
+
+def test_own_round_that_leaves_the_estimates_alone_has_the_built_in_bits():
+    parts = build_parts("float32", "networkx.cycle_graph", 0.3)
+    *_, (nodes, _) = states(parts, 3, strategy=ResetsEstimates(TopK(0.5)))
+    *_, (expected, _) = states(parts, 3, strategy=strategies.CHOCO(TopK(0.5)))
+    assert torch.equal(nodes.rows("known_disagreement"), expected.rows("known_disagreement"))
+
+
 @pytest.mark.parametrize(("name", "momentum", "share"), [("DecentLaM", "M", 1), ("QGDSGDm", "M^", 0.1)])
 def test_tiny_rate_adds_no_rounding_error_to_the_momentum(name, momentum, share):
     trajectory = states(build_parts("float32", "networkx.cycle_graph", 1e-10), 2, strategy=build_strategy(name))
