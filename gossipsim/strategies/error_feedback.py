@@ -32,7 +32,7 @@ class ErrorFeedback:
     only kept for subclasses. If one of them writes to "known" or "around", the sum starts again from these rows.
     """
 
-    _has_own_round = False
+    _has_own_round = True  # a subclass with its own `init` may never call ours
 
     def __init__(self, compressor: Compressor, gamma: Gamma) -> None:
         if not isinstance(compressor, Compressor):
@@ -96,15 +96,21 @@ class ErrorFeedback:
     def _note_estimates(self, nodes: Nodes, prefix: str) -> None:
         """Keeps "known" minus "around" in rows, so that a resumed run notices the same writes."""
         if self._has_own_round and _needs_wider_sum(nodes):
-            nodes.rows(f"{prefix}noted_disagreement")[:] = nodes.rows(f"{prefix}known") - nodes.rows(f"{prefix}around")
+            noted = nodes.rows(f"{prefix}noted_disagreement")
+            torch.sub(nodes.rows(f"{prefix}known"), nodes.rows(f"{prefix}around"), out=noted)
 
     def _follow_writes(self, nodes: Nodes, prefix: str) -> None:
         """Restarts the sum of each node whose estimates the user's round has changed."""
-        if not self._has_own_round:
+        if not self._has_own_round or nodes.X.is_meta:  # the rehearsal of a large run has no values
             return
         known = nodes.rows(f"{prefix}known")
         around = nodes.rows(f"{prefix}around")
-        changed = (known - around != nodes.rows(f"{prefix}noted_disagreement")).any(dim=1)
+        noted = nodes.rows(f"{prefix}noted_disagreement")
+        distances = known.new_zeros(len(known))
+        for columns in split_columns(known):  # torch sums blocks much faster than it compares whole rows
+            current = known[:, columns] - around[:, columns]
+            distances += current.sub_(noted[:, columns]).abs_().sum(dim=1)
+        changed = distances != 0
         _provide_disagreement(nodes, prefix)[changed] = known[changed].double() - around[changed]
 
 

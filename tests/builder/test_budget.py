@@ -235,6 +235,18 @@ def test_costs_that_depend_on_the_data_warn(if_large, message):
         minimize(strategy=Triggered(if_large), budget={"bytes_sent": 4 * ROUND_BYTES})
 
 
+class CountsRounds(gs.strategies.CHOCO):
+    def round(self, nodes, mix):
+        super().round(nodes, mix)
+        self.rounds = mix.round + 1
+
+
+def test_subclass_of_choco_gets_its_steps_in_float32(detail):
+    trainer = {"dtype": "float32", "budget": {"bytes_sent": 2 * ROUND_BYTES}}
+    strategy = spec(f"{__name__}.CountsRounds", compressor=spec("gossipsim.compression.Identity"))
+    assert count_steps(small(trainer, strategy=strategy)) == 4
+
+
 def test_large_run_that_reads_its_rows_is_refused(monkeypatch):
     monkeypatch.setattr(rehearsal, "MAX_DRY_RUN_ENTRIES", 19)
     with pytest.raises(gs.ConfigError, match=r"without the models of all nodes.*set steps instead"):

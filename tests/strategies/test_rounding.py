@@ -105,6 +105,14 @@ class ResetsEstimates(strategies.CHOCO):
         super().round(nodes, mix)
 
 
+class ReplacesInit(ResetsEstimates):
+    def __init__(self, compressor):
+        super().__init__(compressor, gamma=0.3)
+
+    def init(self, nodes, mix):
+        pass
+
+
 class SendsExactEstimates(strategies.MoTEF):
     def round(self, nodes, mix):
         super().round(nodes, mix)
@@ -122,7 +130,7 @@ class ReadsMessage(strategies.CHOCO):
         nodes.X -= 0.1 * message.rows
 
 
-@pytest.mark.parametrize("subclass", [ResetsEstimates, SendsExactEstimates, ReadsMessage])
+@pytest.mark.parametrize("subclass", [ResetsEstimates, ReplacesInit, SendsExactEstimates, ReadsMessage])
 def test_own_round_with_error_feedback_agrees_with_float64(subclass):
     rows = {}
     for dtype in ("float32", "float64"):
