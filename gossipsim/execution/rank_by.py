@@ -49,7 +49,10 @@ def explain_new_ranking(plan: Plan, key: str, directory: Path) -> list[str]:
     tuning_runs = [replace(run, stage=None) for run in stored.runs if run.stage != "final"]
     rank_by = infer_rank_by(stored.cells, plan.targets)
     again = replace(stored, runs=tuning_runs, targets=plan.targets, rank_by=rank_by)
-    earlier = {(each.task, each.model, each.cell, each.optimizer): each.chosen for each in stored.selections}
+    earlier = {
+        (selection.task, selection.model, selection.cell, selection.optimizer): selection.chosen
+        for selection in stored.selections
+    }
     changes = []
     for selection in again.selections:
         before = earlier[selection.task, selection.model, selection.cell, selection.optimizer]

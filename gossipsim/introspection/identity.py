@@ -311,15 +311,15 @@ def _drop_graph_caches(cls: type, state: object) -> object:
     """
     if not isinstance(state, dict):
         return state
-    kept = {}
+    attributes = {}
     for name, attribute in state.items():
         member = inspect.getattr_static(cls, name, None)
         is_view = isinstance(member, cached_property) and member.func.__module__.startswith("networkx.")
         if not is_view:
-            kept[name] = attribute
-    if kept.get("__networkx_cache__"):  # results of algorithms
-        kept["__networkx_cache__"] = {}
-    return kept
+            attributes[name] = attribute
+    if attributes.get("__networkx_cache__"):  # results of algorithms
+        attributes["__networkx_cache__"] = {}
+    return attributes
 
 
 def _is_torch_subclass(cls: type, module: str, name: str) -> bool:

@@ -568,14 +568,14 @@ class Results:
         counts = ", ".join(f"{count} {status}" for status, count in states.items())
         title = self.name if self.sources else self.directory
         is_terminal = sys.stdout is not None and sys.stdout.isatty()
-        shown = shorten_labels(self) if is_terminal else self
-        head, *rows = shown._tabulate(plain_names=True)
+        labeled_results = shorten_labels(self) if is_terminal else self
+        head, *rows = labeled_results._tabulate(plain_names=True)
         columns = [
             Column(name, texts, is_label=name in (*LABELS, "tuned"))
             for name, *texts in zip_longest(head, *rows, fillvalue="")
         ]
         if is_terminal:
-            return shown._fit_to_terminal(f"{title}: {counts}", columns[: len(head)])
+            return labeled_results._fit_to_terminal(f"{title}: {counts}", columns[: len(head)])
         return "\n".join(filter(None, [f"{title}: {counts}", fit_table(columns).plain, *self._list_notes()]))
 
     def _fit_to_terminal(self, title: str, columns: list[Column]) -> str:

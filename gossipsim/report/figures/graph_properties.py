@@ -121,8 +121,8 @@ def _draw_over_property(panels: Mapping[str, Axes], cells: Sequence[Cell], facet
     peers, indices = facets.styles.add_styled_peers(cells)
     selected = {id(peers[index]): cell for index, cell in zip(indices, cells, strict=True)}
     for index, members in enumerate(_group_lines(peers, facets).values()):
-        shown = [selected[id(peer)] for peer in members if id(peer) in selected]
-        for title, line in group_by(shown, facets.get_title).items():
+        selected_cells = [selected[id(peer)] for peer in members if id(peer) in selected]
+        for title, line in group_by(selected_cells, facets.get_title).items():
             means = sorted(tuple(seeds[id(cell)].mean(axis=0)) for cell in line if seeds[id(cell)].size)
             color = _find_shared_color(members, facets.styles)
             panels[title].plot(*zip(*means, strict=True), color=color, linestyle=_pick_dash(index), lw=scale_line(0.8))

@@ -93,7 +93,9 @@ def overlay_chart(
     # An entry such as "best for its cost" explains both charts.
     explained = [(label, _read_look(handle)) for handle, label in entries]
     curves = chart.handles if chart.has_curves and chart.facets.styles.metric_index else []
-    handles = [each for each in handles if each in curves or (each.get_label(), _read_look(each)) not in explained]
+    handles = [
+        handle for handle in handles if handle in curves or (handle.get_label(), _read_look(handle)) not in explained
+    ]
     names = [str(handle.get_label()) for handle in handles]
     is_further_metric = chart.facets.styles.metric_index > 0 or earlier_metric not in ("", _read_metric(axes))
     origin = metric_label if is_further_metric else experiment

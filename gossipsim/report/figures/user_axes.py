@@ -114,8 +114,8 @@ def plot(results: Results, metric: str | None = None, x: str = "epoch", ax: Any 
     earlier_lines = 0
     if ax is not None:
         earlier_lines = len(ax.lines)
-        shown = select_shown(results, candidates=request.candidates)
-        request = replace(request, overlay=_plan_overlay(shown, request, ax))
+        shown_results = select_shown(results, candidates=request.candidates)
+        request = replace(request, overlay=_plan_overlay(shown_results, request, ax))
     with use_user_sizes():
         if metric is None:
             chart = _chart_report_figure(results, request)
