@@ -20,7 +20,11 @@ MAX_TRIAL_SAMPLES = 32
 
 def list_buffer_slots(model: nn.Module) -> set[str]:
     """The names of all registered buffers, even if they are None."""
-    return {f"{path}.{name}".lstrip(".") for path, module in model.named_modules() for name in get_buffer_slots(module)}
+    names = set()
+    for path, module in model.named_modules():
+        for name in get_buffer_slots(module).keys():  # noqa: SIM118  TorchScript's mapping is not iterable
+            names.add(f"{path}.{name}".lstrip("."))
+    return names
 
 
 def list_caches(model: nn.Module) -> set[str]:

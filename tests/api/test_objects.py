@@ -358,6 +358,14 @@ def test_torchscript_model_equals_the_plain_loop(convert):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*torch.jit", "ignore:.*cannot be identified")
+def test_torchscript_layer_with_buffers_has_the_recorded_loss():
+    model = torch.nn.Sequential(script(torch.nn.BatchNorm1d(X.shape[1])), net())
+    run = train(model, (X, Y), test=(X, Y), nodes=2, batch_size=None)
+    assert run.last["test_loss"] == pytest.approx(cross_entropy(run.model().eval(), (X, Y)).item())
+
+
+@pytest.mark.slow
 def test_data_can_come_from_a_function_or_a_partial():
     model = net()
     run = train(model, lambda: (X, Y), test=partial(torch.utils.data.TensorDataset, X, Y), batch_size=None)
