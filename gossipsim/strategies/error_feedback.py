@@ -6,8 +6,8 @@ import torch
 
 from gossipsim.compression import Compressor
 from gossipsim.mixing import Mix
-from gossipsim.mixing.disagreement import mix_and_add_disagreements
 from gossipsim.mixing.messages import Compressed
+from gossipsim.mixing.summed_disagreement import mix_and_add_disagreements
 from gossipsim.nodes import Nodes
 from gossipsim.spec.formulas import ByRound, eval_fraction
 from gossipsim.spec.ranges import Formula, Fraction

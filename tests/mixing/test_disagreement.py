@@ -8,7 +8,8 @@ import torch
 
 from gossipsim.mixing import Compressed, Mix
 from gossipsim.mixing.conservation import MeanMoved
-from gossipsim.mixing.disagreement import Disagreement, mix_and_add_disagreements
+from gossipsim.mixing.disagreement import Disagreement
+from gossipsim.mixing.summed_disagreement import mix_and_add_disagreements
 from gossipsim.native.row_sums import differences
 from gossipsim.network import Byzantine, Links, Network, SignFlip
 from gossipsim.world import World, columns
