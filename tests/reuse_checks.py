@@ -7,6 +7,7 @@ the files of `TESTS_WITH_CHECKS`. Fixtures of a module and new interpreters alwa
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 
 import pytest
 
@@ -39,6 +40,13 @@ def _no_reuse_checks(request: pytest.FixtureRequest) -> Iterator[None]:
     if request.node.get_closest_marker("reuse_checks") or request.node.nodeid.startswith(TESTS_WITH_CHECKS):
         yield
         return
+    with without_reuse_checks():
+        yield
+
+
+@contextmanager
+def without_reuse_checks() -> Iterator[None]:
+    """A context for runs that are neither reused nor resumed."""
     with pytest.MonkeyPatch.context() as patch:  # a test may undo its own `monkeypatch`
         patch.setattr("gossipsim.execution.evidence.take_fingerprints", lambda plan, known: {})
         patch.setattr("gossipsim.execution.replay.Replays.remove_incomplete_states", lambda self, trained: None)

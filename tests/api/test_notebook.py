@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -104,9 +103,9 @@ def test_notebook_script_and_torchrun_have_the_same_results(tmp_path: Path, monk
     shown = execute(nbformat.v4.new_notebook(cells=cells), places["notebook"], monkeypatch)
     assert any(data.get("text/html", "").startswith('<progress value="1.000"') for data in shown)
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc_per_node=4"]
-    for name, launcher, run in (("script", [], subprocess.run), ("torchrun", torchrun, warm.run)):
+    for name, launcher in (("script", []), ("torchrun", torchrun)):
         command = [sys.executable, *launcher, "train.py"]
-        run(command, cwd=places[name], check=True, timeout=300, env=os.environ | {"MPLBACKEND": "agg"})
+        warm.run(command, cwd=places[name], check=True, timeout=300, env=os.environ | {"MPLBACKEND": "agg"})
     records = [pd.read_csv(path) for path in sorted(tmp_path.glob("*/records_*.csv"))]
     assert len(records) == 6
     assert len(records[0]) == 2 * 2 * 3, "strategies x seeds x evaluations"

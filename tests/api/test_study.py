@@ -14,6 +14,7 @@ import gossipsim as gs
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.optim.constraints import L1, L2
 from tests.api.small import net
+from tests.reuse_checks import without_reuse_checks
 
 X = torch.randn(120, 5, generator=torch.Generator().manual_seed(0))
 train = partial(gs.train, net, (X, X[:, :3].argmax(1)), val=0.2, test=0.2, nodes=4, epochs=3, engine="loop", name="t")
@@ -34,6 +35,7 @@ def run_study(name):
     )
 
 
+@without_reuse_checks()
 def follow_protocol(optimizer, rates, strategy):
     """The rates tried, the best one, and the hashes of its final runs, from one call per run."""
 

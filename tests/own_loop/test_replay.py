@@ -101,11 +101,12 @@ def test_changed_script_names_the_first_step_that_differs(traced: Path, change: 
 
 
 def test_breakpoint_stops_in_the_script(traced: Path) -> None:
-    """A new interpreter, because pytest has replaced the debugger of this one."""
-    command = [sys.executable, "-m", "gossipsim", "replay", "trace", "job.py", "--settings", '{"max_age": 4}']
+    """pdb is reloaded, because pytest has replaced its `set_trace`."""
+    program = "import importlib, pdb, runpy; importlib.reload(pdb); runpy.run_module('gossipsim', run_name='__main__')"
+    command = [sys.executable, "-c", program, "replay", "trace", "job.py", "--settings", '{"max_age": 4}']
     command += ["--at-step-4", "breakpoint()"]
     typed = "p ('seen', rank, gossip.step)\ncontinue\n"
-    replay = subprocess.run(command, cwd=traced, input=typed, capture_output=True, text=True, timeout=120, check=True)
+    replay = warm.run(command, cwd=traced, input=typed, capture_output=True, text=True, timeout=120, check=True)
     assert "('seen', 1, 3)" in replay.stdout
     assert "the replay is identical" in replay.stdout
 

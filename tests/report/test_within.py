@@ -256,14 +256,22 @@ def rank_first_cells(directories):
     return [cells.index(cell) for cell in ranked], results
 
 
+@pytest.fixture(scope="module")
+def without_baseline(skewed):
+    """The order of the three cells, and the key of the best run."""
+    _, directories = skewed
+    order, results = rank_first_cells(directories)
+    return order, results.best().key
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("baseline", BASELINES)
-def test_adding_a_baseline_never_reorders_the_other_cells(skewed, baseline):
+def test_adding_a_baseline_never_reorders_the_other_cells(skewed, without_baseline, baseline):
     train, directories = skewed
     added = train(f"added {baseline}", **BASELINES[baseline])
     assert added.runs[0].status in ("complete", "diverged")
-    before, alone = rank_first_cells(directories)
+    before, best_key = without_baseline
     after, joined = rank_first_cells([*directories, added.directory])
     assert len(before) == 3
     assert after == before
-    assert joined.best().key in (alone.best().key, added.runs[0].key)
+    assert joined.best().key in (best_key, added.runs[0].key)
