@@ -17,10 +17,12 @@ import multiprocessing
 import os
 import signal
 import threading
+import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, BrokenExecutor, Future, ProcessPoolExecutor, wait
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -230,8 +232,17 @@ class ReadAhead:
             with allow_children(), block_scheduler_signals(), self._handover.start_workers():
                 answer = self._pool.submit(function, *arguments)
             self._workers |= set(multiprocessing.active_children()) - others
+            for worker in self._workers:
+                # If one dies, the pool terminates the others, and waits for them. But they ignore SIGTERM.
+                worker.terminate = partial(_kill_worker, weakref.ref(worker))
         self._pending = {answer, *(other for other in self._pending if not other.done())}
         return answer
+
+
+def _kill_worker(reference: weakref.ref[Any]) -> None:
+    """The reference is weak, since a cycle would keep the worker's pipes open."""
+    if (worker := reference()) is not None:
+        worker.kill()
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 import json
 import multiprocessing
+import multiprocessing.connection
 import os
 import signal
 import subprocess
@@ -122,6 +123,25 @@ def test_a_collator_with_its_own_generator_keeps_its_order():
 def test_the_failure_of_a_worker_reaches_the_user(event, message):
     with pytest.raises(Exception, match=message):
         gs.train(net, DataLoader(Samples(in_worker=event), 5, num_workers=2), nodes=2, epochs=1, on_error="raise")
+
+
+class KillsOneWorker:
+    def __init__(self):
+        self.earlier = {child.pid for child in multiprocessing.active_children()}
+
+    def on_step(self, run):
+        victim, survivor = (child for child in multiprocessing.active_children() if child.pid not in self.earlier)
+        victim.kill()
+        has_ended = multiprocessing.connection.wait([survivor.sentinel], 20)
+        survivor.kill()
+        raise RuntimeError(f"the other worker has ended: {bool(has_ended)}")
+
+
+def test_death_of_a_worker_ends_the_others():
+    """From Python 3.12, the pool waits for them while it holds the lock that the next order needs."""
+    loader = DataLoader(Samples(), 5, num_workers=2)
+    with pytest.raises(RuntimeError, match="has ended: True"):
+        gs.train(net, loader, nodes=2, epochs=1, callbacks=[KillsOneWorker()], on_error="raise")
 
 
 def set_start_methods(monkeypatch, default, chosen=None):
