@@ -121,6 +121,8 @@ def test_question_names_what_decides():
     assert read_question(results, "train_loss").startswith("Ranked by train_loss (set by --metric);")
     drawn = replace(results, figures=[Figure(name="f", metric="distance", over="step")])
     assert read_question(drawn).startswith("Ranked by distance (set by figures), tables by test_accuracy;")
+    drawn = replace(results, figures=[Figure(name="f", metric="test_accuracy", over="step")])
+    assert read_question(drawn).startswith("Ranked by test_accuracy;")
     tuned = rank(STEPS, tune(1, 0.9), tune(2, 0.5))
     assert f"tuned by {STEPS}." in read_question(tuned)
     selected = replace(tuned, selection={"metric": "train_loss"})

@@ -30,7 +30,11 @@ def describe_question(
     else:
         clauses.insert(0, f"Scored by `{opening.metric if opening.figure else lead.rank_by or lead.metric}`")
     advice = "Set `rank_by` to choose the metric"
-    if requested == lead.metric or opening.figure or (results.selections and results.selection.get("metric")):
+    if (
+        requested == lead.metric
+        or _is_set_by_figure(lead, opening)
+        or (results.selections and results.selection.get("metric"))
+    ):
         advice += " wherever no other setting names one"
     if error := _find_unused_error(cells, lead, opening):
         advice += f', as in `rank_by="{error}"`'
@@ -46,12 +50,17 @@ def describe_question(
     return _mark_code(text)
 
 
+def _is_set_by_figure(lead: Lead, opening: Opening) -> bool:
+    """Whether a configured figure has chosen the metric, and not `rank_by`."""
+    return opening.figure is not None and opening.metric != lead.rank_by
+
+
 def _describe_ranking(cells: Sequence[Cell], lead: Lead, opening: Opening, requested: str | None) -> str:
     metric = opening.metric
     text = f"Ranked by `{metric}`" if get_contest_mode(opening.cells, metric) else f"Showing `{metric}`"
     if requested == metric:
         text += " (set by `--metric`)"
-    elif opening.figure:
+    elif _is_set_by_figure(lead, opening):
         text += " (set by `figures`)"
     elif lead.rank_by not in (None, metric):
         text += f" instead of `{lead.rank_by}`"
