@@ -46,7 +46,7 @@ def name_by_digest(value: Any) -> Any:
     if isinstance(path := value.get("class"), PartPath):
         given = finalize_spec(to_json({"class": path, "params": path.params}, (), []))
         if strip_names(given["params"]) == strip_names(value["params"]):  # an override or a grid may have changed them
-            return {**value, **path.by_digest}
+            return {**value, **_use_earlier_paths(path.by_digest, 0)}  # these versions hashed a graph's caches
     return {key: name_by_digest(item) for key, item in value.items()}
 
 
@@ -74,7 +74,7 @@ def list_digest_forms(run: RunSpec) -> tuple[RunSpec, ...]:
             earlier = [_rename_parts(run, partial(_use_earlier_paths, version=version)) for version in EARLIER_VERSIONS]
         by_digest = None
         if any(isinstance(path, PartPath) for path in paths):
-            by_digest = _rename_parts(earlier[-1] or run, name_by_digest)
+            by_digest = _rename_parts(run, lambda spec: _use_earlier_paths(name_by_digest(spec), -1))
         _digest_forms[run] = *earlier, by_digest or earlier[-1]
     return tuple(form or run for form in _digest_forms[run])
 

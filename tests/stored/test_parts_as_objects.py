@@ -130,6 +130,7 @@ def train(model=gs.models.LogisticRegression, data=gs.tasks.LogisticTask, **argu
 def train_by_digest(*arguments, **keywords):
     """Stores runs as the versions did that could not write these parts with their params."""
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("gossipsim.introspection.identity._drop_graph_caches", lambda cls, state: state)
         patch.setattr(given, "_convert_arguments", lambda *_: None)
         return train(*arguments, **keywords)
 
