@@ -72,7 +72,7 @@ class StepClock:
         is_within_round: Whether a round has begun and not ended. It stays true if the run ends within a round.
         has_applied: Whether the optimizers have stepped since this clock was created.
         closing_steps: The steps after which a round is expected to end with a gradient, or None.
-        strategy_name: The strategy's name, for messages.
+        strategy_name: The class name of the run's strategy.
         warning: A warning that the steps of the first rounds may be miscounted, or None.
         between_steps: Hook that runs when the strategy starts the next step. The trainer writes its records in it.
         begin_closing: Hook that replaces `between_steps` before CLOSING. It returns a function that undoes all changes

@@ -39,7 +39,7 @@ from gossipsim.compression import Compressor
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
-from gossipsim.strategies.error_feedback import NEEDS, ErrorFeedback, Gamma
+from gossipsim.strategies.error_feedback import NEEDS, ErrorFeedback, Gamma, is_wrapped
 from gossipsim.strategies.local_steps import Steps, steps_of
 from gossipsim.strategies.strategy import Claims
 
@@ -70,9 +70,11 @@ class CHOCO:
         )
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        self._gossip.init(nodes, "CHOCO", has_own_round=type(self).round is not CHOCO.round)
+        has_own_round = type(self).round is not CHOCO.round or is_wrapped(self, nodes)
+        self._gossip.init(nodes, "CHOCO", has_own_round=has_own_round)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         nodes.repeat(nodes.descend, steps_of(self.local_steps, mix.round))
-        self._gossip.send(nodes, mix, {"": self._gossip.encode(nodes, nodes.X)})
-        self._gossip.pull(nodes, mix, nodes.X)
+        with self._gossip.within_built_in_round(nodes, ""):
+            self._gossip.send(nodes, mix, {"": self._gossip.encode(nodes, nodes.X)})
+            self._gossip.pull(nodes, mix, nodes.X)

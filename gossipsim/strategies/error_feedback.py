@@ -1,6 +1,7 @@
 """Gossip on estimates Xhat that follow the rows through compressed differences, for CHOCO and MoTEF."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 
 import torch
 
@@ -29,7 +30,7 @@ class ErrorFeedback:
 
     The two are rounded separately, so their difference does not sum to zero over the nodes. Below float64, that would
     move the mean in every round. The rows "known_disagreement" then hold Xhat - W Xhat in float64, and "around" is
-    only kept for subclasses. If one of them writes to "known" or "around", the sum starts again from these rows.
+    only kept for subclasses and wrappers. If they write to "known" or "around", the sum starts again from these rows.
     """
 
     _has_own_round = True  # a subclass with its own `init` may never call ours
@@ -56,6 +57,22 @@ class ErrorFeedback:
                 f"{method} would diverge; set unbiased to {spell_value(False)}, or send more entries"
             )
         self._default = default_gamma(delta)
+
+    @contextmanager
+    def within_built_in_round(self, nodes: Nodes, *prefixes: str) -> Iterator[None]:
+        """Follows the user's writes once, instead of in every call of the block. Their round cannot write within it."""
+        if not (self._has_own_round and _needs_wider_sum(nodes)):
+            yield
+            return
+        for prefix in prefixes:
+            self._follow_writes(nodes, prefix)
+        self._has_own_round = False
+        try:
+            yield
+        finally:
+            self._has_own_round = True
+            for prefix in prefixes:
+                self._note_estimates(nodes, prefix)
 
     def encode(self, nodes: Nodes, X: torch.Tensor, prefix: str = "") -> Compressed:
         """Xhat += Q(X - Xhat) at the nodes. Returns the message for their neighbors."""
@@ -111,7 +128,13 @@ class ErrorFeedback:
             current = known[:, columns] - around[:, columns]
             distances += current.sub_(noted[:, columns]).abs_().sum(dim=1)
         changed = distances != 0
-        _provide_disagreement(nodes, prefix)[changed] = known[changed].double() - around[changed]
+        if changed.any():
+            _provide_disagreement(nodes, prefix)[changed] = known[changed].double() - around[changed]
+
+
+def is_wrapped(strategy: object, nodes: Nodes) -> bool:
+    """Whether the run has another strategy, which calls this one from its own round."""
+    return nodes.step_clock.strategy_name != type(strategy).__name__
 
 
 def _needs_wider_sum(nodes: Nodes) -> bool:

@@ -20,7 +20,7 @@ from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Momentum
-from gossipsim.strategies.error_feedback import NEEDS, ErrorFeedback, Gamma
+from gossipsim.strategies.error_feedback import NEEDS, ErrorFeedback, Gamma, is_wrapped
 from gossipsim.strategies.strategy import Claims
 
 
@@ -57,7 +57,8 @@ class MoTEF:
         return M, M
 
     def init(self, nodes: Nodes, mix: Mix) -> None:
-        self._gossip.init(nodes, "MoTEF", has_own_round=type(self).round is not MoTEF.round)
+        has_own_round = type(self).round is not MoTEF.round or is_wrapped(self, nodes)
+        self._gossip.init(nodes, "MoTEF", has_own_round=has_own_round)
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         V, M = nodes.rows("V"), nodes.rows("M")
@@ -66,10 +67,11 @@ class MoTEF:
         M[:] = (self._average if mix.round else self._start)(M, G)[0]
         V += M
         messages = {}
-        if mix.round > 0:
-            self._gossip.pull(nodes, mix, V, "V ")
-            messages["V "] = self._gossip.encode(nodes, V, "V ")
-        self._gossip.pull(nodes, mix, nodes.X)
-        nodes.apply(V)
-        messages[""] = self._gossip.encode(nodes, nodes.X)
-        self._gossip.send(nodes, mix, messages)
+        with self._gossip.within_built_in_round(nodes, "V ", ""):
+            if mix.round > 0:
+                self._gossip.pull(nodes, mix, V, "V ")
+                messages["V "] = self._gossip.encode(nodes, V, "V ")
+            self._gossip.pull(nodes, mix, nodes.X)
+            nodes.apply(V)
+            messages[""] = self._gossip.encode(nodes, nodes.X)
+            self._gossip.send(nodes, mix, messages)

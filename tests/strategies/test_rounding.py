@@ -130,11 +130,35 @@ class ReadsMessage(strategies.CHOCO):
         nodes.X -= 0.1 * message.rows
 
 
-@pytest.mark.parametrize("subclass", [ResetsEstimates, ReplacesInit, SendsExactEstimates, ReadsMessage])
-def test_own_round_with_error_feedback_agrees_with_float64(subclass):
+class WrapsCHOCO:
+    method = strategies.CHOCO
+
+    def __init__(self, compressor):
+        self.inner = self.method(compressor)
+        self.claims = self.inner.claims
+
+    def init(self, nodes, mix):
+        self.inner.init(nodes, mix)
+        self.estimates = nodes.rows("known"), nodes.rows("around")
+
+    def round(self, nodes, mix):
+        self.inner.round(nodes, mix)
+        if mix.round == 2:
+            for rows in self.estimates:
+                rows.zero_()
+
+
+class WrapsMoTEF(WrapsCHOCO):
+    method = strategies.MoTEF
+
+
+@pytest.mark.parametrize(
+    "method", [ResetsEstimates, ReplacesInit, SendsExactEstimates, ReadsMessage, WrapsCHOCO, WrapsMoTEF]
+)
+def test_own_round_with_error_feedback_agrees_with_float64(method):
     rows = {}
     for dtype in ("float32", "float64"):
-        *_, (nodes, _) = states(build_parts(dtype, "networkx.cycle_graph", 0.3), 6, strategy=subclass(TopK(0.5)))
+        *_, (nodes, _) = states(build_parts(dtype, "networkx.cycle_graph", 0.3), 6, strategy=method(TopK(0.5)))
         rows[dtype] = nodes.X.numpy()
     assert rows["float32"] == pytest.approx(rows["float64"], abs=8 * LAST_DIGIT)
 
@@ -144,6 +168,7 @@ def test_own_round_that_leaves_the_estimates_alone_has_the_built_in_bits():
     *_, (nodes, _) = states(parts, 3, strategy=ResetsEstimates(TopK(0.5)))
     *_, (expected, _) = states(parts, 3, strategy=strategies.CHOCO(TopK(0.5)))
     assert torch.equal(nodes.rows("known_disagreement"), expected.rows("known_disagreement"))
+    assert not expected.has_rows("noted_disagreement")
 
 
 @pytest.mark.parametrize(("name", "momentum", "share"), [("DecentLaM", "M", 1), ("QGDSGDm", "M^", 0.1)])
