@@ -96,8 +96,34 @@ def test_panels_follow_within(within):
     assert choose_facets(cells, Styles.from_cells(cells), Composition.from_cells(cells)).paths == tuple(within)
 
 
-def test_another_experiment_on_the_same_axes_shows_its_parameters():
-    axes = study(frank_wolfe(lr=1)).plot("val_loss")
-    study(frank_wolfe()).plot("val_loss", ax=axes)
+FAST = f"{SFW}(lr=1, constraint=L2(radius=10))"
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [
+        ([frank_wolfe(lr=1)], [frank_wolfe()], [FAST, FULL]),
+        ([frank_wolfe(lr=1)], [frank_wolfe(name="tuned")], [FAST, "tuned"]),
+        ([frank_wolfe(), {"class": "SGD", "name": f"{SFW} off"}], ["SGD"], [FULL, f"{SFW} off", "SGD"]),
+        (
+            [frank_wolfe(), frank_wolfe(radius=20)],
+            ["SGD"],
+            [FULL, FULL.replace("10", "20"), "SGD"],
+        ),
+        ([frank_wolfe()], [frank_wolfe()], [SFW, f"{SFW} (second)"]),
+    ],
+)
+def test_two_experiments_on_the_same_axes_show_the_parameters_of_both(first, second, expected):
+    axes = study(*first).plot("val_loss")
+    replace(study(*second), name="second").plot("val_loss", ax=axes)
     plt.close(axes.figure)
-    assert ["".join(text.get_text().split()) for text in axes.get_legend().texts] == [SFW, FULL.replace(" ", "")]
+    names = ["".join(text.get_text().split()) for text in axes.get_legend().texts]
+    assert names == [name.replace(" ", "") for name in expected]
+    assert axes.get_legend_handles_labels()[1] == [text.get_text() for text in axes.get_legend().texts]
+
+
+def test_dots_of_two_experiments_share_the_place_of_their_common_method():
+    axes = study(frank_wolfe(), "SGD").plot("val_loss", x="optimizer")
+    study(frank_wolfe(), frank_wolfe(lr=1)).plot("val_loss", x="optimizer", ax=axes)
+    plt.close(axes.figure)
+    assert axes.xaxis.get_major_formatter().places == [FULL, "SGD", FAST]

@@ -1,5 +1,6 @@
 """Adds a chart to the user's axes. Their earlier content stays in view and in the legend."""
 
+import re
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 from weakref import WeakKeyDictionary
@@ -14,6 +15,7 @@ from gossipsim.config.models import Axis as AxisConfig
 from gossipsim.report.figures.axes import ZeroEdgeFormatter, apply_axis_config, get_plain_label
 from gossipsim.report.figures.chart import Chart
 from gossipsim.report.figures.dots import PlaceFormatter
+from gossipsim.report.figures.names import fit_names
 from gossipsim.report.scales import add_margin
 from gossipsim.results.metrics import AVERAGED_MODEL
 
@@ -50,15 +52,44 @@ def find_sources(axes: Axes, experiment: Hashable) -> dict[Line2D, LineSource]:
     return {line: _SOURCES[line] for line in axes.lines if line in _SOURCES and _SOURCES[line].experiment == experiment}
 
 
-def has_label_clash(axes: Axes, full_labels: Mapping[tuple[str, str], str]) -> bool:
-    """Whether a short label already stands for other parameters on the axes. Lines do not name tasks or models."""
-    sources = [_SOURCES[line] for line in axes.lines if line in _SOURCES]
-    for (path, short), full in full_labels.items():
-        if path in ("task", "model"):
-            continue
-        if any(source.full_labels.get((path, short), full) != full for source in sources):
-            return True
-    return False
+def has_other_short_labels(axes: Axes, full_labels: Mapping[tuple[str, str], str]) -> bool:
+    """Whether the lines on the axes were shortened in another way. Short labels would then hide a difference."""
+    return any(_SOURCES[line].full_labels != full_labels for line in axes.lines if line in _SOURCES)
+
+
+def restore_full_labels(axes: Axes) -> None:
+    """Replaces the short labels of the earlier lines, also in the legend and at the places of dots."""
+    lines = [line for line in axes.lines if line in _SOURCES]
+    full_by_short: dict[str, str] = {}
+    for line in lines:
+        source = _SOURCES[line]
+        full_by_short |= {short: full for (_, short), full in source.full_labels.items()}
+        _SOURCES[line] = source._replace(full_labels={})
+
+    formatter = axes.xaxis.get_major_formatter()
+    if isinstance(formatter, PlaceFormatter):
+        formatter.places = [full_by_short.get(place, place) for place in formatter.places]
+
+    legend = axes.get_legend()
+    entries = legend.texts if legend else []
+    names = [str(line.get_label()) for line in lines] + [entry.get_text() for entry in entries]
+    users_names = {line.get_label() for line in axes.lines if line not in _SOURCES}
+    expanded = {name: _expand_labels(name, full_by_short) for name in names if name not in users_names}
+    fitted = fit_names(expanded.values())
+    new_names = {name: fitted[full] for name, full in expanded.items() if full != name}
+    for line in lines:
+        line.set_label(new_names.get(str(line.get_label()), line.get_label()))
+    for entry in entries:
+        entry.set_text(new_names.get(entry.get_text(), entry.get_text()))
+
+
+def _expand_labels(name: str, full_by_short: Mapping[str, str]) -> str:
+    """Replaces only whole parts of a name, so "SGD" changes neither "ProximalSGD" nor "SGD tuned"."""
+    for short, full in full_by_short.items():
+        wrapped = r"\s?".join(map(re.escape, short.replace(" ", "")))  # a legend may break the line anywhere
+        if match := re.search(rf"(?:^|(?<=,\s)){wrapped}(?=$|,|\s[(#])", name):
+            name = name[: match.start()] + full + name[match.end() :]
+    return name
 
 
 def list_colors(axes: Axes) -> frozenset[str]:

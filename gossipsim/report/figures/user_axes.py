@@ -23,7 +23,14 @@ from gossipsim.report.figures.final_values import chart_final_values
 from gossipsim.report.figures.frontier import chart_costs, chart_trade_off, select_priced_cells
 from gossipsim.report.figures.graph_properties import chart_property, chart_spectral_gap, select_drawable_cells
 from gossipsim.report.figures.opening import chart_opening
-from gossipsim.report.figures.overlay import LineSource, find_sources, has_label_clash, list_colors, record_source
+from gossipsim.report.figures.overlay import (
+    LineSource,
+    find_sources,
+    has_other_short_labels,
+    list_colors,
+    record_source,
+    restore_full_labels,
+)
 from gossipsim.report.figures.settings import is_customized
 from gossipsim.report.figures.user_frame import show_chart, use_user_sizes
 from gossipsim.report.metrics import list_step_metrics
@@ -109,10 +116,12 @@ def plot(results: Results, metric: str | None = None, x: str = "epoch", ax: Any 
         raise ValueError("panels need a figure of their own; give either panels or ax")
     if not _needs_full_labels(results, request):
         shortened = shorten_labels(results)
-        if ax is None or not has_label_clash(ax, _get_full_labels(shortened)):
+        if ax is None or not has_other_short_labels(ax, _get_full_labels(shortened)):
             results = shortened
     earlier_lines = 0
     if ax is not None:
+        if has_other_short_labels(ax, _get_full_labels(results)):
+            restore_full_labels(ax)
         earlier_lines = len(ax.lines)
         shown_results = select_shown(results, candidates=request.candidates)
         request = replace(request, overlay=_plan_overlay(shown_results, request, ax))
@@ -133,7 +142,11 @@ def plot(results: Results, metric: str | None = None, x: str = "epoch", ax: Any 
 
 
 def _get_full_labels(results: Results) -> Mapping[tuple[str, str], str]:
-    return results.runs[0].full_labels if results.runs else {}
+    """The full labels by setting and short label. Lines do not name tasks or models."""
+    if not results.runs:
+        return {}
+    full_labels = results.runs[0].full_labels
+    return {(path, short): full for (path, short), full in full_labels.items() if path not in ("task", "model")}
 
 
 def _needs_full_labels(results: Results, request: _Request) -> bool:
