@@ -199,6 +199,31 @@ def test_further_metric_has_its_own_entries_beside_dashes_and_dots() -> None:
         assert len(read_entries(axes)) == entries
 
 
+def test_seeds_with_two_metrics_keep_a_color_per_seed() -> None:
+    cell = build_study().where(strategy="DGD", nodes=4)
+    axes = Figure().subplots()
+    for seed in (0, 1):
+        for metric in (METRIC, "val_accuracy"):
+            cell.where(seed=seed).plot(metric, ax=axes)
+    first, first_again, second, second_again = read_entries(axes).values()
+    assert first == first_again != second == second_again
+
+
+def test_further_metric_gets_other_colors_if_graphs_use_up_the_patterns() -> None:
+    runs = []
+    for optimizer in ("SGD", "Muon"):
+        for graph in ("ring", "torus", "exponential", "complete", "star"):
+            swept = {"network.topology": {"class": "a.B", "name": graph}}
+            records = [{"val_loss": 2, "test_loss": 3}, {"val_loss": 1, "test_loss": 2}]
+            runs.append(make_run(*records, optimizer=optimizer, cell=f"topology={graph}", swept=swept))
+    study = make_results(*runs, swept=["network.topology"])
+    axes = Figure().subplots()
+    for metric in ("val_loss", "test_loss"):
+        study.plot(metric, ax=axes)
+    lines = axes.get_legend_handles_labels()[0]
+    assert len({(line.get_color(), str(line._unscaled_dash_pattern)) for line in lines}) == 20
+
+
 def test_selections_over_a_graph_property_name_their_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     runs = []
     for optimizer in ("SGD", "Muon"):

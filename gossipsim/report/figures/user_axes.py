@@ -185,16 +185,32 @@ def _plan_overlay(results: Results, request: _Request, axes: Axes) -> _Overlay:
         is_panel = source.is_panel and Styles.from_results(results).has_several_methods
     else:
         is_panel = first.is_panel and first.cells == source.cells
+    metrics = list(dict.fromkeys([*(other.metric for other in earlier.values()), metric]))
+    looks = _list_looks_by_metric(results, metrics)
     shared_colors = set()
+    clashing_colors = set()
     for line, other in earlier.items():
         if other.metric == metric:
             needs_other_color = not other.cells.isdisjoint(source.cells)  # as in a loop over seeds
-        else:
-            needs_other_color = is_final  # dots have no pattern that could show their metric
-        if other.is_panel == is_panel and not needs_other_color:
+        else:  # dots have no pattern that could show their metric, and graphs can use up the patterns
+            needs_other_color = is_final or not looks[metric].isdisjoint(looks[other.metric])
+        if needs_other_color:
+            clashing_colors.add(to_hex(line.get_color()))
+        elif other.is_panel == is_panel:
             shared_colors.add(to_hex(line.get_color()))
-    metrics = list(dict.fromkeys([*(other.metric for other in earlier.values()), metric]))
-    return _Overlay(source._replace(is_panel=is_panel), list_colors(axes) - shared_colors, metrics.index(metric))
+    taken_colors = list_colors(axes) - (shared_colors - clashing_colors)
+    return _Overlay(source._replace(is_panel=is_panel), taken_colors, metrics.index(metric))
+
+
+def _list_looks_by_metric(results: Results, metrics: Sequence[str | None]) -> dict[str | None, set[tuple[str, Any]]]:
+    """The colors and patterns of the whole experiment's lines, if these metrics are drawn one after the other."""
+    whole = _find_whole_experiment(results)
+    styles = Styles.from_cells(whole)
+    looks = {}
+    for index, metric in enumerate(metrics):
+        of_metric = replace(styles, metric_index=index)
+        looks[metric] = {(look.color, look.dash) for look in map(of_metric.of, whole)}
+    return looks
 
 
 def _choose_looks(results: Results, request: _Request) -> tuple[Styles, Composition]:
