@@ -11,12 +11,14 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossipsim.builder.probe import depends_on_length, probe
+from gossipsim.compat.keys import list_digest_forms
 from gossipsim.compat.revisions import LENGTH_PARAMS
 from gossipsim.config import Plan, RunSpec
 from gossipsim.config.runs import hash_json
@@ -125,18 +127,30 @@ def find_shorter_elsewhere(
     """
     if not experiments:
         return {}
-    stored = evidence.examine(plan, list(_read_other_lengths(runs, experiments, fresh)))
+    all_forms = list(dict.fromkeys(form for run in runs for form in (run, *list_digest_forms(run))))
+    stored = list(_read_other_lengths(all_forms, experiments, fresh))
+    stored_trajectories = {trajectory(other.deciding, schedule=True) for other in stored}
+    forms = {run: _choose_form(run, stored_trajectories) for run in runs}
+    stored = evidence.examine(replace(plan, runs=[forms.get(run, run) for run in plan.runs]), stored)
     # A result with the key of a pending run has been passed over, so it does not mean that the run has started.
-    keys = {run.key for run in runs}
+    keys = {form.key for form in all_forms}
     shorter_runs = ShorterRuns([other for other in stored if other.key not in keys], evidence)
     continuations = {}
     for run in runs:
-        directories, refusal = shorter_runs.of(run)
+        directories, refusal = shorter_runs.of(forms[run])
         usable = tuple(path for path in directories if _has_same_metrics(run, path))
         if directories and not usable:
             refusal = "the shorter runs have other metrics"
         continuations[run] = Continuation(usable, refusal)
     return continuations
+
+
+def _choose_form(run: RunSpec, stored_trajectories: Collection[str]) -> RunSpec:
+    """The run with the digests under which its other lengths are stored. Earlier versions hashed objects otherwise."""
+    for form in dict.fromkeys((run, *list_digest_forms(run))):
+        if trajectory(form.deciding, schedule=True) in stored_trajectories:
+            return form
+    return run
 
 
 def _read_other_lengths(
