@@ -34,6 +34,7 @@ from gossipsim.config.runs import SECTIONS, hash_file
 from gossipsim.engines.layout import have_same_values, restore_buffers
 from gossipsim.engines.node import FrozenBase, restore_attributes
 from gossipsim.given import find_object_paths, is_instance
+from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.models import LoRA
 from gossipsim.models.lora import ADAPTS_TIED_LAYERS, skips_tied_layers
 from gossipsim.models.pretrained_files import import_optional
@@ -144,6 +145,10 @@ def rebuilding(run: Run) -> Iterator[None]:
     folders = read_json(environment).get("import_path", []) if environment.exists() else []
     try:
         with undo_import_effects(), importing_from(folders, record.code), locate_errors(_find_origins(run)):
+            # The run has imported the modules of all its parts, and any of them may have registered a layer.
+            for path in iter_class_paths(run.spec):
+                if any(path.startswith(f"{module}.") for module in record.code):
+                    locate_or_none(path)
             yield
     except ConfigError as error:
         raise ValueError(f"{error}; {_describe_remedy(run, str(error))}") from error

@@ -4,6 +4,7 @@ import gc
 import importlib
 import json
 import pickle
+import subprocess
 import sys
 import warnings
 import weakref
@@ -210,6 +211,18 @@ def test_recorded_modules_run_only_on_demand(module, tmp_path, monkeypatch, caps
     finally:
         sys.modules.pop(module, None)
         sys.modules.pop("on_demand", None)
+
+
+@pytest.mark.slow
+def test_model_gets_the_layer_that_the_optimizers_module_has_registered():
+    file = write_experiment("a", f"{PARTS}\nimport registry\nregistry.LAYERS['mine'] = torch.nn.Linear")
+    network = "nn.Sequential(nn.Flatten(), LAYERS['mine'](64, 10))"
+    Path("a/registry.py").write_text(f"from torch import nn\nLAYERS = {{}}\ndef build(): return {network}")
+    parts = {"model": "registry.build", "optimizer": "beside.Descent"}
+    Path(file).write_text(json.dumps(config("DigitsSupervisedTask", trainer=TRAINER, **parts)))
+    directory = gs.run(file).directory
+    program = f"import gossipsim as gs; print(gs.load({str(directory)!r}).model())"
+    assert "Linear" in subprocess.check_output([sys.executable, "-c", program], text=True)
 
 
 def test_run_warns_at_the_line_of_the_caller():
