@@ -46,6 +46,7 @@ class RowLayout:
             self.d += shape.numel()
         dense = {name: p for name, p in parameters.items() if p.layout == torch.strided}  # sparse ones are constants
         self.frozen = frozenset(name for name, p in dense.items() if not p.requires_grad)
+        self._initial_buffers = frozenset(name for name, _ in model.named_buffers())
 
     def views(self, row: torch.Tensor) -> list[torch.Tensor]:
         """The parameters as views into `row` (d,)."""
@@ -66,7 +67,11 @@ class RowLayout:
         Sparse buffers, such as an adjacency matrix, are constants of the model.
         """
         frozen = {name: p.detach() for name, p in model.named_parameters() if name in self.frozen}
-        state = dict(model.named_buffers()) | frozen
+        buffers = dict(model.named_buffers())
+        if not self._initial_buffers <= buffers.keys():  # after `self.a = self.b`, torch lists the tensor only once
+            with_aliases = model.named_buffers(remove_duplicate=False)
+            buffers = {name: b for name, b in with_aliases if name in buffers or name in self._initial_buffers}
+        state = buffers | frozen
         return {name: value for name, value in state.items() if value.layout == torch.strided}
 
 
@@ -134,6 +139,7 @@ def is_aligned(X: torch.Tensor) -> bool:
 @torch.no_grad()
 def restore_buffers(model: nn.Module, values: Mapping[str, torch.Tensor | None]) -> None:
     """Restores buffers and frozen parameters returned by :meth:`RowLayout.buffers_of`, in place if shapes match."""
+    _untie_buffers(model, values)
     for name, value in values.items():
         path, _, attribute = name.rpartition(".")
         module = model.get_submodule(path)
@@ -148,6 +154,20 @@ def restore_buffers(model: nn.Module, values: Mapping[str, torch.Tensor | None])
             continue  # the nodes share a frozen parameter until one of them writes to it
         else:
             make_writable(current).copy_(value)
+
+
+def _untie_buffers(model: nn.Module, values: Mapping[str, torch.Tensor | None]) -> None:
+    """Separates buffers that start as one tensor, such as the same zeros, if training has given them other values."""
+    first_names: dict[int, str] = {}
+    for name, buffer in list(model.named_buffers(remove_duplicate=False)):
+        first_name = first_names.setdefault(id(buffer), name)
+        value = values.get(name)
+        if name == first_name or value is None:
+            continue
+        first_value = values.get(first_name, buffer)
+        if first_value is None or not have_same_values(first_value, value):
+            path, _, attribute = name.rpartition(".")
+            setattr(model.get_submodule(path), attribute, buffer.clone())
 
 
 def make_writable(tensor: Tensor) -> Tensor:

@@ -64,6 +64,33 @@ class Discrete(nn.Module):
         return x[..., self.order] * self.keep + self.steps / 10 + self.prime % 2
 
 
+class Centering(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("last", torch.zeros(4))
+        self.register_buffer("center", torch.zeros(4))
+
+    def forward(self, x):
+        if self.training:
+            self.center = self.last = x.detach().mean((0, 1))
+        return x - self.center
+
+
+class Range(nn.Module):
+    """It is not among the `LAYERS`, since PyTorch cannot load its state into a new module."""
+
+    def __init__(self):
+        super().__init__()
+        zeros = torch.zeros(4)
+        self.register_buffer("low", zeros)
+        self.register_buffer("high", zeros)
+
+    def forward(self, x):
+        if self.training:
+            self.high = (self.high + x.detach().amax((0, 1))) / 2
+        return (x - self.low) / (1 + self.high.abs())
+
+
 class Grid(nn.Module):
     def __init__(self):
         super().__init__()
@@ -143,6 +170,7 @@ LAYERS = {
     "frozen": [lambda: nn.Linear(4, 4).requires_grad_(False), lambda: BATCH_NORM().requires_grad_(False)],
     "integers and booleans": [Discrete],
     "expanded buffer": [Grid],
+    "two names for one buffer": [Centering],
     "codebook": [Codebook],
     "codebook in a parameter": [partial(Codebook, as_parameter=True)],
     "growing cache": [GrowingPositions],

@@ -15,7 +15,15 @@ from torch import nn
 
 import gossipsim as gs
 from gossipsim.results import read_json, write_json
-from tests.laws.ordinary_models import LAYERS, Classifier, compute_loss, load_mean_of_ranks, make_data, make_model
+from tests.laws.ordinary_models import (
+    LAYERS,
+    Classifier,
+    Range,
+    compute_loss,
+    load_mean_of_ranks,
+    make_data,
+    make_model,
+)
 from tests.own_loop.ranks import run_on_ranks
 
 RUNS = {
@@ -232,3 +240,13 @@ def check_own_loop(kind, strategy, rank):
 @pytest.mark.parametrize("strategy", ["DPSGD", gs.strategies.FedAvg(2)], ids=["gossip", "server"])
 def test_own_loop_gets_the_mean_of_its_ranks(strategy, kind):
     run_on_ranks(2, partial(check_own_loop, kind, strategy))
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_buffers_that_start_as_one_tensor_keep_their_own_values(nodes, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    results = gs.train(Classifier(Range), TEST, test=TEST, nodes=nodes, steps=2, batch_size=4, engine="loop")
+    model = results.model()
+    assert not model.layers[0].low.any()
+    assert model.layers[0].high.all()
+    assert results.runs[0].last["test_loss"] == pytest.approx(compute_loss(model, TEST), rel=1e-6)
