@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import zlib
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -52,7 +53,7 @@ class OutsideTensors:
         states = self._read_states()
         return sorted({path[0] for path, state in states.items() if self._before.get(path, state) != state})
 
-    def _read_states(self) -> dict[tuple[str, ...], str]:
+    def _read_states(self) -> dict[tuple[str, ...], list[object]]:
         """The state of each tensor by its path, which begins with the name of a variable."""
         classes = dict.fromkeys(type(module) for module in self._models[0].modules())
         methods = [list(vars(cls).values()) for cls in (*classes, type(self._loss)) if is_user_object(cls)]
@@ -76,10 +77,10 @@ class OutsideTensors:
             if isinstance(value, ATOMIC_TYPES) or id(value) in visited:
                 continue
             visited.add(id(value))
-            if isinstance(value, Tensor):
-                states[path] = _read_state(value)
-            else:
+            if not isinstance(value, Tensor):
                 waiting.extend(((*path, name), member) for name, member in _list_members(value))
+            elif value.grad_fn is None or value.ndim > 0:  # a scalar with a gradient is a loss that is kept for a log
+                states[path] = _read_state(value)
         return states
 
 
@@ -119,7 +120,7 @@ def _list_module_members(module: nn.Module) -> list[tuple[str, Any]]:
     if not clips_weights:
         members += module.named_parameters(recurse=False)
     buffers = module.named_buffers(recurse=False)
-    if not module.training:
+    if not getattr(module, "training", False):  # a frozen TorchScript module has no mode
         caches = list_non_persistent_buffers(module)  # such as positions, which grow with the longest input
         members += [(name, buffer) for name, buffer in buffers if name not in caches]
     elif not getattr(module, "track_running_stats", False):  # in training mode, BatchNorm reads no statistics
@@ -135,13 +136,14 @@ def _list_hook_outputs(objects: Sequence[object]) -> Iterator[object]:
                 yield from (part for part in (hook, *list_referents(hook)) if not isinstance(part, nn.Module))
 
 
-def _read_state(tensor: Tensor) -> str:
-    """The version counter and some entries, as text, in which NaN equals itself."""
+def _read_state(tensor: Tensor) -> list[object]:
+    """The version counter and a checksum of some entries. As bytes, NaN equals itself."""
     state: list[object] = []
     with suppress(RuntimeError):  # a tensor from inference mode has no counter
         state.append(get_version(tensor))
     with suppress(RuntimeError, TypeError, ValueError):  # sparse, quantized and lazy tensors cannot be read like this
         stride = (tensor.numel() // MAX_READ_ENTRIES) | 1  # an even stride may stay in one column
         positions = torch.arange(0, tensor.numel(), stride, device=tensor.device)
-        state.append(tensor.detach().take(positions).tolist())
-    return repr(state)
+        entries = tensor.detach().take(positions).cpu()
+        state.append(zlib.crc32(entries.view(torch.uint8).numpy().tobytes()))
+    return state

@@ -87,6 +87,23 @@ def test_constants_metrics_logs_and_the_model_do_not_count():
     assert list_changed(step, model) == []
 
 
+def test_a_loss_may_keep_its_parts_for_a_log():
+    model = nn.Linear(3, 3)
+    parts = {}
+    scales = iter([1, 2])
+
+    def step():
+        parts["fit"] = next(scales) * model(X).square().mean()
+
+    assert list_changed(step, model) == []
+
+
+def test_a_teacher_may_lack_a_mode():
+    teacher = nn.Linear(3, 3)
+    del teacher.training  # as after freezing with TorchScript
+    assert list_changed(lambda: teacher(X)) == []
+
+
 class GrowingTeacher(nn.Module):
     def __init__(self):
         super().__init__()
