@@ -22,7 +22,7 @@ from gossipsim.nodes import Nodes
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Momentum
 from gossipsim.strategies.dmsgd import HeavyBall
-from gossipsim.strategies.rates import divide_by_rates
+from gossipsim.strategies.rates import divide_by_rates, read_rates
 from gossipsim.strategies.strategy import Claims
 
 
@@ -54,7 +54,7 @@ class DecentLaM:
         pass
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        M, eta, G = nodes.rows("M"), nodes.learning_rates(allow_zero=True), nodes.grad()
+        M, eta, G = nodes.rows("M"), read_rates(nodes), nodes.grad()
         psi = nodes.X - eta * G
         # A rate near zero magnifies the rounding error of W psi. Only float64 has the digits to spare.
         D = psi - mix(psi) if psi.dtype == torch.float64 else mix.disagreement(psi)

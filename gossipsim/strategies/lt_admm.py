@@ -32,7 +32,7 @@ from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Positive
 from gossipsim.strategies.local_steps import Steps, steps_of
-from gossipsim.strategies.rates import divide_by_rates
+from gossipsim.strategies.rates import divide_by_rates, read_rates
 from gossipsim.strategies.strategy import Claims
 
 
@@ -67,7 +67,7 @@ class LTADMM:
     def round(self, nodes: Nodes, mix: Mix) -> None:
         p, v = nodes.rows("p"), nodes.rows("v")
         steps = nodes.limit_steps(steps_of(self.local_steps, mix.round))
-        correction = divide_by_rates(self.penalty / steps * p, nodes.learning_rates(allow_zero=True))
+        correction = divide_by_rates(self.penalty / steps * p, read_rates(nodes))
         for _ in range(steps):
             nodes.apply(nodes.grad() + correction)
         r = mix.disagreement(nodes.X)

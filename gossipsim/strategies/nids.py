@@ -24,6 +24,7 @@ Notes:
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.strategies.exact_diffusion import ExactDiffusion
+from gossipsim.strategies.rates import read_rates
 from gossipsim.strategies.strategy import Claims
 
 
@@ -44,7 +45,7 @@ class NIDS:
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         X, U, psi_old = nodes.X, nodes.rows("U"), nodes.rows("psi")
-        G, eta = nodes.grad(), nodes.learning_rates(allow_zero=True)
+        G, eta = nodes.grad(), read_rates(nodes)
         nodes.end_step()  # the message depends on the gradient, so it leaves after the step in simulated time
         psi = X - eta * G
         if mix.round > 0:

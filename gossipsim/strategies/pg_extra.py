@@ -22,6 +22,7 @@ Notes:
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.strategies.extra import EXTRA
+from gossipsim.strategies.rates import read_rates
 from gossipsim.strategies.strategy import Claims
 
 
@@ -42,7 +43,7 @@ class PGEXTRA:
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         X, U = nodes.X, nodes.rows("U")
-        G, eta = nodes.grad(), nodes.learning_rates(allow_zero=True)
+        G, eta = nodes.grad(), read_rates(nodes)
         D = mix.disagreement(X)
         Z = (X - D).sub_(eta * G).sub_(U)
         U += D.div_(2)

@@ -18,7 +18,7 @@ from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Momentum
-from gossipsim.strategies.rates import divide_by_rates
+from gossipsim.strategies.rates import divide_by_rates, read_rates
 from gossipsim.strategies.strategy import Claims
 
 
@@ -57,7 +57,7 @@ class QGDSGDm:
         else:
             D = mix.disagreement(nodes.X)
             nodes.X -= D
-        M += divide_by_rates(D, nodes.learning_rates(allow_zero=True))
+        M += divide_by_rates(D, read_rates(nodes))
         M_hat[:] = self._update_buffer(M_hat, M)
 
     def _update_buffer(self, M_hat: torch.Tensor, moved: torch.Tensor) -> torch.Tensor:

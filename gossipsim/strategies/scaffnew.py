@@ -32,7 +32,7 @@ from gossipsim.network import Collective
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Fraction
-from gossipsim.strategies.rates import divide_by_rates
+from gossipsim.strategies.rates import divide_by_rates, read_rates
 from gossipsim.strategies.server_buffers import average_buffers, init_buffers
 from gossipsim.strategies.strategy import Claims
 from gossipsim.utils.streams import draws
@@ -99,4 +99,4 @@ class Scaffnew:
         else:
             change = 0 - mix.disagreement(nodes.X).div_(2)  # a plain minus would give -0.0 for one node
             nodes.X += change
-        h += divide_by_rates(change.mul_(self.probability), nodes.learning_rates(allow_zero=True))
+        h += divide_by_rates(change.mul_(self.probability), read_rates(nodes))

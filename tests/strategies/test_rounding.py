@@ -204,3 +204,25 @@ def test_rate_of_zero_needs_permission_and_a_missing_rate_is_refused():
         del optimizer.param_groups[0]["lr"]
     with pytest.raises(ValueError, match="`lr` above 0"):
         nodes.learning_rates(allow_zero=True)
+
+
+class OwnRates:
+    def __init__(self, nodes):
+        self._nodes = nodes
+
+    def __getattr__(self, name):
+        return getattr(self._nodes, name)
+
+    def learning_rates(self):
+        return self._nodes.learning_rates()
+
+
+def test_wrapper_of_the_nodes_needs_no_argument_for_positive_rates():
+    class Wrapping(strategies.NIDS):
+        def round(self, nodes, mix):
+            super().round(OwnRates(nodes), mix)
+
+    parts = build_parts("float32", "networkx.cycle_graph", 0.3)
+    *_, (nodes, _) = states(parts, 3, strategy=Wrapping())
+    *_, (expected, _) = states(parts, 3, strategy=strategies.NIDS())
+    assert torch.equal(nodes.X, expected.X)
