@@ -32,6 +32,7 @@ from gossipsim.results import (
     Results,
     Vanished,
     create_next_experiment,
+    find_changed_files,
     find_experiments,
     has_manifest,
     load,
@@ -236,6 +237,8 @@ class Experiment:
             if key not in configurations or (debug and is_locked(directory)):
                 continue
             experiment = cls(plan, directory, evidence)
+            if not newest and experiment._is_sealed():  # it cannot be chosen, so it is not worth its replays
+                continue
             if experiment.explain_mismatch() or experiment.list_replaced():
                 continue
             if experiment._assignment.outdated:  # only `exp_id` may set results of other code aside
@@ -267,18 +270,26 @@ class Experiment:
         """The runs without a result, or with one whose files were changed."""
         return [entry for entry in self.entries if not entry.has_result()]
 
+    def _is_sealed(self) -> bool:
+        """Whether it has ended with a result for each run, and their files are unchanged. Nothing is replayed."""
+        for entry in self.entries:
+            status = entry.status()
+            if status not in RESULT_STATES or find_changed_files(entry.directory, entry.run.key, status):
+                return False
+        return not (self.directory / UNFINISHED).exists()
+
     def explain_mismatch(self) -> str | None:
         """Why a stored run does not belong to what the code builds now; None if all do."""
         return next(filter(None, (entry.explain_mismatch() for entry in self.entries)), None)
 
     def suggest_experiment(self) -> str | None:
         """Names the --exp-id of the experiment that has the most results of this one's runs; None if none has any."""
-        counts = {
-            source: sum(
-                match.is_usable() for match in find_matches(self.plan, self.evidence, self.plan.runs, source).values()
-            )
-            for source in self.list_others()
-        }
+        counts = {}
+        for source in self.list_others():
+            matches = find_matches(self.plan, self.evidence, self.plan.runs, source)
+            counts[source] = sum(match.is_usable() for match in matches.values())
+            if counts[source] == len(self.plan.runs):  # older experiments would only cost replays
+                break
         if not any(counts.values()):
             return None
         best = max(counts, key=counts.__getitem__)

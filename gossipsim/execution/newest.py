@@ -13,7 +13,7 @@ from typing import Any
 
 from gossipsim.config import Plan, RunSpec
 from gossipsim.execution.evidence import Evidence
-from gossipsim.execution.reuse import find_matches
+from gossipsim.execution.reuse import find_matches, find_result
 from gossipsim.results import Results, find_experiments, read_json, run_to_experiment
 from gossipsim.results.existing import StoredRun, read_run_directories
 from gossipsim.results.run_record import RunRecord
@@ -42,11 +42,17 @@ def find_newest(
     """The usable result of each run that was trained last. Among copies, that of the first experiment."""
     newest: dict[RunSpec, StoredRun] = {}
     for experiment in experiments:
-        for run, match in find_matches(plan, evidence, runs, experiment).items():
-            is_newer = run not in newest or _read_order(match.stored.directory) > _read_order(newest[run].directory)
-            if is_newer and match.is_usable():
+        directories = read_run_directories(experiment)
+        open_runs = [run for run in runs if run not in newest or _has_later_result(directories, run, newest[run])]
+        for run, match in find_matches(plan, evidence, open_runs, experiment).items():  # each match may cost a replay
+            if match.is_usable():
                 newest[run] = match.stored
     return newest
+
+
+def _has_later_result(directories: Mapping[str, Path], run: RunSpec, known: StoredRun) -> bool:
+    stored = find_result(directories, run)
+    return stored is not None and _read_order(stored.directory) > _read_order(known.directory)
 
 
 def find_replaced(plan: Plan, evidence: Evidence, results: Mapping[RunSpec, Path], experiment: Path) -> set[RunSpec]:

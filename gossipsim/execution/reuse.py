@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.replay import Replays, digest_source
 from gossipsim.results import RESULT_STATES, Results, find_changed_files, find_experiments
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
+from gossipsim.results.files import read_experiment_number
 from gossipsim.results.run_record import RunRecord
 from gossipsim.trainers.model_metrics import select_model_metrics
 from gossipsim.utils.spelling import spell_option
@@ -44,16 +45,27 @@ def find_matches(plan: Plan, evidence: Evidence, runs: Iterable[RunSpec], experi
     directories = read_run_directories(experiment)
     candidates = {}
     for run in runs:
-        form = next((form for form in (run, *list_digest_forms(run)) if form.key in directories), run)
-        stored = read_stored_run(directories[form.key]) if form.key in directories else None
-        if stored is not None and stored.key == form.key and stored.status in RESULT_STATES:
-            candidates[run] = form, stored
+        if stored := find_result(directories, run):
+            candidates[run] = _find_form(directories, run), stored
     met = replace(plan, runs=[form for form, _ in candidates.values()])
     evidence.examine(met, [stored for _, stored in candidates.values()])
     return {run: Match(stored, evidence.explain_refusal(form, stored)) for run, (form, stored) in candidates.items()}
 
 
-def gather_evidence(plan: Plan, *, reuse: bool) -> Evidence:
+def find_result(directories: Mapping[str, Path], run: RunSpec) -> StoredRun | None:
+    """The result with a key of this run, among the directories of an experiment. It is not examined."""
+    key = _find_form(directories, run).key
+    stored = read_stored_run(directories[key]) if key in directories else None
+    if stored is None or stored.key != key or stored.status not in RESULT_STATES:
+        return None
+    return stored
+
+
+def _find_form(directories: Mapping[str, Path], run: RunSpec) -> RunSpec:
+    return next((form for form in (run, *list_digest_forms(run)) if form.key in directories), run)
+
+
+def gather_evidence(plan: Plan, *, reuse: bool, exp_id: int | None = None) -> Evidence:
     """Takes the fingerprints of a plan and replays its stored results, in one fork.
 
     Both would otherwise follow on demand. But a fork costs several times as much as the replay of a small run, and
@@ -61,9 +73,10 @@ def gather_evidence(plan: Plan, *, reuse: bool) -> Evidence:
 
     Args:
         reuse: Whether the call reuses finished experiments. It then replays the user's code in the newest one.
+        exp_id: The experiment that the call continues.
     """
     experiments = find_experiments(Path(plan.workflow))
-    replayed = [experiment for experiment in experiments if _has_other_source(plan, experiment)]
+    replayed = [source for source in _list_sources(plan, experiments, exp_id) if _has_other_source(plan, source)]
     if reuse and any(has_user_code(run.deciding) for run in plan.runs):
         replayed += experiments[-1:]
     if not replayed or any(run.fork_problem for run in plan.runs):
@@ -82,6 +95,21 @@ def gather_evidence(plan: Plan, *, reuse: bool) -> Evidence:
         return Evidence()
     fingerprints, verdicts = outcome
     return Evidence(fingerprints, replays=Replays(verdicts))
+
+
+def _list_sources(plan: Plan, experiments: Sequence[Path], exp_id: int | None) -> list[Path]:
+    """The chosen experiment and the newest ones, until they have all runs. Older results are rarely looked at."""
+    chosen = [experiment for experiment in experiments if read_experiment_number(experiment) == exp_id]
+    missing = {run.key for run in plan.runs}
+    sources = []
+    for experiment in dict.fromkeys([*chosen, *reversed(experiments)]):
+        if not missing:
+            break
+        sources.append(experiment)
+        for key, directory in read_run_directories(experiment).items():
+            if key in missing and RunRecord.read_or_empty(directory).status in RESULT_STATES:
+                missing.remove(key)
+    return sources
 
 
 def _has_other_source(plan: Plan, experiment: Path) -> bool:

@@ -255,7 +255,9 @@ def begin_launch(plan: Plan, options: Options, console: Console, warnings: Warni
     """The first stage of a checked plan."""
     if plan.runs[0].faults:  # injected faults are not part of the key, and only occur in training
         options = replace(options, reuse=False)
-    evidence = Evidence() if is_under_torchrun() else gather_evidence(plan, reuse=options.reuse)
+    evidence = Evidence()
+    if not is_under_torchrun():
+        evidence = gather_evidence(plan, reuse=options.reuse, exp_id=options.exp_id)
     return Stage(options, console, warnings, evidence, post_mortem=PostMortem() if options.debug else None)
 
 

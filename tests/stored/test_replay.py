@@ -193,6 +193,15 @@ def test_replays_after_an_edit_share_one_fork(monkeypatch):
     assert pids == [pids[0]] * 4
 
 
+def test_run_that_was_trained_again_after_an_edit_needs_no_replay(monkeypatch):
+    document = config(trainer={"steps": 2, "engine": "loop"})
+    edit_record(gs.run(document), source="before the edit")
+    directory = gs.run(document, new=True).directory
+    monkeypatch.setattr(replay, "_build_without_callbacks", lambda *_: Path("replayed").touch())
+    assert gs.run(document).directory == directory
+    assert not Path("replayed").exists()
+
+
 def test_run_that_cannot_be_checked_after_an_edit_gets_a_warning(monkeypatch):
     edit_record(gs.run(config()), source="before the edit")
     monkeypatch.setattr(replay, "MAX_START_SECONDS", -1)
