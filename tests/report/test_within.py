@@ -275,3 +275,10 @@ def test_adding_a_baseline_never_reorders_the_other_cells(skewed, without_baseli
     assert len(before) == 3
     assert after == before
     assert joined.best().key in (best_key, added.runs[0].key)
+
+
+def test_headline_lists_the_only_condition_with_another_winner():
+    accuracies = dict.fromkeys(["path", "ring", "star", "torus"], (0.5, 0.7)) | {"complete": (0.82, 0.8)}
+    headline = read_section(make_graphs(accuracies, within=[GRAPH])).headline
+    assert len(headline.conditions) == 4
+    assert dict(headline.conditions)["complete"].startswith("LocalThenGossip leads")

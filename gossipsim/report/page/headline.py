@@ -87,7 +87,7 @@ def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting], lead:
     if len(cells) > 1 or opening.figure is not None:
         standings = list_standings(opening, contest)
         headline = _add_standings(headline, opening, standings, lead)
-        stated = [name for standing in standings[:_MAX_CONDITIONS] for name in standing.list_stated()]
+        stated = [name for standing in _select_listed(standings) for name in standing.list_stated()]
     caveats = [*_list_omissions(cells, opening), *contest.list_caveats([*lead.metrics, opening.over], stated)]
     return _add_missed_target(replace(headline, caveats=caveats), cells, lead, opening)
 
@@ -171,6 +171,14 @@ def _describe_best(cells: Sequence[Cell], lead: Lead) -> Headline:
     return replace(headline, best=best, value=value, spread=spread or None, seeds=summary.n, others=len(ranked) - 1)
 
 
+def _select_listed(standings: Sequence[Standing]) -> list[Standing]:
+    """The conditions that get a line. Each winner gets one before any gets a second."""
+    by_winners = group_by(standings, lambda standing: tuple(standing.list_winners()))
+    firsts = [group[0] for group in by_winners.values()]
+    others = [standing for standing in standings if all(standing is not first for first in firsts)]
+    return [*firsts, *others][:_MAX_CONDITIONS]
+
+
 def _add_standings(headline: Headline, opening: Opening, standings: Sequence[Standing], lead: Lead) -> Headline:
     label = label_metric(opening.metric, opening.cells)
     if lead.averaged is not None and opening.metric == lead.metric:
@@ -179,7 +187,7 @@ def _add_standings(headline: Headline, opening: Opening, standings: Sequence[Sta
         return replace(headline, finding=f"The first figure shows the {label}." if opening.figure else "")
     first = standings[0]
     compared = [standing for standing in standings if standing.ranking.has_direction and not standing.is_on_one_node]
-    listed_standings = sorted(standings[:_MAX_CONDITIONS], key=lambda standing: standing.position)
+    listed_standings = sorted(_select_listed(standings), key=lambda standing: standing.position)
     remarks = []
     if len(compared) > 1:
         graphs = build_grid(opening.cells).shorten(TOPOLOGY)
