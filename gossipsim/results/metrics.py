@@ -501,7 +501,15 @@ def _select_scores(names: Sequence[str], modes: Modes | None) -> list[str]:
     others = [
         name for split in ("test_", "val_") for name in names if name.startswith(split) and name not in accuracies
     ]
-    return [*accuracies, *(name for name in others if mode_of(name, modes) == "max")]
+    return [*accuracies, *(name for name in others if is_score(name, modes))]
+
+
+def is_score(recorded: str, modes: Modes | None) -> bool:
+    """Whether a metric may replace the loss by default. A negated error may not, as the error itself would not."""
+    is_declared = bool(modes and modes.keys() & {recorded, get_base_metric(recorded)})
+    if get_base_metric(recorded) in _NEGATED_SCORERS and not is_declared:
+        return False
+    return mode_of(recorded, modes) == "max"
 
 
 @lru_cache(maxsize=4096)

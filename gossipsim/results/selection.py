@@ -36,6 +36,7 @@ from gossipsim.results.metrics import (
     SELECTION_METRICS,
     is_finite,
     is_number,
+    is_score,
 )
 from gossipsim.results.races import Race, choose_error_race, find_cost_race
 from gossipsim.results.rank_by import explain_other_metric, lacks_counterpart, name_without_test_data
@@ -389,7 +390,7 @@ def _choose_default_metric(cells: Sequence[Cell]) -> str | None:
     With `personal`, the metric scores the nodes' own models.
     """
     metrics = list_recorded_metrics(cells)
-    scores = [name for name in metrics if name.startswith("val_") and cells[0].mode(name) == "max"]
+    scores = [name for name in metrics if name.startswith("val_") and is_score(name, cells[0].modes)]
     names = [SELECTION_METRICS[0], *scores, *SELECTION_METRICS[1:]]
     of_nodes = [f"local_{name}_mean" for name in names] if PERSONAL_SPREAD in metrics else []
     return next((name for name in (*of_nodes, *names) if name in metrics), None)

@@ -86,6 +86,14 @@ def test_only_the_negated_scorers_of_scikit_learn_are_maximized():
     assert mode_of("val_neg_log_likelihood") == mode_of("neg_loss") == "min"
 
 
+@pytest.mark.parametrize(("modes", "lr"), [({}, 0.1), ({"neg_mean_absolute_error": "max"}, 0.2)])
+def test_negated_error_tunes_instead_of_the_loss_only_if_it_is_declared(modes, lr):
+    first = make_candidate(0.1, {"val_loss": 1.0, "val_neg_mean_absolute_error": -2.0}, modes=modes)
+    second = make_candidate(0.2, {"val_loss": 2.0, "val_neg_mean_absolute_error": -1.0}, modes=modes)
+    (winner,) = make_results(first, second).winners.runs
+    assert winner.tuned["params"] == {"lr": lr}
+
+
 @pytest.mark.parametrize("has_task", [False, True])
 def test_advice_on_a_direction_works_in_train(has_task):
     model = torch.nn.Linear(3, 3)
