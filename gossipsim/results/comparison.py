@@ -147,6 +147,8 @@ def choose_compared_metric(a: Results, b: Results, *, has_tolerance: bool = Fals
 
     If both converge, the cost replaces an error. A tolerance has a unit, so only `rank_by` may then change the metric.
     """
+    if b._is_rank_by_implied and b.rank_by and a.rank_by and a.targets == b.targets:
+        a = replace(a, rank_by=b.rank_by)  # 0.4.0 has stored the first value of the same targets, and not the finest
     rank_by = find_rank_by(a.cells)
     has_same_rank_by = rank_by == find_rank_by(b.cells)
     metric: str | None
@@ -222,12 +224,27 @@ def _find_shared_cost(a: Results, b: Results, error: str) -> str | None:
     race = choose_race([*cells_a, *cells_b], error)
     if race is None:
         return None
+    for labels in by_labels_a.keys() & by_labels_b.keys():
+        if _may_be_evaluated_late(by_labels_a[labels], by_labels_b[labels], race.steps):
+            return None
     converged = [cell for cell in (*cells_a, *cells_b) if read_cost(cell, race.steps) is not None]
     # A cell that sends nothing could slow down without a change in its bytes.
     for unit in (race.unit, "bytes"):
         if all(read_cost(cell, COST_COUNTERS[unit]) for cell in converged):
             return replace(race, unit=unit).cost
     return race.steps
+
+
+def _may_be_evaluated_late(a: Cell, b: Cell, steps_to_accuracy: str) -> bool:
+    """Whether a seed of B seems slower, but has no evaluation between its own arrival and that in A."""
+    arrivals_a = a.values(steps_to_accuracy)
+    arrivals_b = b.values(steps_to_accuracy)
+    for run in b.runs:
+        early = arrivals_a.get(run.seed, math.inf)
+        late = arrivals_b.get(run.seed, -math.inf)
+        if early < late and not any(early <= record["step"] < late for record in run.history):
+            return True
+    return False
 
 
 def compare_experiments(

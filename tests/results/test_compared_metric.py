@@ -95,3 +95,20 @@ def test_cell_without_the_metric_of_the_figure_is_still_guarded(gate):
     assert code == 1
     assert "lacks test_f1 in A and in B, so its row compares test_accuracy" in text
     assert gate(study(0.9), study(0.3), "--metric", "test_f1")[0] == 0
+
+
+def evaluate_rarely(results):
+    return replace(results, runs=[replace(run, history=run.history[::4]) for run in results.runs])
+
+
+def test_sparser_evaluations_are_no_regression_and_hide_none(gate):
+    assert gate(converge(0.5), evaluate_rarely(converge(0.5)))[0] == 0
+    assert gate(converge(0.5), evaluate_rarely(converge(0.85)))[0] == 1
+
+
+def test_baseline_that_ranks_by_the_first_target_is_compared_at_the_finest(gate):
+    targets = {"suboptimality": [0.01, 1e-5]}
+    stored = replace(converge(0.5), targets=targets, rank_by="bytes_to_suboptimality_0.01")
+    current = replace(converge(0.8), targets=targets, rank_by="bytes_to_suboptimality_1e-05", _is_rank_by_implied=True)
+    code, text = gate(stored, current, "--json")
+    assert (code, json.loads(text)["metric"]) == (1, current.rank_by)
