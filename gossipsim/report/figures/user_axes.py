@@ -186,7 +186,7 @@ def _plan_overlay(results: Results, request: _Request, axes: Axes) -> _Overlay:
     else:
         is_panel = first.is_panel and first.cells == source.cells
     metrics = list(dict.fromkeys([*(other.metric for other in earlier.values()), metric]))
-    looks = _list_looks_by_metric(results, metrics)
+    looks = _list_looks_by_metric(results, metrics) if len(metrics) > 1 else {}
     shared_colors = set()
     clashing_colors = set()
     for line, other in earlier.items():
