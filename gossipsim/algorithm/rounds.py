@@ -87,6 +87,7 @@ class RoundRunner:
         self._personalized: Strategy = Personalized(strategy, personal) if personal else strategy
         self._mixes_state = mixes_state
         nodes.step_clock.strategy_name = self.name
+        nodes.step_clock.strategy_class = type(self.strategy)
         self.used_earlier: list[str] | None = []  # the operations before the run was resumed; None if they are unknown
         mix.server_buffers = ServerBuffers(nodes)
         if mix.compress is None:  # compressed messages cannot be summed by an all-reduce

@@ -72,7 +72,8 @@ class StepClock:
         is_within_round: Whether a round has begun and not ended. It stays true if the run ends within a round.
         has_applied: Whether the optimizers have stepped since this clock was created.
         closing_steps: The steps after which a round is expected to end with a gradient, or None.
-        strategy_name: The class name of the run's strategy.
+        strategy_name: The strategy's name, for messages.
+        strategy_class: Its class; None until it has started.
         warning: A warning that the steps of the first rounds may be miscounted, or None.
         between_steps: Hook that runs when the strategy starts the next step. The trainer writes its records in it.
         begin_closing: Hook that replaces `between_steps` before CLOSING. It returns a function that undoes all changes
@@ -91,6 +92,7 @@ class StepClock:
         self.has_applied = False
         self.closing_steps: int | None = None
         self.strategy_name = "the strategy"
+        self.strategy_class: type | None = None
         self.warning: str | None = None
         self.watcher: StepWatcher | None = None
         self.between_steps: Callable[[], None] = _do_nothing

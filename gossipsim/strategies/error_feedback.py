@@ -134,7 +134,7 @@ class ErrorFeedback:
 
 def is_wrapped(strategy: object, nodes: Nodes) -> bool:
     """Whether the run has another strategy, which calls this one from its own round."""
-    return nodes.step_clock.strategy_name != type(strategy).__name__
+    return nodes.step_clock.strategy_class is not type(strategy)
 
 
 def _needs_wider_sum(nodes: Nodes) -> bool:

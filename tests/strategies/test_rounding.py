@@ -130,7 +130,9 @@ class ReadsMessage(strategies.CHOCO):
         nodes.X -= 0.1 * message.rows
 
 
-class WrapsCHOCO:
+class CHOCO:
+    """A wrapper with the name of the method that it wraps."""
+
     method = strategies.CHOCO
 
     def __init__(self, compressor):
@@ -148,12 +150,12 @@ class WrapsCHOCO:
                 rows.zero_()
 
 
-class WrapsMoTEF(WrapsCHOCO):
+class WrapsMoTEF(CHOCO):
     method = strategies.MoTEF
 
 
 @pytest.mark.parametrize(
-    "method", [ResetsEstimates, ReplacesInit, SendsExactEstimates, ReadsMessage, WrapsCHOCO, WrapsMoTEF]
+    "method", [ResetsEstimates, ReplacesInit, SendsExactEstimates, ReadsMessage, CHOCO, WrapsMoTEF]
 )
 def test_own_round_with_error_feedback_agrees_with_float64(method):
     rows = {}
