@@ -156,14 +156,24 @@ def restore_buffers(model: nn.Module, values: Mapping[str, torch.Tensor | None])
             make_writable(current).copy_(value)
 
 
+def find_tied_buffers(model: nn.Module) -> dict[str, str]:
+    """For each further name of a buffer, the name under which torch lists it."""
+    first_names: dict[int, str] = {}
+    tied = {}
+    for name, buffer in model.named_buffers(remove_duplicate=False):
+        first_name = first_names.setdefault(id(buffer), name)
+        if first_name != name:
+            tied[name] = first_name
+    return tied
+
+
 def _untie_buffers(model: nn.Module, values: Mapping[str, torch.Tensor | None]) -> None:
     """Separates buffers that start as one tensor, such as the same zeros, if training has given them other values."""
-    first_names: dict[int, str] = {}
-    for name, buffer in list(model.named_buffers(remove_duplicate=False)):
-        first_name = first_names.setdefault(id(buffer), name)
+    for name, first_name in find_tied_buffers(model).items():
         value = values.get(name)
-        if name == first_name or value is None:
+        if value is None:
             continue
+        buffer = model.get_buffer(name)
         first_value = values.get(first_name, buffer)
         if first_value is None or not have_same_values(first_value, value):
             path, _, attribute = name.rpartition(".")

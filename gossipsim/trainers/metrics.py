@@ -24,7 +24,7 @@ import torch
 from gossipsim.data.columns import is_read_on_demand
 from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
-from gossipsim.engines.layout import find_unequal, restore_buffers
+from gossipsim.engines.layout import find_tied_buffers, find_unequal, restore_buffers
 from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.engines.task_edits import find_edited_loss, find_edited_metrics
 from gossipsim.network import Mask
@@ -390,6 +390,7 @@ class EvaluationModel:
         self._non_torch_rngs = NonTorchRngs()
         self._streams: dict[int, tuple[torch.Generator, torch.Tensor]] = {}
         self._initial_slots = list_buffer_slots(self.module)
+        self._initial_ties = find_tied_buffers(self.module)
         self._empty_attributes = {
             path: {name: None for name, value in vars(module).items() if value is None}
             for path, module in self.module.named_modules()
@@ -530,7 +531,9 @@ class EvaluationModel:
         for name in names:
             path, _, attribute = name.rpartition(".")
             module = self.module.get_submodule(path)
-            if name in self._initial_slots:
+            if name in self._initial_ties:  # the node does not list it, since it is tied as at the start
+                setattr(module, attribute, self.module.get_buffer(self._initial_ties[name]))
+            elif name in self._initial_slots:
                 setattr(module, attribute, None)
             else:
                 delattr(module, attribute)

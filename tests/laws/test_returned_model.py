@@ -243,10 +243,26 @@ def test_own_loop_gets_the_mean_of_its_ranks(strategy, kind):
 
 
 @pytest.mark.parametrize("nodes", [1, 2])
-def test_buffers_that_start_as_one_tensor_keep_their_own_values(nodes, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    results = gs.train(Classifier(Range), TEST, test=TEST, nodes=nodes, steps=2, batch_size=4, engine="loop")
+def test_buffers_that_start_as_one_tensor_keep_their_own_values(nodes):
+    results = train(Classifier(Range), nodes=nodes, engine="loop")
     model = results.model()
     assert not model.layers[0].low.any()
     assert model.layers[0].high.all()
     assert results.runs[0].last["test_loss"] == pytest.approx(compute_loss(model, TEST), rel=1e-6)
+
+
+class ResetRange(Range):
+    steps = 0
+
+    def forward(self, x):
+        output = super().forward(x)
+        self.steps += self.training
+        if self.steps == 2:
+            self.high = self.low
+        return output
+
+
+def test_buffers_may_become_one_tensor_again():
+    results = train(Classifier(ResetRange), nodes=2, steps=2, eval_every=1, engine="loop")
+    assert not results.model().layers[0].high.any()
+    assert results.runs[0].last["test_loss"] == pytest.approx(compute_loss(results.model(), TEST), rel=1e-6)
