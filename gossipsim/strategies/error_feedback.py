@@ -132,11 +132,6 @@ class ErrorFeedback:
             _provide_disagreement(nodes, prefix)[changed] = known[changed].double() - around[changed]
 
 
-def is_wrapped(strategy: object, nodes: Nodes) -> bool:
-    """Whether the run has another strategy, which calls this one from its own round."""
-    return nodes.step_clock.strategy_class is not type(strategy)
-
-
 def _needs_wider_sum(nodes: Nodes) -> bool:
     """Whether "known" minus "around" is too coarse. For one node, it is exactly zero."""
     return nodes.X.dtype != torch.float64 and len(nodes.acting) > 1
