@@ -147,8 +147,7 @@ def choose_compared_metric(a: Results, b: Results, *, has_tolerance: bool = Fals
 
     If both converge, the cost replaces an error. A tolerance has a unit, so only `rank_by` may then change the metric.
     """
-    if b._is_rank_by_implied and b.rank_by and a.rank_by and a.targets == b.targets:
-        a = replace(a, rank_by=b.rank_by)  # 0.4.0 has stored the first value of the same targets, and not the finest
+    a, b = _share_implied_rank_by(a, b)
     rank_by = find_rank_by(a.cells)
     has_same_rank_by = rank_by == find_rank_by(b.cells)
     metric: str | None
@@ -161,6 +160,17 @@ def choose_compared_metric(a: Results, b: Results, *, has_tolerance: bool = Fals
     if metric is None or has_tolerance or not has_same_rank_by:
         return metric
     return _find_shared_cost(a, b, metric) or metric
+
+
+def _share_implied_rank_by(a: Results, b: Results) -> tuple[Results, Results]:
+    """Lets equal targets imply one cost. Experiments of 0.4.0 rank by the first value, later ones by the finest."""
+    if not (a.rank_by and b.rank_by) or a.targets != b.targets:
+        return a, b
+    if b._is_rank_by_implied:
+        return replace(a, rank_by=b.rank_by), b
+    if a._is_rank_by_implied:
+        return a, replace(b, rank_by=a.rank_by)
+    return a, b
 
 
 def find_headline_metric(a: Results, b: Results) -> str | None:
