@@ -221,6 +221,8 @@ def find_network(request: Request) -> CompiledModel | Refusal:
         return Refusal("the run began with autograd")
     if refusal := request.profile.find_refusal(support.COMPILED_LOOP):
         return refusal
+    if getattr(request.task, "needs_grad", False):  # tracing would fail within its hooks, and torch would warn
+        return Refusal("the model uses autograd in its forward pass")
     if request.train.device.type != "cpu":
         return Refusal("it runs only on CPUs")
     if request.recipe.engine != "auto":

@@ -56,6 +56,13 @@ def test_model_that_differentiates_its_input_equals_a_plain_loop():
     assert not X.requires_grad
 
 
+def test_model_that_differentiates_its_input_is_not_traced(recwarn, capsys):
+    model = Forces(nn.Linear(2, 4), nn.Tanh(), nn.Linear(4, 1, bias=False))
+    gs.train(model, (X, -X), loss=nn.MSELoss(), nodes=2, steps=2, batch_size=2, processes=1)
+    messages = [*capsys.readouterr(), *(str(warning.message) for warning in recwarn)]
+    assert "forward hook" not in "".join(messages)
+
+
 def route(costs):
     graph = nx.DiGraph((u, v, {"weight": float(cost)}) for (u, v), cost in zip(ROADS, costs, strict=True))
     path = set(pairwise(nx.single_source_dijkstra_path(graph, (0, 0))[2, 2]))
