@@ -166,11 +166,17 @@ def _share_implied_rank_by(a: Results, b: Results) -> tuple[Results, Results]:
     """Lets equal targets imply one cost. Experiments of 0.4.0 rank by the first value, later ones by the finest."""
     if not (a.rank_by and b.rank_by) or a.targets != b.targets:
         return a, b
-    if b._is_rank_by_implied:
+    if b._is_rank_by_implied and _ranks_by_first_value(a):
         return replace(a, rank_by=b.rank_by), b
-    if a._is_rank_by_implied:
+    if a._is_rank_by_implied and _ranks_by_first_value(b):
         return a, replace(b, rank_by=a.rank_by)
     return a, b
+
+
+def _ranks_by_first_value(results: Results) -> bool:
+    cost = parse_cost(results.rank_by or "")
+    error, values = next(iter(results.targets.items()))
+    return cost is not None and (cost.metric, cost.value) == (error, values[0])
 
 
 def find_headline_metric(a: Results, b: Results) -> str | None:

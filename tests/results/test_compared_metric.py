@@ -114,3 +114,5 @@ def test_baseline_that_ranks_by_the_first_target_is_compared_at_the_finest(gate)
     assert (code, json.loads(text)["metric"]) == (1, current.rank_by)
     code, text = gate(current, stored, "--json")
     assert (code, json.loads(text)["metric"]) == (0, current.rank_by)
+    explicit = replace(stored, rank_by="consensus")
+    assert json.loads(gate(explicit, current, "--json")[1])["metric"] == "suboptimality"
