@@ -35,7 +35,7 @@ LAYOUTS = {
 def _time_limit(_in_a_folder_of_its_own):
     Path("readers").mkdir()
     previous = signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the test hangs"))
-    signal.alarm(120)
+    signal.alarm(600)  # .ci/installed runs these tests at a low priority, with a tenth of a core
     yield
     signal.alarm(0)
     signal.signal(signal.SIGALRM, previous)
