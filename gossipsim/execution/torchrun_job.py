@@ -21,9 +21,10 @@ from gossipsim.world import join_torchrun
 @contextmanager
 def join_ranks(plan: Plan) -> Iterator[tuple[TorchrunExecutor, bool]]:
     """Joins the other ranks, which must have the same plan. Also yields whether torchrun has restarted the job."""
+    devices = dict.fromkeys(run.trainer["params"].get("device", "cpu") for run in plan.runs)
     with ExitStack() as stack:
         try:
-            job = stack.enter_context(join_torchrun(plan.runs[0].trainer["params"].get("device", "cpu")))
+            job = stack.enter_context(join_torchrun(*devices))
         except ValueError as error:
             raise ConfigError([str(error)]) from error
         executor = TorchrunExecutor(job)

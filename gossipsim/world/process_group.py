@@ -21,7 +21,7 @@ from gossipsim.world.failure import FailureBoard
 from gossipsim.world.gpus import select_gpu
 from gossipsim.world.group_transport import GroupTransport, connect_gloo, run_collective
 from gossipsim.world.job_store import choose_startup_timeout, open_job_store, watch_progress
-from gossipsim.world.transport import DEFAULT_TIMEOUT, PeerLost, Transport, read_timeout
+from gossipsim.world.transport import DEFAULT_TIMEOUT, PeerLost, Transport, read_requested_transport, read_timeout
 
 created_groups: WeakSet[TorchGroup] = WeakSet()
 """The groups of :func:`create_torch_group`. Their timeout is not a choice of the script."""
@@ -38,6 +38,12 @@ def hide_process_group() -> Iterator[None]:
         dist.is_initialized = original
 
 
+def is_gloo_forced(store: Store, rank: int, size: int) -> bool:
+    """Whether any rank has GOSSIPSIM_TRANSPORT=gloo. A user may set it on only one machine. Collective."""
+    store.set(f"transport/{rank}", read_requested_transport() or "default")
+    return b"gloo" in [store.get(f"transport/{other}") for other in range(size)]
+
+
 def _has_gpu_per_rank(store: Store, rank: int, size: int, gpu: torch.device) -> bool:
     """Whether no two ranks share a GPU, which NCCL refuses. Collective."""
     store.set(f"gpu/{rank}", str(torch.cuda.get_device_properties(gpu).uuid))  # an index depends on the machine
@@ -48,7 +54,9 @@ def create_torch_group(
     store: Store, rank: int, size: int, device: torch.device, *, as_default: bool
 ) -> tuple[TorchGroup, bool]:
     """A new group of all ranks in torch.distributed, and whether it has NCCL besides gloo. Collective."""
-    uses_nccl = device.type == "cuda" and _has_gpu_per_rank(store, rank, size, device)
+    uses_nccl = False
+    if device.type == "cuda" and not is_gloo_forced(store, rank, size):
+        uses_nccl = _has_gpu_per_rank(store, rank, size, device)
     timeout = read_timeout()
     if not uses_nccl:  # only the script's collectives use the group, and no progress can extend their deadline
         timeout = max(timeout, DEFAULT_TIMEOUT)
@@ -68,7 +76,9 @@ def create_torch_group(
 
 
 class ProcessGroup(GroupTransport):
-    """A torch.distributed process group: gloo for CPU tensors, nccl for rows on GPUs unless ranks share one.
+    """A torch.distributed process group: gloo for CPU tensors, NCCL for rows on GPUs.
+
+    If ranks share a GPU, or with GOSSIPSIM_TRANSPORT=gloo, rows travel through the CPU.
 
     Its messages on the CPU have connections of their own, so the script's backend, timeout and messages do not matter.
     Unless a script under torchrun has initialized the default group, it provides that for callbacks until it is closed.
@@ -83,6 +93,7 @@ class ProcessGroup(GroupTransport):
     Attributes:
         attempt: Which start of the ranks by torchrun this is, from 1. It restarts all ranks if one fails.
         failures: The failures that the ranks of this group have posted.
+        shares_gpus: Whether some ranks have the same GPU.
     """
 
     def __init__(self, rank: int, size: int, init_method: str, *, device: str = "cpu", local_rank: int = 0) -> None:
@@ -103,6 +114,7 @@ class ProcessGroup(GroupTransport):
         uses_nccl = False
         if is_default or selected.type == "cuda":
             self._group, uses_nccl = create_torch_group(store, rank, size, selected, as_default=is_default)
+        self.shares_gpus = selected.type == "cuda" and not _has_gpu_per_rank(store, rank, size, selected)
         gloo = connect_gloo(store, rank, size, timedelta(seconds=timeout))
         nccl = self._group if uses_nccl else None
         super().__init__(gloo, rank, size, selected, watch_progress(store, timeout, rank, range(size)), nccl=nccl)

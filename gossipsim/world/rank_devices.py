@@ -47,6 +47,17 @@ def find_missing_gpu(device: str) -> str | None:
     return None
 
 
+def find_mixed_devices(requested: Sequence[str]) -> str | None:
+    """Why this rank cannot train runs with all of these devices, with the remedy; None if they are the same one."""
+    devices = dict.fromkeys(map(choose_rank_device, requested))
+    if len(devices) == 1:
+        return None
+    return (
+        f"the cells need {' and '.join(devices)}, but under torchrun a rank has one device for all cells; "
+        "run one experiment per device, or start without torchrun"
+    )
+
+
 def require_matching_devices(devices: Sequence[str], problems: Sequence[str | None]) -> None:
     """Raises ValueError unless all ranks have their devices, and all or none of these are GPUs."""
     for rank, problem in enumerate(problems):

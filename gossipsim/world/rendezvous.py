@@ -27,7 +27,12 @@ from gossipsim.world.gpus import select_gpu, uses_cuda
 from gossipsim.world.job_store import gather_from_job
 from gossipsim.world.process_group import ProcessGroup
 from gossipsim.world.processes import supervised_by_parent
-from gossipsim.world.rank_devices import choose_rank_device, find_missing_gpu, require_matching_devices
+from gossipsim.world.rank_devices import (
+    choose_rank_device,
+    find_missing_gpu,
+    find_mixed_devices,
+    require_matching_devices,
+)
 from gossipsim.world.shared_memory import SharedMemory, SharedMemoryTransport
 from gossipsim.world.timeout import ProgressWatch
 from gossipsim.world.transport import (
@@ -55,7 +60,7 @@ def connect_torchrun(device: str = "cpu") -> tuple[Transport, int] | None:
     """
     if not is_under_torchrun():
         return None
-    group, _ = _join_group(device)
+    group, _ = _join_group([device])
     return select_transport(group), group.attempt
 
 
@@ -70,12 +75,16 @@ class TorchrunJob(NamedTuple):
 
 
 @contextmanager
-def join_torchrun(device: str = "cpu") -> Iterator[TorchrunJob]:
-    """:func:`connect_torchrun` as a context, whose end disconnects the ranks and restores the process. Collective."""
+def join_torchrun(device: str = "cpu", *other_devices: str) -> Iterator[TorchrunJob]:
+    """:func:`connect_torchrun` as a context, whose end disconnects the ranks and restores the process. Collective.
+
+    Args:
+        other_devices: The devices of further runs. A rank connects once, so they must mean the same as `device`.
+    """
     with supervised_by_parent(), ExitStack() as restore:  # otherwise ranks would outlive torchrun
         if uses_cuda():
             restore.callback(torch.cuda.set_device, torch.cuda.current_device())
-        group, processes = _join_group(device)
+        group, processes = _join_group([device, *other_devices])
         try:
             transport = select_transport(group)
             if isinstance(transport, HybridTransport):
@@ -87,10 +96,11 @@ def join_torchrun(device: str = "cpu") -> Iterator[TorchrunJob]:
         transport.close()
 
 
-def _join_group(requested: str) -> tuple[ProcessGroup, Sequence[int]]:
+def _join_group(requested: Sequence[str]) -> tuple[ProcessGroup, Sequence[int]]:
     """The group, and the process ID of each rank."""
-    device = choose_rank_device(requested)
-    answers = gather_from_job([device, find_missing_gpu(device), os.getpid()])
+    device = choose_rank_device(requested[0])
+    problem = find_mixed_devices(requested) or find_missing_gpu(device)
+    answers = gather_from_job([device, problem, os.getpid()])
     devices, problems, processes = zip(*answers, strict=True)
     require_matching_devices(devices, problems)
     return ProcessGroup(int(os.environ["RANK"]), find_launcher().size, "env://", device=device), processes
@@ -233,13 +243,17 @@ def describe_job_route(transport: Transport) -> str:
     if device == "cpu":
         return "gloo, cpu"
     assert isinstance(transport, ProcessGroup)
-    return "NCCL, cuda" if transport.uses_nccl else "gloo, cuda, shared GPUs"
+    if transport.uses_nccl:
+        return "NCCL, cuda"
+    return "gloo, cuda, shared GPUs" if transport.shares_gpus else "gloo, cuda"
 
 
 def describe_local_route(size: int, device: str) -> str:
     """How the rows of the ranks of a :class:`Rendezvous` will travel, and where they are."""
     if size == 1:
         return device
+    if os.environ.get("GOSSIPSIM_TRANSPORT") == "gloo":
+        return f"gloo, {device}"
     if device != "cpu":
         return f"NCCL, {device}"
     with suppress(ValueError):  # the run reports that the requested memory is missing

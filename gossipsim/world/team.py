@@ -33,7 +33,7 @@ from gossipsim.world.job_store import (
     watch_progress,
 )
 from gossipsim.world.mailbox import Mailbox, ThreadedMailbox
-from gossipsim.world.process_group import create_torch_group, created_groups
+from gossipsim.world.process_group import create_torch_group, created_groups, is_gloo_forced
 from gossipsim.world.timeout import ProgressWatch
 from gossipsim.world.transport import DEFAULT_TIMEOUT, PeerLost, SingleProcessTransport, Transport, read_timeout
 from gossipsim.world.world import World
@@ -161,9 +161,11 @@ class FixedTeam(AsynchronousTeam):
         with store_errors():
             self.store, _ = join_attempt(get_group_store(parent), self.rank, self.size, startup)
             self.store.set(f"progress/{self.rank}", json.dumps(Progress()))
+            has_nccl = device.type == "cuda" and "nccl" in dist.get_backend_config(parent)
+            uses_nccl = has_nccl and not is_gloo_forced(self.store, self.rank, self.size)
         nccl = None
         self._own_nccl: Group | None = None
-        if device.type == "cuda" and "nccl" in dist.get_backend_config(parent):
+        if uses_nccl:
             nccl = parent
             if self.size == dist.get_world_size():  # all ranks of the job must take part in creating a group
                 self._own_nccl = cast(Group, dist.new_group(backend="nccl", timeout=patience, device_id=device))

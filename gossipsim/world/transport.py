@@ -30,7 +30,7 @@ Messages = Sequence[tuple[int, torch.Tensor]]
 """(peer, contiguous tensor) pairs."""
 
 TRANSPORT_NAMES = ("shared", "gloo")
-"""Values of GOSSIPSIM_TRANSPORT. "shared" requires shared memory; "gloo" does not use it."""
+"""Values of GOSSIPSIM_TRANSPORT. "shared" requires shared memory; "gloo" uses neither that nor NCCL."""
 
 STOPPED_MESSAGE = "its process is stopped (SIGSTOP)"
 """The error message for a stopped peer, which would otherwise neither respond nor exit."""
