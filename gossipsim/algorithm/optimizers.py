@@ -19,7 +19,9 @@ from gossipsim.nodes.buffers import list_running_statistics
 from gossipsim.nodes.oracles import Oracles
 from gossipsim.nodes.personal import Personal
 from gossipsim.objects.optimizers import list_parameters
+from gossipsim.optim.constraints import SpectralBall
 from gossipsim.optim.frank_wolfe import FrankWolfe, uses_active_set
+from gossipsim.optim.orthogonalize import is_exact_method
 
 
 @dataclass(frozen=True)
@@ -43,6 +45,7 @@ class OptimizerFacts:
         emulated_type: A type in which its step multiplies, and which this processor emulates; or None.
         has_coarse_parameters: Whether it takes Frank-Wolfe steps on parameters of 16 bits.
         needs_differences: Whether its parameters are averaged from differences.
+        orthogonalizes_exactly: Whether a group has an exact `orthogonalization`, as in Muon.
     """
 
     name: str
@@ -64,6 +67,13 @@ class OptimizerFacts:
     has_wrong_oracle: bool = False
     has_coarse_parameters: bool = False
     needs_differences: bool = False
+    orthogonalizes_exactly: bool = False
+
+    @property
+    def takes_exact_polar_factors(self) -> bool:
+        """Whether it, or the oracle of a feasible set, may orthogonalize by an SVD."""
+        methods = [ball.method for ball in self.oracles.sets if isinstance(ball, SpectralBall)]
+        return self.orthogonalizes_exactly or any(map(is_exact_method, methods))
 
     @property
     def normalizes_steps(self) -> bool:
@@ -118,6 +128,7 @@ def inspect_optimizer(
         oracles=oracles,
         has_wrong_oracle=has_wrong_oracle(oracles, model, getattr(task, "objectives", ())),
         has_coarse_parameters=has_coarse_parameters(optimizer, oracles, model),
+        orthogonalizes_exactly=any(is_exact_method(group.get("orthogonalization")) for group in groups),
         needs_differences=needs_differences(optimizer, parameters[0].dtype),
         statistics={name: model.get_buffer(name).nbytes for name in list_running_statistics(model)},
     )

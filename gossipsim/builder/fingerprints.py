@@ -288,6 +288,8 @@ def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> F
                 fingerprint.setdefault("corrections", []).append("inherited_mean_rounding")
             if gossips_given_frank_wolfe(objects, facts):
                 fingerprint.setdefault("corrections", []).append("given_frank_wolfe")
+            if facts.optimizer.takes_exact_polar_factors:
+                fingerprint.setdefault("corrections", []).append("given_svd_noise")
             group = link_run_objects(run)
             if any(generator.needs_correction() for generator in group.generators):
                 fingerprint.setdefault("corrections", []).append("problem_noise")

@@ -549,7 +549,37 @@ CORRECTIONS = (
         detector="hides_frank_wolfe",
         is_listed=True,
     ),
+    Correction(
+        "svd_noise",
+        revision=11,
+        text="rounding errors of the SVD no longer become directions of a polar factor",
+        condition=lambda run: _names_exact_polar_factor(run.spec),
+    ),
+    Correction(
+        "given_svd_noise",
+        revision=11,
+        text="rounding errors of the SVD no longer become directions of the given optimizer or set",
+        condition=lambda run: (
+            (_is_foreign(run.spec.optimizer) or _is_foreign(run.spec.task)) and not _names_exact_polar_factor(run.spec)
+        ),
+        detector="takes_exact_polar_factors",
+        is_listed=True,
+    ),
 )
+
+
+def _names_exact_polar_factor(run: RunSpec) -> bool:
+    """Whether the settings have Muon, Scion or a spectral ball with a method that may take an SVD."""
+    for spec in iter_specs([run.optimizer, run.strategy, run.task]):
+        if not spec["class"].startswith("gossipsim.optim."):
+            continue
+        params = spec.get("params", {})
+        method = params.get("orthogonalization")
+        if {"Scion", "SpectralBall"}.intersection(spec["class"].split(".")):
+            method = params.get("method", "svd")  # both have an exact method by default
+        if method in ("svd", "exact_fast"):
+            return True
+    return False
 
 
 def _names_frank_wolfe(run: RunSpec) -> bool:

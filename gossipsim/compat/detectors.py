@@ -146,6 +146,11 @@ def hides_frank_wolfe(run: RunSpec) -> bool:
     return gossips_given_frank_wolfe(*probe(run))
 
 
+def takes_exact_polar_factors(run: RunSpec) -> bool:
+    """Whether the optimizer or a feasible set may orthogonalize by an SVD."""
+    return probe(run)[1].optimizer.takes_exact_polar_factors
+
+
 def shares_other_radii(run: RunSpec) -> bool:
     """Whether a constrained weight has the k-sparse polytope, or another set beside the balls of other parameters."""
     objects, facts = probe(run)

@@ -23,7 +23,7 @@ from gossipsim.spec import format_error_line
 from gossipsim.world import single_thread_mode
 from gossipsim.world.isolation import call_isolated
 
-REVISION = 10
+REVISION = 11
 """The revision of new runs. The first correction after a release raises it by one."""
 
 LENGTH_PARAMS = ("steps", "epochs")

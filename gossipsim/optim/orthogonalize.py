@@ -40,6 +40,13 @@ POLAR_EXPRESS = (
 CLASSICAL_QUINTIC = (1.875, -1.25, 0.375)
 """The limit of the optimal coefficients: the quintic Newton-Schulz step, which maps [0, 1] into itself."""
 
+_NOISE_LIMIT = 64
+"""Singular values up to this many eps of the largest count as zero.
+
+On an AMD Zen 3, the SVD of torch 2.16 returns up to 32 eps instead of zero, from 90 x 70 to 1024 x 1024. The usual
+limit of max(m, n) eps would drop true singular values of wide matrices.
+"""
+
 _MAX_VALUE_LOSS = 1e-3  # relative loss of the value above which "exact_fast" falls back to an SVD
 _MIN_GRAM_SIDE = 64  # below this smaller side the SVD is faster (4x4 to 64x64: 0.2 to 1.0 of the time)
 _MIN_GRAM_ASPECT = 2  # for matrices that are less wide, products of Gram matrices save no work
@@ -135,6 +142,11 @@ def check_method(method: str, steps: int | None = None, dtype: torch.dtype | Non
         raise ValueError(f"orthogonalization by {method!r} supports float32 and float64, not {dtype}")
 
 
+def is_exact_method(method: object) -> bool:
+    """Whether a value names a method that decomposes the matrix."""
+    return isinstance(method, str) and method in _EXACT_METHODS
+
+
 def _rescale_exactly(G: Tensor, largest: float) -> Tensor:
     """G times the power of two that moves the largest entry into [1/2, 1), which causes no rounding."""
     exponent = math.frexp(largest)[1]
@@ -151,8 +163,8 @@ def _polar_by_svd(X: Tensor) -> Tensor:
 
 
 def _mask_significant(values: Tensor) -> Tensor:
-    """Mask of singular values above rounding errors, which were up to 5 eps of the largest for low-rank products."""
-    return values > 10 * torch.finfo(values.dtype).eps * values.amax(-1, keepdim=True)
+    """Mask of singular values above rounding errors."""
+    return values > _NOISE_LIMIT * torch.finfo(values.dtype).eps * values.amax(-1, keepdim=True)
 
 
 def _polar_by_gram_matrix(X: Tensor) -> Tensor:

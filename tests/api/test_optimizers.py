@@ -182,8 +182,8 @@ def test_nodes_share_the_weights_that_an_optimizer_draws(processes):
     ("optimizer", "corrections"),
     [
         (partial(gs.optim.Muon, stacks=True), ["stacked_matrices"]),
-        (partial(gs.optim.Scion, stacks=True), ["stacked_matrices"]),
-        (partial(gs.optim.Scion, stacks=False), []),
+        (partial(gs.optim.Scion, stacks=True), ["stacked_matrices", "svd_noise"]),
+        (partial(gs.optim.Scion, stacks=False), ["svd_noise"]),
         (gs.optim.Muon, []),
         (_wrap_model_factory(draw_weights), ["optimizer_start"]),
     ],

@@ -149,8 +149,30 @@ def test_dead_rows_and_columns_stay_dead(method, shape):
     G[::2] = 0
     G[:, 3] = 0
     D = orthogonalize(G, method)
-    assert D[::2].abs().max() < 1e-6
-    assert D[:, 3].abs().max() < 1e-6
+    rounding = min(shape) * torch.finfo(G.dtype).eps  # of a product of two unit vectors with this many entries
+    assert D[::2].abs().max() < rounding
+    assert D[:, 3].abs().max() < rounding
+
+
+@pytest.mark.parametrize("method", EXACT)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
+def test_noise_of_the_svd_does_not_become_a_direction(method, dtype, monkeypatch):
+    def compute_noisy_svd(A):
+        U, s, Vh = torch.linalg.svd(A, full_matrices=False)
+        return U, s.clamp(min=33 * torch.finfo(dtype).eps * s[0]), Vh
+
+    monkeypatch.setattr(module, "compute_svd", compute_noisy_svd)
+    D = orthogonalize(matrix((20, 30), "rank 3", dtype), method)
+    assert float(D.square().sum()) == pytest.approx(3, abs=1e-4)
+
+
+@pytest.mark.parametrize("method", EXACT)
+@pytest.mark.parametrize("shape", [(20, 30), (8, 4096), (4096, 8), (64, 2048)], ids=str)
+def test_small_true_singular_values_count(method, shape):
+    U, s, Vh = torch.linalg.svd(matrix(shape), full_matrices=False)
+    s[1:] = 1e-4 * s[0]
+    D = orthogonalize((U * s @ Vh).float(), method)
+    assert norm(D - U @ Vh) < 0.02
 
 
 @pytest.mark.parametrize("method", EXACT)
