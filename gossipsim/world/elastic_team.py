@@ -2,7 +2,8 @@
 
 The team lives in generations, each with its members and a gloo group of its own. They are agreed on in the job's store:
 
-    heartbeat/RANK        written by a thread of each rank, with the rank's progress
+    size                  the number of ranks, set by the first one
+    heartbeat/RANK        written by a thread of the one process that holds this place, with the rank's progress
     GENERATION/called     set by a rank whose exchange has failed, that misses a heartbeat, or that wants to join
     GENERATION/here/RANK  set by each rank that has left the previous generation
     GENERATION/members    set by the first rank that sees no further rank to wait for
@@ -58,8 +59,12 @@ MIN_START_SECONDS = 60.0
 MAX_SILENCE_SECONDS = 10.0
 """Seconds without a heartbeat after which a rank counts as dead; a quarter of the timeout if that is less."""
 
-_teams_created = itertools.count()
-"""A script can train several times. A restarted script counts in the same way."""
+PROBE_SHARE = 0.2
+MIN_PROBE_SECONDS = 3 * HEARTBEAT_SECONDS
+"""A newcomer listens for a heartbeat in its place for this share of that silence, and at least for these seconds.
+
+The whole silence would be too long: a rank that is restarted at once should be back before the others give it up.
+"""
 
 
 class StoreLost(PeerLost):
@@ -68,6 +73,10 @@ class StoreLost(PeerLost):
 
 class JobFinished(RuntimeError):
     """The other ranks have finished training, so this one cannot join them."""
+
+
+class PlaceTaken(RuntimeError):
+    """The job's store belongs to another job, or another process runs as this rank."""
 
 
 class ElasticTeam:
@@ -79,13 +88,18 @@ class ElasticTeam:
     Attributes:
         generation: Number of the present generation; -1 before this rank has joined one.
         has_changed: Whether the next generation has been called, so this one cannot communicate any more.
+
+    Raises:
+        PlaceTaken: The job in the store has another size, or this rank is alive in it. That job notices nothing.
     """
+
+    _created = 0  # A script can train several times. A restarted script counts in the same way.
 
     def __init__(self, group: Group | None, device: torch.device) -> None:
         self.rank, self.size = locate_rank(group)
         self.timeout = choose_timeout(group, SHORT_TIMEOUT)
         self._device = device
-        prefix = f"gossipsim/team/{next(_teams_created)}"
+        prefix = f"gossipsim/team/{ElasticTeam._created}"
         with store_errors():
             self._store: Store = dist.PrefixStore(prefix, _open_store(group, self.timeout))  # type: ignore[attr-defined]
             self._watch_store = connect_again(self._store)
@@ -94,6 +108,7 @@ class ElasticTeam:
         self.transport: Transport = SingleProcessTransport(device)
         self.control: Transport = self.transport
         self._heartbeats = _Heartbeats(self._store, self.rank, self.size, min(MAX_SILENCE_SECONDS, self.timeout / 4))
+        ElasticTeam._created += 1  # not after a refusal, or a second try would occupy the other job's next training
 
     def compare_settings(self, settings: str) -> dict[int, str]:
         """The settings of the ranks that have started the job. At the start, it waits for all ranks.
@@ -122,6 +137,7 @@ class ElasticTeam:
         Raises:
             StoreLost: The store does not answer.
             JobFinished: The other ranks have finished.
+            PlaceTaken: This rank was restarted while this process was frozen.
             PeerLost: The other ranks are alive, but do not admit this one within the timeout.
         """
         self._heartbeats.watch(None)
@@ -139,6 +155,8 @@ class ElasticTeam:
             (thread := threading.Thread(target=connect, name="gossipsim-regroup", daemon=True)).start()
             while thread.is_alive() and self._heartbeats.is_answering():
                 thread.join(HEARTBEAT_SECONDS)
+        if self._heartbeats.is_replaced:
+            raise PlaceTaken(f"another process has joined as rank {self.rank} while this one did not respond")
         result = outcome[0] if outcome else TimeoutError()
         if isinstance(result, dist.DistError | TimeoutError):
             reason = "and the job's store does not answer, so the other ranks cannot agree on who continues"
@@ -209,7 +227,7 @@ class ElasticTeam:
             arrived = [rank for rank in ranks if store.check([f"{generation}/here/{rank}"])]
             awaited = set(previous) - {*arrived, *self._heartbeats.list_silent_ranks()}
             if store.check(["finished"]):
-                raise JobFinished(f"rank {self.rank} cannot join: the other ranks have finished training")
+                raise JobFinished(_explain_refusal(store, self.rank, "the other ranks have finished training"))
             if awaited and time.monotonic() < deadline:
                 time.sleep(4 * POLL_SECONDS)
             elif awaited and not set(previous) & set(arrived):
@@ -267,6 +285,44 @@ def _connect_store(rank: int, timeout: float) -> Store:
     return store  # type: ignore[no-any-return]
 
 
+def _explain_refusal(store: Any, rank: int, reason: str) -> str:
+    """Why a rank cannot join, with the address of the store if it has one."""
+    while hasattr(store, "underlying_store"):
+        store = store.underlying_store
+    if not hasattr(store, "port"):
+        return f"rank {rank} cannot join: {reason}. A new job needs its own store"
+    return (
+        f"rank {rank} cannot join the job at {store.host}, port {store.port}: {reason}. "
+        "A new job needs its own port: set MASTER_PORT, or PORT for the launch scripts"
+    )
+
+
+def _claim_place(store: Store, rank: int, size: int, probe_seconds: float) -> str:
+    """Writes the first heartbeat of this process, and returns it.
+
+    Raises:
+        PlaceTaken: The store has a job of another size, or the rank's heartbeat changes within `probe_seconds`.
+    """
+    with store_errors():
+        job_size = int(store.compare_set("size", "", str(size)))
+    if job_size != size:
+        raise PlaceTaken(_explain_refusal(store, rank, f"that job has {job_size} ranks, not {size}"))
+
+    key = f"heartbeat/{rank}"
+    vacant = json.dumps(_Heartbeat())
+    own = json.dumps(_Heartbeat(nonce=secrets.randbits(32)))
+    with store_errors():
+        last = store.compare_set(key, "", vacant).decode()
+        deadline = time.monotonic() + probe_seconds
+        while last != vacant and time.monotonic() < deadline and store.get(key).decode() == last:
+            time.sleep(HEARTBEAT_SECONDS / 4)
+        holder = store.compare_set(key, last, own).decode()  # atomic, so only one of two newcomers gets the place
+    if holder != own:
+        reason = f"its rank {rank} is still running, and must end before it can be restarted"
+        raise PlaceTaken(_explain_refusal(store, rank, reason))
+    return own
+
+
 class _Watch(NamedTuple):
     """A generation to watch, and the function that ends it."""
 
@@ -290,6 +346,7 @@ class _Heartbeats:
 
     Attributes:
         silence: Seconds without a heartbeat after which a rank counts as dead.
+        is_replaced: Whether another process has taken this rank's place. The thread then ends.
     """
 
     def __init__(self, store: Store, rank: int, size: int, silence: float) -> None:
@@ -302,6 +359,9 @@ class _Heartbeats:
         self._watch_lock, self._wake, self._is_stopped = threading.Lock(), threading.Event(), False
         with store_errors():
             self._store = connect_again(store)  # the first connection is busy while gloo waits for a rank
+        self._written = _claim_place(store, rank, size, max(MIN_PROBE_SECONDS, PROBE_SHARE * silence))
+        self.is_replaced = False
+        with store_errors():
             for key in self._keys:
                 store.compare_set(key, "", json.dumps(_Heartbeat()))
         self._thread = threading.Thread(target=self._run, name="gossipsim-heartbeat", daemon=True)
@@ -357,14 +417,20 @@ class _Heartbeats:
         with suppress(RuntimeError):  # the store has gone
             while not self._is_stopped:
                 self._wake.clear()
-                self._exchange_heartbeats()
+                self._write_heartbeat()
+                if self.is_replaced:
+                    return
+                self._read_heartbeats()
                 self._check_generation()
                 self._wake.wait(HEARTBEAT_SECONDS)
 
-    def _exchange_heartbeats(self) -> None:
+    def _write_heartbeat(self) -> None:
         is_waiting = time.monotonic() < self._waited_at + 5 * HEARTBEAT_SECONDS
-        own = self._own._replace(is_waiting=is_waiting, nonce=secrets.randbits(32))
-        self._store.set(self._keys[self._rank], json.dumps(own))
+        own = json.dumps(self._own._replace(is_waiting=is_waiting, nonce=secrets.randbits(32)))
+        self.is_replaced = self._store.compare_set(self._keys[self._rank], self._written, own).decode() != own
+        self._written = own
+
+    def _read_heartbeats(self) -> None:
         seen = [_Heartbeat(*json.loads(entry)) for entry in self._store.multi_get(self._keys)]
         now = time.monotonic()
         elapsed = min(now - self._answered_at, 2 * HEARTBEAT_SECONDS)  # a frozen store makes no rank silent

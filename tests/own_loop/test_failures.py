@@ -25,6 +25,7 @@ from torch import nn
 
 import gossipsim as gs
 from gossipsim.config import ConfigError
+from gossipsim.world.elastic_team import PlaceTaken
 from gossipsim.world.group_transport import GroupTransport
 from tests.subjects import STRATEGIES
 
@@ -434,6 +435,63 @@ def test_rank_that_wakes_up_joins_again(job: Job, fault: str) -> None:
     assert_optimum(outputs := job.finish(0, 1, 2, 3), [0, 1, 2, 3])
     assert "rank 2 is gone" in outputs[0]["warnings"]
     assert "rank 2 has joined" in outputs[0]["warnings"]
+
+
+@pytest.mark.sampled(0, slow=1)
+@pytest.mark.parametrize("size", [2, 3])
+def test_second_job_on_the_port_is_refused_and_leaves_the_first_alone(job: Job, size: int) -> None:
+    def script(rank):
+        node = Node(rank, steps=170)
+        node.take_steps(5)
+        job.mark("training")
+        wait_until(lambda: job.has("refused"))
+        return node.finish()
+
+    def try_twice(rank):
+        with pytest.raises(PlaceTaken):
+            Node(rank)
+        return Node(rank).finish()
+
+    job.start(script, range(2), size=2)
+    wait_until(lambda: job.has("training"))
+    second = Job(job.folder / "second")
+    second.folder.mkdir()
+    second.port = job.port
+    try:
+        second.start(try_twice, range(size), size=size)
+        assert all(f"port {job.port}" in output["error"] for output in second.finish(*range(size), code=1))
+    finally:
+        second.kill_all()
+    job.mark("refused")
+    assert_optimum(outputs := job.finish(0, 1), [0, 1])
+    assert not any("rank" in output["warnings"] or output["stderr"] for output in outputs)
+
+
+@pytest.mark.slow
+def test_frozen_rank_is_restarted_and_its_old_process_ends_on_waking(job: Job) -> None:
+    def script(rank):
+        node = Node(rank)
+        node.take_steps(10)
+        if rank == 2:
+            signal_self(STOP)
+            with pytest.raises(PlaceTaken, match="another process has joined as rank 2"):
+                node.take_steps(5)
+            job.mark("ended")
+            signal_self(KILL)
+        return _train_until_rank_returns(job, node)
+
+    def restarted(rank):
+        node = Node(rank)
+        os.kill(frozen, signal.SIGCONT)
+        wait_until(lambda: job.has("ended"))
+        job.mark("back", node.gossip.step)
+        return _train_until_rank_returns(job, node)
+
+    job.start(script)
+    frozen = job.processes[2].pid
+    wait_until(lambda: job.has("noticed"))
+    job.start(restarted, [2])
+    assert_optimum(job.finish(0, 1, 2, 3), [0, 1, 2, 3])
 
 
 @pytest.mark.slow
