@@ -5,7 +5,7 @@ A run calls them in this order: moving average, schedulers, the user's own, fina
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any
 
@@ -31,7 +31,7 @@ class _HookAborted(BaseException):
 
 
 class Training:
-    """The run in progress, as callbacks see it. All processes must call its methods together.
+    """The run in progress, as callbacks see it. All processes must call `parameters` and `mean_model` together.
 
     Attributes:
         nodes: The nodes of this process.
@@ -51,6 +51,10 @@ class Training:
         self.depends_on_total = False
         self._is_in_users_hook = False
         self._gathered_rows: list[Tensor] = []  # the last result of `parameters` in the present hook
+        self._hears_all_ranks = False  # in the present hook
+        self._total_before_hook = total
+        self._callback_name = ""
+        self._ignored_stops: dict[str, int] = {}  # by callback, the total that this rank has asked for in vain
 
     @property
     def total(self) -> int:
@@ -86,11 +90,18 @@ class Training:
         return self.evaluator.reported.model_at(ConsensusState(self.evaluator.reported).model.clone())
 
     def stop(self) -> None:
-        """Ends the run at this step. With `merge` or `eval_samples`, it ends at the next step."""
+        """Ends the run at this step. With `merge` or `eval_samples`, it ends at the next step.
+
+        Any process can stop the run at its start or at an evaluation. In `on_step`, the first process decides; if it
+        never follows the request of another one, the run gets a warning.
+        """
         self.total = int(min(self.nodes.step_clock.total, self.step + self._stop_delay))
 
-    def _run_users_hook(self, hook: Callable[..., Any], *arguments: object) -> Any:
+    def _run_users_hook(self, hook: Callable[..., Any], *arguments: object, name: str, hears_all_ranks: bool) -> Any:
         """The result of a hook. None if a model has blown up, and has made it raise here or end early."""
+        self._callback_name = name
+        self._hears_all_ranks = hears_all_ranks
+        self._total_before_hook = self.total
         self._is_in_users_hook = True
         try:
             try:
@@ -122,24 +133,39 @@ class Training:
     def _stay_in_step(self, *, continues: bool) -> None:
         """Precedes each collective of a hook, and ends the hook. So it is every rank's next call, even after an error.
 
-        Rank 0 speaks first. At the end of a hook it then waits for no other rank, and all take its total.
+        In `on_step`, rank 0 speaks first. At the end of that hook it waits for no other rank, and all take its total.
 
         Raises:
             _HookAborted: Only some ranks continue with a collective, because the hook has raised on others.
         """
         world = self.nodes.world
-        own = [int(continues), int(self.nodes.guard.has_monitoring_failed)]
-        total, *first = world.agree(int(self.nodes.step_clock.total), *own)
-        known = world.all_gather_json(own) if first[0] else [first, own]
-        continuing, failed = zip(*known, strict=True)
+        own = [int(continues), int(self.nodes.guard.has_monitoring_failed), int(self.nodes.step_clock.total)]
+        if self._hears_all_ranks:
+            known = all_gather_json(world, [own])
+        else:
+            first = world.agree(*own)
+            known = world.all_gather_json(own) if first[0] else [first, own]
+        continuing, failed, totals = zip(*known, strict=True)
         if all(continuing):
             return
-        self.total = total
+        self._settle_total(totals)
         if not any(continuing):
             return
         if any(failed):
             raise _HookAborted
         raise ValueError("a callback calls run.mean_model() or run.parameters() on some ranks only; all must call it")
+
+    def _settle_total(self, totals: Sequence[int]) -> None:
+        """Takes the same total on all ranks after a hook, and notes if that overrules a stop. Rank 0's comes first."""
+        own = int(self.nodes.step_clock.total)
+        agreed = totals[0]
+        if self._hears_all_ranks and min(totals) < self._total_before_hook:
+            agreed = min(totals)
+        if agreed < self._total_before_hook:  # with a limit on the time, rank 0 may just ask some steps later
+            self._ignored_stops.pop(self._callback_name, None)
+        elif own < self._total_before_hook:
+            self._ignored_stops.setdefault(self._callback_name, own)
+        self.total = agreed
 
 
 class Callback:
@@ -205,7 +231,7 @@ class SchedulerStepper(Callback):
 class UserCallback(Callback):
     """A callback of the user: an object or a class with some of the HOOKS, or a function that serves as `metrics`.
 
-    Its random numbers depend only on the seed and the step. Rank 0 decides whether the run stops.
+    Its random numbers depend only on the seed and the step.
 
     Raises:
         ValueError: It is none of these.
@@ -216,11 +242,11 @@ class UserCallback(Callback):
             with ignore_draws():
                 callback = callback()
         self.wrapped = callback
+        self._name = type(callback).__name__
         methods = {name: method for name in HOOKS if callable(method := getattr(callback, name, None))}
         if not methods and not callable(callback):
-            class_name = type(callback).__name__
             raise ValueError(
-                f"callbacks: a {class_name} is not a function, and has none of the methods {', '.join(HOOKS)}"
+                f"callbacks: a {self._name} is not a function, and has none of the methods {', '.join(HOOKS)}"
             )
         inherited = [getattr(Callback, name) for name in HOOKS]
         hooks = {name: method for name, method in methods.items() if getattr(method, "__func__", None) not in inherited}
@@ -231,7 +257,9 @@ class UserCallback(Callback):
             return None
         precedes_workers = changing_datasets() if run.step == 0 else nullcontext()
         with precedes_workers, ignore_draws(), seeded(run.nodes.recipe.seed, None, f"{hook} at step {run.step}"):
-            return run._run_users_hook(self._hooks[hook], *arguments)
+            # To hear all ranks after each step, rank 0 would have to wait for the slowest one.
+            hears_all_ranks = hook != "on_step"
+            return run._run_users_hook(self._hooks[hook], *arguments, name=self._name, hears_all_ranks=hears_all_ranks)
 
     def on_start(self, run: Training) -> None:
         self._call("on_start", run)

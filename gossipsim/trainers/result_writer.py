@@ -52,9 +52,9 @@ class ResultWriter:
         run.mix.catch_up()
         world.finish_background()  # a run can end in the middle of a round
         with run.nodes.at_averages():
-            strategy_warnings = run.loop.runner.gather_warnings()
+            gathered_warnings = run.loop.runner.gather_warnings() + run.callbacks.gather_warnings()
             if self._ends_outside():
-                strategy_warnings.append(ENDS_OUTSIDE)
+                gathered_warnings.append(ENDS_OUTSIDE)
             end_norm = self._measure_end_norm()
             statistics = self._describe_statistics()
             digest = hashlib.sha256()
@@ -70,7 +70,7 @@ class ResultWriter:
                     with replace_atomically(directory / "parameters.npz", durable=False) as file:
                         write_npz(file, arrays)
             if world.rank == 0:
-                summary = self._summarize(digest.hexdigest(), end_norm) | self._describe(strategy_warnings)
+                summary = self._summarize(digest.hexdigest(), end_norm) | self._describe(gathered_warnings)
                 write_json(directory / "summary.json", summary | statistics, durable=False)
 
     def _list_arrays(self, rows: StreamedArray) -> dict[str, StreamedArray]:
@@ -168,7 +168,7 @@ class ResultWriter:
         has_estimates = run.trainer.ends_with_other_samples
         return Evidence(run.recorder.history, size, epsilon, has_objective, run.trainer.tol, has_estimates).judge()
 
-    def _describe(self, strategy_warnings: list[str]) -> dict[str, Any]:
+    def _describe(self, gathered_warnings: list[str]) -> dict[str, Any]:
         """The fields of summary.json that say what was trained, and the warnings."""
         run = self._run
         components = run.components
@@ -184,7 +184,7 @@ class ResultWriter:
             description["uncounted_means"] = True
         if run.evaluator.start_moved:
             description["start_moved"] = run.evaluator.start_moved
-        warnings = [*description["warnings"], *run.evaluator.warnings, *strategy_warnings, *self._warnings]
+        warnings = [*description["warnings"], *run.evaluator.warnings, *gathered_warnings, *self._warnings]
         if self._status == "complete":  # a diverged run may have ended before a setting could take effect
             spec = components.run
             warnings += warn_unused_settings(components.algorithm, run.loop.runner, spec.optimizer, spec.cell)

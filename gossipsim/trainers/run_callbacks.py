@@ -15,6 +15,7 @@ from gossipsim.trainers.components import Components, get_schedule_unit
 from gossipsim.trainers.early_stopping import MetricWatcher, TargetStopper, ToleranceStopper
 from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.merging import FinalMerge
+from gossipsim.trainers.metrics import all_gather_json
 from gossipsim.trainers.options import CheckedOptions
 from gossipsim.utils.trees import Tree
 
@@ -111,6 +112,24 @@ class RunCallbacks:
         if self.watcher is not None and is_scheduled:
             self.watcher.step_schedulers(self._training, record)
 
+    def gather_warnings(self) -> list[str]:
+        """A warning for each callback whose request to stop has been ignored until the end of the run."""
+        return [
+            f"callbacks: run.stop() in {name}.on_step did not end the run at step {total}, because the first process "
+            "did not call it; decide from run.parameters(), which has all nodes, or stop in on_evaluation"
+            for name, total in self._gather_ignored_stops().items()
+            if total < self._training.step
+        ]
+
+    def _gather_ignored_stops(self) -> dict[str, int]:
+        """By callback, the earliest end that any rank has asked for in vain."""
+        if not self.of_user:
+            return {}
+        earliest: dict[str, int] = {}
+        for name, total in all_gather_json(self._training.nodes.world, list(self._training._ignored_stops.items())):
+            earliest[name] = min(total, earliest.get(name, total))
+        return earliest
+
     def state_dict(self) -> dict[str, Tree]:
         """The callbacks' entries of a checkpoint."""
         state: dict[str, Tree] = {"start": self.targets.start}
@@ -124,6 +143,8 @@ class RunCallbacks:
                 "stop": total if total < self._planned_steps else None,  # a callback has asked for it
                 "depends_on_total": self._training.depends_on_total,
             }
+            if ignored_stops := self._gather_ignored_stops():
+                state["callbacks"]["ignored_stops"] = ignored_stops
         return state
 
     def load_state_dict(self, state: Tree) -> None:
@@ -136,3 +157,4 @@ class RunCallbacks:
             saved = state["callbacks"]
             self._training.total = saved["stop"] or self._training.total
             self._training.depends_on_total = saved.get("depends_on_total", True)
+            self._training._ignored_stops = dict(saved.get("ignored_stops", {}))

@@ -7,6 +7,7 @@ import torch
 import gossipsim as gs
 from tests import helpers
 from tests.api.small import X, Y, cross_entropy, train
+from tests.trainers.runs import build_run
 
 
 def spread(run):
@@ -61,6 +62,77 @@ def test_laws_hold_with_stateful_callbacks(law):
     trainer = {"steps": 12, "eval_every": 4, "callbacks": [f"{__name__}.spread", f"{__name__}.PathLength"]}
     parts = "gossipsim.tasks.QuadraticTask", "gossipsim.models.Vector", helpers.spec("torch.optim.SGD", lr=0.05)
     getattr(gs.testing, law)(helpers.config(*parts, trainer=trainer))
+
+
+class StopByNode:
+    """In one hook, the processes of the first and of the last node each stop the run at a step."""
+
+    def __init__(self, hook, first, last):
+        self.hook = hook
+        self.steps = [first, last]
+
+    def _ask(self, hook, run):
+        for node, step in zip((0, 3), self.steps, strict=True):
+            if (hook, run.step) == (self.hook, step) and node in run.nodes.ids:
+                run.stop()
+
+    def on_start(self, run):
+        self._ask("on_start", run)
+
+    def on_step(self, run):
+        self._ask("on_step", run)
+
+    def metrics(self, run):
+        self._ask("metrics", run)
+        return spread(run)
+
+    def on_evaluation(self, run, record):
+        self._ask("on_evaluation", run)
+
+
+@pytest.mark.sampled(0, slow=1)
+@pytest.mark.parametrize(
+    ("hook", "step", "merge"), [("on_evaluation", 3, False), ("metrics", 3, True), ("on_start", 0, True)]
+)
+def test_last_process_stops_the_run_outside_of_on_step(hook, step, merge):
+    settings = {"nodes": 4, "merge": merge, "eval_every": 3}
+    stopped = train(steps=9, processes=3, callbacks=[StopByNode(hook, None, step)], **settings)
+    assert np.array_equal(stopped.parameters(), train(steps=step + merge, **settings).parameters())
+
+
+@pytest.mark.slow
+def test_ignored_stop_warns_the_caller():
+    with pytest.warns(UserWarning, match="StopByNode.on_step did not end the run at step 2"):
+        run = train(steps=6, nodes=4, processes=2, callbacks=[StopByNode("on_step", None, 2)])
+    assert run.last["step"] == 6
+
+
+def build_callbacks(hook, step):
+    callback = helpers.spec(f"{__name__}.StopByNode", hook=hook, first=None, last=step)
+    run = build_run({"steps": 9, "callbacks": [callback]}, nodes=4)
+    return run.callbacks, run.nodes
+
+
+@pytest.mark.parametrize(("followed_at", "end", "warnings"), [(None, 9, 1), (5, 5, 0), (3, 3, 0), (None, 3, 0)])
+def test_stop_that_rank_0_never_follows_warns_even_after_a_resume(monkeypatch, followed_at, end, warnings):
+    callbacks, nodes = build_callbacks("on_step", 3)
+    for step in range(1, end + 1):
+        total = step if step == followed_at else 9
+        monkeypatch.setattr(nodes.world, "agree", lambda *_, total=total: [0, 0, total])
+        nodes.step_clock.step = step
+        callbacks.on_step()
+        assert nodes.step_clock.total == total
+    resumed, nodes = build_callbacks("on_step", 3)
+    resumed.load_state_dict(callbacks.state_dict())
+    nodes.step_clock.step = end
+    assert len(callbacks.gather_warnings()) == len(resumed.gather_warnings()) == warnings
+
+
+def test_stop_of_another_rank_is_heard_at_the_start(monkeypatch):
+    callbacks, nodes = build_callbacks("on_start", None)
+    monkeypatch.setattr("gossipsim.trainers.callbacks.all_gather_json", lambda _, own: [*own, [0, 0, 1]])
+    callbacks.on_start()
+    assert nodes.step_clock.total == 1
 
 
 def test_object_without_hooks_is_refused():
