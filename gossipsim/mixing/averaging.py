@@ -64,7 +64,7 @@ class Average:
         self._shares: Tensor | None = None
         if weights is not None and len(np.unique(weights[participants])) > 1:
             shares = torch.from_numpy(weights[participants] / weights[participants].sum())
-            self._shares = shares.to(self._rows.device, self._sum_dtype).unsqueeze(1)
+            self._shares = shares.to(self._rows.device, self._sum_dtype, non_blocking=True).unsqueeze(1)
 
     def among_all(self, collectives: Collectives) -> Tensor:
         """The mean (d,) on every rank, by an all-reduce. Payloads cannot be added, so each goes to all ranks."""

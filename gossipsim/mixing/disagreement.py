@@ -109,7 +109,8 @@ class _PivotedSums:
         device = self.plan.device
         terms = list_terms(self.sums.starts, self.sums.positions, self.sums.weights, device)
         sum_of_row = self.sums.number_rows(self.plan.rows)
-        return terms, torch.from_numpy(self.pivots).to(device), torch.from_numpy(sum_of_row).to(device)
+        pivots = torch.from_numpy(self.pivots).to(device, non_blocking=True)
+        return terms, pivots, torch.from_numpy(sum_of_row).to(device, non_blocking=True)
 
 
 def _choose_pivots(W: Matrix, plan: MixingPlan, dtype: torch.dtype) -> _PivotedSums:

@@ -146,7 +146,7 @@ class Route:
         return filled.new_full(shape, empty).index_put_(self._slots, filled)
 
     def _to_device(self, values: NDArray[Any]) -> Tensor:
-        return torch.from_numpy(values).to(self._mix.world.device)
+        return torch.from_numpy(values).to(self._mix.world.device, non_blocking=True)
 
 
 def _reply(mix: MixState, edges: Edges, Z: Tensor, compress: bool) -> Inbox:

@@ -53,8 +53,8 @@ class Neighborhoods:
         """The position and the neighborhood of each hosted node, from [hosted rows, received rows]."""
         W, device = self.W, available.device
         per_node = W.shape[1] // W.shape[0]
-        sources = torch.from_numpy(plan.positions).to(device)
-        weights = torch.from_numpy(plan.weights).to(device, get_sum_dtype(available.dtype)).unsqueeze(1)
+        sources = torch.from_numpy(plan.positions).to(device, non_blocking=True)
+        weights = torch.from_numpy(plan.weights[:, None]).to(device, get_sum_dtype(available.dtype), non_blocking=True)
         honest = np.ones(W.shape[0], dtype=bool) if self.byzantine is None else self.byzantine.honest
         for k, node in enumerate(self.hosted):
             forged = ~honest[W.indices[W.indptr[node] : W.indptr[node + 1]] // per_node]
@@ -67,7 +67,7 @@ class Neighborhoods:
                 own=available[k * per_node].clone(),
                 rows=available.index_select(0, sources[entries]),
                 weights=weights[entries],
-                byzantine=torch.from_numpy(forged).to(device),
+                byzantine=torch.from_numpy(forged).to(device, non_blocking=True),
                 random=partial(self.random, node),
             )
             if is_attacked:
@@ -111,7 +111,7 @@ class ServerCombiner:
     def __call__(self, rows: torch.Tensor, shares: torch.Tensor, senders: Mask) -> torch.Tensor:
         """Combines the rows (m, d) of the senders (N,), whose shares (m, 1) add up to 1. Overwrites forged rows."""
         forged = np.zeros(len(rows), dtype=bool) if self.byzantine is None else ~self.byzantine.honest[senders]
-        mask = torch.from_numpy(forged).to(rows.device)
+        mask = torch.from_numpy(forged).to(rows.device, non_blocking=True)
         neighborhood = Neighborhood(SERVER_ID, self.own.clone(), rows, shares, mask, self.random)
         if forged.any():
             _forge_rows(self.byzantine, neighborhood, int(forged.sum()), self.model)

@@ -123,7 +123,7 @@ class MixingPlan:
         """Like :attr:`terms` for the distinct sums in float32, with the index of each row's sum."""
         sums, _ = self.sums(torch.float32)
         terms = list_terms(sums.starts, sums.positions, sums.weights, self.device)
-        return terms, torch.from_numpy(sums.number_rows(self.rows)).to(self.device)
+        return terms, torch.from_numpy(sums.number_rows(self.rows)).to(self.device, non_blocking=True)
 
 
 def build_mixing_plan(W: Matrix, world: World, *, from_differences: bool = False) -> MixingPlan:
@@ -275,12 +275,12 @@ def list_terms(starts: Integers, positions: Integers, weights: npt.NDArray[Any],
     for k in range(int(degrees.max(initial=0))):
         rows = np.flatnonzero(degrees > k)
         entries = starts[rows] + k
-        sources = torch.from_numpy(positions[entries]).to(device)
-        factors = torch.from_numpy(weights[entries]).unsqueeze(1).to(device)
+        sources = torch.from_numpy(positions[entries]).to(device, non_blocking=True)
+        factors = torch.from_numpy(weights[entries]).unsqueeze(1).to(device, non_blocking=True)
         if len(rows) == len(degrees):
             terms.append(Term(None, sources, factors))
         else:
-            terms.append(Term(torch.from_numpy(rows).to(device), sources, factors))
+            terms.append(Term(torch.from_numpy(rows).to(device, non_blocking=True), sources, factors))
     return terms
 
 

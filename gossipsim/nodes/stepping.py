@@ -172,7 +172,7 @@ class StepLedger:
             self.oracle_calls[:, column] += calls_per_node
             return None
         self.oracle_calls[list(rows), column] += calls_per_node
-        return torch.tensor(rows, dtype=torch.int64, device=X.device)
+        return torch.tensor(rows, dtype=torch.int64).to(X.device, non_blocking=True)
 
     # The nodes that take part
 
