@@ -195,7 +195,7 @@ class RoundRunner:
             )
         if nodes.holds_anywhere(self.draws.has_drawn):
             warnings.append(describe_global_draws(self.name))
-        requests = nodes.world.share_numbers(torch.full((len(nodes), 1), nodes.oracle_requests))
+        requests = nodes.world.share_numbers(torch.full((len(nodes), 1), nodes.oracle_requests, device="cpu"))
         if requests.min() < requests.max():
             warnings.append(
                 f"{self.name} calls grad, loss, hvp, lmo or prox more often in some processes than in others, so "

@@ -41,6 +41,7 @@ from gossipsim.config.sweep import add_grid_remedy
 from gossipsim.config.trainer_options import COST_NAMES, read_cost_budget
 from gossipsim.execution.launch import launch
 from gossipsim.execution.options import Options
+from gossipsim.execution.planning import refuse_default_device
 from gossipsim.execution.python_calls import (
     check_execution_options,
     choose_trackers,
@@ -289,6 +290,7 @@ def begin_call(options: SharedOptions, arguments: Arguments) -> Iterator[Call]:
     call = Call(options, render)
     with preserve_process(), use_spelling(CALL_SPELLING), render_errors(render, call.options["on_error"]):
         check_execution_options(call.options["processes"], call.options["jobs"], call.options["on_error"])
+        refuse_default_device()
         from gossipsim.utils.torch_private import defer_compiler
 
         with defer_compiler():  # optimizers are already created to name them

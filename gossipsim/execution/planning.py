@@ -63,6 +63,7 @@ def check_plan(plan: Plan, options: Options) -> CheckedPlan:
     from gossipsim.utils.torch_private import defer_compiler
     from gossipsim.world.gpus import forget_successful_fork
 
+    refuse_default_device()
     if is_under_torchrun() and (problems := _check_process_count(plan, options)):
         raise ConfigError(problems)  # before the ranks connect to load their data
     watch_inputs(plan.runs)
@@ -71,6 +72,8 @@ def check_plan(plan: Plan, options: Options) -> CheckedPlan:
             plan, warnings = preflight(plan)
     except ConfigError as error:
         raise ConfigError(error.issues + _check_process_count(plan, options)) from error.__cause__
+    finally:
+        refuse_default_device()  # a module of the user may set it when the checks import it
     forget_successful_fork()  # the checks have run the user's code
     if problems := _check_process_count(plan, options):
         raise ConfigError(problems)
@@ -84,6 +87,19 @@ def check_plan(plan: Plan, options: Options) -> CheckedPlan:
     warnings += [Issue((), message) for message in warn_about_launcher(options.config)]
     warnings += [Issue((), message) for message in describe_edited_modules()]
     return CheckedPlan(plan, warnings)
+
+
+def refuse_default_device() -> None:
+    """Raises ConfigError unless new tensors are on the CPU, where partitions and batches are drawn."""
+    import torch
+
+    from gossipsim.config import ConfigError
+
+    device = torch.empty(0).device.type
+    if device != "cpu":
+        problem = f'torch.set_default_device("{device}") is in effect, but a run needs the CPU as the default device'
+        remedy = "remove that line, or call torch.set_default_device(None) first"
+        raise ConfigError([f"{problem}; {remedy}. To train on a GPU, use {spell_option('device', 'cuda')}"])
 
 
 def refuse_own_loop(config: str | Path | Mapping[str, Any]) -> None:

@@ -105,7 +105,7 @@ class Conservation:
         sample = self._sample
         self._sample = None
         if sample is None:
-            sample = torch.zeros(len(self._world.hosted), 2, dtype=torch.float64)
+            sample = torch.zeros(len(self._world.hosted), 2, dtype=torch.float64, device="cpu")
         return self._round, sample.cpu()
 
 
@@ -135,4 +135,4 @@ def _project_on_signs(X: torch.Tensor) -> torch.Tensor:
 @lru_cache(maxsize=4)
 def _draw_signs(d: int) -> torch.Tensor:
     stream = torch.Generator().manual_seed(0)
-    return torch.randint(0, 2, (d,), generator=stream, dtype=torch.int8).mul_(2).sub_(1)
+    return torch.randint(0, 2, (d,), generator=stream, dtype=torch.int8, device="cpu").mul_(2).sub_(1)

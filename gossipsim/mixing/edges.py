@@ -99,7 +99,7 @@ def share_choices(world: World, name: str, choices: torch.Tensor) -> Ids:
             f"got {choices.dtype} {tuple(choices.shape)}"
         )
     # A strategy may derive k from its hosted nodes, and the table must not depend on their number.
-    width = int(world.share_numbers(torch.full((hosted, 1), choices.shape[1])).max())
+    width = int(world.share_numbers(torch.full((hosted, 1), choices.shape[1], device="cpu")).max())
     chosen = world.share_numbers(torch.nn.functional.pad(choices, (0, width - choices.shape[1]), value=EMPTY))
     unknown = chosen[(chosen < EMPTY) | (chosen >= world.nodes)]
     if len(unknown):

@@ -175,7 +175,7 @@ def _get_scratch_address(dtype: torch.dtype, elements: int) -> int:
     """Address of a reused scratch buffer; page faults on a new one would cost more than mixing."""
     buffer = _scratch_buffers.get(dtype)
     if buffer is None or buffer.shape[0] < elements:
-        buffer = torch.empty(max(elements, CACHE_BYTES // dtype.itemsize), dtype=dtype)
+        buffer = torch.empty(max(elements, CACHE_BYTES // dtype.itemsize), dtype=dtype, device="cpu")
         _scratch_buffers[dtype] = buffer
     return buffer.data_ptr()
 

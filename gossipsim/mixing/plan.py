@@ -110,7 +110,8 @@ class MixingPlan:
             sum_of_row = sums.number_rows(self.rows)
             weights = torch.from_numpy(sums.weights).to(dtype)
             arrays = (sums.positions, sums.starts[:-1], weights, sum_of_row)
-            self._tensors[dtype] = [torch.as_tensor(array).to(self.device, non_blocking=True) for array in arrays]
+            on_cpu = [torch.as_tensor(array, device="cpu") for array in arrays]
+            self._tensors[dtype] = [tensor.to(self.device, non_blocking=True) for tensor in on_cpu]
         return self._tensors[dtype]
 
     @cached_property

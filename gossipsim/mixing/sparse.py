@@ -47,7 +47,7 @@ class Sparse:
         self.rows = self.masked if compression is None else self.masked.clone()
         self._entries = [self._encode_entries(k) for k in range(len(X))]
         sizes = [(e.rows.shape[1], e.nbytes, _get_wire_values(e).nbytes, e.packed is not None) for e in self._entries]
-        table = world.share_numbers(torch.tensor(sizes, dtype=torch.int64).view(len(X), 4))
+        table = world.share_numbers(torch.tensor(sizes, dtype=torch.int64, device="cpu").view(len(X), 4))
         self._counts, value_bytes, wire_bytes, self._is_packed = table.T
         self._position_bytes = np.minimum(self._counts * _INDEX.itemsize, -(-X.shape[1] // 8))
         self._packet_bytes = self._position_bytes + wire_bytes
@@ -64,7 +64,7 @@ class Sparse:
 
     def exchange(self, plan: MixingPlan) -> tuple[Tensor, Tensor]:
         """Sends the messages that other processes need, and returns the received rows and their masks, (h, d)."""
-        hosted = torch.arange(len(self.rows))
+        hosted = torch.arange(len(self.rows), device="cpu")
         packets = {}
         for peer, selection in plan.sends:
             selected = hosted[selection if isinstance(selection, slice) else selection.cpu()]
@@ -86,7 +86,7 @@ class Sparse:
         """The positions and the values of hosted row k, as bytes on the CPU."""
         mask = self.mask[k].cpu().numpy()
         if not mask.any():
-            yield torch.empty(0, dtype=torch.uint8)
+            yield torch.empty(0, dtype=torch.uint8, device="cpu")
             return
         if self._uses_indices(self._world.hosted[k]):
             yield torch.from_numpy(np.flatnonzero(mask).astype(_INDEX).view(np.uint8))

@@ -143,7 +143,9 @@ class Swaps:
     def begin_pause(self) -> None:
         """Sends the last letters, so that no neighbor waits for this node."""
         self._listen()
-        self._last_letters = [self._send(peer, 0, torch.empty(0, dtype=torch.uint8)) for peer in self._weights]
+        self._last_letters = [
+            self._send(peer, 0, torch.empty(0, dtype=torch.uint8, device="cpu")) for peer in self._weights
+        ]
 
     def check_neighbors(self) -> None:
         """Raises PeerLost if the connection to a neighbor has broken."""

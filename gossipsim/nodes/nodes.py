@@ -118,7 +118,7 @@ class Nodes:
         self.used = self._ledger.used
         self._rows = context.X
         self._keys = None if streams is None else context.keys
-        self._shard_sizes = torch.tensor([len(shard) for shard in shards], dtype=torch.float64).unsqueeze(1)
+        self._shard_sizes = torch.tensor(list(map(len, shards)), dtype=torch.float64, device="cpu").unsqueeze(1)
 
         # A hook of the trainer: whether the loss of the given step will be read. Reading a loss forces a GPU sync.
         self.keeps_loss: Callable[[int], bool] = lambda _: True
@@ -322,7 +322,7 @@ class Nodes:
         """
         rows = self._ledger.begin_set_oracle("prox", X, calls_per_node=self.oracles.projections)
         if not isinstance(step, torch.Tensor):
-            step = torch.tensor(step, dtype=torch.float64)
+            step = torch.tensor(step, dtype=torch.float64, device="cpu")
         steps = step.expand(X.shape)
         if rows is None:
             return self.oracles.prox(X, steps)
@@ -640,7 +640,7 @@ class Nodes:
         return {self.PARAMETERS: self.X} | self._kept.rows
 
     def holds_anywhere(self, condition: bool) -> bool:  # on any process that hosts a node; collective
-        return bool(self.world.share_numbers(torch.full((len(self), 1), condition)).any())
+        return bool(self.world.share_numbers(torch.full((len(self), 1), condition, device="cpu")).any())
 
     def make_compression(self, compressor: Compressor, shapes: Shapes | None = None) -> Compression:
         purpose = COMMON if getattr(compressor, "common", False) else "compression"

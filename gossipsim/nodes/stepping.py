@@ -125,7 +125,7 @@ class StepLedger:
     def _fixed_passes(self) -> NDArray[np.int64] | None:
         """The sizes (N, 3) of every pass; None if a sampler may change them. Its first use is collective."""
         hosted = [self._context.batches.measure_fixed_pass(k) or (-1, -1, -1) for k in self.all_rows]
-        sizes = self._models.world.share_numbers(torch.tensor(hosted, dtype=torch.int64).reshape(-1, 3))
+        sizes = self._models.world.share_numbers(torch.tensor(hosted, dtype=torch.int64, device="cpu").reshape(-1, 3))
         return None if (sizes < 0).any() else sizes
 
     # Oracles, and their cost
@@ -172,7 +172,7 @@ class StepLedger:
             self.oracle_calls[:, column] += calls_per_node
             return None
         self.oracle_calls[list(rows), column] += calls_per_node
-        return torch.tensor(rows, dtype=torch.int64).to(X.device, non_blocking=True)
+        return torch.tensor(rows, dtype=torch.int64, device="cpu").to(X.device, non_blocking=True)
 
     # The nodes that take part
 

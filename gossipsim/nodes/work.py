@@ -75,4 +75,4 @@ class WorkMeter:
 
     def _gather(self, by_node: list[list[int]], width: int) -> NDArray[np.int64]:
         """Integers (n, width) of the hosted nodes -> those of all nodes, (width, N)."""
-        return self._world.share_numbers(torch.tensor(by_node, dtype=torch.int64).reshape(-1, width)).T
+        return self._world.share_numbers(torch.tensor(by_node, dtype=torch.int64, device="cpu").reshape(-1, width)).T

@@ -550,7 +550,8 @@ class Member:
 
     def _gather(self, *numbers: int) -> list[list[int]]:
         """The integers of all members."""
-        gathered: list[list[int]] = self.team.control.gather(torch.tensor([int(n) for n in numbers])).tolist()
+        message = torch.tensor([int(n) for n in numbers], device="cpu")
+        gathered: list[list[int]] = self.team.control.gather(message).tolist()
         return gathered
 
     # Starting, and starting again among other members

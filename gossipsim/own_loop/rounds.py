@@ -75,7 +75,7 @@ class Rounds:
         model, optimizer = parameters.row_model, setup.optimizer
         recipe = _GivenNode(lambda: model, lambda _: (optimizer, None), algorithm.seed, dtype=parameters.dtype)
         parameters.copy_to_row()
-        shard = torch.arange(setup.settings.samples or 1)
+        shard = torch.arange(setup.settings.samples or 1, device="cpu")
         engine = partial(UserLoopEngine, parameters=parameters)
         self.nodes = _OwnNodes(world, cast(Any, None), recipe, [shard], None, engine=engine)
         if parameters.mirror is not None and not parameters.is_sharded:  # the sets belong to the user's parameters

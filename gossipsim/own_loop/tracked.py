@@ -53,7 +53,7 @@ class HeldTensors:
         for index, holder in reversed(list(enumerate(self._holders))):
             for name, leaf in _name_leaves(index, _read_state(holder)):
                 if isinstance(leaf, int | float) and with_numbers and hasattr(holder, "load_state_dict"):
-                    tensors[name] = torch.tensor(leaf, dtype=torch.float64)
+                    tensors[name] = torch.tensor(leaf, dtype=torch.float64, device="cpu")
                 elif is_dense(leaf) and (values := get_local(leaf)).data_ptr() not in addresses:
                     addresses.add(values.data_ptr())
                     tensors[name] = values

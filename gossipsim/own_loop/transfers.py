@@ -64,14 +64,16 @@ def copy_optimizer(optimizer: Optimizer, world: World, donor: int, receivers: Se
     """Copies the state of an optimizer from one rank to some others, without pickle."""
     if world.rank == donor:
         packed = PackedTrees.of([optimizer_to_tree(optimizer)])
-        skeleton, row = torch.tensor(list(packed.skeletons[0].encode()), dtype=torch.uint8), packed.rows[0]
-        for message in (torch.tensor([len(skeleton) + len(row), len(skeleton)]), torch.cat([skeleton, row])):
+        skeleton = torch.tensor(list(packed.skeletons[0].encode()), dtype=torch.uint8, device="cpu")
+        row = packed.rows[0]
+        lengths = torch.tensor([len(skeleton) + len(row), len(skeleton)], device="cpu")
+        for message in (lengths, torch.cat([skeleton, row])):
             world.collectives.send_to(message, donor, receivers)
     elif world.rank in receivers:
-        lengths = torch.zeros(2, dtype=torch.int64)
+        lengths = torch.zeros(2, dtype=torch.int64, device="cpu")
         world.collectives.send_to(lengths, donor, receivers)
         total_bytes, skeleton_bytes = lengths.tolist()
-        data = torch.empty(total_bytes, dtype=torch.uint8)
+        data = torch.empty(total_bytes, dtype=torch.uint8, device="cpu")
         world.collectives.send_to(data, donor, receivers)
         skeleton, row = data[:skeleton_bytes], data[skeleton_bytes:]
         load_optimizer(optimizer, unflatten_tree(bytes(skeleton.tolist()).decode(), row, world.device))

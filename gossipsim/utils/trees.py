@@ -193,13 +193,13 @@ class PackedTrees:
         index_by_skeleton: dict[str, int] = {}
         indices = [index_by_skeleton.setdefault(skeleton, len(index_by_skeleton)) for skeleton, _ in flat]
         width = max((sum(tensor.nbytes for tensor in numbers) for _, numbers in flat), default=0)
-        rows = torch.zeros(len(flat), width, dtype=torch.uint8)
+        rows = torch.zeros(len(flat), width, dtype=torch.uint8, device="cpu")
         for row, (_, numbers) in zip(rows.numpy(), flat, strict=True):
             offset = 0
             for values in numbers:
                 row[offset : offset + values.nbytes] = view_bytes(values)
                 offset += values.nbytes
-        return cls(list(index_by_skeleton), torch.tensor(indices, dtype=torch.int64).reshape(-1, 1), rows)
+        return cls(list(index_by_skeleton), torch.tensor(indices, dtype=torch.int64, device="cpu").reshape(-1, 1), rows)
 
     def trees(self, device: torch.device = CPU) -> list[Tree]:
         """Rebuilds the trees. Tensors that were on an accelerator are on `device`."""

@@ -141,7 +141,7 @@ class GroupTransport:
         if not any(tensor.is_cuda for _, tensor in (*sends, *receives)):
             return self._post_messages(sends, receives, self._tag)
         if self._nccl is None:
-            buffers = [(peer, torch.empty(tensor.shape, dtype=tensor.dtype)) for peer, tensor in receives]
+            buffers = [(peer, torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")) for peer, tensor in receives]
             # Each copy waits for the GPU, so a row for several peers is copied only once.
             keys = [(tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype) for _, tensor in sends]
             copies = {key: tensor.cpu() for key, (_, tensor) in dict(zip(keys, sends, strict=True)).items()}
@@ -256,7 +256,7 @@ class GroupTransport:
         return gathered
 
     def close(self) -> None:
-        self.gather(torch.zeros(1))
+        self.gather(torch.zeros(1, device="cpu"))
         self.end_threads()
 
     def end_threads(self) -> None:
@@ -272,7 +272,7 @@ class GroupTransport:
         self._waits.is_disconnected = True
         for peer in set(range(self.size)) - {self.rank}:
             with suppress(RuntimeError):
-                self._gloo.recv([torch.empty(1)], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))
+                self._gloo.recv([torch.empty(1, device="cpu")], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))
 
 
 def _split_into_pieces(tensor: torch.Tensor) -> list[torch.Tensor]:

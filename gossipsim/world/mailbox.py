@@ -62,16 +62,16 @@ class Mailbox(Protocol):
 
 def send_letter(channel: Transport, peer: int, letter: Letter) -> Transfer:
     """Starts to send the size and the header as one message, and the data as another."""
-    messages = [torch.tensor([len(letter.data), *letter.header]), letter.data]
+    messages = [torch.tensor([len(letter.data), *letter.header], device="cpu"), letter.data]
     return channel.begin([(peer, message) for message in messages if len(message)], [])
 
 
 def receive_letter(channel: Transport, peer: int, header_length: int) -> Letter:
     """Waits for the messages of :func:`send_letter`."""
-    announcement = torch.empty(1 + header_length, dtype=torch.int64)
+    announcement = torch.empty(1 + header_length, dtype=torch.int64, device="cpu")
     channel.begin([], [(peer, announcement)]).wait()
     size, *header = announcement.tolist()
-    data = torch.empty(size, dtype=torch.uint8)
+    data = torch.empty(size, dtype=torch.uint8, device="cpu")
     if size:
         channel.begin([], [(peer, data)]).wait()
     return Letter(header, data)

@@ -77,7 +77,7 @@ class ReceivesAhead:
 
     def close(self) -> list[tuple[Any, int]]:
         """Fills the peers' open buffers, since gloo cannot cancel a receive. Returns (work, peer) pairs to wait on."""
-        filler = torch.zeros(1, dtype=torch.uint8)
+        filler = torch.zeros(1, dtype=torch.uint8, device="cpu")
         works = [(buffer.work, peer) for (peer, _), posted in self._posted.items() for buffer in posted]
         for peer, tag in self._sent_to:
             works += [(self._gloo.send([filler], peer, tag + _TAG_OFFSET), peer) for _ in range(OPEN_RECEIVES)]

@@ -115,7 +115,7 @@ class World:
             packets: Peer -> bytes to send, on the CPU.
             expected: Peer -> number of bytes to receive.
         """
-        received = torch.empty(sum(expected.values()), dtype=torch.uint8)
+        received = torch.empty(sum(expected.values()), dtype=torch.uint8, device="cpu")
         parts = torch.split(received, list(expected.values()))
         # Both sides know the lengths, so both skip an empty message.
         sends = [(peer, packet) for peer, packet in packets.items() if len(packet)]
@@ -212,8 +212,8 @@ class World:
             return values
         # A transport gathers equal shapes, but the first ranks can have one item more than the others.
         short_share, long_ranks = divmod(items, self.size)
-        padded = torch.zeros(math.ceil(items / self.size), values.shape[1], dtype=torch.float64)
-        padded[: len(values)] = values
+        padded = torch.zeros(math.ceil(items / self.size), values.shape[1], dtype=torch.float64, device="cpu")
+        padded[: len(values)] = values.cpu()
         gathered = self.transport.gather(padded)
         of_long_ranks = gathered[:long_ranks].flatten(0, 1)
         of_short_ranks = gathered[long_ranks:, :short_share].flatten(0, 1)
@@ -233,7 +233,7 @@ class World:
         """Broadcasts integers from rank 0."""
         if self.size == 1:
             return list(numbers)
-        agreed = torch.tensor(numbers)
+        agreed = torch.tensor(numbers, device="cpu")
         self.transport.broadcast(agreed, 0)
         return [int(number) for number in agreed]
 

@@ -347,7 +347,7 @@ def top_singular(matrix: Tensor) -> tuple[Tensor, Tensor, Tensor]:
 
 @functools.lru_cache(maxsize=32)
 def _make_start_vector(n: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    vector = torch.randn(n, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+    vector = torch.randn(n, generator=torch.Generator().manual_seed(0), dtype=torch.float64, device="cpu")
     unit: Tensor = vector / vector.norm()
     return unit.to(device=device, dtype=dtype)
 
