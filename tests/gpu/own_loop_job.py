@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 import sys
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -14,7 +15,7 @@ from torch import nn
 
 import gossipsim as gs
 from gossipsim.compression import QSGD, TopK
-from tests.gpu.pretended import driver, gpus
+from tests.gpu.pretended import default_gpu, driver, gpus
 
 STEPS, SAVED_STEP = 6, 3
 SGD = partial(torch.optim.SGD, momentum=0.5)
@@ -54,13 +55,19 @@ def flatten_model(model: nn.Module, device: torch.device) -> torch.Tensor:
     return torch.cat([values.cpu().flatten().float() for values in model.state_dict().values()])
 
 
-def train(device: torch.device, saved: bytes | None = None, make_optimizer: Any = SGD, **settings: Any) -> Outcome:
+def train(
+    device: torch.device,
+    saved: bytes | None = None,
+    make_optimizer: Any = SGD,
+    context: Any = nullcontext,
+    **settings: Any,
+) -> Outcome:
     """Trains a model with BatchNorm, from the start or from a saved state."""
     torch.manual_seed(int(os.environ.get("RANK", "0")))
     model = nn.Sequential(nn.Linear(5, 4, bias=False), nn.BatchNorm1d(4), nn.Tanh(), nn.Linear(4, 2)).to(device)
     inputs, targets = torch.randn(STEPS, 8, 5).to(device), torch.randn(STEPS, 8, 2).to(device)
     optimizer, file = make_optimizer(model.parameters(), lr=0.1), io.BytesIO()
-    with gs.Decentralized(model, optimizer, **settings) as gossip:
+    with context(), gs.Decentralized(model, optimizer, **settings) as gossip:
         if saved is not None:
             gossip.load_state_dict(torch.load(io.BytesIO(saved), map_location="cpu"))
         for step in range(gossip.step, STEPS):
@@ -99,6 +106,15 @@ def swap_on_gpu(gpu: torch.device, group: Any) -> dict[str, Any]:
     return train(gpu, strategy=gs.strategies.GradientTracking(), max_age=2, group=group)._asdict()
 
 
+def train_with_default_gpu(gpu: torch.device, group: Any) -> None:
+    """`torch.set_default_device` changes no result, and puts no message of gloo on the GPU."""
+    expected = train(gpu, group=group)
+    with torch.cuda.device(gpu):
+        outcome = train(gpu, expected.saved, context=default_gpu, group=group)
+        train(gpu, context=default_gpu, group=group, max_age=2)
+    assert torch.equal(outcome.mean, expected.mean)
+
+
 def reduce_within_a_round(gpu: torch.device) -> None:
     """D-PSGD has sent the row of rank 0 alone when the script calls a collective of its own."""
     model = nn.Linear(2, 1).to(gpu)
@@ -121,6 +137,8 @@ def list_cases(group_kind: str) -> list[str]:
 
 def run_rank(group_kind: str) -> None:
     rank = int(os.environ["RANK"])
+    if group_kind == "forced gloo" and rank == 1:  # the other ranks follow
+        os.environ["GOSSIPSIM_TRANSPORT"] = "gloo"
     with gpus(int(os.environ["WORLD_SIZE"])):
         gpu = torch.device("cuda", 0 if group_kind == "one GPU" else rank)  # like DDP, it needs no `set_device`
         if group_kind not in ("none", "one GPU"):
@@ -129,6 +147,7 @@ def run_rank(group_kind: str) -> None:
         if group_kind != "subgroup" or rank > 0:
             outcomes = {case: compare_devices(case, gpu, group)._asdict() for case in list_cases(group_kind)}
             torch.save(outcomes | {"swaps": swap_on_gpu(gpu, group)}, f"rank{rank}.pt")
+            train_with_default_gpu(gpu, group)
         if group_kind == "nccl":
             reduce_within_a_round(gpu)
         dist.barrier()

@@ -23,6 +23,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.utils import clip_grad
 from torch.overrides import TorchFunctionMode
+from torch.utils import _device
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
@@ -211,6 +212,9 @@ class Pretended(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = dict(kwargs or {})
+        has_default_gpu = str(_device.CURRENT_DEVICE).startswith("cuda")
+        if has_default_gpu and func in _device._device_constructors() and kwargs.get("device") is None:
+            kwargs["device"] = _device.CURRENT_DEVICE
         name = getattr(func, "__name__", "")
         if name in ("__get__", "__set__"):
             name = f"{getattr(func.__self__, '__name__', '')}.{name}"
@@ -510,6 +514,23 @@ def _refuse_gpu_messages(post: Callable[..., Any]) -> Callable[..., Any]:
         return post(gloo, tensors, *args)
 
     return run
+
+
+def _skip_default_device(_: Any, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    """torch applies the default device last, when a result has been placed. So :class:`Pretended` applies it."""
+    return func(*args, **(kwargs or {}))
+
+
+@contextmanager
+def default_gpu() -> Iterator[None]:
+    """A script that begins with `torch.set_default_device`."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(_device.DeviceContext, "__torch_function__", _skip_default_device)
+        torch.set_default_device(torch.device("cuda", driver.current))
+        try:
+            yield
+        finally:
+            torch.set_default_device(None)
 
 
 @contextmanager

@@ -27,7 +27,8 @@ def test_one_node_equals_cpu_and_never_waits(case: str) -> None:
 @pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("group_kind", "ranks"), [("nccl", 3), ("none", 2), ("subgroup", 3), ("gloo", 3), ("one GPU", 2)]
+    ("group_kind", "ranks"),
+    [("nccl", 3), ("none", 2), ("subgroup", 3), ("gloo", 3), ("one GPU", 2), ("forced gloo", 2)],
 )
 def test_ranks_equal_cpu(group_kind: str, ranks: int, tmp_path: Path) -> None:
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc_per_node={ranks}"]
@@ -36,7 +37,7 @@ def test_ranks_equal_cpu(group_kind: str, ranks: int, tmp_path: Path) -> None:
     assert job.returncode == 0, job.stderr
     by_rank = [torch.load(path, weights_only=False) for path in tmp_path.glob("rank*.pt")]
     assert len(by_rank) == ranks - (group_kind == "subgroup")
-    uses_nccl = group_kind not in ("gloo", "one GPU")
+    uses_nccl = group_kind not in ("gloo", "one GPU", "forced gloo")
     for case in own_loop_job.list_cases(group_kind):
         outcomes = [outcomes[case] for outcomes in by_rank]
         mean = torch.stack([outcome["own"] for outcome in outcomes]).mean(0)

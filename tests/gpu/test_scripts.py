@@ -225,3 +225,19 @@ def test_workers_of_a_loader_feed_the_gpu(gpu, step):
     loaders = (torch.utils.data.DataLoader(Noisy(), 5, num_workers=workers) for workers in (0, 2))
     plain, ahead = (small.train(data=loader, training_step=step, device="cuda", new=True) for loader in loaders)
     assert plain.history == ahead.history
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda: gossipsim.train(nn.Linear(2, 1), (torch.ones(8, 2), torch.ones(8, 1)), nodes=2, device="cuda"),
+        lambda: gossipsim.minimize([torch.sum] * 2, torch.zeros(2), steps=2),
+        lambda: gossipsim.run(config()),
+    ],
+    ids=["train", "minimize", "run"],
+)
+def test_the_refusal_of_a_default_gpu_names_its_line(call, driver):
+    with pretended.default_gpu():
+        with pytest.raises(gossipsim.ConfigError, match=r'torch.set_default_device\("cuda"\)'):
+            call()
+        assert torch.zeros(1).is_cuda

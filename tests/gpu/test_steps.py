@@ -2,6 +2,7 @@
 
 import math
 
+import networkx as nx
 import numpy as np
 import pytest
 import torch
@@ -164,3 +165,18 @@ def test_auto_takes_the_loop_if_few_nodes_fit_into_a_block(monkeypatch):
     nodes, _ = start(IMAGES, RESNET, count=8, batch_size=8)
     assert nodes.engine.name == "loop"
     assert "blocks would have fewer than 4 nodes" in str(nodes.engine_choice)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_new_graph_does_not_make_the_host_wait(dtype, driver):
+    network = Network(5, nx.path_graph(5))
+    X = 3 * torch.tensor([[1], [5], [2], [9], [4]], dtype=dtype)
+    rows = X.cuda()
+    mix = Mix(World(5, SingleProcessTransport("cuda")), network)
+    driver.waits.clear()
+    mixed = mix(rows)
+    disagreement = mix.disagreement(rows)
+    assert driver.waits == []
+    laplacian = torch.from_numpy(nx.laplacian_matrix(nx.path_graph(5)).toarray())
+    expected = (laplacian.double() @ X.double() / 3).to(dtype)  # every edge has the weight 1/3
+    torch.testing.assert_close([mixed.cpu(), disagreement.cpu()], [X - expected, expected], check_dtype=False)

@@ -4,16 +4,23 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
+import torch.distributed as dist
 
+from gossipsim.config import ConfigError
+from gossipsim.execution.torchrun_job import join_ranks
+from gossipsim.world.process_group import create_torch_group
 from gossipsim.world.rank_devices import (
     choose_rank_device,
     find_missing_gpu,
+    find_mixed_devices,
     measure_gpu_share,
     require_matching_devices,
 )
+from gossipsim.world.rendezvous import describe_local_route
 from tests import warm
 from tests.gpu import pretended
 from tests.gpu.card import uses_card
@@ -85,3 +92,27 @@ def test_mixed_devices_are_refused():
         require_matching_devices(["cuda:0", "cpu", "cpu"], [None] * 3)
     with pytest.raises(ValueError, match="rank 1: no GPU"):
         require_matching_devices(["cuda:0", "cuda:0"], [None, "no GPU"])
+
+
+@pytest.mark.parametrize("devices", [("cpu", "cuda"), ("auto", "cpu"), ("cuda:0", "cuda:1"), ("cuda", "cuda:0")])
+def test_cells_on_different_devices_are_refused(devices, monkeypatch):
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "job")
+    monkeypatch.setenv("LOCAL_RANK", "1")
+    monkeypatch.setattr("gossipsim.world.rendezvous.gather_from_job", lambda answer: [answer])
+    plan = SimpleNamespace(runs=[SimpleNamespace(trainer={"params": {"device": device}}) for device in devices])
+    with pretended.gpus(2):
+        assert find_mixed_devices(["auto", "cuda", "cuda:1"]) is None
+        with pytest.raises(ConfigError, match="one device for all cells"), join_ranks(plan):
+            pass
+
+
+@pytest.mark.parametrize(("transport", "route"), [("", "NCCL, cuda"), ("gloo", "gloo, cuda")])
+def test_forcing_gloo_avoids_nccl(transport, route, monkeypatch):
+    monkeypatch.setenv("GOSSIPSIM_TRANSPORT", transport)
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    with pretended.gpus(1):
+        group, uses_nccl = create_torch_group(dist.HashStore(), 0, 1, torch.device("cuda:0"), as_default=True)
+        backends = dist.get_backend_config(group)
+        dist.destroy_process_group(group)
+    assert uses_nccl == ("nccl" in backends) == (transport != "gloo")
+    assert describe_local_route(2, "cuda") == route
