@@ -30,12 +30,15 @@ from gossipsim.strategies import (
     steps_after_rounds,
     steps_per_round,
 )
-from gossipsim.strategies.error_feedback import default_gamma
+from gossipsim.strategies.error_feedback import default_gamma, require_contraction
 from gossipsim.strategies.named import COMPANIONS
 from gossipsim.utils.spelling import spell_setting
 
 VARIANT_WARNING = "variant of a published method"
 """The kind of the warning about a strategy without the optimizer or graph of its paper."""
+
+NO_CONTRACTION = "not a contraction"
+"""The kind of the error about a compressor with which error feedback would diverge."""
 
 
 def check_algorithm(algorithm: Algorithm, optimizer: OptimizerFacts | None) -> None:
@@ -108,6 +111,20 @@ def _check_compression(algorithm: Algorithm, optimizer: OptimizerFacts) -> None:
             algorithm.network.certificate()
         with config_errors_at("strategy.params.compressor" if in_strategy else "network.compression"):
             algorithm.compute_costs(optimizer)
+        _check_contraction(algorithm, optimizer)
+
+
+def _check_contraction(algorithm: Algorithm, optimizer: OptimizerFacts) -> None:
+    """Refuses the compressors that the `init` of CHOCO or MoTEF would. A subclass's own `init` may accept them."""
+    strategy = algorithm.strategy
+    if isinstance(strategy, CHOCO | MoTEF) and type(strategy).init in (CHOCO.init, MoTEF.init):
+        shapes = optimizer.shared_shapes
+        width = sum(shape.numel() for shape in shapes)
+        try:
+            with config_errors_at("strategy"):
+                require_contraction(strategy._gossip.compressor, width, shapes, type(strategy).__name__)
+        except ConfigError as error:
+            raise ConfigError([replace(issue, kind=NO_CONTRACTION) for issue in error.issues]) from error.__cause__
 
 
 def try_outer_optimizer(algorithm: Algorithm, model: nn.Module) -> None:

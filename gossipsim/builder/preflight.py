@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from gossipsim.algorithm.checks import VARIANT_WARNING, check_algorithm
+from gossipsim.algorithm.checks import NO_CONTRACTION, VARIANT_WARNING, check_algorithm
 from gossipsim.builder.buffer_checks import check_buffer_averaging, warn_buffer_averaging
 from gossipsim.builder.build import CELL, collect_warnings
 from gossipsim.builder.cache import cached, clear_caches, select_specs
@@ -226,7 +226,7 @@ def _check_run(plan: Plan, objects: RunObjects, facts: Facts) -> list[Issue]:
     run = objects.run
     errors = BuildErrors()
     key = [select_specs(run, *CELL), objects.algorithm.steps]
-    errors.attempt(cached, "algorithm", key, lambda: check_algorithm(objects.algorithm, facts.optimizer))
+    errors.attempt(cached, "algorithm", key, lambda: _check_algorithm_of_cell(objects, facts))
     errors.extend(find_errors(plan, objects.trainer, objects.algorithm, facts))
     errors.attempt(check_buffer_averaging, objects, facts)
     errors.attempt(run_trials, objects, facts)
@@ -236,6 +236,19 @@ def _check_run(plan: Plan, objects: RunObjects, facts: Facts) -> list[Issue]:
         about_targets = map(run.origins.locate, warn_targets("targets", plan.targets, run, facts))
         about_buffers = map(run.origins.locate, warn_buffer_averaging(plan, objects, facts))
         return [*collect_warnings(objects, facts), *about_targets, *about_buffers]
+
+
+def _check_algorithm_of_cell(objects: RunObjects, facts: Facts) -> None:
+    """Names the cell of a rejected compressor. Its line does not, if the sweep is over its params or the model's."""
+    cell = objects.run.labels["cell"]
+    try:
+        check_algorithm(objects.algorithm, facts.optimizer)
+    except ConfigError as error:
+        if cell == "default":
+            raise
+        remark = f"in the cell {cell}"
+        issues = [replace(issue, remark=remark) if issue.kind == NO_CONTRACTION else issue for issue in error.issues]
+        raise ConfigError(issues) from error.__cause__
 
 
 def add_node_files(run: RunSpec) -> RunSpec:

@@ -330,7 +330,8 @@ class Estimator:
             except Exception as error:  # user code can raise anything; the run itself will report it
                 self._measured[key] = None
                 reason = f"{type(error).__name__}: {' '.join(str(error).split())}"
-                self.failures.append(f"{run.labels['optimizer']}: {reason}")
+                labels = [run.labels[name] for name in ("optimizer", "cell") if run.labels[name] != "default"]
+                self.failures.append(f"{' / '.join(labels)}: {reason}")
             self._seconds_spent += time.perf_counter() - started
         return self._measured[key]
 

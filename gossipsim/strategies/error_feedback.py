@@ -1,6 +1,6 @@
 """Gossip on estimates Xhat that follow the rows through compressed differences, for CHOCO and MoTEF."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -23,6 +23,17 @@ NEEDS = frozenset({"connected", "doubly_stochastic", "symmetric", "static", "rel
 def default_gamma(delta: float) -> float:
     """The consensus step size for a compressor with the contraction delta."""
     return delta / (2 - delta)
+
+
+def require_contraction(compressor: Compressor, d: int, shapes: Sequence[torch.Size], method: str) -> float:
+    """The contraction delta for rows of length d. Raises ValueError unless it is positive."""
+    delta = compressor.contraction(d, shapes)
+    if delta <= 0:
+        raise ValueError(
+            f"compressor: {type(compressor).__name__} is not a contraction for d={d}, so "
+            f"{method} would diverge; set unbiased to {spell_value(False)}, or send more entries"
+        )
+    return delta
 
 
 class ErrorFeedback:
@@ -50,12 +61,7 @@ class ErrorFeedback:
             has_own_round: Whether the round is the user's. Noticing its writes takes another matrix of rows.
         """
         self._has_own_round = has_own_round
-        delta = self.compressor.contraction(nodes.X.shape[1], nodes.shapes)
-        if delta <= 0:
-            raise ValueError(
-                f"compressor: {type(self.compressor).__name__} is not a contraction for d={nodes.X.shape[1]}, so "
-                f"{method} would diverge; set unbiased to {spell_value(False)}, or send more entries"
-            )
+        delta = require_contraction(self.compressor, nodes.X.shape[1], nodes.shapes, method)
         self._default = default_gamma(delta)
 
     @contextmanager

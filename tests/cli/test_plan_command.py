@@ -294,3 +294,19 @@ def test_foreign_trainer_has_a_total_if_it_has_steps(place: Workplace, steps: in
     content["network"]["links"] = spec("Links", compute=0.5, latency=0.25)
     survey = _plan(place, content, "--no-time")
     assert (survey["bytes_sent"], survey["cells"][0]["sim_seconds_per_round"]) == (total, 0.75)
+
+
+@pytest.mark.parametrize("strategy", ["CHOCO", "MoTEF", "BEER"])
+def test_plan_refuses_a_compressor_without_contraction_and_names_its_cell(strategy: str, place: Workplace) -> None:
+    grid = {"strategy.params.compressor.params.levels": [127, 1]}
+    place.write("c.json", config(strategy=spec(strategy, compressor=spec("QSGD", levels=3)), grid=grid))
+    outcome = place.call("plan", "c.json")
+    assert outcome.code == 2
+    assert outcome.err.count("QSGD is not a contraction") == 1
+    assert "levels=1)" in outcome.err
+
+
+@pytest.mark.slow
+def test_plan_names_the_cell_that_it_cannot_measure(place: Workplace) -> None:
+    place.write("c.json", config(grid={"strategy": ["LocalThenGossip", "mine.Breaks"]}))
+    assert "strategy=Breaks: RuntimeError: strategy gave up" in place.call("plan", "c.json").out
