@@ -631,6 +631,8 @@ def _command(name: str, command: Any) -> Iterator[str]:
     yield f"```bash\n{example}\n```"
     yield ""
     for param in command.params:
+        if getattr(param, "hidden", False):
+            continue
         if param.name == "help":
             continue
         names = [param.name.upper()] if param.param_type_name == "argument" else param.opts

@@ -101,6 +101,8 @@ def run(
             "If the experiment is finished or still running, start a new one.",
         ),
     ] = False,
+    # torch.distributed.launch adds this option, which repeats the variable LOCAL_RANK.
+    local_rank: Annotated[int | None, typer.Option("--local-rank", "--local_rank", hidden=True)] = None,
 ) -> None:
     """Run an experiment: gossipsim run quickstart
 
