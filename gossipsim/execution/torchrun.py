@@ -6,12 +6,13 @@ import atexit
 import hashlib
 import json
 import os
+import shlex
 import shutil
 import signal
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -22,6 +23,7 @@ import torch
 
 from gossipsim.config import ConfigError, RunSpec
 from gossipsim.config.runs import hash_json, to_canonical_json
+from gossipsim.data.forms import PerNode
 from gossipsim.execution.executor import (
     FindMore,
     Observer,
@@ -37,10 +39,13 @@ from gossipsim.execution.executor import (
 )
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import discard_closed_output
-from gossipsim.results import MANIFEST, RESULT_FILES, CannotWrite, Results, load, wrap_write_errors
+from gossipsim.given import find_object_paths
+from gossipsim.introspection.variables import digest_variables
+from gossipsim.results import MANIFEST, RESULT_FILES, CannotWrite, Results, load, run_to_experiment, wrap_write_errors
 from gossipsim.results.files import INPUTS, RUN_RECORD
+from gossipsim.spec.build import iter_specs
 from gossipsim.spec.user_frames import select_user_frames
-from gossipsim.utils.spelling import spell_setting
+from gossipsim.utils.spelling import spell_option, spell_setting
 from gossipsim.world import (
     Failure,
     PeerLost,
@@ -72,6 +77,9 @@ EXPERIMENT_FILES = ("resolved.json", "config.json", "env.json", "results.csv", "
 
 Listing = dict[str, tuple[int, str]]
 """Path within the experiment -> size, and for JSON files their SHA-256. Manifests cover the other files."""
+
+NodeFunctions = Mapping[str, Mapping[str, list[str]]]
+"""Class path of a `per_node(function)` -> the digests of the variables that the function reads, by name."""
 
 
 class TorchrunExecutor:
@@ -195,6 +203,22 @@ class TorchrunExecutor:
             return
         with suppress(CannotWrite):
             entry.mark("failed", self._locate_cause(cause, entry))
+        self._print_next_steps(entry)
+
+    def _print_next_steps(self, entry: RunEntry) -> None:
+        """Prints on rank 0 what to do after a failed run, since the job ends without a table or a report."""
+        if self.rank != 0:
+            return
+        experiment = shlex.quote(str(run_to_experiment(entry.directory)))
+        text = (
+            "a failed run ends a torchrun job; finished runs are kept\n"
+            f"to report them, run: gossipsim report {experiment}\n"
+            f"to continue, fix the cause and start the job again, without {spell_option('new', True)}\n"
+        )
+        with suppress(OSError):  # the terminal may be closed, or the log's disk full
+            sys.stdout.flush()
+            sys.stderr.write(text)
+            sys.stderr.flush()
 
     def _list_dead_ranks(self) -> list[int]:
         """The ranks of this machine that exited without posting a reason."""
@@ -219,6 +243,7 @@ class TorchrunExecutor:
             report_to_torchrun(error.with_traceback(select_user_frames(error)))
             informed = ObserverGroup() if self._is_printed_elsewhere(failure) else observer
             end_run(entry, informed, "failed", self._locate_cause(failure, entry))
+            self._print_next_steps(entry)
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(1)
@@ -252,6 +277,7 @@ class TorchrunExecutor:
             end_run(entry, observer, "failed", cause)
             if lost.process and cause.peer == lost.peer:
                 kill_stuck_process(lost.process)  # torchrun would give it 30 s
+        self._print_next_steps(entry)
         if cause.secondary and cause.peer == lost.peer:
             report_to_torchrun(lost)
             return
@@ -284,14 +310,32 @@ def require_same_runs(world: World, runs: Sequence[RunSpec]) -> None:
         return
     rank = differing[0]
     texts = world.all_gather_text(to_canonical_json(descriptions) if world.rank in (0, rank) else "")
-    differences = list_differences(json.loads(texts[0]), json.loads(texts[rank]))[:MAX_LISTED]
+    by_rank = world.all_gather_json(_describe_node_functions(descriptions) if world.rank in (0, rank) else {})
+    differences = list_differences(json.loads(texts[0]), json.loads(texts[rank]), by_rank[0] | by_rank[rank])[
+        :MAX_LISTED
+    ]
     lines = [f"rank {rank} differs from rank 0 in {difference}" for difference in differences]
     if differing[1:]:
         lines.append(f"further ranks that differ from rank 0: {', '.join(map(str, differing[1:]))}")
     raise ConfigError(lines)
 
 
-def list_differences(expected: Sequence[dict[str, Any]], actual: Sequence[dict[str, Any]]) -> list[str]:
+def _describe_node_functions(descriptions: Sequence[dict[str, Any]]) -> NodeFunctions:
+    functions = {}
+    for path in set(find_object_paths(descriptions)):
+        if isinstance(path.value, PerNode) and callable(path.value.data):
+            functions[str(path)] = digest_variables(path.value.data)
+    for spec in iter_specs(descriptions):  # in a configuration, the function is a param of PerNode
+        if spec["class"].endswith(".PerNode"):
+            for path in find_object_paths(spec["params"].get("data")):
+                if callable(path.value) and path not in functions:
+                    functions[str(path)] = digest_variables(path.value)
+    return functions
+
+
+def list_differences(
+    expected: Sequence[dict[str, Any]], actual: Sequence[dict[str, Any]], functions: NodeFunctions | None = None
+) -> list[str]:
     """The differences in the first run that is not as expected.
 
     >>> list_differences([{"network": {"nodes": 4}, "seed": 0}], [{"network": {"nodes": 8}, "seed": 0}])
@@ -299,11 +343,14 @@ def list_differences(expected: Sequence[dict[str, Any]], actual: Sequence[dict[s
     """
     if len(expected) != len(actual):
         return [f"the number of runs: {len(actual)} instead of {len(expected)}"]
-    by_run = (list(_compare_values((), *pair)) for pair in zip(expected, actual, strict=True))
+    by_run = (
+        list(_compare_values((), first, second, functions or {}))
+        for first, second in zip(expected, actual, strict=True)
+    )
     return next(filter(None, by_run), [])
 
 
-def _compare_values(path: tuple[str, ...], expected: Any, actual: Any) -> Iterator[str]:
+def _compare_values(path: tuple[str, ...], expected: Any, actual: Any, functions: NodeFunctions) -> Iterator[str]:
     if to_canonical_json(expected) == to_canonical_json(actual):
         return
     if path in (("files",), ("code",)):
@@ -312,12 +359,23 @@ def _compare_values(path: tuple[str, ...], expected: Any, actual: Any) -> Iterat
             yield f"the {noun} {name}: it must have the same content on all machines"
     elif isinstance(expected, dict) and isinstance(actual, dict) and expected.get("class") == actual.get("class"):
         for name in expected | actual:
-            yield from _compare_values((*path, name), expected.get(name), actual.get(name))
+            yield from _compare_values((*path, name), expected.get(name), actual.get(name), functions)
+    elif all(isinstance(spec, dict) and spec.get("class") in functions for spec in (expected, actual)):
+        reason = _explain_node_function(functions[expected["class"]], functions[actual["class"]])
+        yield f"{spell_setting('.'.join(path))}: {reason}"
     elif _OBJECT_PREFIX in json.dumps([expected, actual]):
         remedy = "; for data that differs by machine, use gossipsim.per_node(function)" if path[-1] == "train" else ""
         yield f"{'.'.join(path)}: this Python object must have the same code and values on all ranks{remedy}"
     else:
         yield f"{spell_setting('.'.join(path))}: {_format_value(actual)} instead of {_format_value(expected)}"
+
+
+def _explain_node_function(expected: Mapping[str, list[str]], actual: Mapping[str, list[str]]) -> str:
+    names = sorted(name for name in {*expected, *actual} if expected.get(name) != actual.get(name))
+    problem = "must have the same code and values"
+    if names:
+        problem = f"reads {', '.join(names[:MAX_LISTED])}, which must be equal"
+    return f"the function of per_node {problem} on all ranks; load the data inside the function, by the node's ID"
 
 
 def _format_value(value: Any) -> str:

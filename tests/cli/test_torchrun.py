@@ -118,6 +118,7 @@ def test_a_failure_ends_the_job_names_the_culprit_and_is_recorded(
     output = finish(job)
     assert job.returncode == 1
     assert told in output
+    assert output.count("to report them, run: gossipsim report wf/exp_0001\nto continue, ") == 1
     (record,) = place.records()
     assert record["status"] == "failed", output
     message = record["error"]["message"]
