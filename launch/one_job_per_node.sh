@@ -13,11 +13,26 @@ export TORCHELASTIC_USE_AGENT_STORE=True # rank 0 does not host the store, so it
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-1}
 export TORCH_CPP_LOG_LEVEL=${TORCH_CPP_LOG_LEVEL:-ERROR}
 
-store="
-import signal
-from torch.distributed import TCPStore
+ranks=${RANKS:-store $(seq 0 $((NODES - 1)))}
 
-store = TCPStore('$MASTER_ADDR', $MASTER_PORT, is_master=True)
+# On several machines, gloo needs the interface that leads to the head. A container's name is unknown until it starts.
+if [[ -n ${RANKS:-} && -z ${GLOO_SOCKET_IFNAME:-} && $ranks != store ]]; then
+  until interface=$(python -m gossipsim.utils.addresses interface "$MASTER_ADDR"); do
+    if (($? != 1 || SECONDS > 1800)); then exit 1; fi
+    sleep 5
+  done
+  if [[ -n $interface ]]; then export GLOO_SOCKET_IFNAME=$interface; fi
+fi
+
+store="
+import signal, sys
+from torch.distributed import DistNetworkError, TCPStore
+
+try:
+    store = TCPStore('127.0.0.1', $MASTER_PORT, is_master=True)  # it listens on all addresses
+except DistNetworkError as error:
+    sys.exit(f'error: the store cannot use port $MASTER_PORT; give each job its own PORT. {error}')
+print('listening', flush=True)
 signal.pause()
 "
 
@@ -33,29 +48,33 @@ run_node() {
   done
 }
 
-groups=()
+processes=()
 nodes=()
-trap 'kill -KILL -- "${groups[@]}" 2>/dev/null' EXIT
+trap 'kill -KILL -- "${processes[@]}" 2>/dev/null' EXIT
+
+# The store starts first, or the nodes could join another job on this port. With the variable, torch ignores a used port.
+if [[ $ranks == *store* ]]; then
+  exec 3< <(TORCHELASTIC_USE_AGENT_STORE=False exec python -c "$store" </dev/null)
+  processes+=($!)
+  read -r _ <&3 || exit 1
+fi
 
 set -m # each job gets a process group, so that its children end with it
-for rank in ${RANKS:-store $(seq 0 $((NODES - 1)))}; do
-  if [[ $rank == store ]]; then
-    python -c "$store" </dev/null &
-  else
+for rank in $ranks; do
+  if [[ $rank != store ]]; then
     RANK=$rank LOCAL_RANK=${#nodes[@]} run_node "$@" </dev/null &
     nodes+=($!)
+    processes+=("-$!")
   fi
-  groups+=("-$!")
 done
 set +m
 
 if ((${#nodes[@]} == 0)); then
-  wait # a store without nodes runs until it is interrupted
+  read -r _ <&3 # a store without nodes runs until it is interrupted
 fi
 
 status=0
 for node in "${nodes[@]}"; do
   wait "$node" || status=1
 done
-disown -a # or the shell would report the killed store
 exit $status

@@ -1,19 +1,24 @@
 #!/usr/bin/env bash
-# A Slurm job: one torchrun agent per machine, 8 ranks each. A job that was cut short resumes when submitted again.
+# A Slurm job: one torchrun agent per machine, with one rank per CPU. An interrupted job resumes when submitted again.
 #   sbatch launch/slurm.sbatch configs/experiments/quickstart.json
+# The experiment needs at least as many nodes as the job has ranks, here 2 x 4.
 #SBATCH --job-name=gossipsim
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
-#SBATCH --cpus-per-task=8
+#SBATCH --cpus-per-task=4
 #SBATCH --time=01:00:00
 #SBATCH --signal=TERM@60
-# for one GPU per rank: #SBATCH --gpus-per-node=8, and `--device cuda` behind the config
+# NCCL needs one GPU per rank, so as many as --cpus-per-task. With fewer, the ranks share them over gloo.
+#   sbatch --gpus-per-node=4 launch/slurm.sbatch configs/experiments/quickstart.json --device cuda
 set -euo pipefail
 config=${1:?usage: sbatch launch/slurm.sbatch CONFIG [options of gossipsim run]}
 export OMP_NUM_THREADS=1
 export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK  # since 22.05, srun does not take it from sbatch
-head=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
+head=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)
+# The other machines may not know the head's name, so they get its address.
+if [[ $(scontrol show node "$head") =~ NodeAddr=([^[:space:]]+) ]]; then head=${BASH_REMATCH[1]}; fi
+head=$(python -m gossipsim.utils.addresses head "$head" 2>/dev/null || echo "$head")  # the agents report errors
 port=${PORT:-$((20000 + SLURM_JOB_ID % 9000))}  # jobs that share a port on one machine end each other
-exec srun python -m torch.distributed.run --nnodes="$SLURM_NNODES" --nproc_per_node="$SLURM_CPUS_PER_TASK" \
+exec srun python -m gossipsim.world.agent --nnodes="$SLURM_NNODES" --nproc_per_node="$SLURM_CPUS_PER_TASK" \
   --rdzv_backend=c10d --rdzv_endpoint="$head:$port" --rdzv_id="$SLURM_JOB_ID" \
   -m gossipsim.runner --config "$config" "${@:2}"

@@ -24,6 +24,7 @@ The process
     allocator       freed memory
     garbage         the garbage collector
     launchers       whether it is one of several
+    addresses       how other machines reach it
     processes       whether another one is alive
     progress        when it has last advanced
     debugger        pdb during a call

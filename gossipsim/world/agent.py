@@ -1,0 +1,95 @@
+"""torchrun for machines that know only the address of their head, which gets rank 0. It takes torchrun's options:
+
+python -m gossipsim.world.agent --nnodes=2 --rdzv_backend=c10d --rdzv_endpoint=10.0.0.1:29500 train.py
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import sys
+import time
+from argparse import Namespace
+
+from torch.distributed import run as torchrun
+from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
+
+from gossipsim.utils.addresses import Route, choose_gloo_interface, find_route
+from gossipsim.world.job_store import choose_startup_timeout
+from gossipsim.world.transport import read_timeout
+
+C10D_PORT = 29400
+CONNECT_SECONDS = 10.0
+RETRY_SECONDS = 0.5
+
+
+def complete_options(options: Namespace) -> None:
+    """Waits for the head, and sets what torchrun and gloo would take from host names. The user's settings win.
+
+    Raises:
+        TimeoutError: The head has not started in time.
+        ValueError: A setting is invalid, or the head has several addresses to choose from.
+    """
+    head, port = parse_rendezvous_endpoint(options.rdzv_endpoint, C10D_PORT)
+    seconds = choose_startup_timeout(read_timeout()).total_seconds()
+    is_alone = options.nnodes == "1"
+    if is_alone:
+        route = find_route("127.0.0.1")
+    elif re.search(r"is_host *= *[1ty]", options.rdzv_conf.lower()):  # the user says that this machine is the head
+        address = find_route(head).head
+        route = Route(address, address)
+    else:
+        route = _wait_for_head(head, port, seconds)
+
+    if route.source == route.head:
+        options.rdzv_endpoint = f"127.0.0.1:{port}"  # so torchrun hosts the store, which listens on all addresses
+        options.local_addr = options.local_addr or route.source
+    else:
+        # torchrun numbers the machines in the order of this text, and connects only to the first. "~" sorts last.
+        options.local_addr = options.local_addr or f"~{route.source}"
+        options.rdzv_conf = f"is_host=0,{options.rdzv_conf}"
+    options.rdzv_conf = f"join_timeout={seconds:.0f},{options.rdzv_conf}".rstrip(",")
+    if interface := choose_gloo_interface(route.source):
+        os.environ["GLOO_SOCKET_IFNAME"] = interface
+    if not is_alone:
+        _announce_wait(f"all {options.nnodes} machines to join the head {route.head}:{port}, which has rank 0", seconds)
+
+
+def _wait_for_head(head: str, port: int, seconds: float) -> Route:
+    """The route to the head, once it listens. Even its name may be unknown before it starts, as in containers."""
+    deadline = time.monotonic() + seconds
+    is_announced = False
+    while True:
+        try:
+            route = find_route(head)
+            if route.source != route.head:
+                socket.create_connection((head, port), CONNECT_SECONDS).close()
+            return route
+        except OSError as error:
+            reason = error.strerror or str(error)
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"the head {head}:{port} did not answer within {seconds:g} s ({reason})")
+        if not is_announced:
+            _announce_wait(f"the head {head}:{port} ({reason})", seconds)
+            is_announced = True
+        time.sleep(RETRY_SECONDS)
+
+
+def _announce_wait(awaited: str, seconds: float) -> None:
+    print(f"waiting up to {seconds / 60:.0f} minutes for {awaited}", file=sys.stderr, flush=True)
+
+
+def main() -> None:
+    options = torchrun.get_args_parser().parse_args()
+    try:
+        complete_options(options)
+    except (OSError, ValueError) as error:
+        sys.exit(f"error: {error}")
+    except KeyboardInterrupt:
+        sys.exit(130)
+    torchrun.run(options)  # type: ignore[no-untyped-call]
+
+
+if __name__ == "__main__":
+    main()
