@@ -44,6 +44,11 @@ def is_under_torchrun() -> bool:
     return find_launcher().name == "torchrun"
 
 
+def has_several_machines() -> bool:
+    """Whether this process belongs to a job with more than one torchrun."""
+    return read_count("GROUP_WORLD_SIZE") > 1
+
+
 def is_task_of_srun() -> bool:
     """Whether this process is one of the tasks of a job step, unlike a batch script or the shell of salloc."""
     step = os.environ.get("SLURM_STEP_ID", os.environ.get("SLURM_STEPID", ""))

@@ -19,6 +19,8 @@ Starting ranks
     launcher             local ranks
     forks                the one place that forks
     rendezvous           how ranks connect
+    agent                torchrun on machines that know only their head
+    loopback             why machines cannot connect
     job_store            the store of a torchrun job
     process_group        joins a process group
     processes            threads and memory of a process

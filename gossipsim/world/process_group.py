@@ -21,6 +21,7 @@ from gossipsim.world.failure import FailureBoard
 from gossipsim.world.gpus import select_gpu
 from gossipsim.world.group_transport import GroupTransport, connect_gloo, run_collective
 from gossipsim.world.job_store import choose_startup_timeout, open_job_store, watch_progress
+from gossipsim.world.loopback import explain_loopback
 from gossipsim.world.transport import DEFAULT_TIMEOUT, PeerLost, Transport, read_requested_transport, read_timeout
 
 created_groups: WeakSet[TorchGroup] = WeakSet()
@@ -63,13 +64,14 @@ def create_torch_group(
     patience = timedelta(seconds=timeout)
     backend, gpu = ("cpu:gloo,cuda:nccl", device) if uses_nccl else ("gloo", None)
     group: object
-    if as_default:
-        excepthook = sys.excepthook  # torch wraps it for every new default group
-        dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=patience, device_id=gpu)
-        sys.excepthook = excepthook
-        group = dist.group.WORLD
-    else:
-        group = dist.new_group(backend=backend, timeout=patience, device_id=gpu)
+    with explain_loopback(store):
+        if as_default:
+            excepthook = sys.excepthook  # torch wraps it for every new default group
+            dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=patience, device_id=gpu)
+            sys.excepthook = excepthook
+            group = dist.group.WORLD
+        else:
+            group = dist.new_group(backend=backend, timeout=patience, device_id=gpu)
     assert isinstance(group, TorchGroup)
     created_groups.add(group)
     return group, uses_nccl
@@ -115,7 +117,8 @@ class ProcessGroup(GroupTransport):
         if is_default or selected.type == "cuda":
             self._group, uses_nccl = create_torch_group(store, rank, size, selected, as_default=is_default)
         self.shares_gpus = selected.type == "cuda" and not _has_gpu_per_rank(store, rank, size, selected)
-        gloo = connect_gloo(store, rank, size, timedelta(seconds=timeout))
+        with explain_loopback(store):
+            gloo = connect_gloo(store, rank, size, timedelta(seconds=timeout))
         nccl = self._group if uses_nccl else None
         super().__init__(gloo, rank, size, selected, watch_progress(store, timeout, rank, range(size)), nccl=nccl)
 

@@ -32,6 +32,7 @@ from gossipsim.world.job_store import (
     open_job_store,
     watch_progress,
 )
+from gossipsim.world.loopback import explain_loopback
 from gossipsim.world.mailbox import Mailbox, ThreadedMailbox
 from gossipsim.world.process_group import create_torch_group, created_groups, is_gloo_forced
 from gossipsim.world.timeout import ProgressWatch
@@ -169,7 +170,8 @@ class FixedTeam(AsynchronousTeam):
             nccl = parent
             if self.size == dist.get_world_size():  # all ranks of the job must take part in creating a group
                 self._own_nccl = cast(Group, dist.new_group(backend="nccl", timeout=patience, device_id=device))
-        gloo = connect_gloo(self.store, self.rank, self.size, patience)
+        with explain_loopback(self.store):
+            gloo = connect_gloo(self.store, self.rank, self.size, patience)
         with store_errors():
             self.watch = watch_progress(connect_again(self.store), timeout, self.rank, self.members)
         self._transport = GroupTransport(gloo, self.rank, self.size, device, self.watch, nccl=self._own_nccl or nccl)
