@@ -36,6 +36,7 @@ Executors
     work_ahead        starts the next stage on idle cores
     torchrun          the ranks of a torchrun job
     torchrun_job      what rank 0 decides for them
+    machines          which of their machines has the experiment
     slurm             Slurm jobs
     rank_errors       exceptions of forked ranks
     post_mortem       the debugger of --debug

@@ -148,8 +148,7 @@ class Experiment:
         for directory in self.list_others():
             if (directory / UNFINISHED).exists():
                 continue
-            has_plan = _compute_plan_key(use_recorded_keys(plan, directory)) in read_configurations(directory)
-            if has_plan and not Experiment(plan, directory, self.evidence).pending():
+            if _has_plan(directory, plan) and not Experiment(plan, directory, self.evidence).pending():
                 return True
         return False
 
@@ -260,6 +259,15 @@ class Experiment:
                 if not (experiment._assignment.outdated or experiment.pending() or experiment.list_replaced()):
                     return directory
         return None
+
+    @staticmethod
+    def list_interrupted(plan: Plan) -> list[Path]:
+        """The experiments of a plan that have not ended, oldest first. Nothing is verified."""
+        interrupted = []
+        for directory in find_experiments(Path(plan.workflow)):
+            if (directory / UNFINISHED).exists() and _has_plan(directory, plan):
+                interrupted.append(directory)
+        return interrupted
 
     @property
     def key(self) -> str:
@@ -403,6 +411,10 @@ def _as_config_error() -> Iterator[None]:
 def _serialize_listing(listing: Mapping[str, Any]) -> str:
     """Without the experiment's key and the order of the runs, which differ between the stages of a study."""
     return to_canonical_json({**listing, "key": "", "runs": sorted(map(to_canonical_json, listing["runs"]))})
+
+
+def _has_plan(directory: Path, plan: Plan) -> bool:
+    return _compute_plan_key(use_recorded_keys(plan, directory)) in read_configurations(directory)
 
 
 def _compute_plan_key(plan: Plan) -> str:

@@ -235,15 +235,17 @@ def _run_on_all_ranks(stage: Stage, plan: Plan, *, everywhere: bool) -> tuple[Pl
 
 def _join_and_run(stage: Stage, plan: Plan, *, everywhere: bool) -> tuple[Plan, Results | None]:
     from gossipsim.builder.trained import keep_hostings
+    from gossipsim.execution.machines import gather_disks
     from gossipsim.execution.torchrun import share_results
     from gossipsim.execution.torchrun_job import follow_rank_0, join_ranks
 
     with join_ranks(plan) as (ranks, is_restarted):
         if is_restarted:  # a rank died, so resume the experiment
             stage = stage.with_options(new=False, skip_existing=True)
+        disks = gather_disks(ranks.world, plan, stage.options.exp_id)
         results = None
         if ranks.rank == 0:
-            plan, results = _run_stage(replace(stage, ranks=ranks), plan)
+            plan, results = _run_stage(replace(stage, ranks=ranks, disks=disks), plan)
         else:
             follow_rank_0(plan, ranks)
         keep_hostings(plan.runs)

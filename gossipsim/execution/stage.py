@@ -31,6 +31,7 @@ from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.header import Header
 from gossipsim.execution.layout import choose_layout
 from gossipsim.execution.local import LocalExecutor
+from gossipsim.execution.machines import Disk, describe_first_machine, warn_about_other_disks
 from gossipsim.execution.newest import warn_about_conflicts
 from gossipsim.execution.options import Options
 from gossipsim.execution.post_mortem import PostMortem
@@ -76,6 +77,7 @@ class Stage:
 
     Attributes:
         ranks: The torchrun executor. None: the runs are executed by this process or its forks.
+        disks: The disk of each rank of a torchrun job.
         locks: Locks held between stages. None: each stage releases the experiment's lock, as cluster jobs require.
         post_mortem: The debugger of a command with `--debug`.
         trained: The keys of the runs that the stages have started so far.
@@ -86,6 +88,7 @@ class Stage:
     warnings: WarningReporter
     evidence: Evidence
     ranks: TorchrunExecutor | None = None
+    disks: Sequence[Disk] = ()
     header: Header = field(default_factory=Header)
     locks: HeldLocks | None = None
     post_mortem: PostMortem | None = None
@@ -123,6 +126,8 @@ class Stage:
         return lacks_record or run.revision < REVISION
 
     def open_experiment(self, plan: Plan) -> AbstractContextManager[Experiment]:
+        if not self.options.new:
+            self.warnings.add(warn_about_other_disks(self.disks, Path(plan.workflow), self.options.exp_id))
         return Experiment.open(
             plan,
             self.evidence,
@@ -194,7 +199,7 @@ class Stage:
     def _choose_executor(self, plan: Plan, pending: Sequence[RunEntry]) -> tuple[Executor, str | None]:
         """Returns the executor, and a line that describes the process layout if it was chosen automatically."""
         if self.ranks is not None:
-            return self.ranks, None
+            return self.ranks, describe_first_machine()
         jobs, layout, cores = choose_layout([entry.run for entry in pending], self.options)
         executor = LocalExecutor(
             self.options.processes, jobs, raises=self.options.raises, cores=cores, post_mortem=self.post_mortem
