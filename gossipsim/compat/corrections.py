@@ -575,8 +575,8 @@ def _names_exact_polar_factor(run: RunSpec) -> bool:
             continue
         params = spec.get("params", {})
         method = params.get("orthogonalization")
-        if {"Scion", "SpectralBall"}.intersection(spec["class"].split(".")):
-            method = params.get("method", "svd")  # both have an exact method by default
+        if re.search("scion|SpectralBall", spec["class"], re.IGNORECASE):
+            method = params.get("method", "svd")  # their default methods are exact
         if method in ("svd", "exact_fast"):
             return True
     return False

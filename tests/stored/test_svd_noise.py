@@ -18,6 +18,8 @@ from tests.helpers import config, spec
     ("optimizer", "is_affected"),
     [
         (spec("Scion"), True),
+        (spec("UnconstrainedScion"), True),
+        (spec("FrankWolfe", constraint=spec("ByShape", matrices=spec("SpectralBall", radius=1.0), others=None)), True),
         (spec("Scion", method="newton_schulz"), False),
         (spec("gossipsim.optim.Muon"), False),
         (spec("gossipsim.optim.Muon", orthogonalization="svd"), True),
