@@ -1,4 +1,4 @@
-"""A Slurm cluster of this one machine, in a network namespace of its own."""
+"""Slurm clusters in network namespaces: of this one machine, or of several test hosts."""
 
 from __future__ import annotations
 
@@ -10,22 +10,26 @@ import time
 from pathlib import Path
 
 from tests.hosts import hosts
+from tests.hosts.machines import Machine
 
-CONFIGURATION = """\
-ClusterName=gossipsim
+ONE_MACHINE = """\
 SlurmctldHost={host}(127.0.0.1)
 NodeName={host} NodeAddr=127.0.0.1 CPUs=2 State=UNKNOWN
 PartitionName=cpu Nodes=ALL Default=YES MaxTime=10
 PartitionName=hidden Nodes=ALL Hidden=YES MaxTime=10
+CommunicationParameters=NoInAddrAny,NoCtldInAddrAny
+"""
+
+CONFIGURATION = """\
+ClusterName=gossipsim
 AuthType=auth/none
 CredType=cred/none
 AuthInfo=cred_expire=5
 SlurmUser=root
 StateSaveLocation={folder}/state
-SlurmdSpoolDir={folder}/spool
+SlurmdSpoolDir={folder}/spool/%n
 SlurmctldPidFile={folder}/slurmctld.pid
-SlurmdPidFile={folder}/slurmd.pid
-CommunicationParameters=NoInAddrAny,NoCtldInAddrAny
+SlurmdPidFile={folder}/slurmd-%n.pid
 ProctrackType=proctrack/linuxproc
 TaskPlugin=task/none
 SelectType=select/cons_tres
@@ -43,6 +47,26 @@ def obstacle() -> str | None:
     return f"not installed: {', '.join(missing)}" if missing else hosts.obstacle()
 
 
+def start_daemons(machines: list[Machine]) -> Path:
+    """Makes a cluster of machines that claim four CPUs each, and returns its slurm.conf. The first one controls it."""
+    head = machines[0]
+    for name in ("state", "spool"):
+        (head.folder / name).mkdir()
+    lines = [
+        f"SlurmctldHost={head.name}({head.address})",
+        *(f"NodeName={machine.name} NodeAddr={machine.address} CPUs=4" for machine in machines),
+        "PartitionName=cpu Nodes=ALL Default=YES",
+        "SlurmdParameters=config_overrides",
+        CONFIGURATION.format(folder=head.folder),
+    ]
+    configuration = head.folder / "slurm.conf"
+    configuration.write_text("\n".join(lines))
+    head.start(f"SLURM_CONF={configuration} slurmctld -D")
+    for machine in machines:
+        machine.start(f"SLURM_CONF={configuration} slurmd -D")
+    return configuration
+
+
 class SlurmCluster:
     """slurmctld and slurmd, which are ended by `stop`."""
 
@@ -52,7 +76,7 @@ class SlurmCluster:
             (folder / name).mkdir(parents=True)
         self._configuration = folder / "slurm.conf"
         host = socket.gethostname().partition(".")[0]
-        self._configuration.write_text(CONFIGURATION.format(host=host, folder=folder))
+        self._configuration.write_text((ONE_MACHINE + CONFIGURATION).format(host=host, folder=folder))
         self._daemons: list[subprocess.Popen[bytes]] = []
         self._log = folder / "log"
 

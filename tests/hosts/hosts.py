@@ -52,9 +52,10 @@ def obstacle() -> str | None:
 
 
 class Hosts:
-    """A context with `count` hosts, each linked to a switch without a limit. Host k has the address SUBNET.k+1."""
+    """A context with `count` hosts, each linked to a switch without a limit. Host k has the address subnet.k+1."""
 
-    def __init__(self, count: int = 2) -> None:
+    def __init__(self, count: int = 2, subnet: str = SUBNET) -> None:
+        self.subnet = subnet
         prefix = f"gossipsim-{os.getpid()}-{next(_ports)}"
         self.names = [f"{prefix}-{host}" for host in range(count)]
         self._switch = f"{prefix}-switch"
@@ -76,12 +77,12 @@ class Hosts:
             _ip("netns", "add", name)
         _ip("-n", self._switch, "link", "add", "switch", "up", "type", "bridge")
         counters = "".join(
-            f"add rule ip sent leaving ip daddr {SUBNET}.{k + 1} counter;" for k in range(len(self.names))
+            f"add rule ip sent leaving ip daddr {self.subnet}.{k + 1} counter;" for k in range(len(self.names))
         )
         for host, name in enumerate(self.names):
             _ip("-n", self._switch, "link", "add", f"port{host}", "type", "veth", "peer", "name", CARD, "netns", name)
             _ip("-n", self._switch, "link", "set", f"port{host}", "master", "switch")
-            _ip("-n", name, "addr", "add", f"{SUBNET}.{host + 1}/24", "dev", CARD)
+            _ip("-n", name, "addr", "add", f"{self.subnet}.{host + 1}/24", "dev", CARD)
             for place, device in ((self._switch, f"port{host}"), (name, CARD), (name, "lo")):
                 _ip("-n", place, "link", "set", device, "mtu", "9000", "up")
             _in(name, "nft", "add table ip sent; add chain ip sent leaving { type filter hook output priority 0; }")

@@ -1,0 +1,112 @@
+"""The choice of an address and an interface, and torchrun's options, on described machines."""
+
+import os
+import socket
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from torch.distributed import HashStore
+from torch.distributed.run import parse_args
+
+from gossipsim.execution.machines import Disk, warn_about_other_disks
+from gossipsim.utils import addresses
+from gossipsim.world import agent, loopback
+
+TWO_CARDS = {"eth0": ["192.168.0.5"], "eth1": ["10.0.0.1", "fe80::1%eth1"]}
+
+
+@pytest.fixture
+def install(monkeypatch, tmp_path):
+    """Describes the machine `zeta`. Its docker0 has no link, and no packet leaves it."""
+
+    def install(cards, own_address="127.0.1.1", default=None, requested=""):
+        cards = {"lo": ["127.0.0.1"], "docker0": ["172.17.0.1"], **cards}
+        entries = {card: [SimpleNamespace(family=socket.AF_INET, address=ip) for ip in cards[card]] for card in cards}
+        states = {card: SimpleNamespace(isup=card != "docker0") for card in cards}
+        names = {"zeta": own_address, "localhost": "127.0.0.1"}
+        routes = "Iface Destination Gateway Flags RefCnt Use Metric Mask\neth0 0000A8C0 0 1 0 0 0 00FFFFFF\n"
+        (tmp_path / "route").write_text(routes + (f"{default} 00000000 0 3 0 0 0 00000000\n" if default else ""))
+        probe = mock.MagicMock()
+        probe().__enter__().getsockname.return_value = ("10.0.0.1", 1)
+        monkeypatch.setattr(addresses, "ROUTING_TABLE", tmp_path / "route")
+        monkeypatch.setattr(addresses.psutil, "net_if_addrs", lambda: entries)
+        monkeypatch.setattr(addresses.psutil, "net_if_stats", lambda: states)
+        monkeypatch.setattr(socket, "gethostname", lambda: "zeta")
+        monkeypatch.setattr(socket, "getaddrinfo", lambda name, *_, **__: [(0, 0, 0, "", (names.get(name, name), 0))])
+        monkeypatch.setattr(socket, "socket", probe)
+        monkeypatch.setenv("GLOO_SOCKET_IFNAME", requested)
+
+    return install
+
+
+@pytest.mark.parametrize(
+    ("head", "machine", "address", "interface"),
+    [
+        ("10.0.0.1", {"cards": TWO_CARDS, "default": "eth0"}, "10.0.0.1", "eth1"),
+        ("10.0.0.9", {"cards": TWO_CARDS, "own_address": "192.168.0.5"}, "10.0.0.1", "eth1"),
+        ("10.0.0.1", {"cards": TWO_CARDS, "requested": "eth0"}, "10.0.0.1", "eth0"),
+        ("zeta", {"cards": {"eth1": ["10.0.0.1"], "veth": ["fe80::2%veth"]}}, "10.0.0.1", "eth1"),
+        ("zeta", {"cards": TWO_CARDS, "default": "eth1"}, "10.0.0.1", "eth1"),
+        ("zeta", {"cards": TWO_CARDS, "default": "eth0", "requested": "eth1"}, "10.0.0.1", "eth1"),
+        ("zeta", {"cards": {}}, "127.0.0.1", "lo"),
+        ("127.0.0.1", {"cards": TWO_CARDS}, "127.0.0.1", "lo"),
+        ("localhost", {"cards": TWO_CARDS, "own_address": "10.0.0.1"}, "10.0.0.1", "eth1"),
+        ("zeta", {"cards": {"eth0": ["192.168.0.5", "10.0.0.1"]}, "own_address": "10.0.0.1"}, "10.0.0.1", ""),
+    ],
+)
+def test_address_and_interface_follow_the_head(install, head, machine, address, interface):
+    install(**machine)
+    assert addresses.find_route(head).source == address
+    assert addresses.choose_gloo_interface(address) == interface
+
+
+def complete(head, *options):
+    parsed = parse_args(["--nnodes=2", f"--rdzv_endpoint={head}:29500", *options, "train.py"])
+    agent.complete_options(parsed)
+    return parsed
+
+
+def test_ambiguous_head_is_refused_unless_it_is_alone(install):
+    install(TWO_CARDS)
+    with pytest.raises(ValueError, match=r"Set HEAD .* 192.168.0.5 \(eth0\), 10.0.0.1 \(eth1\)"):
+        complete("zeta")
+    assert complete("zeta", "--nnodes=1").local_addr == "127.0.0.1"
+
+
+def test_head_hosts_the_store_and_waits_half_an_hour(install):
+    install(TWO_CARDS)
+    options = complete("10.0.0.1")
+    assert (options.rdzv_endpoint, options.local_addr) == ("127.0.0.1:29500", "10.0.0.1")
+    assert options.rdzv_conf == "join_timeout=1800"
+    assert os.environ["GLOO_SOCKET_IFNAME"] == "eth1"
+
+
+def test_other_machine_waits_half_an_hour_and_sorts_after_the_head(install, monkeypatch, capsys):
+    install(TWO_CARDS)
+    assert complete("10.0.0.9").local_addr > "10.0.0.9"
+    minutes = iter(range(100))
+    monkeypatch.setattr(agent, "time", SimpleNamespace(monotonic=lambda: 60 * next(minutes), sleep=lambda _: None))
+    monkeypatch.setattr(socket, "create_connection", mock.Mock(side_effect=ConnectionRefusedError(111, "refused")))
+    with pytest.raises(TimeoutError, match="within 1800 s"):
+        complete("10.0.0.9")
+    assert socket.create_connection.call_count == 31
+    assert capsys.readouterr().err.count("for the head 10.0.0.9:29500 (refused)") == 1
+
+
+@pytest.mark.parametrize(("address", "raised"), [("127.0.1.1", ValueError), ("10.0.0.2", RuntimeError)])
+def test_only_a_loopback_address_gets_the_remedy(monkeypatch, address, raised):
+    monkeypatch.setenv("GROUP_WORLD_SIZE", "2")
+    monkeypatch.setattr(loopback, "POLL_SECONDS", 0.01)
+    with pytest.raises(raised, match=address), loopback.explain_loopback(HashStore()):
+        raise RuntimeError(f"Gloo connectFullMesh failed: Connection refused, remote=[{address}]:13730$1")
+
+
+def test_only_an_experiment_that_rank_0_lacks_is_to_be_copied(tmp_path):
+    (tmp_path / "exp_0001").mkdir()
+    empty, holder = Disk("alpha", None), Disk("zeta", "/w/exp_0007")
+    for exp_id, target in [(None, "exp_0003"), (7, "exp_0007")]:
+        (warning,) = warn_about_other_disks([empty, holder], tmp_path, exp_id)
+        assert f"copy zeta:/w/exp_0007 to alpha:{tmp_path / target}," in warning
+    for disks in ([], [empty, empty], [holder, holder], [holder, empty]):
+        assert not warn_about_other_disks(disks, tmp_path, None)
