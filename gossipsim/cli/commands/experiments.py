@@ -101,8 +101,9 @@ def run(
             "If the experiment is finished or still running, start a new one.",
         ),
     ] = False,
-    # torch.distributed.launch adds this option, which repeats the variable LOCAL_RANK.
-    local_rank: Annotated[int | None, typer.Option("--local-rank", "--local_rank", hidden=True)] = None,
+    local_rank: Annotated[
+        int | None, typer.Option("--local-rank", "--local_rank", help="Ignored; torch.distributed.launch adds it.")
+    ] = None,
 ) -> None:
     """Run an experiment: gossipsim run quickstart
 
