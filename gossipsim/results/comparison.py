@@ -91,6 +91,7 @@ class ExperimentComparison:
     """``configuration`` and ``environment`` map a dotted path to its values in A and B.
 
     With ``allow_subset``, B may lack cells of A if it has no others, which could be those cells under new labels.
+    If ``metric`` comes from a figure, ``main`` is the comparison by the main metric, which B must pass, too.
     """
 
     metric: str
@@ -100,20 +101,29 @@ class ExperimentComparison:
     configuration: dict[str, tuple[Any, Any]]
     environment: dict[str, tuple[Any, Any]]
     allow_subset: bool = False
+    main: "ExperimentComparison | None" = None
+
+    @property
+    def by_metric(self) -> list["ExperimentComparison"]:
+        """The comparison by each guarded metric."""
+        return [self] if self.main is None else [self, self.main]
 
     @property
     def failure(self) -> str:
         """Why B does not pass the regression gate; "" if it does."""
         if any(pair.worse for pair in self.pairs):
             return "B is worse than A"
+        if self.main is not None and any(pair.worse for pair in self.main.pairs):
+            return f"B is worse than A in {self.main.metric}"
         if self.only_a and self.only_b:
             return self.describe_unmatched()
         if self.only_a and not self.allow_subset:
             return f"{self.describe_unmatched()}; if B is a deliberate subset, pass --allow-subset"
         advice = "a test needs finite values of at least two seeds that differ; add seeds, or set --tolerance"
-        for pair in self.pairs:
-            if pair.declined and not pair.checked:
-                return f"{' · '.join(pair.labels)} has declined, and cannot be tested: {advice}"
+        for compared in self.by_metric:
+            for pair in compared.pairs:
+                if pair.declined and not pair.checked:
+                    return f"{' · '.join(pair.labels)} has declined, and cannot be tested: {advice}"
         if not any(pair.checked for pair in self.pairs):
             return f"nothing was tested: {advice}"
         return ""
@@ -132,12 +142,14 @@ class ExperimentComparison:
             entry = asdict(replace(pair, cells=())) | {"labels": dict(zip(LABELS, pair.labels, strict=True))}
             del entry["cells"]
             pairs.append(entry | {"worse": pair.worse, "checked": pair.checked, "differs": pair.differs})
-        document = asdict(replace(self, pairs=[])) | {
+        document = asdict(replace(self, pairs=[], main=None)) | {
             "pairs": pairs,
             "failure": self.failure,
             "only_a": [dict(zip(LABELS, labels, strict=True)) for labels in self.only_a],
             "only_b": [dict(zip(LABELS, labels, strict=True)) for labels in self.only_b],
         }
+        if self.main is not None:
+            document["main"] = {"metric": self.main.metric, "pairs": self.main.as_json()["pairs"]}
         sanitized: dict[str, Any] = json.loads(json.dumps(document), parse_constant=lambda _: None)
         return sanitized
 
@@ -160,6 +172,14 @@ def choose_compared_metric(a: Results, b: Results, *, has_tolerance: bool = Fals
     if metric is None or has_tolerance or not has_same_rank_by:
         return metric
     return _find_shared_cost(a, b, metric) or metric
+
+
+def add_main_metric(compared: ExperimentComparison, a: Results, b: Results) -> ExperimentComparison:
+    """Adds the metric that would be compared without figures. Nodes that learn nothing have the best `consensus`."""
+    metric = choose_compared_metric(replace(a, figures=[]), replace(b, figures=[]))
+    if metric is None or metric == compared.metric:
+        return compared
+    return replace(compared, main=compare_experiments(a, b, metric))
 
 
 def _share_implied_rank_by(a: Results, b: Results) -> tuple[Results, Results]:

@@ -97,6 +97,23 @@ def test_cell_without_the_metric_of_the_figure_is_still_guarded(gate):
     assert gate(study(0.9), study(0.3), "--metric", "test_f1")[0] == 0
 
 
+@pytest.mark.parametrize("seeds", [1, 3])
+@pytest.mark.parametrize("figure", ["consensus", "train_loss"])
+def test_first_figure_adds_its_metric_to_the_main_one(gate, figure, seeds):
+    def study(accuracy, value):
+        records = [{"test_accuracy": accuracy * (1 - s / 100), figure: value * (1 + s / 100)} for s in range(seeds)]
+        runs = [replace(make_run(record), seed=seed) for seed, record in enumerate(records)]
+        return make_results(*runs, figures=[Figure(name="first", metric=figure, over="step")])
+
+    a, broken = study(0.9, 0.1), study(0.5, 0.1)
+    assert [gate(a, b)[0] for b in (a, study(0.95, 0.1), broken, study(0.9, 0.5))] == [0, 0, 1, 1]
+    assert gate(a, broken, "--metric", figure)[0] == 0
+    assert ("1 worse in B" in gate(a, broken)[1]) == (seeds > 1)
+    document = json.loads(gate(a, broken, "--json")[1])
+    assert (document["metric"], document["main"]["metric"]) == (figure, "test_accuracy")
+    assert document["main"]["pairs"][0]["change"]["difference"] == pytest.approx(-0.4 * (1 - (seeds - 1) / 200))
+
+
 def evaluate_rarely(results):
     return replace(results, runs=[replace(run, history=run.history[::4]) for run in results.runs])
 

@@ -303,8 +303,7 @@ def compare(
     cell of A without a counterpart. To try the example, run `gossipsim run quickstart` twice first.
     """
     from gossipsim.results import load
-    from gossipsim.results.cells import name_metric
-    from gossipsim.results.comparison import compare_experiments
+    from gossipsim.results.comparison import add_main_metric, compare_experiments
     from gossipsim.results.metrics import format_unknown_mode
 
     if allow_subset and not (fail_on_regression or json_):
@@ -316,6 +315,8 @@ def compare(
         compared = compare_experiments(
             first, second, chosen, tolerance or 0.0, allow_subset=allow_subset, guards_all=guards_all
         )
+        if guards_all:
+            compared = add_main_metric(compared, first, second)
     if fail_on_regression and any(pair.mode is None for pair in compared.pairs):
         exit_with_error(f"--fail-on-regression: {format_unknown_mode(compared.metric)}")
     if not compared.pairs:
@@ -326,7 +327,7 @@ def compare(
     if json_:
         typer.echo(json.dumps(compared.as_json(), indent=2))
     else:
-        _print_comparison(compared, name_metric(compared.metric, [*first.runs, *second.runs]))
+        _print_comparison(compared, [*first.runs, *second.runs])
         if metric is None and (decline := _describe_headline_decline(first, second, chosen)):
             print_plain(make_console(), decline)
         if fail_on_regression and compared.failure:
@@ -374,9 +375,10 @@ def _describe_headline_decline(a: Results, b: Results, compared_metric: str) -> 
     return f"the headline's quantity has declined in {count} of {len(pairs)} cells; --metric {metric} tests it"
 
 
-def _print_comparison(compared: ExperimentComparison, title: str) -> None:
+def _print_comparison(compared: ExperimentComparison, all_runs: Sequence[Run]) -> None:
     from gossipsim.report.labels import join_labels, split_shared_labels
     from gossipsim.results.caveats import list_caveats_on_values
+    from gossipsim.results.cells import name_metric
     from gossipsim.results.short_labels import shorten_run_labels
 
     console = make_console()
@@ -386,15 +388,16 @@ def _print_comparison(compared: ExperimentComparison, title: str) -> None:
         runs = shorten_run_labels(runs)
     shared, distinct = split_shared_labels([run.coordinates for run in runs])
     names = [join_labels(labels.values()) for labels in distinct]
-    _print_pairs(console, compared, names, title)
+    for table in compared.by_metric:
+        _print_pairs(console, table, names, name_metric(table.metric, all_runs))
     if shared:
         print_plain(console, f"all rows: {shared}")
     cells = [cell for pair in compared.pairs for cell in pair.cells]
-    for caveat in list_caveats_on_values(cells, [compared.metric]):
+    for caveat in list_caveats_on_values(cells, [table.metric for table in compared.by_metric]):
         print_plain(console, caveat)
     _print_cell_differences(console, compared.pairs, names, compared.metric)
     _print_experiment_differences(console, compared)
-    _print_totals(console, compared.pairs)
+    _print_totals(console, compared)
 
 
 def _print_pairs(console: Console, compared: ExperimentComparison, names: list[str], title: str) -> None:
@@ -439,8 +442,9 @@ def _print_experiment_differences(console: Console, compared: ExperimentComparis
             print_plain(console, f"{section}: {path}: {json.dumps(in_a)} -> {json.dumps(in_b)}")
 
 
-def _print_totals(console: Console, pairs: Sequence[CellPair]) -> None:
-    worse = sum(pair.worse for pair in pairs)
+def _print_totals(console: Console, compared: ExperimentComparison) -> None:
+    pairs = compared.pairs
+    worse = len({pair.labels for table in compared.by_metric for pair in table.pairs if pair.worse})
     identical = sum(pair.same_bits == pair.shared > 0 for pair in pairs)
     unchecked = sum(not (pair.checked or pair.worse) for pair in pairs)
     if unchecked:
