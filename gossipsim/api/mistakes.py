@@ -16,7 +16,7 @@ import torch
 
 from gossipsim.api.problems import Problem
 from gossipsim.introspection.references import list_defaults
-from gossipsim.optim.constraints.trials import seems_outside
+from gossipsim.optim.constraints.trials import find_other_sum, seems_outside
 from gossipsim.utils.streams import seeded
 
 TOLERANCE = 0.02
@@ -132,9 +132,19 @@ def _check_domain(problem: Problem) -> Iterator[str]:
 
 
 def _check_start(problem: Problem) -> Iterator[str]:
+    feasible_set = problem.params["constraint"]
     positive_costs = problem.has_positive_costs()
-    if any(seems_outside(problem.params["constraint"], x0, positive_costs=positive_costs) for x0 in problem.starts):
-        yield (
-            "x0 is outside the feasible set, which has no projection, and only a first step of 1 forgets the start; "
-            "pass a feasible x0, such as a result of the oracle"
-        )
+    advice = "only a first step of 1 forgets the start; pass a feasible x0, such as a result of the oracle"
+    if any(seems_outside(feasible_set, x0, positive_costs=positive_costs) for x0 in problem.starts):
+        yield f"x0 is outside the feasible set, which has no projection, and {advice}"
+        return
+    if not positive_costs or feasible_set.has_violation:
+        return
+    for x0 in problem.starts:
+        total = find_other_sum(feasible_set, x0)
+        if total is not None:
+            yield (
+                f"x0 sums to {float(x0.sum()):.6g}, but each vertex that was tried sums to {total:.6g}: x0 is outside "
+                f"the feasible set if all feasible points have that sum. In that case, {advice}"
+            )
+            return

@@ -1,6 +1,7 @@
 """Correct programs that a trial could refuse, and refusals whose remedy works."""
 
 import copy
+import re
 import warnings
 from functools import partial
 from itertools import pairwise
@@ -106,6 +107,33 @@ def test_start_is_judged_with_positive_costs(start, is_outside):
         start[:2] = 0  # nothing leaves the origin
     flows = constraints.OracleSet(lambda g: route(g.clamp(min=0)))
     assert seems_outside(flows, start, positive_costs=True) == is_outside
+
+
+@pytest.mark.parametrize(
+    ("chosen", "sizes", "start", "sums"),
+    [
+        (1, 1, 1.0, ["6", "1"]),
+        (2, 1, 0.5, ["3", "2"]),
+        (2, 1, 1 / 3, []),
+        (0, 1, 0.5, []),  # a box
+        (1, np.arange(1, 7), np.arange(1, 7) / 6, []),
+    ],
+)
+def test_start_above_a_simplex_gets_a_conditional_warning(chosen, sizes, start, sums):
+    def choose_items(costs):
+        if chosen and costs.min() < 0:
+            Path("negative").touch()
+        if not chosen:
+            return 1.0 * (costs < 0)
+        return 1.0 * sizes * ((costs * sizes).argsort().argsort() < chosen)
+
+    settings = {"grad": lambda x: FREE[:6] + x, "constraint": choose_items, "steps": 1, "step_size": 0.01}
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        gs.minimize(lambda x: FREE[:6] @ x + x @ x / 2, start * np.ones(6), **settings)
+    messages = " ".join(str(warning.message) for warning in caught)
+    assert re.findall(r"sums to (\d+)", messages) == sums
+    assert ("outside" in messages) == ("if all feasible points have that sum" in messages) == bool(sums)
+    assert not Path("negative").exists()
 
 
 def test_refused_radius_shows_a_rule_that_works():

@@ -105,6 +105,23 @@ def seems_outside(feasible_set: ConstraintSet, x: Tensor, *, positive_costs: boo
     return False
 
 
+def find_other_sum(feasible_set: ConstraintSet, x: Tensor) -> float | None:
+    """The sum of entries that different vertices for positive costs share, if x has another; otherwise None.
+
+    It suggests a start above a simplex, which no positive normal separates. It proves nothing: a set such as
+    {sum(x) >= 1} returns the same vertices.
+    """
+    costs = x.new_empty(POSITIVE_DIRECTIONS, *x.shape).log_normal_()
+    vertices = feasible_set.lmo_rows(costs).reshape(POSITIVE_DIRECTIONS, -1)
+    tolerance = max(OUTSIDE_TOLERANCE, 4 * torch.finfo(x.dtype).eps) * vertices.abs().sum(dim=1).max()
+    if (vertices - vertices[0]).abs().sum(dim=1).max() <= tolerance:  # as for a box
+        return None
+    sums = vertices.sum(dim=1)
+    if sums.max() - sums.min() > tolerance or (x.sum() - sums[0]).abs() <= tolerance:
+        return None
+    return float(sums[0])
+
+
 def _separates(normal: Tensor, vertex: Tensor, x: Tensor) -> bool:
     """Whether <normal, x> is below the minimum over the set, which `vertex` attains, by more than rounding."""
     return bool((normal * (vertex - x)).sum() > OUTSIDE_TOLERANCE * normal.norm() * (vertex.norm() + x.norm()))
