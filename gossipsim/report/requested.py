@@ -35,11 +35,10 @@ from gossipsim.results.columns import format_comparison
 from gossipsim.results.contest import Contest
 from gossipsim.results.coordinates import format_setting
 from gossipsim.results.lead import Lead, choose_lead
-from gossipsim.results.matching import select_runs
 from gossipsim.results.reading import override_within
 from gossipsim.results.rivals import get_contest_mode
 from gossipsim.results.run_metrics import resolve_metric
-from gossipsim.results.short_labels import shorten_labels
+from gossipsim.results.short_labels import restore_label, select_by_any_label, shorten_labels
 from gossipsim.results.tables import format_csv
 from gossipsim.utils.containers import group_by, split_names
 from gossipsim.utils.spelling import spell_option
@@ -180,7 +179,14 @@ def list_differences(results: Results, metric: str, baseline: Baseline) -> list[
 def _compare_cells(results: Results, table: Table, metric: str, baseline: Baseline) -> list[Difference]:
     if baseline == "frontier":
         return compare_with_frontier(table.cells, metric, results.directory)
-    return compare_with_baseline(table.cells, metric, baseline)
+    try:
+        return compare_with_baseline(table.cells, metric, baseline)
+    except ValueError:
+        if not isinstance(baseline, Mapping):
+            raise
+    # The user may have copied a short label from the screen.
+    stored = {name: restore_label(results, name, label) for name, label in baseline.items()}
+    return compare_with_baseline(table.cells, metric, stored)
 
 
 def _build_named_table(results: Results, cells: Sequence[Cell], names: Sequence[str]) -> Table:
@@ -202,7 +208,7 @@ def filter_results(results: Results, conditions: Sequence[str]) -> Results:
         if not equals:
             raise ValueError(f"--where {condition}: write axis=value or axis!=value")
         try:
-            matching = set(map(id, select_runs(results.runs, name.removesuffix("!").strip(), value)))
+            matching = set(map(id, select_by_any_label(results, name.removesuffix("!").strip(), value)))
         except ValueError as error:
             raise ValueError(f"--where {condition}: {error}") from None
         runs = [run for run in runs if (id(run) in matching) != name.endswith("!")]

@@ -57,7 +57,7 @@ from gossipsim.results.labels import Label
 from gossipsim.results.lead import choose_lead, prefers_own_data, select_terminal_metrics
 from gossipsim.results.lock import is_locked, read_lock_holders
 from gossipsim.results.long_format import Records, iter_long_rows
-from gossipsim.results.matching import resolve_within, select_runs
+from gossipsim.results.matching import resolve_within
 from gossipsim.results.metrics import (
     COUNTERS,
     PERSONAL_SPREAD,
@@ -83,7 +83,7 @@ from gossipsim.results.selection import (
     select_candidates,
     select_cells,
 )
-from gossipsim.results.short_labels import shorten_labels
+from gossipsim.results.short_labels import select_by_any_label, shorten_labels
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.targets import name_cost_column, parse_cost, target_columns
 from gossipsim.results.versions import describe_version_differences
@@ -222,7 +222,7 @@ class Results:
         if name == "selected" and self.selections:  # it is not a setting of a run, but the result of all
             return [run for run in self.runs if self._describe_run(run)[name] == wanted]
         try:
-            return select_runs(self.runs, name, wanted)
+            return select_by_any_label(self, name, wanted)
         except ValueError as error:
             raise ValueError(f"where: {error}") from None
 

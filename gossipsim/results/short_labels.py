@@ -10,13 +10,15 @@ import json
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Protocol, TypeVar, cast
 
 from gossipsim.config.names import format_candidate_name, format_spec, list_arguments, number_duplicates
 from gossipsim.config.sweep import get_tuned_path, is_spec_path
-from gossipsim.results.cells import Run, format_tuned_value
+from gossipsim.results.cells import Run, format_tuned_value, get_full_label
 from gossipsim.results.coordinates import COMPONENTS
+from gossipsim.results.matching import resolve_setting, select_runs
 from gossipsim.results.private_paths import hide_paths
 from gossipsim.spec import is_spec
 from gossipsim.spec.build import Spec
@@ -55,6 +57,25 @@ def shorten_run_labels(runs: Sequence[Run]) -> list[Run]:
     """All runs of an experiment, with short labels."""
     short_labels = _choose_labels(runs)
     return _relabel_runs(runs, short_labels)
+
+
+def restore_label(results: _HasRuns, name: str, label: Any) -> Any:
+    """The stored form of a label that views show for the setting `name`. Any other value is unchanged."""
+    runs = shorten_labels(results).runs
+    try:
+        path = resolve_setting(name, runs)
+    except ValueError:  # the selection reports it
+        return label
+    if path == "method":
+        path = "optimizer"
+    return get_full_label(runs[0], path, label) if runs else label
+
+
+def select_by_any_label(results: _HasRuns, name: str, wanted: Any) -> list[Run]:
+    """:func:`select_runs`, where a short label counts if no stored label or class has its text."""
+    with suppress(ValueError):
+        return select_runs(results.runs, name, wanted)
+    return select_runs(results.runs, name, restore_label(results, name, wanted))
 
 
 def _choose_labels(runs: Sequence[Run]) -> ShortLabels:

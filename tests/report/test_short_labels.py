@@ -12,6 +12,7 @@ from gossipsim.execution.progress.titles import outline_run
 from gossipsim.execution.summary import print_outcome, print_results_table
 from gossipsim.report.composition import Composition
 from gossipsim.report.facets import choose_facets
+from gossipsim.report.requested import filter_results
 from gossipsim.report.style import Styles
 from gossipsim.results.short_labels import shorten_labels
 from tests.helpers import config
@@ -54,6 +55,29 @@ def test_a_long_default_label_keeps_what_tells_it_apart(rival, expected):
     assert list_labels(shorten_labels(results)) == expected
     assert list_labels(shorten_labels(results.where(optimizer=FULL))) == expected[:1]
     assert list_labels(shorten_labels(results).where(optimizer=FULL)) == expected[:1]
+
+
+def test_a_short_label_selects_its_runs():
+    strategies = [{"class": "DiLoCo", "params": {"local_steps": steps, "nesterov": False}} for steps in (2, 3)]
+    results = study(frank_wolfe(), frank_wolfe(lr=1), grid={"strategy": strategies})
+    short = f"{SFW}(lr=0.5)"
+    for view in (results, shorten_labels(results), results.where(optimizer=FULL)):
+        (run,) = view.where(optimizer=short, strategy="DiLoCo(local_steps=3)").runs
+        assert (run.spec["optimizer"]["params"]["lr"], run.spec["strategy"]["params"]["local_steps"]) == (0.5, 3)
+    assert list_labels(filter_results(results, [f"optimizer={short}"])) == [FULL, FULL]
+    assert list(results.compare("val_loss", baseline={"optimizer": short})["difference"]) == [1, 1]
+
+
+def test_a_stored_label_and_a_class_name_keep_their_meaning():
+    short = f"{SFW}(lr=0.5)"
+    results = study(frank_wolfe(), frank_wolfe(lr=1, name=short))
+    assert list_labels(results.where(optimizer=short)) == [short]
+    rival = frank_wolfe()
+    rival["params"]["momentum"] = 0.5
+    results = study(frank_wolfe(), rival)
+    assert list_labels(shorten_labels(results))[0] == SFW
+    assert len(results.where(optimizer=SFW).cells) == 2
+    assert list(results.compare("val_loss", baseline={"optimizer": SFW})["difference"]) == [1]
 
 
 def test_candidates_keep_their_tuned_values():
