@@ -24,7 +24,7 @@ from griffe import ParameterKind
 from gossipsim.utils.aliases import ALIASES
 
 ROOT = Path(__file__).parents[2]
-RELEASE = "38ebbad"
+RELEASE = "ede48e6"
 """The commit of the last release. Its aliases have the names of the earlier ones."""
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
