@@ -199,7 +199,9 @@ def _format_missing_data(name: str, root: Path, reason: str) -> str:
 
 def _download_dataset(name: str, root: Path, fetch: Callable[[Path], None]) -> None:
     incoming = root / f".{name}.incoming"
-    incoming.mkdir(exist_ok=True)
+    if incoming.exists():  # torchvision would take the truncated files of an interrupted extraction as complete
+        shutil.rmtree(incoming)
+    incoming.mkdir()
     timeout = socket.getdefaulttimeout()
     socket.setdefaulttimeout(30)
     try:

@@ -169,6 +169,23 @@ def test_unresponsive_server_times_out_within_seconds(tmp_path, monkeypatch):
     assert time.monotonic() - start < 5
 
 
+def test_interrupted_download_starts_clean(tmp_path, monkeypatch):
+    monkeypatch.setattr(images, "_check_server", lambda server: None)
+
+    def interrupt(folder):
+        (folder / "data").write_text("wh")
+        raise KeyboardInterrupt
+
+    def fetch(folder):
+        if not (folder / "data").exists():  # the only check of torchvision's EMNIST
+            (folder / "data").write_text("whole")
+
+    with pytest.raises(KeyboardInterrupt):
+        images.ensure_dataset("Set", tmp_path, lambda folder: False, interrupt, "")
+    images.ensure_dataset("Set", tmp_path, lambda folder: False, fetch, "")
+    assert (tmp_path / "data").read_text() == "whole"
+
+
 def test_download_is_atomic_and_runs_once(tmp_path, monkeypatch):
     monkeypatch.setattr(images, "_check_server", lambda server: None)
     calls = []
