@@ -337,6 +337,8 @@ def load_initial(model: nn.Module, initial: str | nn.Module) -> list[str]:
         names = find_base_names(model)
         trained = {names.get(name) for name, p in model.named_parameters() if p.requires_grad}
         optional = {name for name in names if names[name] in trained}  # peft also keeps a frozen original
+    if source.lower().endswith(".safetensors"):
+        optional |= set(list_unexportable(model_state)) - weights.keys()
     spellings = {strip_compiled(name): name for name in weights}  # either side may be compiled
     names = {name: spellings.get(strip_compiled(source_name), source_name) for name, source_name in names.items()}
     matched = {name: weights[source_name] for name, source_name in names.items() if source_name in weights}
@@ -352,6 +354,11 @@ def load_initial(model: nn.Module, initial: str | nn.Module) -> list[str]:
         raise ValueError(f"{source} does not have {abbreviate_names(missing)} of the model{hint}")
     model.load_state_dict(matched, strict=False)
     return unused
+
+
+def list_unexportable(state: Mapping[str, object]) -> list[str]:
+    """The entries of a state dict that safetensors cannot hold: sparse tensors, and extra state of other types."""
+    return [name for name, value in state.items() if not isinstance(value, Tensor) or value.layout != torch.strided]
 
 
 def read_weights(path: str) -> Mapping[str, Any]:

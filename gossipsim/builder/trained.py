@@ -22,12 +22,12 @@ from gossipsim.builder.data import load_task
 from gossipsim.builder.fingerprints import find_model_change
 from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer
 from gossipsim.builder.model_source import find_model_source
-from gossipsim.builder.models import CPU
+from gossipsim.builder.models import CPU, list_unexportable
 from gossipsim.builder.optimizer_trials import OptimizerTraits
 from gossipsim.builder.probe import build_trainer
 from gossipsim.caller import undo_import_effects, warn_caller
 from gossipsim.config import ConfigError, Origins, RunSpec
-from gossipsim.config.build_errors import locate_errors
+from gossipsim.config.build_errors import abbreviate_names, locate_errors
 from gossipsim.config.json_source import JsonSource
 from gossipsim.config.origins import Anchor
 from gossipsim.config.runs import SECTIONS, hash_file
@@ -333,6 +333,7 @@ def export_model(run: Run, folder: str | PathLike[str], node: int | None, merged
     if path.exists() and (not path.is_dir() or any(path.iterdir())):
         raise FileExistsError(f"{path} already exists; give a new or empty folder")
     model, labels = load_trained_model(run, node, best, for_export=True), run.summary.get("label_names")
+    omitted = []
     with rebuilding(run):
         tokenizer = _load_tokenizer(run, model)
         if is_peft_model(model) and not merged:
@@ -341,6 +342,7 @@ def export_model(run: Run, folder: str | PathLike[str], node: int | None, merged
             _check_adapter_is_complete(model, initial)
         else:
             model = _merge_adapters(model)
+            omitted = _omit_unexportable(model)
         path.mkdir(parents=True, exist_ok=True)
         _save_model(model, path, labels)
         if tokenizer is not None:
@@ -348,7 +350,39 @@ def export_model(run: Run, folder: str | PathLike[str], node: int | None, merged
         _export_standardization(run, path / STANDARDIZATION_FILE)
     if labels:
         write_json(path / LABELS_FILE, labels)
+    _apply_umask(path)
+    if omitted:
+        reason = f"the export leaves out {abbreviate_names(omitted)}, because safetensors holds only dense tensors"
+        warn_caller([f"{reason}; load it with strict=False, or use torch.save(run.model().state_dict(), ...)"])
     return path
+
+
+def _omit_unexportable(model: nn.Module) -> list[str]:
+    """Hides entries from the `state_dict()` that each library saves, and returns their names.
+
+    A dense copy of a sparse buffer could exceed the memory, and torch would not load it into that buffer.
+    """
+    names = list_unexportable(model.state_dict())
+
+    def remove_entries(module: nn.Module, state: dict[str, Any], prefix: str, metadata: object) -> None:
+        for name in names:
+            del state[prefix + name]
+
+    if names:
+        model.register_state_dict_post_hook(remove_entries)  # type: ignore[no-untyped-call]
+    return names
+
+
+def _apply_umask(folder: Path) -> None:
+    """Gives all files the permissions of a new file. safetensors would let only their owner read them."""
+    new_file = folder / ".permissions"  # reading the umask would change it for other threads
+    new_file.touch()
+    mode = new_file.stat().st_mode
+    new_file.unlink()
+    for file in folder.rglob("*"):
+        if file.is_file():
+            with suppress(OSError):  # some file systems have no permissions
+                file.chmod(mode)
 
 
 def _merge_adapters(model: Any) -> nn.Module:
@@ -366,7 +400,11 @@ def _check_adapter_is_complete(model: Any, initial: Any) -> None:
     peft = import_optional("peft")
     peft.set_peft_model_state_dict(initial, peft.get_peft_model_state_dict(model, save_embedding_layers=False))
     restored = initial.state_dict()
-    if lost := [name for name, value in model.state_dict().items() if not have_same_values(value, restored[name])]:
+    state = model.state_dict()
+    others = list_unexportable(state)  # torch.equal cannot compare them
+    lost = [name for name in state if name not in others and not have_same_values(state[name], restored[name])]
+    lost += [name for name in others if repr(state[name]) != repr(restored[name])]
+    if lost:
         raise ValueError(
             f"an adapter would leave out {lost[0]}, which training has changed; export the merged model, "
             "or add that module to modules_to_save"

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 
 import gossipsim
@@ -99,3 +101,34 @@ def test_model_of_unknown_node_or_missing_parameters_raises(tmp_path: Path) -> N
     (run.directory / "parameters.npz").unlink()
     with pytest.raises(FileNotFoundError, match="no final parameters"):
         run.model()
+
+
+class WithOtherState(nn.Linear):
+    def __init__(self) -> None:
+        super().__init__(2, 2)
+        self.register_buffer("graph", torch.eye(2).to_sparse())
+
+    def get_extra_state(self) -> dict[str, int]:
+        return {"version": 1}
+
+    def set_extra_state(self, state: dict[str, int]) -> None:
+        pass
+
+
+def test_export_names_its_omissions_and_follows_the_umask(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    data = torch.eye(2), torch.arange(2)
+    (run,) = gossipsim.train(WithOtherState(), data, nodes=1, steps=1, engine="loop").runs
+    umask = os.umask(0o007)
+    try:
+        with pytest.warns(UserWarning, match="leaves out graph.*_extra_state"):
+            (file,) = run.export("model").iterdir()
+    finally:
+        os.umask(umask)
+    assert file.stat().st_mode & 0o777 == 0o660
+    model = WithOtherState()
+    assert model.load_state_dict(load_file(file), strict=False).missing_keys == ["graph", "_extra_state"]
+    assert torch.equal(model.weight, run.model().weight)
+    assert "graph" in run.model().state_dict()
+    (later,) = gossipsim.train(WithOtherState(), data, nodes=1, steps=1, engine="loop", initial=str(file)).runs
+    assert later.status == "complete"
