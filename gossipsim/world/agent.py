@@ -11,6 +11,7 @@ import socket
 import sys
 import time
 from argparse import Namespace
+from ipaddress import ip_address
 
 from torch.distributed import run as torchrun
 from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
@@ -47,7 +48,8 @@ def complete_options(options: Namespace) -> None:
         options.local_addr = options.local_addr or route.source
     else:
         # torchrun numbers the machines in the order of this text, and connects only to the first. "~" sorts last.
-        options.local_addr = options.local_addr or f"~{route.source}"
+        padded = ".".join(f"{byte:03d}" for byte in ip_address(route.source).packed)  # so .9 precedes .10
+        options.local_addr = options.local_addr or f"~{padded}"
         options.rdzv_conf = f"is_host=0,{options.rdzv_conf}"
     options.rdzv_conf = f"join_timeout={seconds:.0f},{options.rdzv_conf}".rstrip(",")
     if interface := choose_gloo_interface(route.source):

@@ -94,6 +94,15 @@ def test_other_machine_waits_half_an_hour_and_sorts_after_the_head(install, monk
     assert capsys.readouterr().err.count("for the head 10.0.0.9:29500 (refused)") == 1
 
 
+@pytest.mark.parametrize("prefix", ["10.0.0.", "fd00::"])
+def test_machines_follow_in_the_numeric_order_of_their_addresses(install, monkeypatch, prefix):
+    install(TWO_CARDS)
+    routes = [addresses.Route(f"{prefix}{number}", f"{prefix}8") for number in (8, 9, 10, 99, 100)]
+    monkeypatch.setattr(agent, "_wait_for_head", mock.Mock(side_effect=routes))
+    names = [complete("head").local_addr for _ in routes]
+    assert names == sorted(names)
+
+
 @pytest.mark.parametrize(("address", "raised"), [("127.0.1.1", ValueError), ("10.0.0.2", RuntimeError)])
 def test_only_a_loopback_address_gets_the_remedy(monkeypatch, address, raised):
     monkeypatch.setenv("GROUP_WORLD_SIZE", "2")
