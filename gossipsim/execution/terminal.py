@@ -309,18 +309,18 @@ class GuardedStream:
         try:
             yield
         except OSError as error:
+            is_first = self._failure is None
             self._failure = error
             if not self.lasting:
                 raise
             self._silence()
-            self._report("; the runs continue, and their results are in files")
+            if is_first:
+                self._report("; the runs continue, and their results are in files")
 
     def _silence(self) -> None:
         """Discards all buffered and further output."""
-        with suppress(OSError):
-            devnull = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(devnull, self._stream.fileno())
-            os.close(devnull)
+        with suppress(OSError, AttributeError), open(os.devnull, "wb") as null:  # a script's stream may have no file
+            os.dup2(null.fileno(), self._stream.fileno())
 
     def _report(self, consequence: str = "") -> None:
         assert self._failure is not None

@@ -42,6 +42,7 @@ from gossipsim.results.short_labels import restore_label, select_by_any_label, s
 from gossipsim.results.tables import format_csv
 from gossipsim.utils.containers import group_by, split_names
 from gossipsim.utils.spelling import spell_option
+from gossipsim.utils.waiting import is_terminal
 
 Names = str | Sequence[str] | None
 """A list of names, or names separated by commas."""
@@ -66,7 +67,7 @@ def format_table(
     if rows and not columns:
         raise ValueError(f"{spell_option('rows')} requires {spell_option('columns')}")
     results = override_within(results, within)
-    if form == "text" and sys.stdout.isatty():
+    if form == "text" and is_terminal(sys.stdout):
         results = shorten_labels(results)
     cells = _select_cells(results, where)
     names = split_names(metrics)

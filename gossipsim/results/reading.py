@@ -93,6 +93,7 @@ from gossipsim.utils.hooks import get_hook
 from gossipsim.utils.processes import Process
 from gossipsim.utils.spelling import PYTHON, spell_option, use_spelling
 from gossipsim.utils.text_table import Column, fit_table, is_shown
+from gossipsim.utils.waiting import is_terminal
 
 _START_SECONDS = 30.0
 """Seconds to wait for a launcher that has locked a new experiment, but has not listed its runs yet."""
@@ -567,14 +568,14 @@ class Results:
         states = Counter(run.status for run in self.runs)
         counts = ", ".join(f"{count} {status}" for status, count in states.items())
         title = self.name if self.sources else self.directory
-        is_terminal = sys.stdout is not None and sys.stdout.isatty()
-        labeled_results = shorten_labels(self) if is_terminal else self
+        on_terminal = is_terminal(sys.stdout)
+        labeled_results = shorten_labels(self) if on_terminal else self
         head, *rows = labeled_results._tabulate(plain_names=True)
         columns = [
             Column(name, texts, is_label=name in (*LABELS, "tuned"))
             for name, *texts in zip_longest(head, *rows, fillvalue="")
         ]
-        if is_terminal:
+        if on_terminal:
             return labeled_results._fit_to_terminal(f"{title}: {counts}", columns[: len(head)])
         return "\n".join(filter(None, [f"{title}: {counts}", fit_table(columns).plain, *self._list_notes()]))
 

@@ -10,6 +10,11 @@ PATIENCE = 3.0
 """Seconds after which a wait is explained."""
 
 
+def is_terminal(stream: object) -> bool:
+    """Whether a stream is a terminal. A script's own stream, such as a `Tee`, may only write and flush."""
+    return hasattr(stream, "isatty") and bool(stream.isatty())
+
+
 @contextmanager
 def explain_wait(activity: str) -> Iterator[None]:
     """Prints the `activity` on a terminal or in a notebook, once the block has taken :data:`PATIENCE` seconds.
@@ -17,7 +22,7 @@ def explain_wait(activity: str) -> Iterator[None]:
     Files and pipes get no such line, so that their content does not depend on the speed of the machine. Of
     the ranks of a job, only the first prints it.
     """
-    is_watched = (sys.stderr is not None and sys.stderr.isatty()) or "ipykernel" in sys.modules
+    is_watched = is_terminal(sys.stderr) or "ipykernel" in sys.modules
     if not is_watched or os.environ.get("RANK", "0") != "0":
         yield
         return

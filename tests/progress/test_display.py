@@ -17,6 +17,7 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
+import gossipsim as gs
 from gossipsim.cli import app
 from gossipsim.config import plan
 from gossipsim.execution.display import HEARTBEAT, Display
@@ -199,6 +200,31 @@ def test_bars_erase_no_printed_line(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     printed = ["result", "fork", "again", "100%", "two parts", "from C"]
     assert during == printed + rows
     assert read_screen(path.read_bytes().decode()) == printed
+
+
+@pytest.mark.parametrize("form", ["\r{}%", "{}%\r"])
+@pytest.mark.parametrize("end", ["", "\n"])
+def test_updates_stay_on_one_line(form: str, end: str) -> None:
+    screen, file = console(80, terminal=True)
+    bars = TerminalBars(screen, lambda: "bar")
+    bars.start()
+    for percent in (0, 50, 100):
+        print(form.format(percent), end="", flush=True, file=screen.file)
+    bars.refresh()
+    during = read_screen(file.getvalue())
+    screen.file.write(end)
+    bars.stop()
+    assert during == ["100%", "bar"]
+    assert read_screen(file.getvalue()) == ["100%"]
+
+
+def test_streams_need_only_write_and_flush(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    texts: list[str] = []
+    with monkeypatch.context() as patch:
+        for name in ("stdout", "stderr"):
+            patch.setattr(sys, name, SimpleNamespace(write=texts.append, flush=lambda: None))
+        print(gs.run(config(), workflow=tmp_path))
+    assert "1 complete" in texts[-2]
 
 
 @pytest.mark.parametrize(("rivals", "shown"), [(["LocalThenGossip"], "0.29"), ([], "0.97")])

@@ -18,6 +18,7 @@ from gossipsim.execution.terminal import FAILED, make_console, print_plain, prin
 from gossipsim.spec import make_printable
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.text_table import Column
+from gossipsim.utils.waiting import is_terminal
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -177,7 +178,7 @@ def table(
                 return  # only the plain table has rows without values
         text = format_table(
             results,
-            format_ or ("text" if sys.stdout.isatty() else "markdown"),
+            format_ or ("text" if is_terminal(sys.stdout) else "markdown"),
             metrics,
             rows,
             columns,

@@ -13,6 +13,9 @@ from contextlib import ExitStack
 from typing import IO, Any, cast
 
 from rich.console import Console, RenderableType
+from rich.text import Text
+
+from gossipsim.utils.waiting import is_terminal
 
 REFRESH_RATE = 4
 """Updates per second. More would slow down a run in this process."""
@@ -35,7 +38,8 @@ class TerminalBars:
             no_color=console.no_color,
         )
         self._render = render
-        self._frame = ""
+        self._rows: list[str] = []
+        self._updates: dict[int, str] = {}  # by the id of their stream
         self._process = os.getpid()
         self._lock = threading.RLock()
         self._stopped = threading.Event()
@@ -53,8 +57,7 @@ class TerminalBars:
     def start(self) -> None:
         self.refresh()
         for name in ("stdout", "stderr"):
-            stream = getattr(sys, name)
-            if hasattr(stream, "isatty") and stream.isatty():  # a script's own stream may only write and flush
+            if is_terminal(getattr(sys, name)):
                 self._wrap_stream(sys, name)
         if self._console.file is self._terminal:  # otherwise, it follows sys.stdout
             self._wrap_stream(self._console, "file")
@@ -70,19 +73,22 @@ class TerminalBars:
     def stop(self) -> None:
         with self._streams, self._lock:
             self._stopped.set()
-            self._frame = ""
             _write(self._terminal, _ERASE_BELOW + _ERASE_LINE)  # the line may have the echo of Ctrl-C
 
     def refresh(self) -> None:
         self._canvas.size = self._console.size
         with self._canvas.capture() as capture:
             self._canvas.print(self._render())
-        lines = capture.get().splitlines()[: max(1, self._console.height - 1)]
-        text = "\n".join(lines)
         with self._lock:
-            if not self.is_stopped:
-                self._frame = f"{_ERASE_BELOW}\n{text}\r\x1b[{len(lines)}A"
-                _write(self._terminal, self._frame)
+            self._rows = capture.get().splitlines()
+            _write(self._terminal, self._format_frame())
+
+    def _format_frame(self) -> str:
+        if self.is_stopped:
+            return ""
+        lines = [*filter(None, self._updates.values()), *self._rows][: max(1, self._canvas.height - 1)]
+        text = "\n".join(lines)
+        return f"{_ERASE_BELOW}\n{text}\r\x1b[{len(lines)}A"
 
     def _refresh_until_stopped(self) -> None:
         while not self._stopped.wait(1 / REFRESH_RATE):
@@ -93,7 +99,19 @@ class TerminalBars:
             _write(stream, _ERASE_BELOW + lines)
             return
         with self._lock:
-            _write(stream, _ERASE_BELOW + lines + self._frame)
+            self._updates.pop(id(stream), None)
+            _write(stream, _ERASE_BELOW + lines + self._format_frame())
+
+    def show_update(self, stream: IO[str], line: str) -> None:
+        """Shows a line that its stream keeps overwriting, as tqdm does, as a further bar."""
+        if self.is_in_fork:
+            _write(stream, line + "\r")
+            return
+        text = Text.from_ansi(line.strip("\r").expandtabs())
+        text.truncate(self._canvas.width)  # a wrapped line would shift the cursor
+        with self._lock:
+            self._updates[id(stream)] = text.plain.rstrip()
+            _write(stream, self._format_frame())
 
 
 def _write(stream: IO[str], text: str) -> None:
@@ -122,9 +140,10 @@ class _LineStream:
         self.write("".join(lines))
 
     def flush(self) -> None:
-        if self._bars.is_in_fork and "\r" in self._unfinished:  # tqdm in a worker would print a line per update
-            self._stream.write(self._unfinished + "\r")
-            self._unfinished = self._unfinished[self._unfinished.rindex("\r") :]
+        if "\r" in self._unfinished and not self._bars.is_stopped:
+            start = self._unfinished.rstrip("\r").rfind("\r")  # an update may also end with the carriage return
+            self._unfinished = self._unfinished[max(start, 0) :]
+            self._bars.show_update(self._stream, self._unfinished)
         elif self._unfinished:  # the next line would overwrite it
             self.write("\n")
         self._stream.flush()
