@@ -11,6 +11,8 @@ training, and a last state that fails is removed. Its run is then neither replay
 
 One stored run is the witness for all runs of its method in its experiment. After an edit of gossipsim, it is the
 witness only for its cell, since any setting can select the edited lines. Without a witness, the other checks decide.
+
+A passed replay of built-in parts leaves an empty file in the user's cache, and is not repeated.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from types import FunctionType
 from typing import Any
 
 import numpy as np
@@ -46,11 +49,13 @@ from gossipsim.results.cells import OWN_LOOP_TRAINER, Run
 from gossipsim.results.existing import StoredRun, read_stored_run
 from gossipsim.results.files import WEIGHTS, find_changed_weights
 from gossipsim.results.run_record import RunRecord
+from gossipsim.spec.locate import locate_or_none
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.active_run import ActiveRun
 from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder
 from gossipsim.trainers.part_states import find_doubts
 from gossipsim.trainers.recorder import Recorder
+from gossipsim.utils.cache_folder import get_cache_folder
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.launchers import is_under_torchrun
 from gossipsim.utils.spelling import spell_option
@@ -194,18 +199,67 @@ class Replays:
         return self._judge_start(run, stored) or self._judge_last_round(run, stored)
 
     def _judge_start(self, run: RunSpec, stored: StoredRun) -> str | None:
-        expected = {name: read_jsonl(stored.directory / name)[:2] for name in ("history.jsonl", "steps.jsonl")}
-        witness = cache_key([stored.key, stored.platform, expected])  # equal for the repetitions of a command
-        if witness not in self.verdicts:
-            self.verdicts[witness] = _repeat_start(run, stored, expected)
-        return self.verdicts[witness]
+        witness, expected = _read_start(stored)
+        return self._replay_once(run, stored, witness, partial(_repeat_start, run, stored, expected))
 
     def _judge_last_round(self, run: RunSpec, stored: StoredRun) -> str | None:
         folder = _find_last_state(run, stored)
-        witness = _name_witness(stored)
-        if witness not in self.verdicts:
-            self.verdicts[witness] = _repeat_last_round(run, stored, folder)
-        return self.verdicts[witness]
+        return self._replay_once(run, stored, _name_witness(stored), partial(_repeat_last_round, run, stored, folder))
+
+    def _replay_once(
+        self, run: RunSpec, stored: StoredRun, witness: str, repeat: Callable[[], str | None]
+    ) -> str | None:
+        """The verdict of `repeat`, unless this call has it already, or an earlier call has seen it pass."""
+        if witness in self.verdicts:
+            return self.verdicts[witness]
+        marker = _locate_marker(run, stored, witness)
+        verdict = None
+        if marker is None or not os.path.exists(marker):
+            verdict = repeat()
+            if marker is not None and verdict is None:
+                with suppress(OSError):  # with a read-only cache, the next call replays again
+                    marker.parent.mkdir(parents=True, exist_ok=True)
+                    marker.touch()
+        self.verdicts[witness] = verdict
+        return verdict
+
+
+def _read_start(stored: StoredRun) -> tuple[str, dict[str, list[dict[str, Any]]]]:
+    """A text that is equal for the repetitions of a command, and the first records by file."""
+    records = {name: read_jsonl(stored.directory / name)[:2] for name in ("history.jsonl", "steps.jsonl")}
+    return cache_key([stored.key, stored.platform, records]), records
+
+
+def awaits_replay(run: RunSpec, directory: Path) -> bool:
+    """Whether another gossipsim has trained a run, and no earlier call has confirmed its start."""
+    stored = read_stored_run(directory)
+    if stored is None or stored.source in (None, digest_source()):
+        return False
+    try:
+        witness, _ = _read_start(stored)
+        marker = _locate_marker(run, stored, witness)
+    except _FILE_ERRORS:
+        return True
+    return marker is None or not os.path.exists(marker)
+
+
+def _locate_marker(run: RunSpec, stored: StoredRun, witness: str) -> Path | None:
+    """The file that exists if a replay has passed. None for the user's code, which can change with the same source."""
+    if has_user_code(run.deciding):
+        return None
+    timing = read_jsonl(stored.directory / "timing.jsonl")[:1]  # differs between trainings, but not between copies
+    evidence = [witness, timing, stored.platform, digest_source(), digest_platform(), _list_methods(run)]
+    return get_cache_folder() / "replays" / hashlib.sha256(cache_key(evidence).encode()).hexdigest()[:32]
+
+
+def _list_methods(run: RunSpec) -> list[str]:
+    """The functions in the built-in classes of a run. A script may replace one, which the source does not show."""
+    names = set()
+    for path in iter_class_paths(run.deciding):
+        if path.startswith("gossipsim."):
+            members = getattr(locate_or_none(path), "__dict__", {}).values()
+            names |= {member.__code__.co_qualname for member in members if isinstance(member, FunctionType)}
+    return sorted(names)
 
 
 def _may_hide_state(run: RunSpec) -> bool:

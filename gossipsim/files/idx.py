@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossipsim.files.paths import FileError, list_folder, read_decompressed, resolve_spelling
+from gossipsim.utils.cache_folder import get_cache_folder
 
 AS_PUBLISHED = "as published"
 """Used instead of the SHA-256 of a published data set."""
@@ -52,7 +53,7 @@ def get_data_root(root: str | Path | None) -> Path:
     folder = root or os.environ.get("GOSSIPSIM_DATA")
     if folder:
         return Path(resolve_spelling(str(folder)))
-    return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "gossipsim"
+    return get_cache_folder()
 
 
 def find_idx_files(name: str, root: Path, only: str | None = None) -> dict[str, Path] | None:

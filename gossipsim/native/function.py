@@ -24,6 +24,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from filelock import FileLock, Timeout
 
+from gossipsim.utils.cache_folder import get_cache_folder
+
 if TYPE_CHECKING:
     from gossipsim.native.llvm_backend import Machine
 
@@ -210,5 +212,4 @@ class CodeFile:
 
 
 def _list_cache_folders() -> list[Path]:
-    user_cache = os.environ.get("XDG_CACHE_HOME") or os.path.join(os.path.expanduser("~"), ".cache")
-    return [Path(__file__).parent / "__pycache__", Path(user_cache) / "gossipsim"]
+    return [Path(__file__).parent / "__pycache__", get_cache_folder()]

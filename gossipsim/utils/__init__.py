@@ -21,6 +21,7 @@ Messages
 
 The process
     limits          its cores and memory
+    cache_folder    its user's cache
     allocator       freed memory
     garbage         the garbage collector
     launchers       whether it is one of several

@@ -10,6 +10,7 @@ import pytest
 import torch
 
 import gossipsim as gs
+from gossipsim.config import plan
 from gossipsim.execution import replay
 from gossipsim.results import read_json, write_json
 from tests.helpers import FULL_BATCHES, config
@@ -22,6 +23,7 @@ X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 @pytest.fixture(autouse=True)
 def _work_in_temporary_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(replay, "MAX_SECONDS", 60)  # the machine may be busy
 
 
@@ -191,6 +193,29 @@ def test_replays_after_an_edit_share_one_fork(monkeypatch):
     gs.run(document)
     pids = Path("pids").read_text().split()
     assert pids == [pids[0]] * 4
+
+
+@pytest.mark.parametrize("change", [None, "digest_source", "digest_platform", "unwritable cache", "failure"])
+def test_passed_replay_is_remembered_for_its_source_and_platform(change, monkeypatch):
+    document = config(trainer={"steps": 2, "engine": "loop"})
+    first = gs.run(document)
+    edit_record(first, source="before the edit")
+    files = read_files(first.directory)
+    (run,) = plan(document).runs
+    stored = replay.read_stored_run(first.runs[0].directory)
+    calls = []
+    monkeypatch.setattr(replay, "call_isolated", lambda *_, **__: calls.append(1) or [change != "failure"])
+    if change == "unwritable cache":
+        Path("cache").touch()
+    verdict = replay.Replays().refute(run, stored)
+    assert calls
+    calls.clear()
+    if change in ("digest_source", "digest_platform"):
+        monkeypatch.setattr(replay, change, lambda: "other")
+    assert replay.awaits_replay(run, stored.directory) == (change is not None)
+    assert replay.Replays().refute(run, stored) == verdict
+    assert bool(calls) == (change is not None)
+    assert read_files(first.directory) == files
 
 
 def test_run_that_was_trained_again_after_an_edit_needs_no_replay(monkeypatch):
