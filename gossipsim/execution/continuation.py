@@ -25,11 +25,10 @@ from gossipsim.config.runs import hash_json
 from gossipsim.config.trainer_options import read_cost_budget
 from gossipsim.execution.evidence import Evidence
 from gossipsim.execution.replay import omits_state
-from gossipsim.execution.reuse import define_metrics
+from gossipsim.execution.unfinished import explain_missing_records
 from gossipsim.results import RESULT_STATES, replace_atomically, run_to_experiment
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
 from gossipsim.results.files import INPUTS
-from gossipsim.results.run_record import RunRecord
 from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, DamagedCheckpoint
 from gossipsim.trainers.part_states import find_doubts
 from gossipsim.trainers.record_schedule import Snapshots, choose_round_interval
@@ -70,7 +69,10 @@ class ShorterRuns:
             if not candidates:
                 return Continuation(refusal='eval_every "auto" evaluates the shorter runs at other steps')
 
-        reasons = [self._evidence.explain_refusal(run, stored) for stored in candidates]
+        reasons = [
+            self._evidence.explain_refusal(run, stored) or explain_missing_records(run, stored, extends=True)
+            for stored in candidates
+        ]
         if all(reasons):
             return Continuation(refusal=reasons[0])
         return _order_by_checkpoint([stored for stored, reason in zip(candidates, reasons, strict=True) if not reason])
@@ -135,14 +137,7 @@ def find_shorter_elsewhere(
     # A result with the key of a pending run has been passed over, so it does not mean that the run has started.
     keys = {form.key for form in all_forms}
     shorter_runs = ShorterRuns([other for other in stored if other.key not in keys], evidence)
-    continuations = {}
-    for run in runs:
-        directories, refusal = shorter_runs.of(forms[run])
-        usable = tuple(path for path in directories if _has_same_metrics(run, path))
-        if directories and not usable:
-            refusal = "the shorter runs have other metrics"
-        continuations[run] = Continuation(usable, refusal)
-    return continuations
+    return {run: shorter_runs.of(forms[run]) for run in runs}
 
 
 def _choose_form(run: RunSpec, stored_trajectories: Collection[str]) -> RunSpec:
@@ -175,14 +170,6 @@ def _read_other_lengths(
                 unrelated_keys.add(stored.key)
         if experiment in fresh:
             wanted -= present
-
-
-def _has_same_metrics(run: RunSpec, directory: Path) -> bool:
-    """Whether a stored run has recorded the `metrics` that this one would. They are not part of the key."""
-    try:
-        return RunRecord.read(directory).metrics == define_metrics(run)
-    except (OSError, ValueError):
-        return False
 
 
 def trajectory(key_fields: Mapping[str, Any], *, schedule: bool) -> str:

@@ -13,6 +13,7 @@ from gossipsim.results.existing import read_configurations
 from gossipsim.results.files import read_experiment_number
 from gossipsim.results.races import infer_rank_by
 from gossipsim.results.rank_by import USES_FINEST_TARGET, begins_with_error
+from gossipsim.results.recorded_run import is_partial
 from gossipsim.spec import did_you_mean
 from gossipsim.utils.spelling import get_spelling
 
@@ -25,6 +26,8 @@ def require_rank_by(plan: Plan, results: Results) -> None:
     if is_measured(cells, plan.rank_by):
         return
     field = get_metric(cells, plan.rank_by).measured_field
+    if any(is_partial(run, field) for run in results.runs):  # the name is right, and these runs have a warning
+        return
     remedy = "correct the name, and repeat the call"
     if get_spelling().has_flags:
         remedy = f"correct the name, and continue with --exp-id {read_experiment_number(results.directory)}"

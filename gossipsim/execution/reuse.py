@@ -17,7 +17,8 @@ from gossipsim.results import RESULT_STATES, Results, find_changed_files, find_e
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
 from gossipsim.results.files import read_experiment_number
 from gossipsim.results.run_record import RunRecord
-from gossipsim.trainers.model_metrics import select_model_metrics
+from gossipsim.trainers.model_metrics import parse_pruned_metric, select_model_metrics
+from gossipsim.trainers.partial_metrics import is_field_of
 from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.waiting import explain_wait
 from gossipsim.world.isolation import call_in_one_fork
@@ -130,7 +131,7 @@ def define_metrics(run: RunSpec) -> dict[str, Any]:
     }
 
 
-def list_metric_problems(run: RunSpec, record: RunRecord, history: Iterable[dict[str, Any]]) -> list[str]:
+def list_metric_problems(run: RunSpec, record: RunRecord, history: Sequence[dict[str, Any]]) -> list[str]:
     """A phrase for each of the run's `metrics` that a stored run lacks, or has defined otherwise."""
     fields = {field for evaluation in history for field in evaluation}
     splits = [split for split in ("val", "test") if f"{split}_loss" in fields]
@@ -139,6 +140,8 @@ def list_metric_problems(run: RunSpec, record: RunRecord, history: Iterable[dict
         if name in record.metrics:
             if record.metrics[name] != definition:
                 problems.append(f"{name!r} has another definition")
+            elif name not in record.changed_metrics and _starts_late(name, history):  # resumed by an earlier release
+                problems.append(f"{name!r} is missing at the start")
             continue
         if definition["class"] is None:  # `log` or another spelling may have requested it
             is_recorded = fields.issuperset(select_model_metrics([name], splits))
@@ -147,6 +150,36 @@ def list_metric_problems(run: RunSpec, record: RunRecord, history: Iterable[dict
         if not is_recorded:
             problems.append(f"{name!r} is missing")
     return problems
+
+
+def _starts_late(metric: str, history: Sequence[dict[str, Any]]) -> bool:
+    if not history:
+        return False
+    at_start, at_end = (any(is_field_of(field, metric) for field in history[index]) for index in (0, -1))
+    return at_end and not at_start
+
+
+def list_other_metrics(run: RunSpec, record: RunRecord, history: Sequence[dict[str, Any]]) -> list[str]:
+    """A phrase for each metric that the run does not need, but that only it or only a stored run records."""
+    fields = {field for evaluation in history for field in evaluation}
+    splits = [split for split in ("val", "test") if f"{split}_loss" in fields]
+    logged = run.trainer["params"].get("log") or ()
+    expected = select_model_metrics([*logged, *run.metrics], splits)
+    # `rank_by` adds a pruned metric of the validation set, which has no stored definition.
+    stored = [name for name in record.metrics if not parse_pruned_metric(name)]
+    stored += select_model_metrics(filter(parse_pruned_metric, sorted(fields)), ())
+    dropped = [name for name in stored if name not in expected and name not in define_metrics(run)]
+    added = [name for name in expected if name.partition("_")[0] in splits and name not in fields]
+    return [f"{name!r} is recorded only" for name in dropped] + [f"{name!r} is missing" for name in added]
+
+
+def list_changed_metrics(run: RunSpec, record: RunRecord) -> list[str]:
+    """The `metrics` that were added, dropped or redefined since the start of a run that now resumes."""
+    if not record.metrics and record.revision <= 2:  # the first releases did not store the definitions
+        return []
+    current = define_metrics(run)
+    changed = {name for name in current | record.metrics if current.get(name) != record.metrics.get(name)}
+    return sorted(changed.union(record.changed_metrics))
 
 
 def warn_about_stored_metrics(plan: Plan, results: Results) -> list[str]:

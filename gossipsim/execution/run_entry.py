@@ -17,7 +17,7 @@ from gossipsim.compat.revisions import REVISION, Changes, explain_mismatch
 from gossipsim.config import RunSpec
 from gossipsim.execution.newest import date_result
 from gossipsim.execution.replay import Replays, digest_source
-from gossipsim.execution.reuse import define_metrics
+from gossipsim.execution.reuse import define_metrics, list_changed_metrics
 from gossipsim.results import (
     LABELS,
     MANIFEST,
@@ -188,7 +188,7 @@ class RunEntry:
         remove_derived_files(run_to_experiment(self.directory))  # a report can be made while jobs are running
         durable = total_steps is None and (self.directory / RUN_RECORD).exists()  # a new run has nothing to lose
         if status == "running":  # any rank may record the end of an attempt, but only rank 0 can describe it
-            record = self._describe_attempt()
+            record = self._describe_attempt(record)
         elif status in RESULT_STATES:
             durable = not is_brief(self.directory)
             write_manifest(self.directory, self.run.key, status, durable=durable)
@@ -204,12 +204,18 @@ class RunEntry:
             record = record.update(total_steps=total_steps)
         record.with_status(status).write(self.directory, durable=durable)
 
-    def _describe_attempt(self) -> RunRecord:
+    def _describe_attempt(self, previous: RunRecord) -> RunRecord:
         fingerprint = dict(self.fingerprint or {})
         fingerprint.pop("frames", None)  # results are shared, and these have the user's paths
         if self.changes is not None and self.changes.corrections:  # readers cannot detect what the earlier runs lack
             fingerprint["corrections"] = self.changes.corrections
-        optional = {"code": self.run.code, "fingerprint": fingerprint, "metrics": define_metrics(self.run)}
+        optional: dict[str, Any] = {
+            "code": self.run.code,
+            "fingerprint": fingerprint,
+            "metrics": define_metrics(self.run),
+        }
+        if previous.status not in ("missing", *RESULT_STATES) and self.checkpoints.names():
+            optional["changed_metrics"] = list_changed_metrics(self.run, previous)
         return RunRecord(self.description).update(
             status="running",
             error=None,

@@ -7,10 +7,11 @@ from pathlib import Path
 
 from gossipsim.compat.keys import list_digest_forms
 from gossipsim.config import RunSpec
-from gossipsim.execution.reuse import list_metric_problems
-from gossipsim.results import RESULT_STATES, read_jsonl
+from gossipsim.execution.reuse import list_metric_problems, list_other_metrics
+from gossipsim.results import RESULT_STATES, read_json, read_jsonl
 from gossipsim.results.existing import StoredRun, read_run_directories
 from gossipsim.results.lock import UNFINISHED
+from gossipsim.results.recorded_run import PARTIAL_METRICS
 from gossipsim.results.run_record import RunRecord
 from gossipsim.results.within_round import skips_round_end
 
@@ -29,10 +30,24 @@ def select_unfinished(experiments: Iterable[Path], runs: Iterable[RunSpec]) -> l
     return unfinished
 
 
-def explain_missing_records(run: RunSpec, stored: StoredRun) -> str | None:
-    """What training would record, but a result with the same key lacks. Metrics and targets are not in the key."""
-    history = read_jsonl(stored.directory / "history.jsonl")
-    if problems := list_metric_problems(run, RunRecord.read(stored.directory), history):
+def explain_missing_records(run: RunSpec, stored: StoredRun, *, extends: bool = False) -> str | None:
+    """Why the records of a result do not suffice for a run; None if they do. Metrics and targets are not in the key.
+
+    Args:
+        extends: Whether the run would append to these records. It must then record exactly the same metrics.
+    """
+    try:
+        record = RunRecord.read(stored.directory)
+        history = read_jsonl(stored.directory / "history.jsonl")
+        summary_file = stored.directory / "summary.json"
+        summary = read_json(summary_file) if summary_file.exists() else {}  # a user's trainer need not write one
+    except (OSError, ValueError) as error:
+        return f"its files are unusable ({error})"
+    problems = list_metric_problems(run, record, history)
+    problems += [f"{field!r} covers only a part of the run" for field in summary.get(PARTIAL_METRICS, ())]
+    if extends:
+        problems += list_other_metrics(run, record, history)
+    if problems:
         return f"the metric {problems[0]} there"
     if run.has_targets and skips_round_end(history):
         return "targets need evaluations at the ends of rounds, which are missing there"

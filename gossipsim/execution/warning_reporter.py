@@ -65,7 +65,8 @@ class WarningReporter:
         if plan.rank_by and not plan.selection.get("metric"):
             self.add(warn_about_other_metric(results.selections, plan.rank_by))
         for advice in advise_on_targets(results.cells, results.targets):
-            self.add([f"{advice}, and {spell_option('new', True)} trains the runs again with the missing evaluations"])
+            remedy = f"{spell_option('new', True)} trains the runs again with the missing evaluations"
+            self.add([f"{advice}, and {remedy}, which can also change their best values"])
         if not all(path.exists() for path in self._outputs):
             remedy = f"`gossipsim report {results.directory}` makes them again"
             self.add([f"runs or names have changed, so outdated tables, plots and reports were removed; {remedy}"])

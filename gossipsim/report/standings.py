@@ -15,7 +15,7 @@ from gossipsim.report.opening import Opening
 from gossipsim.report.references import ReferenceCell, match_references, name_owner
 from gossipsim.report.style import Styles
 from gossipsim.results import COUNTERS, Cell
-from gossipsim.results.cells import build_grid, get_metric, label_metric
+from gossipsim.results.cells import build_grid, get_metric, label_metric, list_known_runs
 from gossipsim.results.contest import Contest, Doubt, Ranking, get_ranking_mean
 from gossipsim.results.coordinates import TOPOLOGY, is_name
 from gossipsim.results.effects import measure_margin
@@ -187,7 +187,7 @@ class Standing:
         """How a cell without a cost ends."""
         if finished := sum(map(race.is_finished_by, cell.complete)):
             verb = "reaches it" if race.is_target else "converges"
-            return f"{verb} with only {finished} of {len(cell.complete)} seeds"
+            return f"{verb} with only {finished} of {len(list_known_runs(cell, race.cost))} seeds"
         if not self.ranking.measures_error:
             return f"misses it, and ends at {self._format(cell)}"
         text = _describe_last_error(cell, self.metric)
@@ -375,6 +375,8 @@ class Standing:
 def describe_reaching(race: Race, cells: Sequence[Cell]) -> str:
     """What none of these cells does, such as "reaches 1e-6 with all seeds"."""
     text = f"reaches {_format_target(race, cells)}"
+    if any(cell.complete and not list_known_runs(cell, race.cost) for cell in cells):
+        text = f"with complete records {text}"
     if any(race.is_finished_by(run) for cell in cells for run in cell.complete):
         text += " with all seeds"
     return text

@@ -40,7 +40,7 @@ from gossipsim.results.metrics import (
 from gossipsim.results.negative_errors import ends_negative, is_clearly_negative
 from gossipsim.results.networks import name_graph_replacement
 from gossipsim.results.rank_by import add_targets, list_deciding_names, name_without_test_data
-from gossipsim.results.recorded_run import count_tokens
+from gossipsim.results.recorded_run import PARTIAL_METRICS, count_tokens, is_partial
 from gossipsim.results.run_metrics import Metric, resolve_metric
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.statistics import Summary, summarize
@@ -223,10 +223,12 @@ class Run:
         """Whether the run diverged, raised an error, or ended without the metric, as when it misses a target.
 
         Such seeds tend to be the worst ones, so the mean of the others would be too good. A run is not lost if it is
-        unfinished, was killed, or failed on a full disk.
+        unfinished, was killed, failed on a full disk, or lacks the records for a cost or a best value.
         """
         if self.status == "complete":
-            return metric is not None and self.metric(metric).source != "network" and self.value(metric) is None
+            if metric is None or self.metric(metric).source == "network":
+                return False
+            return self.value(metric) is None and not self.metric(metric).is_unknown(self)
         if self.status == "failed":  # a library can raise on a NaN, too, so the user's frames are not required
             return self.error is None or bool(self.error.get("traceback"))
         return self.status == "diverged"
@@ -306,6 +308,9 @@ class Run:
     def last(self) -> dict[str, float]:
         """The last value of each metric in the history, without metrics that are undefined (null) at the end."""
         last_values = {name: value for record in self.history for name, value in record.items()}
+        for name in self.summary.get(PARTIAL_METRICS, ()):
+            if name in last_values and name not in self.history[-1]:  # dropped before a resume
+                del last_values[name]
         return {name: value for name, value in last_values.items() if is_number(value)}
 
     @property
@@ -319,6 +324,8 @@ class Run:
         """The best finite value of each metric, without counters and metrics of unknown direction."""
         best_values: dict[str, float] = {}
         for name in dict.fromkeys(name for record in self.history for name in record):
+            if is_partial(self, name):
+                continue
             values = [record[name] for record in self.history if is_finite(record.get(name))]
             if values and name not in RECORDED_COUNTERS and (mode := self.mode(name)) is not None:
                 best_values[name] = max(values) if mode == "max" else min(values)
@@ -420,6 +427,12 @@ class Cell:
         return (None, None) if summary is None else (summary.mean, summary.std)
 
 
+@cache_per_cell
+def list_known_runs(cell: Cell, metric: str) -> list[Run]:
+    """The complete runs that have the records for a metric. The others are left out like unfinished ones."""
+    return [run for run in cell.complete if not run.metric(metric).is_unknown(run)]
+
+
 def _has_partial_curve(run: Run) -> bool:
     if not run.history:
         return False
@@ -488,7 +501,7 @@ def is_measured(cells: Sequence[Cell], metric: str) -> bool:
     """Whether a complete run has a value of the metric. For a cost, the metric of its target suffices."""
     resolved = get_metric(cells, metric)
     name = resolved.measured_field if resolved.source == "target" else metric
-    return any(cell.values(name) for cell in cells)
+    return any(cell.values(name) and list_known_runs(cell, metric) for cell in cells)
 
 
 def find_rank_by(cells: Sequence[Cell], *, to_choose: bool = False) -> str | None:

@@ -21,6 +21,7 @@ from gossipsim.results.cells import (
     get_metric,
     get_ranking_mode,
     has_negative_error,
+    list_known_runs,
 )
 from gossipsim.results.differences import COST_TOLERANCE
 from gossipsim.results.frontier import choose_cost, read_cost
@@ -114,10 +115,17 @@ class Ranking:
     def ranked(self) -> list[Cell]:
         """The cells in which every seed has a value, best first. In a tie, the cheaper one comes first."""
         cost = choose_cost(self.cells)
-        cells = [cell for cell in self.cells if get_ranking_mean(cell, self.final_metric) is not None]
+        cells = [cell for cell in self.cells if self._read_mean(cell) is not None]
         cells.sort(key=lambda cell: (cell.labels["optimizer"], _list_labels(cell)))
         cells.sort(key=lambda cell: read_cost(cell, self.race.steps if self.race else cost) or 0.0)
         return self.sort(cells)
+
+    def _read_mean(self, cell: Cell) -> float | None:
+        """The mean of the final metric. A seed with an unknown cost neither ranks a cell nor disqualifies it."""
+        known = list_known_runs(cell, self.metric)
+        if len(known) < len(cell.complete) and (not known or self.has_arrived(cell)):
+            cell = replace(cell, runs=known + [run for run in cell.runs if run.status != "complete"])
+        return get_ranking_mean(cell, self.final_metric)
 
     @property
     def best(self) -> Cell:
@@ -130,13 +138,13 @@ class Ranking:
 
     def is_best(self, cell: Cell) -> bool:
         """Whether a cell has the best mean of several."""
-        mean = get_ranking_mean(cell, self.final_metric)
+        mean = self._read_mean(cell)
         if mean is None or not self.has_direction or len(self.ranked) < 2:
             return False
         if self.race is not None:
             costs = self.race.cost, self.race.steps
             return self.has_arrived(cell) and all(_have_equal_means(cell, self.best, cost) for cost in costs)
-        return math.isclose(mean, get_ranking_mean(self.best, self.final_metric) or 0.0, rel_tol=_EQUAL_MEANS)
+        return math.isclose(mean, self._read_mean(self.best) or 0.0, rel_tol=_EQUAL_MEANS)
 
     def mark(self, cell: Cell) -> str:
         """The mark "best"; "tie" if the 95% interval of its difference from the best contains 0; otherwise ""."""
@@ -156,7 +164,7 @@ class Ranking:
     @cached_property
     def doubts(self) -> list[Doubt]:
         """The cells with a value that the best one is not shown to beat, each with the reason. The closest is first."""
-        with_values = [cell for cell in self.cells if cell.values(self.final_metric)]
+        with_values = [cell for cell in self.cells if cell.values(self.final_metric) and self._read_mean(cell) is None]
         unranked = [cell for cell in with_values if cell.is_biased(self.final_metric) or self._is_negative(cell)]
         return list(filter(None, map(self.find_doubt, (*self.ranked[1:], *unranked))))
 
@@ -204,7 +212,7 @@ class Ranking:
     def _find_doubt_about_arrival(self, cell: Cell, race: Race) -> Doubt | None:
         if any(map(race.is_finished_by, cell.complete)):
             return Doubt(cell, "some seeds reach" if race.is_target else "some seeds converge")
-        return Doubt(cell, "one seed") if len(self.best.complete) == 1 else None
+        return Doubt(cell, "one seed") if len(list_known_runs(self.best, race.cost)) == 1 else None
 
     def cut_at_common_cost(self, counter: str) -> "Ranking":
         """The ranking of the curves over a counter, at the place where the shortest one ends.

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 
 from gossipsim.results.arrival import Accuracy, choose_accuracy
-from gossipsim.results.cells import Cell, Run, get_metric, has_negative_error
+from gossipsim.results.cells import Cell, Run, get_metric, has_negative_error, list_known_runs
 from gossipsim.results.convergence import Record
 from gossipsim.results.frontier import choose_cost, read_cost
 from gossipsim.results.metrics import COST_COUNTERS, is_error, select_round_ends
@@ -44,7 +44,8 @@ class Race:
 
     def read_cost(self, cell: Cell) -> float | None:
         """The mean cost of a cell whose seeds have all finished; None for other cells."""
-        if not cell.complete or cell.is_biased(self.cost) or not all(map(self.is_finished_by, cell.complete)):
+        runs = list_known_runs(cell, self.cost)
+        if not runs or cell.is_biased(self.cost) or not all(map(self.is_finished_by, runs)):
             return None
         if has_negative_error(cell.complete, self.cost):
             return None
@@ -65,7 +66,7 @@ class Race:
         error = self.accuracy.error
         sign = -1 if cell.mode(error) == "max" else 1
         seeds = []
-        for run in cell.complete:
+        for run in list_known_runs(cell, self.cost):
             before, after = self._find_crossing(run)
             records = [before, after, run.last] if self.is_target else [before]
             seeds.append([read_metric(find_field(run, error), record, run.history[0]) or 0.0 for record in records])
@@ -75,7 +76,7 @@ class Race:
         """Whether `second` may have reached the accuracy more cheaply than `best`, between two of its evaluations."""
         counter = COST_COUNTERS[self.unit]
         lowest_costs = []
-        for before, after in map(self._find_crossing, second.complete):
+        for before, after in map(self._find_crossing, list_known_runs(second, self.cost)):
             rounds = max(1, after.get("round", after["step"]) - before.get("round", before["step"]))
             lowest_costs.append(after[counter] - (after[counter] - before.get(counter, 0)) * (rounds - 1) / rounds)
         return fmean(lowest_costs) < (self.read_cost(best) or 0.0)

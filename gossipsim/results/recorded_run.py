@@ -5,13 +5,15 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Protocol
 
-from gossipsim.results.metrics import HELD, PERSONAL_SPREAD, Mode, name_single_model
+from gossipsim.results.metrics import HELD, PERSONAL_SPREAD, RELATIVE, Mode, name_single_model
 from gossipsim.results.networks import NO_LINKS
 from gossipsim.utils.containers import get_nested
 
 MAX_AGREED_CONSENSUS = 1e-8
 """Nodes agree up to this consensus error. Rounding in float32 leaves about 1e-12."""
 
+PARTIAL_METRICS = "partial_metrics"
+"""The entry of summary.json with the fields that cover only a part of a resumed run."""
 
 DEFAULT_CONTEXT = 64
 """The context of a `TextTask` whose spec has none."""
@@ -96,6 +98,12 @@ def find_field(run: RecordedRun, metric: str) -> str:
     if has_one_node(run):
         return name_single_model(metric)
     return metric
+
+
+def is_partial(run: RecordedRun, metric: str) -> bool:
+    """Whether a metric was added, dropped or redefined in the middle of a run."""
+    fields = run.summary.get(PARTIAL_METRICS, ())
+    return bool(fields) and find_field(run, metric.removeprefix(RELATIVE)) in fields
 
 
 def _find_held_field(run: RecordedRun, field: str) -> str:

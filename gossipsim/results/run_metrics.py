@@ -43,7 +43,14 @@ from gossipsim.results.metrics import (
     select_round_ends,
     strip_node_statistic,
 )
-from gossipsim.results.recorded_run import RecordedRun, count_tokens, find_field, read_context
+from gossipsim.results.recorded_run import (
+    PARTIAL_METRICS,
+    RecordedRun,
+    count_tokens,
+    find_field,
+    is_partial,
+    read_context,
+)
 from gossipsim.results.targets import parse_cost, read_accuracy_cost, read_metric, target_columns
 from gossipsim.spec.text import did_you_mean
 from gossipsim.utils.containers import group_by
@@ -152,8 +159,21 @@ class Metric:
             return self.is_comparable(runs)
         return known.is_ranked and known.kind != "counter" and self.is_comparable(runs)
 
+    def is_unknown(self, run: RecordedRun) -> bool:
+        """Whether a run lacks the records that its value needs. That says nothing about the run's success."""
+        field = find_field(run, self.measured_field)
+        if is_partial(run, field):
+            return self.is_summary or field not in run.last
+        if self.source == "best validation":
+            return is_partial(run, f"val_{get_base_metric(field)}")
+        if not self.is_summary or not run.history or _read_last(run, field) is not None:
+            return False
+        return not any(field.removeprefix(RELATIVE) in record for record in run.history)
+
     def read(self, run: RecordedRun) -> float | None:
         """The metric's value for a run; None if the run has none."""
+        if PARTIAL_METRICS in run.summary and self.is_unknown(run):
+            return None
         field = find_field(run, self.field)
         match self.source:
             case "last":

@@ -119,5 +119,10 @@ class RunRecord:
         return self.fields.get("metrics") or {}
 
     @property
+    def changed_metrics(self) -> list[str]:
+        """The names under `metrics` that differed between the attempts of a resumed run."""
+        return self.fields.get("changed_metrics") or []
+
+    @property
     def origin(self) -> dict[str, Any]:
         return self.fields.get("origin") or {}

@@ -29,6 +29,7 @@ from gossipsim.results.cells import (
     get_metric_value,
     get_ranking_mode,
     has_negative_error,
+    list_known_runs,
     list_recorded_metrics,
 )
 from gossipsim.results.metrics import (
@@ -380,7 +381,7 @@ def _run_race(cells: Sequence[Cell], race: Race | None) -> list[int]:
     if race is None or get_ranking_mode([cell for cell in cells if cell.runs], race.cost) is None:
         return []
     indices = {id(cell): k for k, cell in enumerate(cells)}
-    arrived = race.sort(cell for cell in cells if len(cell.complete) == len(cell.runs))
+    arrived = race.sort(cell for cell in cells if len(list_known_runs(cell, race.cost)) == len(cell.runs))
     return [indices[id(cell)] for cell in arrived]
 
 

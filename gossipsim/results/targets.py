@@ -22,7 +22,7 @@ from gossipsim.results.metrics import (
     select_round_ends,
 )
 from gossipsim.results.negative_errors import ends_negative
-from gossipsim.results.recorded_run import RecordedRun, find_field
+from gossipsim.results.recorded_run import RecordedRun, find_field, is_partial
 
 Targets = Mapping[str, Sequence[float]]
 
@@ -50,10 +50,12 @@ def target_columns(targets: Targets, *, timed: bool = True, recorded: Collection
 def get_target_costs(run: RecordedRun, targets: Targets) -> dict[str, float]:
     """The cost of each target that a run has reached, by column.
 
-    Targets not reached and counters not recorded are absent.
+    Targets not reached, unknown costs and counters not recorded are absent.
     """
     costs: dict[str, float] = {}
     for metric, values in targets.items():
+        if is_partial(run, metric):
+            continue
         history = select_round_ends(run.history_with_costs)
         mode = run.mode(metric)
         field = find_field(run, metric)

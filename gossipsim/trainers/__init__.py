@@ -35,6 +35,7 @@ Further measurements
     consensus           the distances between the nodes
     drift               the directions of local updates
     model_metrics       sparsity, rank and pruning
+    partial_metrics     those that changed before a resume
     adapter_error       the error of averaging low-rank factors
     radius_advice       warns about small feasible sets
     real_traffic        the bytes that processes really send

@@ -76,6 +76,7 @@ class Checkpointing:
 
     Attributes:
         check: Observes the run after a resume.
+        has_resumed: Whether the run has continued from a checkpoint.
     """
 
     def __init__(
@@ -94,6 +95,7 @@ class Checkpointing:
         self._polls: Polls
         self._named_omissions: set[str] = set()
         self.check = ResumeCheck(emit)
+        self.has_resumed = False
 
         # For the state before the last round
         self._awaits_last_round = keeps_last and not light
@@ -103,11 +105,11 @@ class Checkpointing:
 
     def resume(self, run: Resumable) -> bool:
         """Restores the newest checkpoint. Returns False if there is none. Call it before the first round."""
-        is_restored = self._restore(run)
-        if is_restored:
+        self.has_resumed = self._restore(run)
+        if self.has_resumed:
             release_freed_memory()
         self._polls = Polls(run.nodes.world.transport, run.mix.round, light=self._light)
-        return is_restored
+        return self.has_resumed
 
     def _restore(self, run: Resumable) -> bool:
         world = run.nodes.world

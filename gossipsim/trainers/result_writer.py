@@ -17,6 +17,8 @@ from gossipsim.algorithm.rounds import UNCOUNTED_MEAN
 from gossipsim.algorithm.unused import warn_unused_settings
 from gossipsim.results import replace_atomically, write_json
 from gossipsim.results.convergence import Evidence, Verdict
+from gossipsim.results.recorded_run import PARTIAL_METRICS
+from gossipsim.results.run_record import RunRecord
 from gossipsim.trainers.active_run import ActiveRun
 from gossipsim.trainers.buffers import (
     BEST_NODES_PREFIX,
@@ -28,6 +30,7 @@ from gossipsim.trainers.buffers import (
     model_to_arrays,
 )
 from gossipsim.trainers.node_arrays import StreamedArray, stream_by_name, stream_rows, write_npz
+from gossipsim.trainers.partial_metrics import describe_partial_fields, find_partial_fields
 from gossipsim.utils.trees import is_tree
 from gossipsim.world import release_freed_memory
 from gossipsim.world.pieces import Bytes, exhausting
@@ -36,7 +39,8 @@ from gossipsim.world.pieces import Bytes, exhausting
 class ResultWriter:
     """The result of a run whose status is "complete" or "diverged"."""
 
-    def __init__(self, run: ActiveRun, status: str, warnings: Sequence[str] = ()) -> None:
+    def __init__(self, run: ActiveRun, status: str, warnings: Sequence[str] = (), *, has_resumed: bool = False) -> None:
+        self._has_resumed = has_resumed
         self._run = run
         self._status = status
         self._warnings = warnings
@@ -71,7 +75,16 @@ class ResultWriter:
                         write_npz(file, arrays)
             if world.rank == 0:
                 summary = self._summarize(digest.hexdigest(), end_norm) | self._describe(gathered_warnings)
+                if self._has_resumed:
+                    self._mark_partial_metrics(summary, directory)
                 write_json(directory / "summary.json", summary | statistics, durable=False)
+
+    def _mark_partial_metrics(self, summary: dict[str, Any], directory: Path) -> None:
+        record = RunRecord.read_or_empty(directory)
+        if fields := find_partial_fields(self._run.recorder.history, record.changed_metrics, record.metrics):
+            summary[PARTIAL_METRICS] = fields
+            summary["best"] = {name: value for name, value in summary["best"].items() if name not in fields}
+            summary["warnings"].append(describe_partial_fields(fields))
 
     def _list_arrays(self, rows: StreamedArray) -> dict[str, StreamedArray]:
         """The arrays of parameters.npz, in the same order on all ranks. Collective."""

@@ -82,7 +82,8 @@ class SupervisedTrainer(CheckedOptions):
             checkpoints.finish()
             if status != "interrupted":
                 checkpoints.check.finish()
-                ResultWriter(run, status, checkpoints.check.warnings).write(directory)
+                writer = ResultWriter(run, status, checkpoints.check.warnings, has_resumed=checkpoints.has_resumed)
+                writer.write(directory)
             is_large = run.nodes.X.nbytes >= LARGE_ROWS_BYTES
             del run
             if is_large:

@@ -14,6 +14,7 @@ from gossipsim.report.figures.frame import NEUTRAL
 from gossipsim.report.figures.settings import scale_line, scale_marker
 from gossipsim.report.style import Style
 from gossipsim.results import Cell
+from gossipsim.results.cells import list_known_runs
 from gossipsim.results.metrics import is_cost
 from gossipsim.utils.containers import group_by
 
@@ -49,7 +50,7 @@ def remark_on_lost(cells: Sequence[Cell], lost: int, metric: str, x: float, colo
     """How many seeds of these cells have no value, and why."""
     seeds = sum(len(cell.runs) for cell in cells)
     diverged = sum(cell.diverged for cell in cells)
-    unfinished = seeds - diverged - sum(len(cell.complete) for cell in cells)
+    unfinished = seeds - diverged - sum(len(list_known_runs(cell, metric)) for cell in cells)
     misses_target = is_cost(metric) and not unfinished
     counts = {"diverged": diverged, "not reached" if misses_target else "missing": lost - diverged}
     text = ", ".join(f"{count}/{seeds} {reason}" for reason, count in counts.items() if count)

@@ -19,6 +19,7 @@ from gossipsim.results.cells import (
     describe_node_sample,
     get_metric,
     label_metric,
+    list_known_runs,
 )
 from gossipsim.results.contest import Contest
 from gossipsim.results.coordinates import TOPOLOGY
@@ -88,7 +89,7 @@ def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting], lead:
         standings = list_standings(opening, contest)
         headline = _add_standings(headline, opening, standings, lead)
         stated = [name for standing in _select_listed(standings) for name in standing.list_stated()]
-    caveats = [*_list_omissions(cells, opening), *contest.list_caveats([*lead.metrics, opening.over], stated)]
+    caveats = [*_list_omissions(cells, lead, opening), *contest.list_caveats([*lead.metrics, opening.over], stated)]
     return _add_missed_target(replace(headline, caveats=caveats), cells, lead, opening)
 
 
@@ -118,13 +119,16 @@ def _format_best(headline: Headline) -> str:
     return f"{text}."
 
 
-def _list_omissions(cells: Sequence[Cell], opening: Opening) -> list[str]:
+def _list_omissions(cells: Sequence[Cell], lead: Lead, opening: Opening) -> list[str]:
     """The caveats on the cells and seeds that the headline does not cover."""
     parts = []
     if biased := sum(cell.is_biased() for cell in opening.cells):
         parts.append(f"{format_count(biased, 'cell')} with failed or diverged seeds")
     if unfinished := sum(len(cell.runs) - len(cell.complete) for cell in opening.cells if not cell.is_biased()):
         parts.append(format_count(unfinished, "unfinished run"))
+    metric = lead.rank_by or opening.metric
+    if unknown := sum(len(cell.complete) - len(list_known_runs(cell, metric)) for cell in opening.cells):
+        parts.append(f"{format_count(unknown, 'run')} without the records for {format_label(metric)}")
     if len(opening.cells) < len(cells):
         parts.append(f"{format_count(len(cells) - len(opening.cells), 'cell')} that the first figure does not show")
     return [f"Left out: {'; '.join(parts)}."] if parts else []
