@@ -31,12 +31,17 @@ RUNS = {
     "one node": {"nodes": 1},
     "server": {"nodes": 3, "strategy": gs.strategies.FedAvg(2)},
     "merge": {"nodes": 3, "topology": "path", "merge": True},
+    "attackers": {"nodes": 3, "topology": "path", "byzantine": {"nodes": [0], "attack": "label_flip"}},
     "two processes": {"nodes": 3, "topology": "path", "processes": 2},
 }
 
 TRAIN = make_data(24, seed=0)
 VAL = make_data(8, seed=1)
 TEST = make_data(8, seed=2)
+
+# Training sees no sample of class 1, and validation sees only that class. So the validation loss rises.
+TWO_CLASSES = (TRAIN[0], TRAIN[1] % 2 * 2)
+UNSEEN_CLASS = (VAL[0], torch.full_like(VAL[1], 1))
 
 
 @pytest.fixture(autouse=True)
@@ -55,13 +60,21 @@ def check_returned_models(results, test=TEST):
     (run,) = results.runs
     assert compute_loss(results.model(), test) == pytest.approx(run.last["test_loss"], rel=1e-6)
 
-    losses = [compute_loss(run.model(node), test) for node in range(run.summary["nodes"])]
+    attackers = (run.spec["network"].get("byzantine") or {}).get("nodes", ())
+    losses = [compute_loss(run.model(node), test) for node in range(run.summary["nodes"]) if node not in attackers]
     recorded = run.last["local_test_loss_mean" if len(losses) > 1 else "test_loss"]
     assert np.mean(losses) == pytest.approx(recorded, rel=1e-6)
 
     candidates = [record for record in run.history if "val_loss" in record and record["step"] > 0]
     best = min(candidates, key=lambda record: record["val_loss"])
     assert compute_loss(run.model(best=True), test) == pytest.approx(best["test_loss"], rel=1e-6)
+
+
+def check_best_is_not_last(results):
+    *_, earlier, last = results.runs[0].history
+    assert earlier["step"] > 0
+    assert earlier["val_loss"] < last["val_loss"]
+    assert earlier["test_loss"] != pytest.approx(last["test_loss"], rel=1e-5)
 
 
 def check_export(results, new_model, test=TEST):
@@ -78,9 +91,18 @@ def check_export(results, new_model, test=TEST):
 @pytest.mark.parametrize("kind", LAYERS)
 @pytest.mark.parametrize("run", [*list(RUNS)[:-1], pytest.param("two processes", marks=pytest.mark.slow)])
 def test_returned_models_have_the_recorded_loss(run, kind):
-    results = train(partial(make_model, kind), **RUNS[run])
+    results = train(partial(make_model, kind), TWO_CLASSES, val=UNSEEN_CLASS, **RUNS[run])
+    check_best_is_not_last(results)
     check_returned_models(results)
     check_export(results, make_model(kind))
+
+
+@pytest.mark.parametrize("run", ["one node", "attackers"])
+def test_best_model_keeps_the_buffers_of_its_step(run):
+    build = partial(make_model, "BatchNorm", "integers and booleans")
+    results = train(build, TWO_CLASSES, val=UNSEEN_CLASS, **RUNS[run])
+    check_best_is_not_last(results)
+    check_returned_models(results)
 
 
 def test_constants_and_caches_survive_in_one_model():
