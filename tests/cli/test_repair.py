@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import os
 import random
+import re
 import shutil
 import subprocess
+from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,6 +23,7 @@ from gossipsim.results import lock_experiment
 from gossipsim.results.cells import OWN_LOOP_TRAINER
 from gossipsim.results.existing import assign_runs, read_stored_runs
 from gossipsim.world import Failure, PeerLost
+from tests.cli.changed_sweeps import define_hits, interrupt_training
 from tests.cli.jobs import finish, start
 from tests.helpers import DIGITS, config, spec
 from tests.stored.test_replay import edit_record
@@ -124,44 +127,88 @@ def test_result_of_other_source_needs_the_replay_of_its_cell(train, monkeypatch,
     assert train(build_sweep(0.01, 0.02), "--exp-id", 1) == ([0.02] if edit == "of one cell" else [])
 
 
-def change_sweep(document, rng):
-    """Drops a cell, or adds a seed, a target or a metric."""
+def change_sweep(document, rng, changes):
+    """Drops a cell, adds a seed or a target, adds or drops a metric, or redefines one."""
     optimizers = document["tasks"][0]["optimizers"]
-    change = rng.choice(["cell", "seed", "target", "metric"])
+    metrics = document["metrics"]
+    change = rng.choice(changes)
     if change == "cell" and len(optimizers) > 2:
         optimizers.pop(rng.randrange(len(optimizers)))
     elif change == "target":
-        document.setdefault("targets", {})[rng.choice(["val_loss", "train_loss"])] = 2.3
+        name, value = rng.choice([("val_loss", 2.3), ("train_loss", 2.3), ("test_hits", 0.3)])
+        document.setdefault("targets", {})[name] = value
     elif change == "metric":
         name = rng.choice(["nonzeros", "test_loss_pruned_0.5", "loss_pruned_0.5"])
-        document.setdefault("metrics", {})[name] = "min"
+        if not metrics.pop(name, None):
+            metrics[name] = "min"
+    elif change == "definition":
+        metrics["hits"] = define_hits(metrics["hits"]["params"]["k"] - 1)
     else:
         document["seeds"].append(len(document["seeds"]))
 
 
-def read_table(workflow):
-    rows = gs.load(workflow).table()
-    return json.dumps([{name: row[name] for name in sorted(row) if "seconds" not in name} for row in rows])
+def is_excused(column, value, expected, output, *, was_finished):
+    """Whether a warning names a column. A changed metric of a resumed run must have no value."""
+    warnings = "\n".join(line for line in output.splitlines() if "--new" in line)
+    if value is not None and expected is not None and column.startswith("best_"):
+        is_worse = value < expected if "accuracy" in column or "hits" in column else value > expected
+        if is_worse and "can also change their best values" in warnings:
+            return True
+    if "_to_" in column and "costs may be too high" in warnings and (value is None or value > (expected or 0)):
+        return True
+    names = []
+    if was_finished:
+        names += re.findall(r"'(\S+)' (?:is missing|has another definition) in", warnings)
+    if value is None and not column.startswith("last_"):
+        for listed in re.findall(r"costs of (.+) are unknown", warnings):
+            names += listed.split(", ")
+    return any(f"_{name}_" in f"{column}_" for name in names)
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.sampled(0, slow=3)
 @pytest.mark.parametrize("seed", range(12))
 def test_changed_sweep_has_the_table_of_an_empty_folder(train, place, seed):
     rng = random.Random(seed)
-    document = build_sweep(0.2, 0.4, 0.8, BROKEN, task=DIGITS, model="LogisticRegression", seeds=[0]) | LOCAL_STEPS
+    document = build_sweep(0.2, 0.8, BROKEN, task=DIGITS, model="LogisticRegression", seeds=[0]) | deepcopy(LOCAL_STEPS)
+    document["metrics"] = {"hits": define_hits(5)}
+    trainer = document["trainer"]["params"]
+    trainer["checkpoint_every"] = 3
     train(document)
-    for number in range(3):
-        for _ in range(rng.randint(1, 2)):
-            change_sweep(document, rng)
+    for event in rng.sample(["repeat", "interrupt", "longer"], 3):
+        arguments = []
+        if event == "interrupt":
+            change_sweep(document, rng, ["seed"])
+            with interrupt_training():
+                train(document)
+            assert "interrupted" in [run.status for run in gs.load("wf").runs]
+        elif event == "longer":
+            trainer["steps"] += 3
+            arguments = ["--exp-id", len(place.experiments())]
+        else:
+            change_sweep(document, rng, ["cell", "seed", "target"])
+        for change in rng.sample(["target", "metric", "definition"], rng.randint(1, 2)):
+            change_sweep(document, rng, [change])
+
+        finished = {run.directory for run in gs.load("wf").runs if run.status == "complete"}
         experiments = place.experiments()
-        train(document)
+        train(document, *arguments)
         output = train.outcome.out + train.outcome.err
-        train(document | {"workflow": f"empty{number}"})
-        if read_table("wf") != read_table(f"empty{number}"):
-            assert place.experiments() == experiments  # only a resumed experiment keeps such runs
-            assert "is missing in" in output or "costs may be too high" in output
-            assert "--new trains" in output
+        train(document | {"workflow": event})
+        results = gs.load("wf")
+        fresh = gs.load(event)
+        stored = {run.key: (run, row) for run, row in zip(results.runs, results.table(), strict=True)}
+        has_shorter_runs = "trainer.params.steps" in results.paths  # the length then labels the cells
+        assert has_shorter_runs or list(stored) == [run.key for run in fresh.runs]
+        for fresh_run, expected in zip(fresh.runs, fresh.table(), strict=True):
+            run, row = stored[fresh_run.key]
+            if event == "longer":
+                assert run.history == fresh_run.history
+            for column, value in expected.items():
+                if row.get(column) == value or "seconds" in column or (column == "cell" and has_shorter_runs):
+                    continue
+                assert place.experiments() == experiments, column  # only a resumed experiment keeps such runs
+                assert is_excused(column, row.get(column), value, output, was_finished=run.directory in finished)
 
 
 @pytest.mark.slow
