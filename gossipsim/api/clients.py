@@ -19,7 +19,10 @@ from gossipsim.builder.models import read_weights
 from gossipsim.builder.node_weights import NodeWeights
 from gossipsim.config import ConfigError
 from gossipsim.config.build_errors import abbreviate_names
+from gossipsim.config.graphs import convert_partition_file
+from gossipsim.data.assigned import FromFile
 from gossipsim.data.forms import PerNode
+from gossipsim.data.owner_files import SavedPartition, order_clients, peek_partition
 from gossipsim.tasks.node_files import count_consecutive, is_per_node_path
 from gossipsim.world.hosting import Hosting
 
@@ -34,8 +37,15 @@ def list_clients(partition: Any) -> list[Any]:
     """The clients of {client: indices} by their numbers, or in the order of the dict; none for other partitions."""
     if not isinstance(partition, Mapping) or partition.keys() & {"class", "params"}:
         return []
-    are_numbers = all(str(client).isdecimal() for client in partition)
-    return sorted(partition, key=int) if are_numbers else list(partition)
+    return order_clients(partition)
+
+
+def read_saved_partition(partition: Any) -> SavedPartition:
+    """The contents of a path or a `FromFile`; empty for other partitions."""
+    match convert_partition_file(partition):
+        case FromFile(path=path) | {"class": "gossipsim.data.FromFile", "params": {"path": path}}:
+            return peek_partition(path)
+    return SavedPartition([])
 
 
 def list_shards(partition: Any) -> Any:
@@ -58,7 +68,9 @@ def order_by_clients(arguments: Mapping[str, Any]) -> dict[str, PerNode]:
     if isinstance(train, PerNode):
         names, roles = train.names, ["initial"]
     else:
-        names, roles = tuple(map(str, list_clients(arguments["partition"]))), ["initial", "test", "val"]
+        partition = arguments["partition"]
+        names = tuple(map(str, list_clients(partition))) or read_saved_partition(partition).names
+        roles = ["initial", "test", "val"]
     ordered = {}
     for role in roles:
         if names and isinstance(given := arguments[role], PerNode) and given.names:

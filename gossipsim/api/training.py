@@ -40,6 +40,7 @@ from gossipsim.api.types import (
 )
 from gossipsim.config import ConfigError
 from gossipsim.config.choices import Sweep, Tune
+from gossipsim.config.graphs import convert_partition_file
 from gossipsim.config.models import DEFAULT_PARTITION, DEFAULT_STRATEGY, DEFAULT_TRAINER
 from gossipsim.config.names import format_spec
 from gossipsim.config.trainer_options import list_options
@@ -167,7 +168,7 @@ def train(
             and otherwise 8. A single node pools the data of all clients.
         strategy: The decentralized algorithm: one of :mod:`gossipsim.strategies`, or your own, as a class or an object.
         partition: How the samples are split among the nodes: one of :mod:`gossipsim.data` such as `Dirichlet(0.1)`, a
-            function (labels, nodes, generator), or the indices of each node, as a list or as {client: indices}.
+            function (labels, nodes, generator), or the indices of each node: a list, {client: indices} or a file.
         personal: Parameters that each node trains but never sends, as shell patterns of their names: `["head.*"]`.
         average_buffers: Whether to average buffers, such as BatchNorm's statistics, after each round that communicates.
         merge: Whether to average the models of the online nodes once after the last step.
@@ -326,13 +327,16 @@ def _list_models(model: Any, optimizer: Any) -> list[Any]:
 
 def _count_nodes(arguments: Mapping[str, Any], call: Call) -> int | None:
     """The number of nodes that the other arguments imply; None if swept graphs differ in size."""
-    from gossipsim.api.clients import count_file_nodes, list_shards
+    from gossipsim.api.clients import count_file_nodes, list_shards, read_saved_partition
 
     listed = [arguments[name].data for name in ("train", "initial") if _is_per_node(arguments[name])]
     for by_node in (*listed, list_shards(arguments["partition"])):
         if isinstance(by_node, list | tuple):
             return len(by_node)
-    counts = call.list_node_counts() or [count_file_nodes(_read_task_params(arguments["train"])) or _NODES]
+    counts = call.list_node_counts()
+    if not counts:
+        of_files = count_file_nodes(_read_task_params(arguments["train"]))
+        return of_files or read_saved_partition(arguments["partition"]).nodes or _NODES
     return counts[0] if len(counts) == 1 else None
 
 
@@ -369,12 +373,12 @@ def _may_have_loaders(train: Any) -> bool:
 
 
 def _convert_partition(value: Any) -> Any:
-    """Converts a list with the indices of each node to a partition."""
+    """Converts a list with the indices of each node, or a path, to a partition."""
     from gossipsim.api.clients import list_clients, list_shards
     from gossipsim.builder.clients import LISTED_CLIENTS
 
     names = tuple(map(str, list_clients(value)))
-    value = list_shards(value)
+    value = convert_partition_file(list_shards(value))
 
     def indices(labels: Any, nodes: int, generator: Any) -> list[Any]:
         if any(not 0 <= index < len(labels) for shard in value for index in shard):

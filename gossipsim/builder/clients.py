@@ -8,6 +8,7 @@ from weakref import WeakKeyDictionary
 
 from gossipsim.config import RunSpec
 from gossipsim.data.assigned import ByColumn, FromFile
+from gossipsim.data.owner_files import peek_partition
 from gossipsim.data.problem import Problem
 from gossipsim.spec.build import iter_specs
 from gossipsim.tasks.least_squares import LeastSquares
@@ -33,6 +34,8 @@ def list_node_names(run: RunSpec, task: Any, partition: Any) -> list[str]:
 
 def list_client_names(task: Any, partition: Any) -> list[str]:
     """The names that the user has given to the clients."""
+    if isinstance(partition, FromFile) and not Problem(task).node_names:
+        return list(peek_partition(partition.path).names)
     return list(map(str, Problem(task).node_names or _find_listed_clients(partition) or ()))
 
 

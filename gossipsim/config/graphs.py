@@ -36,12 +36,14 @@ _constant_weights: WeakSet[Any] = WeakSet()
 
 
 def convert_at_path(value: Any, path: Path) -> Any:
-    """Converts a value if its place in a configuration is that of a topology or of weights."""
+    """Converts a value if its place in a configuration is that of a topology, of weights or of a partition."""
     match path:
         case ("network", "topology") | ("grid" | "zip", "network.topology", _):
             return convert_topology(value)
         case ("network", "weights") | ("grid" | "zip", "network.weights", _):
             return convert_weights(value)
+        case ("partition",) | ("grid" | "zip", "partition", _):
+            return convert_partition_file(value)
     return value
 
 
@@ -81,6 +83,14 @@ def convert_weights(value: Any) -> Any:
     weights = lambda graph: value  # noqa: E731  its name and its code are part of the keys of stored runs
     _constant_weights.add(weights)
     return weights
+
+
+def convert_partition_file(value: Any) -> Any:
+    """The spec for the path of a saved partition. Other values are unchanged."""
+    if not _is_file(value, (*_TABLE_SUFFIXES, ".json", ".npz")):
+        return value
+    path = os.fspath(value)
+    return {"class": "gossipsim.data.FromFile", "params": {"path": path}, "name": os.path.basename(path)}
 
 
 def derive_topology(weights: Any) -> dict[str, Any] | None:
@@ -166,9 +176,9 @@ def _is_matrix(value: Any) -> bool:
     return not isinstance(value, type) and (hasattr(value, "__array__") or hasattr(value, "tocsr"))
 
 
-def _is_file(value: Any) -> bool:
+def _is_file(value: Any, suffixes: tuple[str, ...] = _TABLE_SUFFIXES) -> bool:
     if not isinstance(value, str):
         return isinstance(value, os.PathLike)
     # "graph.csv" has the form of a class path, and a file named "ring" must not replace the built-in topology.
     is_in_folder = os.sep in value and not value.startswith("=")
-    return is_in_folder or value.endswith(_TABLE_SUFFIXES) or ("." in value and os.path.isfile(value))
+    return is_in_folder or value.endswith(suffixes) or ("." in value and os.path.isfile(value))

@@ -260,6 +260,7 @@ class _SectionPlanner:
         fill_defaults(sections, network_is_used=True)
         if isinstance(sections["network"], dict):
             _complete_network(sections["network"], origins, self.errors)
+        sections["partition"] = convert_at_path(sections["partition"], ("partition",))
         expand_section_names(sections)
         if not any(origins.is_written(("network", "weights", *key)) for key in ((), ("class",))):
             use_topology_weights(sections["network"])

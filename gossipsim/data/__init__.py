@@ -6,6 +6,7 @@ Partitions
     groups         by writer, user or domain
     assigned       by a column or a file
     owner_files    reads such files
+    owner_tables   reads tables of samples and clients
     feature_shift  other inputs on each node
     cliques        those of one paper's experiment
 

@@ -76,9 +76,10 @@ class FromFile:
     Args:
         path: one of these files, with samples and nodes counted from 0:
 
-            - a text table, such as .csv: the owner of each training sample, one per line;
-            - .npy: the same as an integer array (samples,);
-            - .json: a list of samples for each node;
+            - a text table, such as .csv: the owner of each training sample, one per line, or a column of samples and
+              a column of clients, in any order;
+            - .npy: the owners as an integer array (samples,);
+            - .json: a list of samples for each node, or ``{client: samples}``;
             - .npz: an integer array for each node, named by its number, as written by ``numpy.savez(path, *shards)``.
 
             A relative path starts in the working directory.
@@ -96,17 +97,17 @@ class FromFile:
             raise ValueError(f"path must end in {', '.join(READERS)}, got {self.path!r}")
 
     def __call__(self, labels: Tensor, nodes: int, generator: torch.Generator) -> list[Tensor]:
-        from gossipsim.data.owner_files import READERS
+        from gossipsim.data.owner_files import READ_ERRORS, READERS
         from gossipsim.files.paths import FileError, require_file
 
         try:
             file = require_file(self.path)
-            stored = READERS[file.suffix.lower()](file, len(labels))
+            stored = READERS[file.suffix.lower()](file, len(labels)).assignment
             owner = stored if isinstance(stored, np.ndarray) else _lists_to_owners(stored, len(labels), nodes)
             _check_owners(owner, len(labels), nodes)
         except FileError as error:
             raise ValueError(f"path: {error}") from error
-        except (ValueError, OSError, EOFError, TypeError, AttributeError) as error:
+        except READ_ERRORS as error:
             raise ValueError(f"path: {self.path}: {error}") from error
         return _owners_to_shards(owner, nodes, self)
 

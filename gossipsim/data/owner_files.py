@@ -4,65 +4,103 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gossipsim.data.owner_tables import PAIRS_REMEDY, read_pairs
 from gossipsim.data.partition import Ints
 from gossipsim.files.numbers import TEXT_SUFFIXES, load_numpy, read_numbers
-from gossipsim.files.paths import FileError, read_input_file
+from gossipsim.files.paths import FileError, read_input_file, require_file
 from gossipsim.files.text_table import read_text_table
 
+READ_ERRORS = (ValueError, OSError, EOFError, TypeError, AttributeError)
 
-def _read_text(file: Path, samples: int) -> Ints:
+
+class SavedPartition(NamedTuple):
+    """Each sample's node, or each node's samples; and the names of the clients, if the file has any."""
+
+    assignment: Ints | list[Ints]
+    names: tuple[str, ...] = ()
+
+    @property
+    def nodes(self) -> int:
+        if isinstance(self.assignment, list):
+            return len(self.assignment)
+        return len(np.unique(self.assignment))
+
+
+def peek_partition(path: str) -> SavedPartition:
+    """The partition in a file, before the data are known. It is empty after an error, which the run reports."""
+    try:
+        file = require_file(path)
+        return READERS[file.suffix.lower()](file, None)
+    except (KeyError, *READ_ERRORS):
+        return SavedPartition([])
+
+
+def order_clients(clients: Collection[Any]) -> list[Any]:
+    """The keys of {client: indices} in the order of the nodes: by their numbers, or else as they are."""
+    are_numbers = all(str(client).isdecimal() for client in clients)
+    return sorted(clients, key=int) if are_numbers else list(clients)
+
+
+def _read_text(file: Path, samples: int | None) -> SavedPartition:
+    if re.match(rb"\s*(\{[^:\n]*\n?[^:\n]*:|\[\s*\[)", read_input_file(str(file))):
+        raise ValueError("it has a dict or a list, not a table; save that with json.dump, in a file that ends in .json")
+    if pairs := read_pairs(str(file)):
+        return SavedPartition(*pairs)
     table = read_numbers(str(file))
     if table.shape[1] == 2 and len({*(table[:, 0] - np.arange(len(table))), 0, 1}) == 2:
         table = table[:, 1:]  # beside a column that counts the samples, from 0 or 1
     if 1 not in table.shape:
-        raise ValueError(f"it has {table.shape[1]} columns; keep the one with the node that owns each sample")
+        raise ValueError(f"it has {table.shape[1]} columns; {PAIRS_REMEDY}")
     owner = table.ravel()
     invalid = np.flatnonzero((owner != np.floor(owner)) | (owner < 0))
     if len(invalid):
         location = read_text_table(str(file), read_input_file(str(file)), matrix=True).locate_row(int(invalid[0]))
         raise FileError(f"{location}: expected the number of a node, got {owner[invalid[0]]:g}")
-    if len(owner) == samples + 1 and owner[0] == 0:
+    if len(owner) - 1 == samples and owner[0] == 0:
         remedy = "if its first line is a heading, as pandas writes 0 for a column without a name, remove it"
         raise ValueError(f"{len(owner)} owners for {samples} training samples; {remedy}")
-    return owner.astype(np.int64)
+    return SavedPartition(owner.astype(np.int64))
 
 
-def _read_npy(file: Path, samples: int) -> Ints:
-    return _to_integers(load_numpy(file), "the array")
+def _read_npy(file: Path, samples: int | None) -> SavedPartition:
+    return SavedPartition(_to_integers(load_numpy(file), "the array"))
 
 
-def _read_json(file: Path, samples: int) -> list[Ints]:
+def _read_json(file: Path, samples: int | None) -> SavedPartition:
     lists = json.loads(file.read_bytes())
+    names = []
+    if isinstance(lists, dict):
+        names = order_clients(lists)
+        lists = [lists[name] for name in names]
     if not isinstance(lists, list) or not all(isinstance(indices, list) for indices in lists):
-        raise ValueError("expected a list of lists: the samples of each node")
-    return [
-        _to_integers(np.array(indices), f"list {node}") if indices else np.array([], int)
-        for node, indices in enumerate(lists)
-    ]
+        raise ValueError("expected a list of lists, or {client: list}: the samples of each node")
+    clients = zip(names or range(len(lists)), lists, strict=True)
+    shards = [_to_integers(np.array(indices), f"list {client}") for client, indices in clients]
+    return SavedPartition(shards, tuple(names))
 
 
-def _read_npz(file: Path, samples: int) -> list[Ints]:
+def _read_npz(file: Path, samples: int | None) -> SavedPartition:
     with load_numpy(file) as arrays:
         by_node = {int(match[0]): name for name in arrays.files if (match := re.search(r"\d+$", name))}
         if sorted(by_node) != list(range(len(arrays.files))):
             raise ValueError(f"expected arrays whose names end in 0, 1, 2, ..., one per node, got {arrays.files}")
-        return [_to_integers(arrays[by_node[node]], by_node[node]) for node in range(len(by_node))]
+        return SavedPartition([_to_integers(arrays[by_node[node]], by_node[node]) for node in range(len(by_node))])
 
 
-READERS: dict[str, Callable[[Path, int], Ints | list[Ints]]] = {
+READERS: dict[str, Callable[[Path, int | None], SavedPartition]] = {
     **dict.fromkeys(TEXT_SUFFIXES, _read_text),
     ".npy": _read_npy,
     ".json": _read_json,
     ".npz": _read_npz,
 }
-"""Suffix -> the reader of (file, number of samples). It returns each sample's owner, or each node's samples."""
+"""Suffix -> the reader of (file, number of samples if it is known)."""
 
 
 def _to_integers(values: NDArray[Any], name: str) -> Ints:

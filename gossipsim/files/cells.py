@@ -111,3 +111,8 @@ def parse_number(cell: str) -> float | None:
     except ValueError:
         return None
     return value if abs(value) < float("inf") and "_" not in cell else None
+
+
+def split_numbers(label: str) -> list[int | str]:
+    """A key that sorts n2 before n10."""
+    return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", label.casefold())]

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
 from string import digits
 
+from gossipsim.files.cells import split_numbers
 from gossipsim.files.columns import find_count_start
 
 
@@ -39,8 +39,4 @@ def are_ascending(labels: Sequence[str]) -> bool:
     try:
         return list(labels) == sorted(labels, key=float)
     except ValueError:
-        return list(labels) in (sorted(labels), sorted(labels, key=_split_numbers))
-
-
-def _split_numbers(label: str) -> list[int | str]:
-    return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", label.casefold())]
+        return list(labels) in (sorted(labels), sorted(labels, key=split_numbers))

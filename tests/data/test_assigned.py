@@ -132,7 +132,7 @@ def test_from_file_rejects_mismatched_assignments(suffix, tmp_path):
         ("a.json", "[[0.5], [1]]", "list 0 must be a vector of integers"),
         ("a.json", "[[true], [1]]", "list 0 must be a vector of integers"),
         ("a.json", "[0, 1]", "expected a list of lists"),
-        ("a.json", '{"0": [1]}', "expected a list of lists"),
+        ("a.json", '{"0": 1}', "expected a list of lists"),
         ("a.json", "[[0], [1]", "path: .*a.json"),
         ("a.npy", "nonsense", "path: .*a.npy"),
         ("a.npz", "PK\x03\x04", "path: .*a.npz"),
