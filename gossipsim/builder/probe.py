@@ -66,13 +66,14 @@ from gossipsim.engines.fast.frank_wolfe import warn_edited_step
 from gossipsim.introspection.python_code import is_built_in
 from gossipsim.models.variable import NodeVariable
 from gossipsim.network import Network
+from gossipsim.network.edge_counts import check_edge_count
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes import RowLayout
 from gossipsim.nodes.personal import Personal, select_personal
 from gossipsim.optim.constraints.stacks import collect_guesses
 from gossipsim.optim.scion import DEFAULT_RATE_WARNING
 from gossipsim.spec import build, locate
-from gossipsim.spec.build import Spec
+from gossipsim.spec.build import Spec, iter_specs
 from gossipsim.spec.formulas import eval_length_formulas, has_formulas, uses_seed
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.functions import FunctionTask
@@ -127,6 +128,9 @@ def probe_seed(run: RunSpec, objects: RunObjects, facts: Facts) -> tuple[RunObje
 
 def _probe_within_budget(run: RunSpec, device: torch.device) -> tuple[RunObjects, Facts]:
     """A run with a budget is probed twice: as a draft to rehearse, and then with the length that fits."""
+    with config_errors_at("network.topology"):  # first, since the data of so many nodes take long to build
+        for spec in iter_specs(run.network["topology"]):
+            check_edge_count(spec["class"], spec.get("params", {}), run.network["nodes"])
     errors = BuildErrors()
     trainer: Any = errors.attempt(build_trainer, run)
     budget = get_budget(trainer)

@@ -93,6 +93,7 @@ def topology(
 def _describe_topology(name: str, n: int | None, weights: str | None, plot: Path | None) -> dict[str, Any]:
     """Properties of the graph, by default with 16 nodes if it has no fixed size. Draws it if `plot` is given."""
     from gossipsim.network import Network
+    from gossipsim.network.edge_counts import check_edge_count
     from gossipsim.spec import build, build_callable, locate
     from gossipsim.spec.kinds import NODE_COUNT_PARAMS
     from gossipsim.spec.topologies import get_topology_path
@@ -106,6 +107,7 @@ def _describe_topology(name: str, n: int | None, weights: str | None, plot: Path
     if n is not None and not sized:
         raise ValueError(f"{name} has a fixed number of nodes; omit -n")
     size = n or 16
+    check_edge_count(path, {}, size)
     topology = build(path, seed=0, **dict.fromkeys(NODE_COUNT_PARAMS, size))
     weight_rule = None if weights is None else build_callable(weights)
     first_graph = topology.graph(0) if callable(getattr(topology, "graph", None)) else topology
