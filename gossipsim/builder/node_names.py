@@ -8,6 +8,7 @@ The first of these that has names gives the order of the nodes. Links without na
 - In a list of pairs, headings such as `sender` and `receiver`, or `source` and `destination`, give the direction.
   Otherwise the sender comes first, as in `frame.stack()`.
 - Data per node that meet a labeled graph by position give a warning, unless the labels ascend.
+- A labeled mixing matrix follows the names of the graph, or else of the clients, or else of the links' sites.
 - A run with one node ignores absent and slow nodes that are given by name.
 - To decide whether the order matters, a user's model of times is compared at 16 steps.
 - A strategy that uses no graph counts in the clients' order, unless the links have a `PerEdge`, a labeled table or a
@@ -34,7 +35,7 @@ from gossipsim.config import Issue
 from gossipsim.config.build_errors import abbreviate_names, config_error
 from gossipsim.network import Constant, Exponential, Links, LogNormal, Network, PerEdge, PerNode, Stragglers
 from gossipsim.network.durations import Table, is_site_table, to_names
-from gossipsim.network.renumbered import RenumberedModel, RenumberedNetwork
+from gossipsim.network.renumbered import RenumberedModel, RenumberedNetwork, follow_labels
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.network.site_labels import agree_by_position, are_ascending, are_generic, find_shared_words
 
@@ -73,7 +74,8 @@ def align_by_names(data: RunData | None, algorithm: Algorithm) -> tuple[Algorith
     has_site_tables = any(table.site_names or isinstance(table, PerEdge) for table in tables)
     has_places = has_site_tables or links.given_site is not None
     has_sites = has_places or bool(named)
-    if not has_sites and not (algorithm.uses_graph and any(_list_graph_names(algorithm.network))):
+    has_labels = algorithm.uses_graph and any(W.rows or W.columns for W in algorithm.network.list_matrix_labels())
+    if not has_sites and not has_labels and not (algorithm.uses_graph and any(_list_graph_names(algorithm.network))):
         return algorithm, alignment
 
     clients = list_client_names(data.task, data.partition) or describe_data(data).get("node_names", [])
@@ -92,10 +94,20 @@ def align_by_names(data: RunData | None, algorithm: Algorithm) -> tuple[Algorith
     is_by_position = algorithm.uses_graph and not graph_order
     if is_by_position and not alignment.warnings and (clients or has_data_per_node(data.task, data.partition)):
         alignment.warnings.extend(_warn_graph_order(algorithm.network, clients))
+    if is_by_position and has_labels:
+        algorithm = replace(algorithm, network=_align_weights(algorithm.network, clients or alignment.names))
+        if clients and isinstance(algorithm.network, RenumberedNetwork):
+            graph_order = algorithm.network.order
     if links is algorithm.links:
         aligner = _LinkAligner(links, algorithm, clients, graph_order, alignment)
         algorithm = replace(algorithm, links=aligner.align())
     return algorithm, alignment
+
+
+def _align_weights(network: Network, names: Sequence[str]) -> Network:
+    if isinstance(network, ScheduledNetwork):
+        return network.name_clients(names)
+    return follow_labels(network, names)
 
 
 def _iter_tables(models: Iterable[Any]) -> Iterator[Table]:

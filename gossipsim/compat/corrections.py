@@ -565,6 +565,14 @@ CORRECTIONS = (
         detector="takes_exact_polar_factors",
         is_listed=True,
     ),
+    Correction(
+        "mixing_labels",
+        revision=11,
+        text="a mixing matrix follows the labels of its rows and columns",
+        condition=lambda run: _has_own_graph(run) or _reads_weights(run.spec),
+        detector="follows_mixing_labels",
+        is_listed=True,
+    ),
 )
 
 
@@ -676,6 +684,11 @@ def _has_own_graph(run: Settings) -> bool:
     specs = iter_specs([run.spec.network.get("topology"), run.spec.network.get("weights")])
     plain = ("gossipsim.network.", "networkx.", "gossipsim.given.Graph_", "gossipsim.given.DiGraph_")
     return any(not spec["class"].startswith(plain) for spec in specs)
+
+
+def _reads_weights(run: RunSpec) -> bool:
+    """Whether a mixing matrix comes from a file."""
+    return any(spec["class"].endswith(".FromFile") for spec in iter_specs(run.network))
 
 
 def list_graph_files(run: RunSpec) -> list[Mapping[str, Any]]:

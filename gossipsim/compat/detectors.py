@@ -744,6 +744,12 @@ def follows_graph_labels(run: RunSpec) -> bool:
     return bool(nx.get_node_attributes(graph, "label"))
 
 
+def follows_mixing_labels(run: RunSpec) -> bool:
+    """Whether labels reorder the rows or columns of a mixing matrix."""
+    algorithm = probe(run)[0].algorithm
+    return algorithm.uses_graph and algorithm.network.is_reordered_by_labels()
+
+
 def _run_trial(run: RunSpec, check: Callable[[], bool]) -> bool:
     """The result of a check; False after an error, which the run itself reports."""
 

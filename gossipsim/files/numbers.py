@@ -41,7 +41,20 @@ def read_named_numbers(path: str, *, square: bool = False) -> tuple[Numbers, lis
         return read_array(path), []
     table = read_text_table(path, read_input_file(path), matrix=True, square=square)
     matrix = _table_to_matrix(table, square)
+    _check_label_order(table, *_list_labels(table, square))
     return matrix, table.names[-matrix.shape[1] :] if table.has_header else []
+
+
+def read_labeled_square(path: str) -> tuple[Numbers, list[str], list[str]]:
+    """Like :func:`read_numbers` for a square, with the labels of its rows and columns. Names may be in any order."""
+    if is_array_file(path):
+        return read_array(path), [], []
+    table = read_text_table(path, read_input_file(path), matrix=True, square=True)
+    matrix = _table_to_matrix(table, square=True)
+    rows, columns = _list_labels(table, square=True)
+    if any(labels and all(map(str.isdecimal, labels)) for labels in (rows, columns)):
+        _check_label_order(table, rows, columns)
+    return matrix, rows, columns
 
 
 def is_array_file(path: str) -> bool:
@@ -105,10 +118,20 @@ def _table_to_matrix(table: Columns, square: bool) -> Numbers:
     if square and len(values) != len(values[0]):
         shape = f"{len(values[0])} rows of {len(values)}"
         raise FileError(f"{table.path}: a square table is needed, a row and a column for each node, got {shape}")
-    check_order(table.names[index:], "columns", lambda _: table.locate_row(-1))
-    if index:
-        check_order(to_text_column(table.values[0]).tolist(), "rows", table.locate_row)
     return np.stack(values, axis=1)
+
+
+def _list_labels(table: Columns, square: bool) -> tuple[list[str], list[str]]:
+    """The labels of the rows and of the columns. Either may be empty."""
+    index = int(has_index(table, square))
+    rows = to_text_column(table.values[0]).tolist() if index else []
+    columns = table.names[index:] if table.has_header else []
+    return rows, columns
+
+
+def _check_label_order(table: Columns, rows: Sequence[str], columns: Sequence[str]) -> None:
+    check_order(columns, "columns", lambda _: table.locate_row(-1))
+    check_order(rows, "rows", table.locate_row)
 
 
 def _find_invalid_row(column: Column, normalize_cell: Callable[[str], str]) -> int | None:
@@ -139,11 +162,15 @@ def check_order(labels: Sequence[str], axis: str, locate: Callable[[int], str]) 
     Raises:
         FileError: if they are not.
     """
+    if i := find_descent(labels):
+        follows = f"{labels[i]} follows {labels[i - 1]}"
+        raise FileError(f"{locate(i)}: the {axis} are not in the order of their numbers: {follows}; sort them")
+
+
+def find_descent(labels: Sequence[str]) -> int | None:
+    """The first position at which numbered labels, such as n1, n10, n2, do not ascend. None for other labels."""
     matches = [_NUMBERED_LABEL.fullmatch(label) for label in labels]
     numbered = [(match[1], int(match[2])) for match in matches if match]
     if len(numbered) < len(labels) or len({name for name, _ in numbered}) != 1:
-        return
-    for i in range(1, len(numbered)):
-        if numbered[i][1] <= numbered[i - 1][1]:
-            follows = f"{labels[i]} follows {labels[i - 1]}"
-            raise FileError(f"{locate(i)}: the {axis} are not in the order of their numbers: {follows}; sort them")
+        return None
+    return next((i for i in range(1, len(numbered)) if numbered[i][1] <= numbered[i - 1][1]), None)

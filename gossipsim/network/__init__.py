@@ -5,6 +5,7 @@ Every strategy imports this package, so the readers of files are imported only w
 A network
     network       a topology with its mixing matrices
     weights       mixing matrices
+    matrix_labels the names of their rows and columns
     fastest       the fastest ones for a graph
     spectrum      their eigenvalues
     mixing_speed  rounds until consensus
@@ -15,6 +16,7 @@ Static graphs
     families      trees, bottlenecks and random graphs
     equitopo      circulant graphs with random hops
     generators    calls a graph's generator
+    edge_counts   refuses graphs that exceed the memory
     forms         graphs from matrices and lists
     graph_files/  graphs from files
 

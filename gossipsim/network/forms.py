@@ -9,6 +9,7 @@ import networkx as nx
 import numpy as np
 
 from gossipsim.network.generators import build_topology
+from gossipsim.network.matrix_labels import MatrixLabels
 from gossipsim.network.network import check_growth
 from gossipsim.network.spectrum import as_matrix
 from gossipsim.network.topologies import Graph
@@ -77,7 +78,7 @@ class Periodic:
 
 def find_needed_graph(mixing: Any) -> Graph | None:
     """The graph of a mixing matrix; None if the default ring has all its edges."""
-    W = as_matrix(mixing)
+    W = MatrixLabels.of(mixing).align_columns(as_matrix(mixing))
     receivers, senders = W.nonzero()
     if np.isin(abs(receivers - senders), (0, 1, W.shape[0] - 1)).all():
         return None

@@ -22,18 +22,20 @@ import copy
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from numbers import Real
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 import networkx as nx
 import numpy as np
 from scipy.linalg import eigh
 from scipy.sparse.csgraph import connected_components
 
+from gossipsim.network.edge_counts import check_edge_count
 from gossipsim.network.generators import Draw
+from gossipsim.network.matrix_labels import MatrixLabels
 from gossipsim.network.mixing_speed import exact_after
 from gossipsim.network.spectrum import (
     DENSE_LIMIT,
@@ -119,6 +121,10 @@ class Network:
     redraws = 0
     """Number of random draws that were rejected before this one, because they were not connected."""
 
+    _labels = MatrixLabels()  # of W in round 0, once that is built
+    _clients: Sequence[str] = ()
+    _is_reordered = False  # whether labels have changed a W
+
     def __init__(
         self, nodes: int, topology: Any, weights: Weights | None = None, name: str | None = None, seed: int = 0
     ) -> None:
@@ -151,8 +157,8 @@ class Network:
     def matrix(self, round: int) -> Matrix:  # noqa: A002
         """W (nodes, nodes) of one round, float64 CSR, sorted indices, no stored zeros.
 
-        Row i belongs to node i. If `weights` return a W that fits the graph only in networkx's order of the nodes, it
-        is reordered.
+        Row i belongs to node i. The W of `weights` is reordered if its labels name the nodes, or if it fits the graph
+        only in networkx's order of the nodes.
 
         Raises:
             ValueError: If W has another shape, a NaN, or weight on an edge that does not exist.
@@ -172,6 +178,31 @@ class Network:
     def is_connected(self) -> bool:
         """Whether each node reaches all others, over the edges of all rounds."""
         return len(self._component_sizes) == 1
+
+    def list_matrix_labels(self) -> list[MatrixLabels]:
+        """For each phase, the labels of its first W as the user gave it."""
+        with suppress(Exception):  # W may fit the graph only in the clients' order; `problems` meets other errors again
+            self.matrix(0)
+        return [self._labels]
+
+    def is_reordered_by_labels(self) -> bool:
+        """Whether W would be different without its labels."""
+        if self.list_matrix_labels() == [MatrixLabels()]:
+            return False
+        for r in self._rounds:
+            self.matrix(r)
+        return self._is_reordered
+
+    def name_clients(self, clients: Sequence[str]) -> Self:
+        """A copy whose node i is the client `clients[i]`. A W with these labels follows them; the graph stays."""
+        network = copy.copy(self)
+        for name in vars(self):
+            if isinstance(getattr(type(self), name, None), cached_property):
+                delattr(network, name)
+        network._matrices = OrderedDict()
+        network._clients = clients
+        network._is_reordered = False
+        return network
 
     def list_node_keys(self) -> list[list[str]]:
         """For each phase, the nodes of the user's graph by their numbers. Their attributes may give other names."""
@@ -308,6 +339,7 @@ class Network:
         for part in ("topology", "weights"):
             warnings.extend(self._describe_field(part) + f": {note}" for note in _read_notes(getattr(self, part)))
         warnings.extend(self._describe_ignored_attributes())
+        warnings.extend(self._describe_ignored_labels())
         warnings.extend(self._repeat_problems)  # a period is read once and in order, so a seeded generator works
         if not errors and len(self._component_sizes) == 1 and self._has_property("doubly_stochastic"):
             warnings.extend(self._describe_not_contracting())
@@ -423,6 +455,15 @@ class Network:
             f"connected{when}: {len(self._component_sizes)} components of {sizes} nodes cannot reach a common average; "
             f"{advice}, or use a connected topology such as {PACKAGE}ring{_format_header_hint(self.topology)}"
         )
+
+    def _describe_ignored_labels(self) -> list[str]:
+        doubt = self._labels.explain_doubt(self._choose_names(self._labels))
+        return [FieldMessage("weights", doubt)] if doubt else []
+
+    def _choose_names(self, labels: MatrixLabels) -> Sequence[str]:
+        """The names of the clients or of the graph's nodes, whichever the labels have more of."""
+        written = {*labels.rows, *labels.columns}
+        return max(self._clients, self.node_names, key=lambda names: len(written.intersection(names)))
 
     def _describe_ignored_attributes(self) -> list[str]:
         """A warning if the edges of the user's graph have numbers, and W depends on none of them."""
@@ -567,22 +608,38 @@ class Network:
     def _build_matrix(self, round: int) -> Matrix:  # noqa: A002
         graph = self.graph(round)
         try:
-            W = restore_float32_sums(as_matrix(self._read_raw_matrix(round)))
+            given = self._read_raw_matrix(round)
+            labels = MatrixLabels.of(given)
+            W = restore_float32_sums(labels.align_columns(as_matrix(given)))
         except ValueError as error:
             raise ValueError(self._describe_field("weights") + f": {error}") from error
         if W.shape != (self.nodes, self.nodes):
             raise ValueError(
                 self._describe_field("weights") + f": W must have shape ({self.nodes}, {self.nodes}), got {W.shape}"
             )
+        labels = getattr(self._base_weights, "_matrix_labels", labels)  # those of a file
+        if round == 0:
+            self._labels = labels
+        self._is_reordered |= labels.moves_columns
+        names = self._choose_names(labels)
+        if rows := labels.find_order(names):
+            by_position = W
+            W = as_matrix(W[rows][:, rows])
+            self._is_reordered |= bool((W - by_position).nnz)
         stray = _find_stray_entry(W, graph)
         if stray is None:
             return W
+        i, j = stray
+        if rows:
+            problem = f"row {names[i]!r} gives weight to {names[j]!r}, which does not send to it in round {round}"
+            raise ValueError(self._describe_field("weights") + f": {problem}; give weight to neighbors only")
         raw_graph = self._read_raw_graph(round)
         order = np.argsort([self._get_node_numbers(raw_graph)[node] for node in raw_graph])
         reordered = as_matrix(W[order][:, order])  # what nx.to_numpy_array has
         if _find_stray_entry(reordered, graph) is None:
+            if labels.rows == labels.columns == tuple(map(str, raw_graph)):  # they are followed, so nothing is in doubt
+                self._labels = MatrixLabels()
             return reordered
-        i, j = stray
         raise ValueError(
             self._describe_field("weights") + f": W[{i}, {j}] is not zero, but node {j} does not send to node {i} "
             f"in round {round}; give weight to neighbors only"
@@ -608,8 +665,8 @@ def check_growth(path: str, params: Mapping[str, object], nodes: int) -> None:
     """Rejects topologies that would fill the memory before their size can be compared with `nodes`.
 
     Raises:
-        ValueError: For a networkx generator of 2^n or more nodes, and for a long edge list with more than `nodes`
-            nodes.
+        ValueError: For a networkx generator of 2^n or more nodes, a long edge list with more than `nodes` nodes, and
+            a graph with too many edges.
 
     >>> check_growth("networkx.hypercube_graph", {}, 64)
     Traceback (most recent call last):
@@ -619,6 +676,7 @@ def check_growth(path: str, params: Mapping[str, object], nodes: int) -> None:
         from gossipsim.network.graph_files.reading import check_node_count
 
         check_node_count(file, nodes)
+    check_edge_count(path, params, nodes)
     n = params.get("n", nodes)
     module, _, name = path.rpartition(".")
     if module.partition(".")[0] != "networkx" or name not in _EXPONENTIAL_GENERATORS:

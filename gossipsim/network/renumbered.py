@@ -20,25 +20,60 @@ class RenumberedNetwork(Network):
 
     def __init__(self, original: Network, order: Sequence[int]) -> None:
         self._original = original
-        self._order = list(order)
+        self.order = list(order)
         super().__init__(original.nodes, original.topology, original.weights, original.name, original.seed)
         self.draw = original.draw
         self.redraws = original.redraws
-        self.node_names = [original.node_names[old] for old in order]
+        if original.node_names:
+            self.node_names = [original.node_names[old] for old in order]
+
+    def is_reordered_by_labels(self) -> bool:
+        # Only the labels of W can move a graph without names.
+        return not self.node_names or self._original.is_reordered_by_labels()
 
     def _build_graph(self, round: int) -> Graph:  # noqa: A002
         original = self._original.graph(round)
-        numbers = {old: new for new, old in enumerate(self._order)}
+        numbers = {old: new for new, old in enumerate(self.order)}
         graph = type(original)()
         graph.add_nodes_from(range(self.nodes))
         graph.add_edges_from((numbers[u], numbers[v]) for u, v in original.edges)
         return graph
 
     def _build_matrix(self, round: int) -> Matrix:  # noqa: A002
-        return as_matrix(self._original.matrix(round)[self._order][:, self._order])
+        return as_matrix(self._original.matrix(round)[self.order][:, self.order])
 
     def _describe_ignored_attributes(self) -> list[str]:
         return self._original._describe_ignored_attributes()
+
+    def _describe_ignored_labels(self) -> list[str]:
+        return self._original._describe_ignored_labels()
+
+
+def follow_labels(network: Network, clients: Sequence[str]) -> Network:
+    """The network of one phase, with a labeled W in the order of the clients.
+
+    If W fits the graph only as it is written, as it fits its own graph, a graph without names moves with it.
+    """
+    (labels,) = network.list_matrix_labels()
+    if {*labels.rows, *labels.columns}.isdisjoint(clients):
+        return network
+    named = network.name_clients(clients)
+    order = labels.find_order(clients)
+    if order is None or _fits_graph(named) or not _fits_graph(network):
+        return named
+    if not network.node_names:
+        return RenumberedNetwork(network.name_clients(labels.names), order)
+    # The named graphs of a schedule are paired with the clients by position, which has its own warning.
+    return network if labels.find_order(network.node_names) else named
+
+
+def _fits_graph(network: Network) -> bool:
+    try:
+        for r in range(network.period or 1):
+            network.matrix(r)
+    except ValueError:
+        return False
+    return True
 
 
 class RenumberedModel:

@@ -14,13 +14,15 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import pairwise
 from numbers import Integral
-from typing import Any
+from typing import Any, Self
 
 import networkx as nx
 from scipy.sparse import eye_array
 
 from gossipsim.network.forms import adjacency
-from gossipsim.network.network import Network, unite_graphs
+from gossipsim.network.matrix_labels import MatrixLabels
+from gossipsim.network.network import Network, check_growth, unite_graphs
+from gossipsim.network.renumbered import follow_labels
 from gossipsim.network.spectrum import Matrix, Properties, as_matrix
 from gossipsim.network.topologies import Graph
 from gossipsim.network.weights import Own, Weights
@@ -115,7 +117,7 @@ class ScheduledNetwork(Network):
             phases = [[0, GraphByRound(phases, nodes, schedule.seed)]]
         self._starts, self._gamma = _resolve_starts([phase[0] for phase in phases]), schedule.gamma
         default = None if isinstance(weights, Own) else weights
-        self._phases = []
+        self._phases: list[Network] = []
         for start, phase in zip(self._starts, phases, strict=True):
             phase_weights = phase[2] if len(phase) == 3 else default
             phase_seed, _ = stream_key(seed, None, f"phase {start}")  # each phase counts its rounds from 0
@@ -133,6 +135,17 @@ class ScheduledNetwork(Network):
 
     def list_node_keys(self) -> list[list[str]]:
         return [keys for phase in self._phases for keys in phase.list_node_keys()]
+
+    def list_matrix_labels(self) -> list[MatrixLabels]:
+        return [labels for phase in self._phases for labels in phase.list_matrix_labels()]
+
+    def is_reordered_by_labels(self) -> bool:
+        return any(phase.is_reordered_by_labels() for phase in self._phases)
+
+    def name_clients(self, clients: Sequence[str]) -> Self:
+        network = super().name_clients(clients)
+        network._phases = [follow_labels(phase, clients) for phase in self._phases]
+        return network
 
     def keeps_phase(self, index: int, names: Sequence[str]) -> bool:
         """Whether a phase has the same W with its nodes in the order of `names`, as a complete graph does."""
@@ -262,6 +275,7 @@ def _build_topology(topology: Any, nodes: int, seed: int) -> Any:
         return adjacency(topology)
     if isinstance(topology, str):
         path = topology if "." in topology else get_topology_path(topology)
+        check_growth(path, {}, nodes)
         return build(path, seed=seed, **dict.fromkeys(NODE_COUNT_PARAMS, nodes))
     return topology(nodes) if callable(topology) else topology
 

@@ -27,6 +27,7 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse.linalg import cg
 
+from gossipsim.network.matrix_labels import MatrixLabels
 from gossipsim.network.spectrum import (
     TOLERANCE,
     Matrix,
@@ -247,7 +248,7 @@ class EdgeWeights:
 class FromFile:
     """W from a file, the same in every round: ``.npy``, or a text table such as ``.csv`` with one row per line.
 
-    Row and column i belong to node i of the network; W may be non-zero on the topology's edges and on the diagonal
+    Row and column i belong to node i, unless labels name the nodes. W may be non-zero on the edges and on the diagonal
     only. Its stochasticity is measured, not promised. Where rows or columns sum to one but for the digits that were
     saved (float32, six decimals), they are scaled to sum to one, with a warning.
 
@@ -261,20 +262,25 @@ class FromFile:
     claims: ClassVar[Claims] = {"undirected": _MEASURED, "directed": _MEASURED}
 
     def __init__(self, path: str) -> None:
-        from gossipsim.files.numbers import read_numbers
+        from gossipsim.files.numbers import read_labeled_square
 
         try:
-            table = read_numbers(path, square=True)
+            table, rows, columns = read_labeled_square(path)
         except ValueError as error:
             raise ValueError(f"FromFile: path: no mixing matrix in {error}") from error
         try:
             W = as_matrix(table)
         except ValueError as error:
             raise ValueError(f"FromFile: path: no mixing matrix in {path}: {error}") from error
-        self._W, self.notes = restore_unit_sums(W)
+        self._matrix_labels = MatrixLabels(tuple(rows), tuple(columns))
+        self._W, self.notes = restore_unit_sums(self._matrix_labels.align_columns(W))
 
     def __call__(self, graph: Graph, /) -> Matrix:
         return self._W.copy()
+
+    def __key_state__(self) -> dict[str, Any]:
+        """Stored keys lack the labels. The fingerprint of a run has the W that results from them."""
+        return {name: value for name, value in vars(self).items() if name != "_matrix_labels"}
 
 
 class Own:
