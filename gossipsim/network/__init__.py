@@ -5,7 +5,7 @@ Every strategy imports this package, so the readers of files are imported only w
 A network
     network       a topology with its mixing matrices
     weights       mixing matrices
-    matrix_labels the names of their rows and columns
+    matrix_labels  the names of their rows and columns
     fastest       the fastest ones for a graph
     spectrum      their eigenvalues
     mixing_speed  rounds until consensus
