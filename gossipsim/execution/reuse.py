@@ -12,7 +12,7 @@ from gossipsim.builder.inspection import has_user_code
 from gossipsim.compat.keys import list_digest_forms
 from gossipsim.config import Plan, RunSpec
 from gossipsim.execution.evidence import Evidence
-from gossipsim.execution.replay import Replays, digest_source
+from gossipsim.execution.replay import Replays, awaits_replay
 from gossipsim.results import RESULT_STATES, Results, find_changed_files, find_experiments
 from gossipsim.results.existing import StoredRun, read_run_directories, read_stored_run
 from gossipsim.results.files import read_experiment_number
@@ -77,7 +77,7 @@ def gather_evidence(plan: Plan, *, reuse: bool, exp_id: int | None = None) -> Ev
         exp_id: The experiment that the call continues.
     """
     experiments = find_experiments(Path(plan.workflow))
-    replayed = [source for source in _list_sources(plan, experiments, exp_id) if _has_other_source(plan, source)]
+    replayed = [source for source in _list_sources(plan, experiments, exp_id) if _needs_replays(plan, source)]
     if reuse and any(has_user_code(run.deciding) for run in plan.runs):
         replayed += experiments[-1:]
     if not replayed or any(run.fork_problem for run in plan.runs):
@@ -113,12 +113,12 @@ def _list_sources(plan: Plan, experiments: Sequence[Path], exp_id: int | None) -
     return sources
 
 
-def _has_other_source(plan: Plan, experiment: Path) -> bool:
-    """Whether another gossipsim has trained the plan's runs. The first one decides, since only speed depends on it."""
+def _needs_replays(plan: Plan, experiment: Path) -> bool:
+    """Whether the plan's runs await a replay after an edit. The first one decides, since only speed depends on it."""
     directories = read_run_directories(experiment)
     for run in plan.runs:
         if run.key in directories:
-            return RunRecord.read_or_empty(directories[run.key]).source not in (None, digest_source())
+            return awaits_replay(run, directories[run.key])
     return False
 
 
