@@ -7,11 +7,25 @@ equal. The averaged model has the mean of the statistics under every strategy.
 
 from collections.abc import Iterable
 
-from gossipsim.results.cells import Cell
+from gossipsim.results.cells import Cell, Run
 from gossipsim.results.metrics import HELD, name_single_model
 from gossipsim.results.recorded_run import is_isolated
+from gossipsim.utils.containers import get_nested
 
 _BATCH_NORM_BUFFERS = ("running_mean", "running_var", "num_batches_tracked")
+
+_STRATEGIES_WITH_OWN_WEIGHTS = (
+    "ADPSGD",
+    "ClippedGossip",
+    "PushDIGing",
+    "PushSum",
+    "RandomParticipation",
+    "RelaySGD",
+    "RobustGossip",
+    "StaleGossip",
+    "Teleportation",
+)
+"""The strategies of 0.4.0 that refuse `average_buffers`. Later runs store whether they would."""
 
 
 def read_statistics(cell: Cell) -> str | None:
@@ -33,7 +47,19 @@ def keeps_statistics_local(cell: Cell) -> bool:
 
 def can_average_buffers(cell: Cell) -> bool:
     """Whether `average_buffers` would be accepted for a cell, and would have an effect."""
-    return not any(run.own_loop or run.summary.get("buffer_averaging") == "unavailable" for run in cell.complete)
+    return all(map(_accepts_averaging, cell.complete))
+
+
+def _accepts_averaging(run: Run) -> bool:
+    if run.own_loop or run.summary.get("buffer_averaging") == "unavailable":
+        return False
+    if "changing_buffers" in run.summary:
+        return True
+    # The run is older than the setting. Nothing is known about a strategy of the user.
+    if get_nested(run.spec, "network.byzantine") or get_nested(run.spec, "trainer.params.privacy"):
+        return False
+    module, _, name = str(get_nested(run.spec, "strategy.class")).rpartition(".")
+    return module.startswith("gossipsim.strategies") and name not in _STRATEGIES_WITH_OWN_WEIGHTS
 
 
 def name_statistics(cells: Iterable[Cell]) -> str:

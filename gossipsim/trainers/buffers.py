@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from gossipsim.engines.layout import find_tied_buffers
 from gossipsim.engines.node import read_attributes
 from gossipsim.mixing.averaging import average_masked
 from gossipsim.network import Mask
@@ -64,6 +65,18 @@ def read_hosted_attributes(nodes: Nodes) -> list[dict[str, float]]:
         attributes = {key: read_attributes(model) for key, model in models.items()}
         return [attributes[id(node.model)] for node in nodes.engine]
     return [{}] * len(nodes)
+
+
+def find_partial_ties(nodes: Nodes) -> set[tuple[str, str]]:
+    """The pairs of :func:`find_tied_buffers` that some nodes have and others lack. Collective."""
+    if not nodes.recipe.user_code:
+        return set()
+    models = [nodes.template] if len(nodes) else []
+    if not nodes.engine.shares_models:
+        models = [node.model for node in nodes.engine]
+    by_rank = nodes.world.all_gather_json([find_tied_buffers(model) for model in models])
+    by_model = [set(ties.items()) for rank in by_rank for ties in rank]
+    return set.union(*by_model) - set.intersection(*by_model)
 
 
 def read_node_attributes(arrays: Arrays, node: int) -> dict[str, float]:

@@ -35,7 +35,7 @@ from gossipsim.tasks.reductions import SAMPLE_MEAN, Reduction, get_reductions
 from gossipsim.tasks.signatures import choose_eval_batch_size
 from gossipsim.tasks.stacked_metrics import StackedMetrics
 from gossipsim.tasks.task import Task
-from gossipsim.trainers.buffers import combine_buffers, read_hosted_attributes
+from gossipsim.trainers.buffers import combine_buffers, find_partial_ties, read_hosted_attributes
 from gossipsim.trainers.outputs import gather_outputs, join_outputs, list_tensors, replace_tensors
 from gossipsim.utils.progress import note_progress
 from gossipsim.utils.streams import NonTorchRngs, generator, stream_key
@@ -391,6 +391,7 @@ class EvaluationModel:
         self._streams: dict[int, tuple[torch.Generator, torch.Tensor]] = {}
         self._initial_slots = list_buffer_slots(self.module)
         self._initial_ties = find_tied_buffers(self.module)
+        self.partial_ties: set[tuple[str, str]] = set()  # of all evaluations so far
         self._empty_attributes = {
             path: {name: None for name, value in vars(module).items() if value is None}
             for path, module in self.module.named_modules()
@@ -502,6 +503,7 @@ class EvaluationModel:
                 combined = combine_buffers(self.world, by_node, names, mask, source)
                 self._clear_buffers(name for name in names if name in own and name not in combined)
                 restore_buffers(self.module, combined)
+                self.partial_ties |= find_partial_ties(self.nodes)
         if self.nodes.recipe.user_code:
             hosted = read_hosted_attributes(self.nodes)
             chosen = [hosted[source - self.nodes.ids.start]] if source in self.nodes.ids else []

@@ -15,6 +15,7 @@ from gossipsim.algorithm.buffer_averaging import find_operation_obstacle, group_
 from gossipsim.algorithm.feasibility import ENDS_OUTSIDE, has_infeasible_node
 from gossipsim.algorithm.rounds import UNCOUNTED_MEAN
 from gossipsim.algorithm.unused import warn_unused_settings
+from gossipsim.mixing.disagreement import ROW_SUM_TOLERANCE
 from gossipsim.results import replace_atomically, write_json
 from gossipsim.results.convergence import Evidence, Verdict
 from gossipsim.results.recorded_run import PARTIAL_METRICS
@@ -57,6 +58,7 @@ class ResultWriter:
         world.finish_background()  # a run can end in the middle of a round
         with run.nodes.at_averages():
             gathered_warnings = run.loop.runner.gather_warnings() + run.callbacks.gather_warnings()
+            gathered_warnings += self._warn_partial_ties()
             if self._ends_outside():
                 gathered_warnings.append(ENDS_OUTSIDE)
             end_norm = self._measure_end_norm()
@@ -120,6 +122,21 @@ class ResultWriter:
             fields["buffer_averaging"] = "on"
         return fields
 
+    def _warn_partial_ties(self) -> list[str]:
+        """A warning if buffers are one tensor on only some nodes, and that makes an average wrong."""
+        run = self._run
+        algorithm = run.components.algorithm
+        sends_buffers = algorithm.averages_buffers or algorithm.claims.over == "server"
+        # Evaluations keep buffers apart that start apart. But a node cannot receive two averages in one tensor.
+        separate = dict(run.nodes.template.named_buffers())
+        for name, first_name in sorted(run.evaluator.reported.model.partial_ties):
+            if sends_buffers or name not in separate:
+                return [
+                    f"the buffers {first_name} and {name} are tied on only some nodes, so their averages can be wrong; "
+                    "give each its own tensor with clone()"
+                ]
+        return []
+
     def _can_average_buffers(self) -> bool:
         run = self._run
         algorithm = run.components.algorithm
@@ -130,6 +147,10 @@ class ResultWriter:
             return False
         if find_operation_obstacle(algorithm.name, used):
             return False
+        if algorithm.uses_graph and "all-reduce" not in used:  # the user's own push-sum may have no claims
+            row_sums = algorithm.network.matrix(0).sum(axis=1)
+            if abs(row_sums - 1).max() > ROW_SUM_TOLERANCE:
+                return False
         return bool(group_float_buffers(run.nodes.template, run.nodes.shared_buffers))
 
     def _ends_outside(self) -> bool:

@@ -3,14 +3,15 @@
 from dataclasses import replace
 
 import pytest
+import torch
 from torch import nn
 
 import gossipsim as gs
 from gossipsim.report.effects import explain_doubt
 from gossipsim.results.contest import Doubt, Ranking
-from gossipsim.results.running_statistics import name_statistics
+from gossipsim.results.running_statistics import can_average_buffers, name_statistics
 from tests.laws.ordinary_models import make_data, make_model
-from tests.results.in_memory import make_results, make_run
+from tests.results.in_memory import make_cell, make_results, make_run
 
 NODES = "local_test_accuracy_mean"
 
@@ -95,3 +96,65 @@ def test_caveat_names_the_setting_only_if_it_helps(settings, has_caveat, has_rem
     results = gs.train(make_model("codebook"), make_data(16, seed=0), test=0.25, nodes=4, steps=2, **settings)
     view = results.to_markdown(NODES).replace("\\", "")
     assert ("stay on each node" in view, "average_buffers" in view) == (has_caveat, has_remedy)
+    if has_caveat:
+        (run,) = results.runs
+        summary_of_0_4 = {name: value for name, value in run.summary.items() if "buffer" not in name}
+        assert can_average_buffers(make_cell(replace(run, summary=summary_of_0_4))) == has_remedy
+
+
+class OwnPushSum:
+    claims = {"needs": {"connected"}}  # noqa: RUF012
+
+    def init(self, nodes, mix):
+        nodes.rows("w", 1).fill_(1)
+
+    def round(self, nodes, mix):
+        nodes.descend()
+        w = nodes.rows("w", 1)
+        sums = mix(nodes.X * w)
+        w[:] = mix(w)
+        nodes.X[:] = sums / w
+
+
+def test_own_push_sum_gets_no_advice_to_average(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    settings = {"nodes": 2, "steps": 2, "strategy": OwnPushSum, "mixing": [[0.5, 0.25], [0.5, 0.75]]}
+    (run,) = gs.train(make_model("codebook"), make_data(16, seed=0), **settings).runs
+    assert run.summary["buffer_averaging"] == "unavailable"
+
+
+class Retying(nn.Linear):
+    """Nodes with positive inputs tie or separate two buffers."""
+
+    def __init__(self, starts_tied):
+        super().__init__(1, 1)
+        self.starts_tied = starts_tied
+        self.register_buffer("a", torch.zeros(1))
+        self.register_buffer("b", self.a if starts_tied else torch.zeros(1))
+
+    def forward(self, x):
+        if self.training:
+            self.a += x.mean()
+            if x.mean() > 0:
+                self.b = self.a + 1 if self.starts_tied else self.a
+        return super().forward(x) + self.b
+
+
+@pytest.mark.parametrize(
+    ("starts_tied", "first_input", "settings", "warns"),
+    [
+        (True, -1.0, {}, True),
+        pytest.param(True, -1.0, {"processes": 2}, True, marks=pytest.mark.slow),
+        (True, 1.0, {}, False),
+        (False, -1.0, {}, False),
+        (False, -1.0, {"average_buffers": True}, True),
+        (False, -1.0, {"strategy": "FedAvg"}, True),
+    ],
+)
+def test_tied_buffers_are_averaged_or_get_a_warning(starts_tied, first_input, settings, warns, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shards = gs.per_node([(torch.full((4, 1), value), torch.ones(4, 1)) for value in (first_input, 2.0)])
+    (run,) = gs.train(Retying(starts_tied), shards, loss=nn.MSELoss(), steps=2, **settings).runs
+    assert ("a and b are tied on only some nodes" in str(run.summary["warnings"])) == warns
+    if not warns:
+        assert run.model().b == (run.model(0).b + run.model(1).b) / 2
