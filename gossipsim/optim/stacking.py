@@ -67,6 +67,7 @@ EXACT_SETS: tuple[type[ConstraintSet], ...] = (
     sets.Hypersimplex,
     sets.KNormBall,
     sets.KSparsePolytope,
+    sets.KSupportBall,
     sets.Linf,
     sets.Lp,
     sets.NuclearBall,

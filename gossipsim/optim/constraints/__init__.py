@@ -5,6 +5,7 @@ from gossipsim.optim.constraints.birkhoff import Birkhoff
 from gossipsim.optim.constraints.boxes import Box, Ellipsoid, Unconstrained
 from gossipsim.optim.constraints.custom import OracleSet
 from gossipsim.optim.constraints.groups import ColumnNormBall, GroupL1, RowNormBall
+from gossipsim.optim.constraints.k_support import KSupportBall
 from gossipsim.optim.constraints.norms import L1, L2, Linf, Lp
 from gossipsim.optim.constraints.ordered import KNormBall, OrderedWeightedL1, Permutahedron
 from gossipsim.optim.constraints.rules import ByName, ByShape
@@ -25,6 +26,7 @@ __all__ = [
     "Hypersimplex",
     "KNormBall",
     "KSparsePolytope",
+    "KSupportBall",
     "Linf",
     "Lp",
     "NormBall",
