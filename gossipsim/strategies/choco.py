@@ -6,7 +6,8 @@
     X      <- X_half + gamma (S - Xhat)
 
 The order is gradient, compression, exchange: the averaged estimates contain the message of this round (ICML 2019,
-algorithm 2). Xhat starts at 0, so the first messages carry the parameters.
+algorithm 2). Xhat starts at 0, so the first messages carry the parameters. With `mix_first`, the last line comes
+second, and uses the estimates of the previous round.
 
 Every exchange preserves the mean of the nodes, for every Q. If X_half - Xhat vanishes (full gradients, constant eta),
 the fixed point is that of adapt-then-combine with (1 - gamma) I + gamma W. With Q = I and gamma = 1 this is
@@ -53,12 +54,19 @@ class CHOCO:
         compressor: Compressor Q, such as ``{"class": "gossipsim.compression.TopK", "params": {"fraction": 0.01}}``.
         gamma: Consensus step size: a number, a formula or a function of the round. Default: delta/(2 - delta).
         local_steps: Optimizer steps between two exchanges, or a rule such as `GrowingSteps`.
+        mix_first: Whether the consensus step precedes the compression, as in the authors' code for deep learning.
 
     Raises:
         ValueError: in `init`, if the compressor is not a contraction.
     """
 
-    def __init__(self, compressor: Compressor, gamma: Gamma = None, local_steps: Steps = 1) -> None:
+    mix_first = False
+
+    def __init__(
+        self, compressor: Compressor, gamma: Gamma = None, local_steps: Steps = 1, mix_first: bool = False
+    ) -> None:
+        if mix_first:  # attributes enter the keys of subclasses
+            self.mix_first = True
         self._gossip = ErrorFeedback(compressor, gamma)
         self.compressor, self.gamma, self.local_steps = compressor, gamma, local_steps
         self.claims = Claims(
@@ -77,5 +85,8 @@ class CHOCO:
     def round(self, nodes: Nodes, mix: Mix) -> None:
         nodes.repeat(nodes.descend, steps_of(self.local_steps, mix.round))
         with self._gossip.within_built_in_round(nodes, ""):
+            if self.mix_first:
+                self._gossip.pull(nodes, mix, nodes.X)
             self._gossip.send(nodes, mix, {"": self._gossip.encode(nodes, nodes.X)})
-            self._gossip.pull(nodes, mix, nodes.X)
+            if not self.mix_first:
+                self._gossip.pull(nodes, mix, nodes.X)

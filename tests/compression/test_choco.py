@@ -87,7 +87,7 @@ def _config(folder: Path, graph: str, choco: dict[str, Any], *, lr: float = ETA,
     )
 
 
-def _recursion(name: str, graph: str, gamma: float, rounds: int, tau: int = 1) -> list[Array]:
+def _recursion(name: str, graph: str, gamma: float, rounds: int, tau: int = 1, mix_first: bool = False) -> list[Array]:
     """X after each round."""
     W, compress = metropolis_hastings(GRAPHS[graph]), COMPRESSORS[name][1]
     streams = [generator(0, i, "compression") for i in range(N)]
@@ -95,9 +95,12 @@ def _recursion(name: str, graph: str, gamma: float, rounds: int, tau: int = 1) -
     for _ in range(rounds):
         for _ in range(tau):
             X = X - ETA * _gradient(X)
+        if mix_first:
+            X = X + gamma * (around - known)
         message = np.stack([compress(X[i] - known[i], [(ROWS, COLUMNS)], streams[i]) for i in range(N)])
         known, around = known + message, around + W @ message
-        X = X + gamma * (around - known)
+        if not mix_first:
+            X = X + gamma * (around - known)
         found.append(X)
     return found
 
@@ -141,6 +144,20 @@ def test_trajectory_with_local_steps(name: str, tau: int, tmp_path: Path) -> Non
     config = _config(tmp_path, "star", {"compressor": spec, "gamma": gamma, "local_steps": tau})
     found = np.stack(testing.trajectory(Parts(plan(config).runs[0]), 100))
     assert np.abs(found - np.stack(_recursion(name, "star", gamma, 100, tau))).max() <= 1e-10
+
+
+@pytest.mark.parametrize(("dtype", "tolerance"), [("float64", 1e-12), ("float32", 1e-5)])
+def test_mixing_first_changes_the_order_but_not_the_cost(dtype: str, tolerance: float, tmp_path: Path) -> None:
+    spec, _, gamma = COMPRESSORS["top 4"]
+    costs = []
+    for mix_first in (False, True):
+        choco = {"compressor": spec, "gamma": gamma, "local_steps": 2, "mix_first": mix_first}
+        config = _config(tmp_path, "star", choco, steps=10, dtype=dtype)
+        config["network"]["links"] = {"latency": 0.01, "bandwidth": 1000}
+        (run,) = gossipsim.run(config).runs
+        assert np.abs(run.parameters() - _recursion("top 4", "star", gamma, 5, 2, mix_first)[-1]).max() <= tolerance
+        costs.append((run.last["bytes_sent"], run.last["sim_time"]))
+    assert costs[0] == costs[1]
 
 
 class _Gossip:
