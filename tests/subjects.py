@@ -69,6 +69,13 @@ STRATEGIES: dict[str, Any] = {
         "class": "gossipsim.strategies.MoTEF",
         "params": {"compressor": {"class": "gossipsim.compression.TopK", "params": {"fraction": 0.3}}},
     },
+    "CHOCO, mix first": {
+        "class": "gossipsim.strategies.CHOCO",
+        "params": {
+            "compressor": {"class": "gossipsim.compression.TopK", "params": {"fraction": 0.3}},
+            "mix_first": True,
+        },
+    },
     "CHOCO, top-k": {
         "class": "gossipsim.strategies.CHOCO",
         "params": {"compressor": {"class": "gossipsim.compression.TopK", "params": {"fraction": 0.3}}},
@@ -105,6 +112,7 @@ SYMMETRIC = {
     "Scaffnew",
     "random participation",
     "AD-PSGD",
+    "CHOCO, mix first",
     "CHOCO, top-k",
     "MoTEF",
 }

@@ -131,7 +131,16 @@ SETTINGS = {
     "personal": {"personal": ["bias"]},
     "absent": {"links": {"absences": [{"nodes": [SLOW_NODE], "leave": 1, "back": 2}]}},
 }
-COMPRESSING = {"PowerSGD", "PowerSGD, 3 steps", "streaming DiLoCo", "MoTEF", "CHOCO, top-k", "FedFW", "FedFW+"}
+COMPRESSING = {
+    "PowerSGD",
+    "PowerSGD, 3 steps",
+    "streaming DiLoCo",
+    "MoTEF",
+    "CHOCO, top-k",
+    "CHOCO, mix first",
+    "FedFW",
+    "FedFW+",
+}
 REFUSED = {
     # They do not step the optimizer, except for the last one, which names the bias.
     "personal": {*subjects.OWN_STEPS, "DeSGTFW", "DMHSGD"},
@@ -145,6 +154,7 @@ REFUSED = {
         "CECA",
         "MoTEF",
         "CHOCO, top-k",
+        "CHOCO, mix first",
         "FedFW",
         "FedFW+",
         "OPAPC",
