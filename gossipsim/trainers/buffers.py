@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gossipsim.engines.layout import find_tied_buffers
+from gossipsim.engines.layout import find_tied_buffers, find_unequal
 from gossipsim.engines.node import read_attributes
 from gossipsim.mixing.averaging import average_masked
 from gossipsim.network import Mask
@@ -77,6 +77,19 @@ def find_partial_ties(nodes: Nodes) -> set[tuple[str, str]]:
     by_rank = nodes.world.all_gather_json([find_tied_buffers(model) for model in models])
     by_model = [set(ties.items()) for rank in by_rank for ties in rank]
     return set.union(*by_model) - set.intersection(*by_model)
+
+
+def find_broken_ties(nodes: Nodes, ties: dict[str, str]) -> dict[str, str]:
+    """The initial `ties` of persistent buffers that have separated, and differ between nodes. Collective."""
+    if not ties:
+        return {}
+    persistent = ties.keys() & nodes.template.state_dict().keys()
+    changed: set[str] = set()
+    for buffers in nodes.engine.buffers() if len(nodes) else []:
+        separate = persistent & buffers.keys()  # a node lists a tensor only under its first name
+        evaluated = {name: nodes.template.get_buffer(name) for name in separate}
+        changed |= find_unequal(evaluated, [buffers])
+    return {name: ties[name] for names in nodes.world.all_gather_json(sorted(changed)) for name in names}
 
 
 def read_node_attributes(arrays: Arrays, node: int) -> dict[str, float]:

@@ -390,7 +390,7 @@ class EvaluationModel:
         self._non_torch_rngs = NonTorchRngs()
         self._streams: dict[int, tuple[torch.Generator, torch.Tensor]] = {}
         self._initial_slots = list_buffer_slots(self.module)
-        self._initial_ties = find_tied_buffers(self.module)
+        self.initial_ties = find_tied_buffers(self.module)
         self.partial_ties: set[tuple[str, str]] = set()  # of all evaluations so far
         self._empty_attributes = {
             path: {name: None for name, value in vars(module).items() if value is None}
@@ -533,8 +533,8 @@ class EvaluationModel:
         for name in names:
             path, _, attribute = name.rpartition(".")
             module = self.module.get_submodule(path)
-            if name in self._initial_ties:  # the node does not list it, since it is tied as at the start
-                setattr(module, attribute, self.module.get_buffer(self._initial_ties[name]))
+            if name in self.initial_ties:  # the node does not list it, since it is tied as at the start
+                setattr(module, attribute, self.module.get_buffer(self.initial_ties[name]))
             elif name in self._initial_slots:
                 setattr(module, attribute, None)
             else:

@@ -27,6 +27,7 @@ from gossipsim.trainers.buffers import (
     BUFFER_PREFIX,
     SERVER_PREFIX,
     Arrays,
+    find_broken_ties,
     list_stored_buffers,
     model_to_arrays,
 )
@@ -58,7 +59,7 @@ class ResultWriter:
         world.finish_background()  # a run can end in the middle of a round
         with run.nodes.at_averages():
             gathered_warnings = run.loop.runner.gather_warnings() + run.callbacks.gather_warnings()
-            gathered_warnings += self._warn_partial_ties()
+            gathered_warnings += self._warn_tied_buffers()
             if self._ends_outside():
                 gathered_warnings.append(ENDS_OUTSIDE)
             end_norm = self._measure_end_norm()
@@ -122,8 +123,8 @@ class ResultWriter:
             fields["buffer_averaging"] = "on"
         return fields
 
-    def _warn_partial_ties(self) -> list[str]:
-        """A warning if buffers are one tensor on only some nodes, and that makes an average wrong."""
+    def _warn_tied_buffers(self) -> list[str]:
+        """A warning if an average is wrong because buffers are tied only on some nodes or at first. Collective."""
         run = self._run
         algorithm = run.components.algorithm
         sends_buffers = algorithm.averages_buffers or algorithm.claims.over == "server"
@@ -133,6 +134,15 @@ class ResultWriter:
             if sends_buffers or name not in separate:
                 return [
                     f"the buffers {first_name} and {name} are tied on only some nodes, so their averages can be wrong; "
+                    "give each its own tensor with clone()"
+                ]
+        if not sends_buffers:
+            return []
+        for name, first_name in find_broken_ties(run.nodes, run.evaluator.reported.model.initial_ties).items():
+            may_be_personal = run.evaluator.reported.has_personal_models and first_name not in run.nodes.shared_buffers
+            if not may_be_personal:
+                return [
+                    f"the buffer {name} is never sent, because it starts as the same tensor as {first_name}; "
                     "give each its own tensor with clone()"
                 ]
         return []

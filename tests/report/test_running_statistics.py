@@ -158,3 +158,20 @@ def test_tied_buffers_are_averaged_or_get_a_warning(starts_tied, first_input, se
     assert ("a and b are tied on only some nodes" in str(run.summary["warnings"])) == warns
     if not warns:
         assert run.model().b == (run.model(0).b + run.model(1).b) / 2
+
+
+@pytest.mark.parametrize(
+    ("sign", "settings"),
+    [
+        (1, {"average_buffers": True}),
+        (1, {"strategy": "FedAvg"}),
+        pytest.param(1, {"strategy": "FedAvg", "processes": 2}, marks=pytest.mark.slow),
+        (-1, {"strategy": "FedAvg"}),
+    ],
+)
+def test_buffer_that_separates_on_all_nodes_gets_a_warning(sign, settings, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shards = gs.per_node([(torch.full((4, 1), sign * value), torch.ones(4, 1)) for value in (1.0, 2.0)])
+    (run,) = gs.train(Retying(starts_tied=True), shards, loss=nn.MSELoss(), steps=2, **settings).runs
+    assert ("b is never sent" in str(run.summary["warnings"])) == (sign > 0)
+    assert torch.equal(run.model(0).b, run.model(1).b) == (sign < 0)
