@@ -24,6 +24,7 @@ STRATEGIES: dict[str, Any] = {
     "DmSGD": "gossipsim.strategies.DmSGD",
     "DecentLaM": "gossipsim.strategies.DecentLaM",
     "QG-DSGDm": {"class": "gossipsim.strategies.QGDSGDm", "params": {"momentum": 0.8, "mu": 0.7}},
+    "QG-DSGDm-N": {"class": "gossipsim.strategies.QGDSGDm", "params": {"momentum": 0.8, "nesterov": True}},
     "GT-momentum": {"class": "gossipsim.strategies.GradientTracking", "params": {"momentum": 0.8}},
     "GT-SARAH": {"class": "gossipsim.strategies.GradientTracking", "params": {"variant": "diging", "sarah": 3}},
     "push-sum": "gossipsim.strategies.PushSum",

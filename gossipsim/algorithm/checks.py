@@ -23,7 +23,10 @@ from gossipsim.spec.formulas import eval_fraction
 from gossipsim.strategies import (
     ADPSGD,
     CHOCO,
+    DecentLaM,
+    DmSGD,
     MoTEF,
+    QGDSGDm,
     RelaySGD,
     RobustGossip,
     rounds_within,
@@ -167,6 +170,7 @@ def warn_algorithm(
             *_warn_ignored_settings(algorithm, has_given_weights=has_given_weights),
             *find_unsupported_settings(algorithm, optimizer, settings, fatal=False),
             *_warn_optimizer(algorithm, optimizer, settings, is_homogeneous=is_homogeneous),
+            *_warn_two_momenta(algorithm, optimizer),
             *warn_constraints(algorithm, optimizer),
             *_warn_unstable_weights(algorithm),
             *_warn_small_gamma(algorithm, optimizer),
@@ -221,6 +225,19 @@ def _warn_optimizer(
         if expected not in actual:
             text = f"{algorithm.name} is the published method only with the {section} {expected}"
             yield Issue(("strategy",), f"{text}, but this run has {actual}", kind=VARIANT_WARNING)
+
+
+def _warn_two_momenta(algorithm: Algorithm, optimizer: OptimizerFacts) -> Iterator[Issue]:
+    strategy = algorithm.strategy
+    if not isinstance(strategy, DecentLaM | DmSGD | QGDSGDm) or "momentum" not in optimizer.sgd_options:
+        return
+    owner = getattr(strategy, "_average", strategy)  # DmSGD and DecentLaM keep it in their HeavyBall
+    if getattr(owner, "momentum", 0):
+        yield Issue.at(
+            "optimizer",
+            f"{type(strategy).__name__} and {optimizer.name} both have a momentum, so it is applied twice; the "
+            'published method needs an optimizer without momentum, such as optimizer="SGD"',
+        )
 
 
 def warn_constraints(algorithm: Algorithm, optimizer: OptimizerFacts) -> Iterator[Issue]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import compress
 
@@ -12,6 +12,7 @@ from torch import nn
 
 from gossipsim.algorithm.feasibility import has_coarse_parameters, has_wrong_oracle
 from gossipsim.algorithm.rounds import needs_differences
+from gossipsim.engines.decay import list_sgd_groups
 from gossipsim.engines.node import needs_closure
 from gossipsim.engines.optimizer_state import BUILT_IN_PACKAGES
 from gossipsim.nodes import list_trainable_parameters
@@ -46,6 +47,7 @@ class OptimizerFacts:
         has_coarse_parameters: Whether it takes Frank-Wolfe steps on parameters of 16 bits.
         needs_differences: Whether its parameters are averaged from differences.
         orthogonalizes_exactly: Whether a group has an exact `orthogonalization`, as in Muon.
+        sgd_options: Those `options` that belong to SGD, ProjectedSGD or a subclass.
     """
 
     name: str
@@ -68,6 +70,7 @@ class OptimizerFacts:
     has_coarse_parameters: bool = False
     needs_differences: bool = False
     orthogonalizes_exactly: bool = False
+    sgd_options: tuple[str, ...] = ()
 
     @property
     def takes_exact_polar_factors(self) -> bool:
@@ -122,6 +125,7 @@ def inspect_optimizer(
         restricts=Oracles(None, model, optimizer).is_nonsmooth,
         active_set=_find_active_set_option(optimizer),
         options=tuple(name for name in ("momentum", "betas", "weight_decay") if any(g.get(name) for g in groups)),
+        sgd_options=list_sgd_options([optimizer]),
         left_out=tuple(name for name, p in model.named_parameters() if p.requires_grad and id(p) not in optimized),
         shapes=tuple(p.shape for p in parameters),
         itemsize=parameters[0].itemsize,
@@ -132,6 +136,11 @@ def inspect_optimizer(
         needs_differences=needs_differences(optimizer, parameters[0].dtype),
         statistics={name: model.get_buffer(name).nbytes for name in list_running_statistics(model)},
     )
+
+
+def list_sgd_options(optimizers: Sequence[torch.optim.Optimizer]) -> tuple[str, ...]:
+    """See :attr:`OptimizerFacts.sgd_options`."""
+    return tuple(name for name in ("momentum", "weight_decay") if list_sgd_groups(optimizers, name))
 
 
 def _find_active_set_option(optimizer: torch.optim.Optimizer) -> str | None:

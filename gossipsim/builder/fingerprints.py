@@ -74,6 +74,7 @@ from gossipsim.strategies import (
     OPAPC,
     PGEXTRA,
     DecentLaM,
+    DmSGD,
     ExactDiffusion,
     MoTEF,
     QGDSGDm,
@@ -290,6 +291,8 @@ def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> F
                 fingerprint.setdefault("corrections", []).append("given_frank_wolfe")
             if facts.optimizer.takes_exact_polar_factors:
                 fingerprint.setdefault("corrections", []).append("given_svd_noise")
+            if decays_within_momentum(objects, facts):
+                fingerprint.setdefault("corrections", []).append("given_momentum_decay")
             group = link_run_objects(run)
             if any(generator.needs_correction() for generator in group.generators):
                 fingerprint.setdefault("corrections", []).append("problem_noise")
@@ -338,6 +341,14 @@ def builds_on_rounded_mean(objects: RunObjects, facts: Facts) -> bool:
         return False
     parts = find_reachable(objects.algorithm.strategy).values()
     return any(isinstance(part, CHOCO | MoTEF | DecentLaM | QGDSGDm) for part in parts)
+
+
+def decays_within_momentum(objects: RunObjects, facts: Facts) -> bool:
+    """Whether SGD has a weight decay, and the strategy is, derives from or holds DecentLaM, DmSGD or QGDSGDm."""
+    if "weight_decay" not in facts.optimizer.sgd_options:
+        return False
+    parts = find_reachable(objects.algorithm.strategy).values()
+    return any(isinstance(part, DecentLaM | DmSGD | QGDSGDm) for part in parts)
 
 
 def _describe_start(objects: RunObjects, facts: Facts, node_config: NodeConfig) -> Fingerprint:

@@ -573,7 +573,35 @@ CORRECTIONS = (
         detector="follows_mixing_labels",
         is_listed=True,
     ),
+    Correction(
+        "momentum_decay",
+        revision=11,
+        text="the weight decay of SGD enters the momentum of DmSGD, QGDSGDm and DecentLaM",
+        condition=lambda run: run.strategy in _MOMENTUM_STRATEGIES and _names_decay_of_sgd(run.spec),
+    ),
+    Correction(
+        "given_momentum_decay",
+        revision=11,
+        text="the weight decay of SGD enters the strategy's momentum, also with a given optimizer or strategy",
+        condition=lambda run: _may_hide_momentum_decay(run),  # noqa: PLW0108  defined below
+        detector="moves_decay",
+        is_listed=True,
+    ),
 )
+
+_MOMENTUM_STRATEGIES = ("DecentLaM", "DmSGD", "QGDSGDm")
+
+
+def _names_decay_of_sgd(run: RunSpec) -> bool:
+    is_sgd = re.fullmatch(r"(torch|gossipsim)\.optim\.(\w+\.)?(Projected|Proximal)?SGD(\.\w+)?", run.optimizer["class"])
+    return bool(is_sgd and run.optimizer["params"].get("weight_decay"))
+
+
+def _may_hide_momentum_decay(run: Settings) -> bool:
+    """Whether only the user's code can tell if SGD has a weight decay and the strategy a momentum."""
+    if _names_decay_of_sgd(run.spec):
+        return run.strategy is None
+    return run.strategy in (None, *_MOMENTUM_STRATEGIES) and _is_foreign(run.spec.optimizer)
 
 
 def _names_exact_polar_factor(run: RunSpec) -> bool:

@@ -28,6 +28,7 @@ from gossipsim.builder.fingerprints import (
     Fingerprint,
     builds_on_exact_method,
     builds_on_rounded_mean,
+    decays_within_momentum,
     gossips_given_frank_wolfe,
     has_unforked_loader,
     try_runs,
@@ -685,6 +686,11 @@ def inherits_rounding(run: RunSpec) -> bool:
 def inherits_mean_rounding(run: RunSpec) -> bool:
     """Whether the user's strategy derives from CHOCO, MoTEF, DecentLaM or QGDSGDm, or holds one."""
     return builds_on_rounded_mean(*probe(run))
+
+
+def moves_decay(run: RunSpec) -> bool:
+    """Whether the weight decay of SGD enters the momentum of a built-in strategy."""
+    return decays_within_momentum(*probe(run))
 
 
 def moves_speeds(run: RunSpec) -> bool:

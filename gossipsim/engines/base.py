@@ -26,6 +26,7 @@ from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Split
 from gossipsim.engines.accumulation import is_mean_over_samples
 from gossipsim.engines.blow_up import BlowUpGuard
+from gossipsim.engines.decay import Group, list_sgd_groups
 from gossipsim.engines.finiteness import Finiteness
 from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import LATE_DRAWS, Node, NodeConfig, Streams
@@ -102,6 +103,13 @@ class Engine(ABC):
     @abstractmethod
     def descend(self, rows: Sequence[int], keep_losses: bool) -> None:
         """:meth:`compute_gradients` followed by :meth:`step`, with bitwise identical results."""
+
+    def list_decaying_groups(self) -> list[Group]:
+        """The parameter groups of SGD that have a weight decay."""
+        return list_sgd_groups(self.optimizers)
+
+    def add_weight_decay(self, rows: Sequence[int], G: torch.Tensor) -> None:  # noqa: B027  it may have no optimizers
+        """Adds the weight decay of SGD to these nodes' rows of G (n, d), except for unused parameters."""
 
     # Further oracles within a step. The caller saves and restores what they change.
 

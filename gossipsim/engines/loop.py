@@ -28,6 +28,7 @@ from torch import Tensor, nn
 from gossipsim.data.problem import Problem
 from gossipsim.engines.accumulation import LossTerm, accumulate_micro_batches, join_outputs
 from gossipsim.engines.base import Engine, EngineContext, PassState, compute_loss, fill_learning_rates
+from gossipsim.engines.decay import add_decay, list_sgd_groups
 from gossipsim.engines.finiteness import is_finite, mask_non_finite, needs_finite_gradients
 from gossipsim.engines.layout import aligned, allocate_zero_rows, find_unequal, restore_buffers
 from gossipsim.engines.node import LATE_DRAWS, AttachNodeId, Node, needs_closure, read_attributes, restore_attributes
@@ -324,6 +325,13 @@ class LoopEngine(Engine):
                 self._count_gradient(k)
         if keep_losses:
             self._read_losses()
+
+    def add_weight_decay(self, rows: Sequence[int], G: torch.Tensor) -> None:
+        context = self._context
+        for k in rows:
+            node = self._nodes[k]
+            groups = list_sgd_groups([node.optimizer])
+            add_decay(G[k], context.X[k], context.layout.slices, groups, node.parameters, node.unused)
 
     def _get_gradient_buffer(self) -> torch.Tensor:
         """The buffer (n, d) for the gradients that optimizers read."""

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
@@ -34,6 +34,7 @@ from gossipsim.data.batches import Batches
 from gossipsim.data.columns import Pair
 from gossipsim.engines.base import Engine, EngineContext
 from gossipsim.engines.blow_up import BlowUpGuard
+from gossipsim.engines.decay import suspend_decay
 from gossipsim.engines.finiteness import Finiteness
 from gossipsim.engines.node import COMMON, MakeOptimizer, Node, NodeConfig, RowOptimizer, Streams
 from gossipsim.engines.queries import Data
@@ -117,6 +118,7 @@ class Nodes:
         self.step_clock = self._ledger.clock
         self.used = self._ledger.used
         self._rows = context.X
+        self._is_decay_moved = False
         self._keys = None if streams is None else context.keys
         self._shard_sizes = torch.tensor(list(map(len, shards)), dtype=torch.float64, device="cpu").unsqueeze(1)
 
@@ -188,9 +190,17 @@ class Nodes:
         rows = ledger.list_acting_rows()
         ledger.sample.settle(rows, self.round)
         with self._models.share_factorizations(G):
-            self._models.supervisor.call_engine(lambda engine, pending: engine.step(pending, G), rows)
+            self._models.supervisor.call_engine(partial(self._step_engine, G), rows)
         ledger.clock.note_apply()
         self.end_step()
+
+    def _step_engine(self, G: torch.Tensor, engine: Engine, rows: Sequence[int]) -> None:
+        if not self._is_decay_moved:
+            engine.step(rows, G)
+            return
+        # Only around the step: callbacks, checkpoints and an engine that takes over must find the user's values.
+        with suspend_decay(engine.list_decaying_groups()):
+            engine.step(rows, G)
 
     def descend(self) -> None:
         """`apply(grad())`: a plain local step of every node, bitwise identical but faster."""
@@ -638,6 +648,22 @@ class Nodes:
 
     def get_named_rows(self) -> dict[str, torch.Tensor]:
         return {self.PARAMETERS: self.X} | self._kept.rows
+
+    @contextmanager
+    def move_decay(self, G: torch.Tensor) -> Iterator[None]:  # see `strategies.dmsgd.move_decay`
+        if self._is_decay_moved or not self.engine.list_decaying_groups():
+            yield
+            return
+        self._add_decay(G)
+        self._is_decay_moved = True
+        try:
+            yield
+        finally:
+            self._is_decay_moved = False
+
+    def _add_decay(self, G: torch.Tensor) -> None:
+        rows = self._ledger.list_acting_rows()
+        self._models.supervisor.call_engine(lambda engine, pending: engine.add_weight_decay(pending, G), rows)
 
     def holds_anywhere(self, condition: bool) -> bool:  # on any process that hosts a node; collective
         return bool(self.world.share_numbers(torch.full((len(self), 1), condition, device="cpu")).any())

@@ -243,6 +243,13 @@ class SharedNodes(Nodes):
             whole.apply(directions)
         self._drop_kept_gradients()
 
+    def _add_decay(self, G: Tensor) -> None:
+        terms = torch.zeros_like(self._whole.X)
+        with self._on_models() as whole:
+            whole._add_decay(terms)
+        G += self._narrow(terms)
+        self._get_kept_gradients()[0].add_(take_columns(terms, self._personal_columns))
+
     def descend(self) -> None:
         with self._on_models() as whole:
             whole.descend()

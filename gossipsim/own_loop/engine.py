@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.engines.base import EngineContext, fill_learning_rates
+from gossipsim.engines.decay import Group, add_decay, list_sgd_groups, read_decays
 from gossipsim.engines.finiteness import is_finite
 from gossipsim.engines.layout import aligned
 from gossipsim.engines.loop import LoopEngine
@@ -154,6 +155,7 @@ class UserLoopEngine(LoopEngine):
         self._sparse_indices = [index for index, p in enumerate(parameters.trainable) if id(p) in sparse_ids]
         self.pause: Callable[[Request], UserStep]
         self.tape, self.hides_row = Tape(), False
+        self._outside_decays: dict[Tensor, float] = {}  # for the next step; see `_add_decay`
         self._request: Request
         self._user_step: UserStep
         self._evaluations = 0  # gradients and losses since the last step
@@ -223,6 +225,23 @@ class UserLoopEngine(LoopEngine):
         self._await_gradient(Request(bool(rows), is_plain=bool(rows)))
         if rows:
             self._fill(self._context.X, self._take_plain_step, is_visible=not self.hides_row)
+
+    def list_decaying_groups(self) -> list[Group]:
+        return list_sgd_groups(list_members(self.node.optimizer))
+
+    def add_weight_decay(self, rows: Sequence[int], G: Tensor) -> None:
+        if rows:
+            self.tape.fill(G, partial(self._add_decay, G))
+
+    def _add_decay(self, G: Tensor) -> None:
+        context = self._context
+        groups = self.list_decaying_groups()
+        add_decay(G, context.X, context.layout.slices, groups, self._parameters.trainable, self.node.unused)
+
+        # A group may also have parameters outside the model, such as those of a loss. They must keep their decay.
+        decays = read_decays(groups)
+        outside = decays.keys() - map(id, self._parameters.trainable)
+        self._outside_decays = {p: decays[id(p)] for group in groups for p in group["params"] if id(p) in outside}
 
     def write_learning_rates(self, out: Tensor) -> None:
         views = self._context.layout.views(out[0])
@@ -330,6 +349,10 @@ class UserLoopEngine(LoopEngine):
         for index in self._sparse_indices:
             directions[index] = None if (values := directions[index]) is None else values.to_sparse(1)
         own = self._parameters.swap_gradients(directions)
+        outside = {p: p.grad for p in self._outside_decays if p.grad is not None}
+        for p, gradient in outside.items():
+            p.grad = gradient.add(p.detach(), alpha=self._outside_decays[p])
+        self._outside_decays = {}
         try:
             if node.needs_closure:
                 self._take_plain_step()
@@ -337,6 +360,8 @@ class UserLoopEngine(LoopEngine):
                 self._call_optimizer(self._user_step.call)
         finally:
             self._parameters.set_gradients(own)
+            for p, gradient in outside.items():
+                p.grad = gradient
 
     def _split_direction(self, G: Tensor) -> list[Tensor]:
         """The gradients for the optimizer. It may change them, but the strategy may still need G."""

@@ -26,7 +26,7 @@ from gossipsim.algorithm.checks import (
     warn_no_exchange,
 )
 from gossipsim.algorithm.feasibility import name_parameters
-from gossipsim.algorithm.optimizers import OptimizerFacts, inspect_optimizer
+from gossipsim.algorithm.optimizers import OptimizerFacts, inspect_optimizer, list_sgd_options
 from gossipsim.algorithm.requirements import (
     PERSONAL,
     find_unsupported_settings,
@@ -155,7 +155,7 @@ def _check_setup(
     with config_errors_at("optimizer"), collect_guesses() as guesses:
         for member in list_members(optimizer):
             name_parameters(member, model)
-        facts = inspect_optimizer(optimizer, model)
+        facts = replace(inspect_optimizer(optimizer, model), sgd_options=list_sgd_options(list_members(optimizer)))
     left_out = facts.left_out  # reported separately, since gs.train suggests a different fix
     facts = replace(facts, left_out=(), itemsize=parameters.dtype.itemsize, personal=personal)
     if len(members := list_members(optimizer)) > 1:

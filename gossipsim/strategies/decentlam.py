@@ -21,7 +21,7 @@ from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Momentum
-from gossipsim.strategies.dmsgd import HeavyBall
+from gossipsim.strategies.dmsgd import HeavyBall, move_decay
 from gossipsim.strategies.rates import divide_by_rates, read_rates
 from gossipsim.strategies.strategy import Claims
 
@@ -55,8 +55,9 @@ class DecentLaM:
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         M, eta, G = nodes.rows("M"), read_rates(nodes), nodes.grad()
-        psi = nodes.X - eta * G
-        # A rate near zero magnifies the rounding error of W psi. Only float64 has the digits to spare.
-        D = psi - mix(psi) if psi.dtype == torch.float64 else mix.disagreement(psi)
-        direction, M[:] = self._average(M, divide_by_rates(D, eta).add_(G))
-        nodes.apply(direction)
+        with move_decay(nodes, G):
+            psi = nodes.X - eta * G
+            # A rate near zero magnifies the rounding error of W psi. Only float64 has the digits to spare.
+            D = psi - mix(psi) if psi.dtype == torch.float64 else mix.disagreement(psi)
+            direction, M[:] = self._average(M, divide_by_rates(D, eta).add_(G))
+            nodes.apply(direction)

@@ -7,10 +7,14 @@ The momentum stays local. `LocalThenGossip` with an optimizer that has momentum 
 belongs to the strategy, so any optimizer can use it. It increases the bias: the fixed point is that of D-SGD with step
 size eta/(1 - beta), while :class:`DecentLaM` and :class:`QGDSGDm` keep that of eta. One node: heavy-ball momentum.
 
+In all three, G includes the `weight_decay` of SGD, `ProjectedSGD` and their subclasses. Other optimizers apply their
+own after the momentum.
+
 Source: Yu, Jin and Yang, ICML 2019; Assran et al., "Stochastic Gradient Push for Distributed Deep Learning", ICML 2019;
 the bias: Yuan et al., "DecentLaM: Decentralized Momentum SGD for Large-batch Deep Training", ICCV 2021, proposition 2.
 """
 
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
 import torch
@@ -31,6 +35,13 @@ class HeavyBall:
     def __call__(self, m: torch.Tensor, g: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         m = self.momentum * m + g
         return m, m
+
+
+def move_decay(nodes: Nodes, G: torch.Tensor) -> AbstractContextManager[None]:
+    """Adds the weight decay of SGD to the gradients G (n, d), in place. Within the context, `apply` leaves it out."""
+    if not hasattr(nodes, "move_decay"):  # a user's wrapper of the nodes may forward only some operations
+        return nullcontext()
+    return nodes.move_decay(G)
 
 
 def _characteristic(w: float, a: float, momentum: float) -> tuple[float, ...]:
@@ -61,6 +72,8 @@ class DmSGD:
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         M = nodes.rows("M")
-        direction, M[:] = self._average(M, nodes.grad())
-        nodes.apply(direction)
+        G = nodes.grad()
+        with move_decay(nodes, G):
+            direction, M[:] = self._average(M, G)
+            nodes.apply(direction)
         mix.update(nodes.X)

@@ -18,6 +18,7 @@ from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Momentum
+from gossipsim.strategies.dmsgd import move_decay
 from gossipsim.strategies.rates import divide_by_rates, read_rates
 from gossipsim.strategies.strategy import Claims
 
@@ -29,10 +30,15 @@ class QGDSGDm:
     Args:
         momentum: Momentum beta.
         mu: Weight of the old M^. Default: `momentum`, as in the paper.
+        nesterov: Step along `G + momentum M` instead of M, as in the authors' commands. M^ follows the whole move.
     """
 
-    def __init__(self, momentum: Momentum = 0.9, mu: Momentum | None = None) -> None:
+    nesterov = False
+
+    def __init__(self, momentum: Momentum = 0.9, mu: Momentum | None = None, nesterov: bool = False) -> None:
         self.momentum, self.mu = momentum, momentum if mu is None else mu
+        if nesterov:  # the attributes enter the keys of stored runs
+            self.nesterov = True
         self.claims = Claims(
             exact=False,
             exact_lmo=False,
@@ -46,9 +52,10 @@ class QGDSGDm:
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         M_hat = nodes.rows("M^")
-        M = nodes.grad()
-        M += self.momentum * M_hat  # in place: each temporary is as large as all rows
-        nodes.apply(M)
+        G = nodes.grad()
+        with move_decay(nodes, G):
+            M = self._add_momentum(M_hat, G)
+            nodes.apply(M)
         # A rate near zero magnifies the rounding error of W psi. Only float64 has the digits to spare.
         if nodes.X.dtype == torch.float64:
             psi = nodes.X.clone()
@@ -60,15 +67,25 @@ class QGDSGDm:
         M += divide_by_rates(D, read_rates(nodes))
         M_hat[:] = self._update_buffer(M_hat, M)
 
+    def _add_momentum(self, M_hat: torch.Tensor, G: torch.Tensor) -> torch.Tensor:
+        """The direction of the step. It overwrites G, since each temporary is as large as all rows."""
+        term = self.momentum * M_hat
+        if self.nesterov:
+            term.add_(G).mul_(self.momentum)
+        return G.add_(term)
+
     def _update_buffer(self, M_hat: torch.Tensor, moved: torch.Tensor) -> torch.Tensor:
         return self.mu * M_hat + (1 - self.mu) * moved
 
     def _characteristic(self, w: float, a: float) -> tuple[float, float, float]:
         """(X, eta M^) has the matrix [[w (1 - a), -w beta], [(1 - mu)(1 - w (1 - a)), mu + (1 - mu) w beta]]."""
         beta, mu = self.momentum, self.mu
+        if self.nesterov:  # the direction is (1 + beta) G + beta^2 M^
+            a = (1 + beta) * a
+            beta = beta**2
         trace = w * (1 - a) + mu + (1 - mu) * w * beta
         return 1, -trace, w * ((1 - a) * mu + (1 - mu) * beta)
 
     def _alone(self, M_hat: torch.Tensor, g: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        M = self.momentum * M_hat + g
+        M = self._add_momentum(M_hat, g.clone())
         return M, self._update_buffer(M_hat, M)

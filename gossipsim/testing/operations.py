@@ -22,7 +22,7 @@ from gossipsim.testing.rounds import states, trajectory
 
 LOGGED_ROUNDS = 3
 
-_NODE_OPERATIONS = ("grad", "loss", "hvp", "repeat_epochs", "server")
+_NODE_OPERATIONS = ("grad", "loss", "hvp", "repeat_epochs", "server", "move_decay")
 _MIX_OPERATIONS = ("gather", "to_server", "begin_through_server")
 
 
@@ -65,6 +65,13 @@ def find_operations(parts: Parts) -> Operations:
         takes_epochs="repeat_epochs" in names,
         keeps_server_state="server" in names,
     )
+
+
+def moves_decay(parts: Parts) -> bool:
+    """Whether the strategy takes the weight decay of SGD into its own momentum."""
+    spy = _Spy(parts.strategy)
+    deque(states(parts, 1, strategy=cast(Strategy, spy)), maxlen=0)
+    return any(name == "move_decay" for name, _ in spy.calls)
 
 
 def count_last_clients(parts: Parts, rounds: int) -> int | None:

@@ -19,6 +19,7 @@ from gossipsim.data.problem import Problem
 from gossipsim.data.splits import Batch
 from gossipsim.engines.accumulation import is_mean_over_samples
 from gossipsim.engines.base import compute_loss
+from gossipsim.engines.decay import Group, list_sgd_groups, suspend_decay
 from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.engines.optimizer_state import (
     clear_optimizer,
@@ -30,6 +31,7 @@ from gossipsim.nodes import list_trainable_parameters, needs_closure
 from gossipsim.own_loop import Decentralized
 from gossipsim.strategies.local_steps import steps_of
 from gossipsim.strategies.strategy import Fragments, SingleNodeUpdate
+from gossipsim.testing.operations import moves_decay
 from gossipsim.utils.streams import generator, global_stream, redirect_all_rngs, seeded
 
 
@@ -47,6 +49,7 @@ def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
     states = [torch.zeros_like(p) for p in _list_shared(parts, model)]
     outer = None if parts.claims.outer is None else _OuterOptimizer(parts, model)
     sarah = None if parts.claims.sarah is None else _SarahEstimator(parts, model)
+    decays_first = direction_rule is not None and bool(list_sgd_groups([optimizer])) and moves_decay(parts)
     resets = _list_resets(parts.strategy, steps)
     with global_stream(generator(seed, 0, "model")):
         for step in range(1, steps + 1):
@@ -60,6 +63,8 @@ def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
             if sarah is not None:
                 with global_stream(draws):  # both gradients of a difference have the same sample
                     sarah.replace_gradients(samples, full_batch=full_batch)
+            decaying = list_sgd_groups([optimizer]) if decays_first else []
+            _add_weight_decay(decaying)
             if direction_rule is not None:
                 _replace_gradients(_list_shared(parts, model), direction_rule, states)
             direction_rule = parts.claims.single_node_update
@@ -67,7 +72,8 @@ def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
             if needs_closure(optimizer):
                 optimizer.step(partial(_recompute_clipped_gradients, parts, model, backward))
             else:
-                optimizer.step()
+                with suspend_decay(decaying):
+                    optimizer.step()
             if outer is not None:
                 outer.after_step(step)
             if scheduler is not None and (parts.schedule_every == "step" or step % epoch == 0):
@@ -75,6 +81,14 @@ def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
     if has_train_eval_modes(optimizer):
         optimizer.eval()
     return torch.cat([p.detach().reshape(-1) for p in list_trainable_parameters(model)]).numpy()
+
+
+def _add_weight_decay(groups: Sequence[Group]) -> None:
+    for group in groups:
+        sign = -1 if group.get("maximize") else 1
+        for p in group["params"]:
+            if p.grad is not None:
+                p.grad = sign * group["weight_decay"] * p.detach() + p.grad
 
 
 def _list_resets(strategy: Any, steps: int) -> set[int]:

@@ -84,6 +84,7 @@ def name_strategy(value):
         partial(KGT, 3, outer_lr=0.6),
         partial(LTADMM, 3, penalty=0.4),
         partial(QGDSGDm, 0.7, mu=0.4),
+        partial(QGDSGDm, 0.7, mu=0.4, nesterov=True),
         partial(DmSGD, 0.7),
         partial(DecentLaM, 0.7),
         partial(GradientTracking, "diging", momentum=0.7),

@@ -26,6 +26,7 @@ from torch import nn
 
 from gossipsim.data.sources import LoaderBatches
 from gossipsim.engines.base import Engine, EngineContext, PassState, fill_learning_rates
+from gossipsim.engines.decay import add_decay, list_sgd_groups
 from gossipsim.engines.finiteness import find_non_finite, is_finite, mask_non_finite, needs_finite_gradients
 from gossipsim.engines.layout import ALIGNMENT, aligned, allocate_padded, list_trainable_parameters, restore_buffers
 from gossipsim.engines.loop import LoopEngine
@@ -216,6 +217,13 @@ class StackedEngine(Engine):
     def losses(self) -> torch.Tensor:
         self._losses[:, 2] = self._context.finiteness.since
         return torch.from_numpy(self._losses)
+
+    def add_weight_decay(self, rows: Sequence[int], G: torch.Tensor) -> None:
+        self._require_all_nodes(rows)
+        for block in self.blocks:
+            groups = list_sgd_groups([block.optimizer])
+            X = self._context.X[block.slice]
+            add_decay(G[block.slice], X, self._context.layout.slices, groups, block.parameters, block.unused)
 
     def write_learning_rates(self, out: torch.Tensor) -> None:
         for block in self.blocks:
