@@ -5,8 +5,7 @@
     unconstrained:   W <- W + lr lmo(d)
 
 **momentum is mu, the weight of the old value**, as everywhere in this package. The paper's alpha, ``momentum`` in the
-authors' code, is 1 - mu: their 0.1 is 0.9 here. Their code started d at zero until February 2026, and starts it at the
-first gradient since.
+authors' code, is 1 - mu: their 0.1 is 0.9 here.
 
 The oracles are those of balls with radius rho in the layer's norm; `in` and `out` are the widths of the layer:
 

@@ -20,7 +20,7 @@ both gradients on the same batch and with the same random draws:
 With the variant diging this is GT-SARAH, exact even with small batches. One node is SARAH.
 
 Source: diging: Nedic, Olshevsky and Shi, SIAM J. Optim. 2017, Qu and Li, IEEE TCNS 2018; atc: Xu et al.,
-"Augmented distributed gradient methods", CDC 2015 (Aug-DGM), Di Lorenzo and Scutari, IEEE TSIPN 2016 (NEXT);
+"Augmented distributed gradient methods", CDC 2015 (Aug-DGM); semi: Di Lorenzo and Scutari, IEEE TSIPN 2016 (NEXT);
 DeFW: Wai et al., IEEE TAC 2017; DeMuon and tracked momentum: He et al., arXiv 2510.01377;
 GT-SARAH: Xin, Khan and Kar, "Fast decentralized non-convex finite-sum optimization with recursive variance reduction",
 arXiv 2008.07428, algorithm 2.1, as implemented in github.com/team-decent/decent-bench.

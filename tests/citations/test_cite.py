@@ -144,9 +144,15 @@ def test_compositions_have_their_own_citations() -> None:
     rule = {"class": "gossipsim.optim.step_sizes.Backtracking", "params": {}}
     frank_wolfe = {"class": "gossipsim.optim.FrankWolfe", "params": {"constraint": ball, "step_size": rule}}
     found = keys(run_spec(strategy=tracking, optimizer=frank_wolfe))
-    assert {"wai2017defw", "dilorenzo2016next", "jaggi2013", "pedregosa2020backtracking"} <= set(found)
+    assert {"wai2017defw", "xu2015augdgm", "jaggi2013", "pedregosa2020backtracking"} <= set(found)
     assert "he2025demuon" in keys(run_spec(strategy=tracking, optimizer={"class": "gossipsim.optim.Muon"}))
     assert "wai2017defw" not in keys(run_spec(optimizer=frank_wolfe))
+
+
+@pytest.mark.parametrize("params", [{}, {"variant": "atc"}, {"variant": "diging"}, {"variant": "semi"}])
+def test_only_the_variant_semi_cites_next(params: dict[str, str]) -> None:
+    tracking = {"class": "gossipsim.strategies.GradientTracking", "params": params}
+    assert ("dilorenzo2016next" in keys(run_spec(strategy=tracking))) == (params == {"variant": "semi"})
 
 
 def test_citations_depend_on_params() -> None:
