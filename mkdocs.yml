@@ -106,6 +106,7 @@ nav:
           - strategies.md
           - optimizers.md
           - papers.md
+          - other_code.md
           - benchmarks.md
       - Python:
           - reference/python/index.md

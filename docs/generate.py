@@ -18,6 +18,7 @@ ROOT = Path(__file__).parents[1]
 sys.path.insert(0, str(ROOT))
 
 from docs.docstrings import escape  # noqa: E402
+from tests.answers.catalog import Answer, read_answers  # noqa: E402
 
 Schema = dict[str, Any]
 
@@ -80,12 +81,14 @@ def pages() -> dict[str, str]:
     return {
         "methods.md": methods(),
         "algorithms.md": algorithms(),
+        "other_code.md": other_code(),
         "reference/configuration.md": configuration(),
         "reference/commands.md": commands(),
         "reference/parts.md": parts(),
         "reference/compatibility.md": compatibility(),
         "security.md": (ROOT / "SECURITY.md").read_text(),
         "../configs/README.md": builtin_experiments(),
+        "../README.md": readme(),
     }
 
 
@@ -262,13 +265,20 @@ def algorithms() -> str:
     from gossipsim.config.schema import list_builtin_parts
 
     head = (ROOT / "docs" / "algorithms.head.md").read_text()
+    answers = read_answers()
+    strategies = find_checked_parts(answers, "strategy")
+    checked_modules = _find_checked_modules(answers)
     sections = [head]
     for part in (part for part in list_builtin_parts("strategy") if part.ours):
         sections.append(f"## {part.name}\n\n{markdown(_strategy_text(part))}")
+        if part.name in strategies:
+            sections.append(_name_projects(strategies[part.name]))
     for title, modules in _MORE.items():
         sections.append(f"## {title}")
         for heading, module in modules.items():
             sections.append(f"### {heading}\n\n{markdown(_module_text(module))}")
+            if module in checked_modules:
+                sections.append(_name_projects(checked_modules[module]))
     return USUAL_SINGLE_NODE.sub("", "\n\n".join(sections)) + "\n"
 
 
@@ -310,6 +320,63 @@ def _module_text(module: str) -> str:
     from importlib import import_module
 
     return inspect.getdoc(import_module(module)) or ""
+
+
+# Comparisons with other code
+
+
+def find_checked_parts(answers: list[Answer], kind: str) -> dict[str, set[str]]:
+    """Name of a part of this kind -> the repositories with an equal answer."""
+    from gossipsim import strategies
+
+    repositories: dict[str, set[str]] = {}
+    for answer in answers:
+        subject_kind, name = answer.subject
+        if answer.differs or subject_kind != kind:
+            continue
+        if kind == "strategy" and inspect.isfunction(getattr(strategies, name)):  # a name from papers, such as DGD
+            name = type(getattr(strategies, name)()).__name__
+        repositories.setdefault(name, set()).add(answer.repository)
+    return repositories
+
+
+def _find_checked_modules(answers: list[Answer]) -> dict[str, set[str]]:
+    """Module of optimizers or graphs -> the repositories with an equal answer."""
+    from gossipsim import network, optim
+
+    modules: dict[str, set[str]] = {}
+    for kind, package in (("optimizer", optim), ("topology", network)):
+        for name, repositories in find_checked_parts(answers, kind).items():
+            modules.setdefault(getattr(package, name).__module__, set()).update(repositories)
+    return modules
+
+
+def _name_projects(repositories: set[str]) -> str:
+    return f"**Checked against** {escape(', '.join(sorted(repositories, key=str.lower)))}."
+
+
+def count_answers(answers: list[Answer]) -> str:
+    """A sentence with the counts of the equal answers."""
+    equal = [answer for answer in answers if not answer.differs]
+    projects = {answer.repository for answer in equal}
+    counts = {kind: len(find_checked_parts(answers, kind)) for kind in ("strategy", "optimizer", "topology")}
+    return (
+        f"{counts['strategy']} algorithms, {counts['optimizer']} optimizers and {counts['topology']} graphs "
+        f"match the code of {len(projects)} other projects in {len(equal)} comparisons"
+    )
+
+
+def other_code() -> str:
+    """docs/other_code.md, with the counts."""
+    return _replace_generated_part("other_code.md", f"Up to rounding, {count_answers(read_answers())}.")
+
+
+def readme() -> str:
+    """README.md, with the line of counts."""
+    label = "- **[Baselines](docs/other_code.md)**: "
+    above, rest = (ROOT / "README.md").read_text().split(label)
+    _, below = rest.split("\n", 1)
+    return f"{above}{label}{count_answers(read_answers())}, with full gradients and all clients.\n{below}"
 
 
 # Parts
