@@ -589,7 +589,7 @@ CORRECTIONS = (
     ),
 )
 
-_MOMENTUM_STRATEGIES = ("DecentLaM", "DmSGD", "QGDSGDm")
+_MOMENTUM_STRATEGIES: tuple[str, ...] = ("DecentLaM", "DmSGD", "QGDSGDm")
 
 
 def _names_decay_of_sgd(run: RunSpec) -> bool:

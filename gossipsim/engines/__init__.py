@@ -5,6 +5,7 @@ The interface
     node             the model, the optimizer and the streams of a node
     layout           the place of parameters in a row
     queries          losses and derivatives for strategies
+    decay            the weight decay of SGD as a term of the gradient
     optimizer_state  optimizer state for checkpoints
 
 The plain PyTorch step

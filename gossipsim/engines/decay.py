@@ -13,8 +13,6 @@ from typing import Any
 from torch import Tensor
 from torch.optim import SGD, Optimizer
 
-from gossipsim.optim.projected_sgd import ProjectedSGD
-
 Group = dict[str, Any]
 
 
@@ -22,7 +20,7 @@ def list_sgd_groups(optimizers: Iterable[Optimizer], option: str = "weight_decay
     """The parameter groups of SGD, ProjectedSGD and their subclasses in which an option is not zero."""
     groups: list[Group] = []
     for optimizer in optimizers:
-        if isinstance(optimizer, SGD | ProjectedSGD):
+        if isinstance(optimizer, SGD) or getattr(optimizer, "_steps_as_sgd", False):
             groups += [group for group in optimizer.param_groups if group.get(option)]
     return groups
 

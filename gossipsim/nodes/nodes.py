@@ -217,6 +217,26 @@ class Nodes:
         ledger.clock.note_apply()
         self.end_step()
 
+    @contextmanager
+    def move_decay(self, G: torch.Tensor) -> Iterator[None]:
+        """A context that adds the `weight_decay` of SGD to the gradients G (n, d), in place. `apply` then omits it.
+
+        Use it if your strategy sums gradients in a momentum. Unused parameters and other optimizers are not affected.
+        """
+        if self._is_decay_moved or not self.engine.list_decaying_groups():
+            yield
+            return
+        self._add_decay(G)
+        self._is_decay_moved = True
+        try:
+            yield
+        finally:
+            self._is_decay_moved = False
+
+    def _add_decay(self, G: torch.Tensor) -> None:
+        rows = self._ledger.list_acting_rows()
+        self._models.supervisor.call_engine(lambda engine, pending: engine.add_weight_decay(pending, G), rows)
+
     def limit_steps(self, count: int) -> int:
         """Returns the number of local steps to take, as in `for _ in range(nodes.limit_steps(5))`.
 
@@ -648,22 +668,6 @@ class Nodes:
 
     def get_named_rows(self) -> dict[str, torch.Tensor]:
         return {self.PARAMETERS: self.X} | self._kept.rows
-
-    @contextmanager
-    def move_decay(self, G: torch.Tensor) -> Iterator[None]:  # see `strategies.dmsgd.move_decay`
-        if self._is_decay_moved or not self.engine.list_decaying_groups():
-            yield
-            return
-        self._add_decay(G)
-        self._is_decay_moved = True
-        try:
-            yield
-        finally:
-            self._is_decay_moved = False
-
-    def _add_decay(self, G: torch.Tensor) -> None:
-        rows = self._ledger.list_acting_rows()
-        self._models.supervisor.call_engine(lambda engine, pending: engine.add_weight_decay(pending, G), rows)
 
     def holds_anywhere(self, condition: bool) -> bool:  # on any process that hosts a node; collective
         return bool(self.world.share_numbers(torch.full((len(self), 1), condition, device="cpu")).any())

@@ -52,6 +52,7 @@ class ProjectedSGD(ConstrainedOptimizer):
     """
 
     lmo_based: ClassVar[bool] = False
+    _steps_as_sgd: ClassVar[bool] = True  # for `engines.decay`
 
     def __init__(
         self,

@@ -38,7 +38,7 @@ class HeavyBall:
 
 
 def move_decay(nodes: Nodes, G: torch.Tensor) -> AbstractContextManager[None]:
-    """Adds the weight decay of SGD to the gradients G (n, d), in place. Within the context, `apply` leaves it out."""
+    """`nodes.move_decay`, if the nodes have it."""
     if not hasattr(nodes, "move_decay"):  # a user's wrapper of the nodes may forward only some operations
         return nullcontext()
     return nodes.move_decay(G)

@@ -71,8 +71,10 @@ class QGDSGDm:
         """The direction of the step. It overwrites G, since each temporary is as large as all rows."""
         term = self.momentum * M_hat
         if self.nesterov:
-            term.add_(G).mul_(self.momentum)
-        return G.add_(term)
+            term += G
+            term *= self.momentum
+        G += term
+        return G
 
     def _update_buffer(self, M_hat: torch.Tensor, moved: torch.Tensor) -> torch.Tensor:
         return self.mu * M_hat + (1 - self.mu) * moved
@@ -87,5 +89,5 @@ class QGDSGDm:
         return 1, -trace, w * ((1 - a) * mu + (1 - mu) * beta)
 
     def _alone(self, M_hat: torch.Tensor, g: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        M = self._add_momentum(M_hat, g.clone())
+        M = self._add_momentum(M_hat, 1 * g)  # a copy
         return M, self._update_buffer(M_hat, M)
