@@ -9,7 +9,7 @@ from torch import nn
 
 from gossipsim.models import ResNet20
 from gossipsim.optim import AdaGradSFW, FrankWolfe, Muon, Scion, StochasticFrankWolfe
-from gossipsim.optim.constraints import L1, L2, KSparsePolytope, NuclearBall, SpectralBall
+from gossipsim.optim.constraints import L1, L2, KSparsePolytope, KSupportBall, NuclearBall, SpectralBall
 from gossipsim.optim.stacking import stack_parameters
 from tests.gpu import pretended
 from tests.optim.constraints.test_lanczos import MATRICES
@@ -120,3 +120,11 @@ def test_counts_of_a_step_of_resnet_20_with_16_nodes(name, max_kernels, waits, g
     counts = count(optimizer.step, gpu)
     assert counts[0] <= max_kernels
     assert counts[1] == waits
+
+
+@pytest.mark.parametrize("k", [1, 3, 12])
+def test_k_support_ball_has_the_values_of_the_cpu(k, gpu):
+    ball = KSupportBall(2.0, k)
+    x = draw(3, 4)
+    for method in (ball.lmo, ball.norm, ball.support, ball.project):
+        torch.testing.assert_close(method(x.cuda()).cpu(), method(x))
