@@ -169,10 +169,25 @@ class RoundRunner:
             used.add("apply")
         return used
 
+    def list_decay_warnings(self) -> list[str]:
+        """The warnings about user code that has interfered with `nodes.move_decay`."""
+        warnings = []
+        if "decay set in step" in self.nodes.used:
+            warnings.append(
+                f"the optimizer's step sets weight_decay after {self.name} has added it to the gradient, so the new "
+                "value can be lost or count twice; set it between steps, for example in a scheduler"
+            )
+        if "hidden move_decay" in self.mix.used and self.nodes.engine.list_decaying_groups():
+            warnings.append(
+                f"the weight_decay of SGD bypasses the momentum in {self.name}, which weakens it; "
+                "give your wrapper of the nodes the method nodes.move_decay"
+            )
+        return warnings
+
     def gather_warnings(self) -> list[str]:
         """The warnings about the rounds so far. Collective."""
         nodes = self.nodes
-        warnings = []
+        warnings = self.list_decay_warnings()
         if nodes.step_clock.warning is not None:
             warnings.append(nodes.step_clock.warning)
         if self.state.lost:

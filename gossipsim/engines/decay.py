@@ -15,6 +15,9 @@ from torch.optim import SGD, Optimizer
 
 Group = dict[str, Any]
 
+SUSPENDED = 0.0
+"""The decay within :func:`suspend_decay`. Its identity tells it from a zero that the user's code has assigned."""
+
 
 def list_sgd_groups(optimizers: Iterable[Optimizer], option: str = "weight_decay") -> list[Group]:
     """The parameter groups of SGD, ProjectedSGD and their subclasses in which an option is not zero."""
@@ -56,7 +59,7 @@ def suspend_decay(groups: Sequence[Group]) -> Iterator[None]:
     """A context in which these groups have no weight decay. A group may occur more than once."""
     decays = [group["weight_decay"] for group in groups]
     for group in groups:
-        group["weight_decay"] = 0.0
+        group["weight_decay"] = SUSPENDED
     try:
         yield
     finally:

@@ -34,7 +34,7 @@ from gossipsim.data.batches import Batches
 from gossipsim.data.columns import Pair
 from gossipsim.engines.base import Engine, EngineContext
 from gossipsim.engines.blow_up import BlowUpGuard
-from gossipsim.engines.decay import suspend_decay
+from gossipsim.engines.decay import SUSPENDED, suspend_decay
 from gossipsim.engines.finiteness import Finiteness
 from gossipsim.engines.node import COMMON, MakeOptimizer, Node, NodeConfig, RowOptimizer, Streams
 from gossipsim.engines.queries import Data
@@ -199,8 +199,11 @@ class Nodes:
             engine.step(rows, G)
             return
         # Only around the step: callbacks, checkpoints and an engine that takes over must find the user's values.
-        with suspend_decay(engine.list_decaying_groups()):
+        groups = engine.list_decaying_groups()
+        with suspend_decay(groups):
             engine.step(rows, G)
+            if any(group["weight_decay"] is not SUSPENDED for group in groups):
+                self.used.add("decay set in step")
 
     def descend(self) -> None:
         """`apply(grad())`: a plain local step of every node, bitwise identical but faster."""

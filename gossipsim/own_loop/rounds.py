@@ -142,10 +142,15 @@ class Rounds:
         if step.error is not None:
             self._resumes -= 1
             return
+        self._warn_about_rounds()
+
+    def _warn_about_rounds(self) -> None:
         if self._runner.draws.has_drawn:
             self._warn_once(describe_global_draws(self._runner.name))
         if self._clock.warning is not None and self.nodes.world.rank == 0:
             self._warn_once(self._clock.warning)
+        for message in self._runner.list_decay_warnings():
+            self._warn_once(message)
 
     def _warn_once(self, message: str) -> None:
         if message not in self._warned:

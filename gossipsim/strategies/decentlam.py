@@ -19,9 +19,10 @@ import torch
 
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
+from gossipsim.nodes.wrappers import move_decay, take_gradients
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Momentum
-from gossipsim.strategies.dmsgd import HeavyBall, move_decay
+from gossipsim.strategies.dmsgd import HeavyBall
 from gossipsim.strategies.rates import divide_by_rates, read_rates
 from gossipsim.strategies.strategy import Claims
 
@@ -54,8 +55,8 @@ class DecentLaM:
         pass
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        M, eta, G = nodes.rows("M"), read_rates(nodes), nodes.grad()
-        with move_decay(nodes, G):
+        M, eta, G = nodes.rows("M"), read_rates(nodes), take_gradients(nodes)
+        with move_decay(nodes, mix, G):
             psi = nodes.X - eta * G
             # A rate near zero magnifies the rounding error of W psi. Only float64 has the digits to spare.
             D = psi - mix(psi) if psi.dtype == torch.float64 else mix.disagreement(psi)

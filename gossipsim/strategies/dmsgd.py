@@ -14,13 +14,13 @@ Source: Yu, Jin and Yang, ICML 2019; Assran et al., "Stochastic Gradient Push fo
 the bias: Yuan et al., "DecentLaM: Decentralized Momentum SGD for Large-batch Deep Training", ICCV 2021, proposition 2.
 """
 
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
 import torch
 
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
+from gossipsim.nodes.wrappers import move_decay, take_gradients
 from gossipsim.spec import checked, keeps_arguments
 from gossipsim.spec.ranges import Momentum
 from gossipsim.strategies.strategy import Claims
@@ -35,13 +35,6 @@ class HeavyBall:
     def __call__(self, m: torch.Tensor, g: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         m = self.momentum * m + g
         return m, m
-
-
-def move_decay(nodes: Nodes, G: torch.Tensor) -> AbstractContextManager[None]:
-    """`nodes.move_decay`, if the nodes have it."""
-    if not hasattr(nodes, "move_decay"):  # a user's wrapper of the nodes may forward only some operations
-        return nullcontext()
-    return nodes.move_decay(G)
 
 
 def _characteristic(w: float, a: float, momentum: float) -> tuple[float, ...]:
@@ -72,8 +65,8 @@ class DmSGD:
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
         M = nodes.rows("M")
-        G = nodes.grad()
-        with move_decay(nodes, G):
+        G = take_gradients(nodes)
+        with move_decay(nodes, mix, G):
             direction, M[:] = self._average(M, G)
             nodes.apply(direction)
         mix.update(nodes.X)

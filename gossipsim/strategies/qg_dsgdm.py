@@ -16,9 +16,9 @@ import torch
 
 from gossipsim.mixing import Mix
 from gossipsim.nodes import Nodes
+from gossipsim.nodes.wrappers import move_decay
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Momentum
-from gossipsim.strategies.dmsgd import move_decay
 from gossipsim.strategies.rates import divide_by_rates, read_rates
 from gossipsim.strategies.strategy import Claims
 
@@ -53,7 +53,7 @@ class QGDSGDm:
     def round(self, nodes: Nodes, mix: Mix) -> None:
         M_hat = nodes.rows("M^")
         G = nodes.grad()
-        with move_decay(nodes, G):
+        with move_decay(nodes, mix, G):
             M = self._add_momentum(M_hat, G)
             nodes.apply(M)
         # A rate near zero magnifies the rounding error of W psi. Only float64 has the digits to spare.

@@ -4,6 +4,7 @@ import copy
 import warnings
 from contextlib import nullcontext
 from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -19,6 +20,7 @@ from gossipsim.testing.laws import parts_of
 from gossipsim.testing.reference_loop import plain_loop
 from gossipsim.testing.rounds import trajectory
 from tests.helpers import config, spec
+from tests.own_loop.ranks import run_on_ranks
 from tests.subjects import OWN_STEPS, STRATEGIES
 
 WITH_MOMENTUM = ["DmSGD", "QGDSGDm", "DecentLaM"]
@@ -47,7 +49,7 @@ def _in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def minimize(strategy, steps, *, penalty=0.0, optimizer=torch.optim.SGD, **options):
+def minimize(strategy, steps, *, penalty=0.0, optimizer=torch.optim.SGD, overrides=None, **options):
     """The final rows of two nodes with the loss |x - 2|^2 / 2 + penalty |x|^2 / 2, and the warnings."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -59,6 +61,7 @@ def minimize(strategy, steps, *, penalty=0.0, optimizer=torch.optim.SGD, **optio
             optimizer=partial(optimizer, lr=0.1, **options),
             steps=steps,
             eval_every=None,
+            overrides=overrides,
         )
     return np.asarray(results.runs[0].parameters()), " ".join(str(warning.message) for warning in caught)
 
@@ -142,6 +145,81 @@ def test_own_loop_decays_by_group_and_keeps_the_settings(strategy):
         return [*model.parameters(), scale]
 
     torch.testing.assert_close(train(0), train(0.9))
+
+
+@pytest.mark.slow
+def test_own_loop_on_two_ranks_with_a_subclass_and_a_parameter_that_one_rank_uses():
+    def train(rank, strategy, decay, penalty):
+        model = nn.ParameterList(torch.ones(2, dtype=torch.float64) for _ in range(3))
+        optimizer = OwnSGD(model.parameters(), lr=0.1, weight_decay=decay)
+        with gs.Decentralized(model, optimizer, strategy=strategy, topology="path"):
+            for _ in range(4):
+                optimizer.zero_grad()
+                sum(((x - 3 * rank) ** 2 + penalty * x**2).sum() / 2 for x in model[: rank + 1]).backward()
+                optimizer.step()
+            return [x.tolist() for x in model]
+
+    def script(rank):
+        return [[train(rank, name, *terms) for name in WITH_MOMENTUM] for terms in ((0.3, 0), (0, 0.3))]
+
+    for decayed, penalized in run_on_ranks(2, script):
+        np.testing.assert_allclose(decayed, penalized, rtol=1e-13)
+
+
+@pytest.mark.parametrize("strategy", ["DmSGD", "DecentLaM"])
+def test_order_is_decay_momentum_clipping(strategy):
+    x = 0.0
+    buffer = 0.0
+    for _ in range(12):
+        buffer = 0.9 * buffer + (x - 2) + 3 * x
+        x -= 0.1 * buffer * min(1, 2.5 / (2**0.5 * abs(buffer) + 1e-6))
+    rows, _ = minimize(strategy, 12, weight_decay=3.0, overrides={"optimizer.clip_grad_norm": 2.5})
+    np.testing.assert_allclose(rows, x, rtol=1e-12)
+
+
+class Smoothed(DmSGD):
+    def round(self, nodes, mix):
+        wrapper = SimpleNamespace(X=nodes.X, rows=nodes.rows, apply=nodes.apply, move_decay=nodes.move_decay)
+        wrapper.grad = lambda: nodes.rows("average").lerp_(nodes.grad(), 0.5)
+        super().round(wrapper, mix)
+
+
+class Narrow(DmSGD):
+    def round(self, nodes, mix):
+        super().round(SimpleNamespace(X=nodes.X, rows=nodes.rows, apply=nodes.apply, grad=nodes.grad), mix)
+
+
+class FadingSGD(torch.optim.SGD):
+    def step(self, closure=None):
+        super().step(closure)
+        self.param_groups[0]["weight_decay"] *= 0.9
+
+
+def test_decay_stays_out_of_the_state_of_a_wrapper():
+    rows, text = minimize(Smoothed(0.1), 40, weight_decay=1.0)
+    np.testing.assert_allclose(rows, 1, atol=1e-4)
+    assert "weight_decay" not in text
+
+
+@pytest.mark.parametrize("decay", [0.0, 1.0])
+def test_wrapper_without_move_decay_warns(decay):
+    assert ("nodes.move_decay" in minimize(Narrow(), 2, weight_decay=decay)[1]) == bool(decay)
+
+
+@pytest.mark.parametrize("optimizer", [FadingSGD, OwnSGD])
+def test_step_that_sets_the_decay_warns(optimizer):
+    _, text = minimize("DmSGD", 2, optimizer=optimizer, weight_decay=1.0)
+    assert ("step sets weight_decay" in text) == (optimizer is FadingSGD)
+
+
+@pytest.mark.parametrize(("strategy", "make_optimizer"), [(Narrow, OwnSGD), (DmSGD, FadingSGD)])
+def test_own_loop_has_both_warnings(strategy, make_optimizer):
+    model = nn.Linear(1, 1)
+    optimizer = make_optimizer(model.parameters(), weight_decay=0.1)
+    with gs.Decentralized(model, optimizer, strategy=strategy()):
+        model(torch.ones(1)).backward()
+        with pytest.warns(Warning, match="weight_decay"):
+            optimizer.step()
 
 
 def test_nesterov_form_follows_its_recursion_and_its_polynomial():
