@@ -9,6 +9,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any, Literal, get_args, get_origin
 
@@ -394,7 +395,11 @@ class Figure(Strict):
     )
     x: Axis = Field(default=Axis(), description="Horizontal axis.")
     y: Axis = Field(default=Axis(), description="Vertical axis.")
-    fit: bool = Field(default=False, description="Fit a straight line to each line, and show its slope in the legend.")
+    fit: bool | Pair = Field(
+        default=False,
+        description="Fit a straight line to each line, and show its slope in the legend. "
+        "A range of the horizontal axis, such as [100, 1000], restricts the fit.",
+    )
     references: list[Reference] = Field(default_factory=list, description="Straight reference lines.")
     published: str | dict[str, Points] | None = Field(
         default=None,
@@ -406,6 +411,16 @@ class Figure(Strict):
         """The given keys that need numbers on the horizontal axis."""
         keys = [key for key in ("best_so_far", "lines", "fit", "references", "published") if getattr(self, key)]
         return keys + [f"x.{key}" for key in ("scale", "limits") if getattr(self.x, key)]
+
+    @field_validator("fit", mode="wrap")
+    @classmethod
+    def _check_fit(cls, value: Any, validate: Any) -> Any:
+        """Gives one message instead of one per type."""
+        with suppress(ValueError):
+            fit = validate(value)
+            if isinstance(fit, bool) or fit[0] < fit[1]:
+                return fit
+        raise PydanticCustomError("figure", "must be true, false, or an ascending range such as [100, 1000]")
 
     @field_validator("over")
     @classmethod

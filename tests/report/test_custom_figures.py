@@ -84,6 +84,18 @@ def test_a_cost_over_a_swept_number_has_a_fitted_slope_for_each_line(experiment:
     assert {"cycle_graph: slope 1.00", "complete_graph: slope 0.50", "nodes"} <= set(texts(figure))
 
 
+@pytest.mark.parametrize(
+    ("fit", "text"), [([1, 4], "slope −2.00 from 1 to 4"), ([50, 100], "too few points from 50 to 100")]
+)
+def test_a_fit_keeps_to_its_range(experiment: Path, fit: list[int], text: str) -> None:
+    where = {"network.nodes": 4, "network.topology": "cycle_graph"}
+    log = {"scale": "log"}
+    figure = drawn(experiment, fit=fit, lines=[{"where": where, "name": "a"}], x=log, y=log)
+    assert f"a: {text}" in texts(figure)
+    ends = [line.get_xdata()[-1] for line in figure.axes[0].lines[1:]]
+    assert ends == pytest.approx([4] if "slope" in text else [])
+
+
 def test_lines_use_configured_names_colors_and_labels(experiment: Path) -> None:
     lines = [{"where": {"network.topology": "complete_graph"}, "name": "all to all", "colour": "#123456"}]
     axis = {"scale": "linear", "limits": [0, 80], "label": "workers"}
@@ -226,6 +238,8 @@ def test_figure_of_an_unrecorded_metric_warns(tmp_path: Path) -> None:
     [
         ({"colour": "red"}, "figures[0].colour: unknown key; allowed: name, title, note, width, metric"),
         ({"over": "network.node"}, "figures[0].over: 'network.node' is neither a counter"),
+        ({"fit": [1000, 100]}, "figures[0].fit: must be true, false, or an ascending range"),
+        ({"fit": [100]}, "figures[0].fit: must be true, false, or an ascending range"),
         ({"over": "strategy", "fit": True}, "figures[0].fit: needs numbers on the horizontal axis"),
         (
             {"metric": "suboptimalty"},

@@ -63,6 +63,7 @@ class _PublishedPoints:
 class _Scales:
     log_x: bool
     log_y: bool
+    fit_range: Sequence[float] | None
 
     def to_coordinates(self, x: Numbers, y: Numbers) -> tuple[Numbers, Numbers]:
         """Coordinates of points in a figure, without those that do not fit on a log axis."""
@@ -74,9 +75,15 @@ class _Scales:
             y = np.log(y)
         return x, y
 
+    def select_fitted(self, line: LineData) -> tuple[Numbers, Numbers]:
+        """The points of a line within the range of the fit, including its ends."""
+        low, high = self.fit_range or (-np.inf, np.inf)
+        inside = (low <= line.x) & (line.x <= high)
+        return line.x[inside], line.mean[inside]
+
     def fit(self, line: LineData) -> tuple[float, float] | None:
         """Slope and offset by least squares, on the logarithms for log axes; None with too few points."""
-        x, y = self.to_coordinates(line.x, line.mean)
+        x, y = self.to_coordinates(*self.select_fitted(line))
         if len(np.unique(x)) < MIN_SAMPLES:
             return None
         slope, offset = np.polyfit(x, y, 1)
@@ -222,7 +229,8 @@ def _choose_scales(figure: Figure, curves: Sequence[Curve], positions: Numbers, 
     log_x = is_log_spaced(cell.runs[0] for cell in cells) if figure.over in COUNTERS else prefers_log_axis(numbers)
     log_y = spans_decades(curves, figure.metric)
     is_log: dict[str | None, bool] = {"log": True, "linear": False}
-    return _Scales(is_log.get(figure.x.scale, log_x), is_log.get(figure.y.scale, log_y))
+    fit_range = None if isinstance(figure.fit, bool) else figure.fit
+    return _Scales(is_log.get(figure.x.scale, log_x), is_log.get(figure.y.scale, log_y), fit_range)
 
 
 def _scale_axes(
@@ -251,7 +259,8 @@ def _draw_line(axes: Axes, line: LineData, fit: tuple[float, float] | None, scal
         look: dict[str, Any] = line_style | {"marker": line.style.marker, "linestyle": linestyle}
         axes.errorbar(line.x, line.mean, spread, **look, **bars).lines[0].set_label(line.name)
     if fit is not None:
-        visible_x = line.x[line.x > 0] if scales.log_x else line.x
+        x, _ = scales.select_fitted(line)
+        visible_x = x[x > 0] if scales.log_x else x
         positions = scales.space_evenly(float(visible_x.min()), float(visible_x.max()))
         dash = line.style.dash if line.dotted else _DASHED
         axes.plot(positions, scales.evaluate_line(positions, *fit), linestyle=dash, alpha=0.8, **line_style)
@@ -287,16 +296,28 @@ def _get_reference_color(reference: Reference, lines: Sequence[LineData]) -> str
     return line.style.color if line else MUTED
 
 
+def _describe_slopes(fits: Sequence[tuple[float, float] | None], scales: _Scales) -> str:
+    """The end of a legend entry, such as ": slope −1.92 from 100 to 1000"."""
+    span = ""
+    if scales.fit_range:
+        low, high = scales.fit_range
+        span = f" from {low:g} to {high:g}"
+    if not any(fits):
+        return f": too few points{span}" if span else ""
+    slopes = " / ".join(f"{fit[0]:.2f}" if fit else "none" for fit in fits)
+    return f": slope {slopes}{span}".replace("-", "−")
+
+
 def _iter_legend_handles(
     figure: Figure, lines: Sequence[LineData], published: Sequence[_PublishedPoints], scales: _Scales
 ) -> Iterator[Line2D]:
     """A legend entry for each name; if a line is in several panels, its slopes are listed in their order."""
     for name in dict.fromkeys(line.name for line in lines):
         namesakes = [line for line in lines if line.name == name]
-        slopes = [fit[0] for line in namesakes if figure.fit and (fit := scales.fit(line))]
-        slope_text = f": slope {' / '.join(f'{slope:.2f}' for slope in slopes)}".replace("-", "−") if slopes else ""
+        fits = [scales.fit(line) for line in namesakes if figure.fit]
+        slope_text = _describe_slopes(fits, scales)
         style = namesakes[0].style
-        dash: Any = "" if namesakes[0].dotted and figure.fit and not slopes else style.dash
+        dash: Any = "" if namesakes[0].dotted and figure.fit and not any(fits) else style.dash
         yield Line2D(
             [], [], color=style.color, linestyle=dash, marker=style.marker, linewidth=1.3, label=f"{name}{slope_text}"
         )
