@@ -54,7 +54,7 @@ class Gap:
     worse: str
     in_points: bool = False
     ratio: float | None = None
-    """The worse mean over the better one, for a sentence without an interval."""
+    """The worse mean over the better one, for a sentence that states these means instead of an interval."""
 
     @property
     def comparison(self) -> Comparison:
@@ -66,7 +66,7 @@ class Gap:
 
     @property
     def factor(self) -> float | None:
-        return self.comparison.factor or self.ratio
+        return self.ratio or self.comparison.factor
 
     @property
     def amount(self) -> float:
@@ -90,7 +90,7 @@ class Gap:
 
     def add_unit(self, amount: str) -> str:
         if self.factor is not None:
-            return f"a factor of {amount}"
+            return f"a factor of {amount}" if self.ratio else f"a factor of {amount} in the geometric mean"
         return f"{amount} points" if self.in_points else amount
 
     def format_beside(self, *others: float) -> list[str]:

@@ -41,7 +41,10 @@ def test_errors_that_span_decades_are_tested_in_logarithms():
     assert row["factor"] == pytest.approx(stats.gmean(STALLED) / stats.gmean(EXACT))
     assert [row["factor_low"], row["factor_high"]] == pytest.approx(np.exp(expected.confidence_interval()))
     assert "×2.99e+04" in results.to_markdown(ERROR, baseline={"optimizer": "exact"})
-    assert read_headline(*results.runs).finding.startswith("exact leads stalled by a factor of 29,900: 0.0002")
+    headline = read_headline(*results.runs)
+    ratio = round(np.mean(STALLED) / np.mean(EXACT), -2)
+    assert headline.finding.startswith(f"exact leads stalled by a factor of {ratio:,.0f}: 0.0002")
+    assert "a factor of 29,900 in the geometric mean (95%" in headline.effects[0][1]
 
 
 @pytest.mark.parametrize("other", [[2, 5, 4], [0, 1e-4, 1e-3], [1e-9, 1e-9, 50]], ids=["close", "zero", "outlier"])
