@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from gossipsim.results import COUNTERS, Cell, is_number, list_recorded_metrics
 from gossipsim.results.cells import clamp_rounding_error, clamp_summary, get_metric, has_negative_error
-from gossipsim.results.columns import format_bytes
+from gossipsim.results.columns import clean_spread, format_bytes, format_spread, needs_exponent
 from gossipsim.results.contest import rank_cells
 from gossipsim.results.lead import choose_lead
 from gossipsim.results.metrics import (
@@ -188,14 +188,18 @@ def format_summary(summary: Summary | None, metric: str, cell: Cell) -> str:
 
 
 def format_with_spread(mean: float | None, std: float | None, metric: str = "") -> str:
-    """``mean ± std``; the std with two digits.
+    """``mean ± std`` in one notation; the std with two digits.
 
     >>> format_with_spread(0.91234, 0.00456), format_with_spread(0.5, None), format_with_spread(3e-8, 1.23e-9)
     ('0.9123 ± 0.0046', '0.5000', '3.000e-08 ± 1.2e-09')
     >>> format_with_spread(7207.3, 5.1962)
     '7207 ± 5.2'
     """
+    std = clean_spread(mean, std)
     if std is None or mean is None or resolve_metric(metric).unit == "bytes":
         return format_number(mean, metric)
-    std_text = f"{std:.4f}" if 1e-3 <= std < 10 and abs(mean) < 10 else f"{std:.2g}"
-    return f"{format_number(mean, metric)} ± {std_text}"
+    mean_text = format_number(mean, metric)
+    if std and ("e" in mean_text or needs_exponent(std)):
+        return f"{mean:.3e} ± {std:.1e}"
+    decimals = 4 if 1e-3 <= std < 10 and abs(mean) < 10 else None
+    return f"{mean_text} ± {format_spread(std, decimals)}"

@@ -36,7 +36,7 @@ from gossipsim.report.tables import (
 )
 from gossipsim.report.tuning import tabulate_winners
 from gossipsim.results import Cell, Results, Summary, safe_name, write_text
-from gossipsim.results.columns import format_bytes
+from gossipsim.results.columns import clean_spread, format_bytes, format_spread
 from gossipsim.results.lead import Lead, choose_lead
 from gossipsim.results.metrics import is_error
 from gossipsim.results.rivals import get_contest_mode
@@ -414,6 +414,13 @@ class _NumberText:
     unit: str = ""
     is_text: bool = False
 
+    def round_spread(self) -> _NumberText:
+        """The number without the further decimals of a tiny spread, which must not break a tie."""
+        if not self.spread or self.unit:
+            return self
+        decimals = len(self.mean.partition(".")[2])
+        return replace(self, spread=f"{float(self.spread):.{decimals}f}")
+
     def to_text(self) -> str:
         inner = f"{self.mean} ± {self.spread}" if self.spread else self.mean
         if self.exponent is None:
@@ -457,15 +464,15 @@ def _format_entries(table: Table, spread: Spread) -> list[list[_NumberText | Non
             return text
         if entry.ranking is not None and entry.ranking.race is not None:  # their digits show only rounding
             return replace(text, bold=entry.mark == "best", starred=entry.significant)
-        alike = [other for other in by_text[metric, text] if other.ranking is entry.ranking]
+        alike = [other for other in by_text[metric, text.round_spread()] if other.ranking is entry.ranking]
         is_unique = all(other.mark == "best" for other in alike)
         return replace(text, bold=any(other.mark == "best" for other in alike), starred=entry.significant and is_unique)
 
     by_text = defaultdict(list)
     for line in table.rows:
         for entry, metric in zip(line.numbers, table.metrics, strict=True):
-            if entry is not None:
-                by_text[metric, format_entry(entry, metric)].append(entry)
+            if entry is not None and (printed := format_entry(entry, metric)):
+                by_text[metric, printed.round_spread()].append(entry)
     return [
         [*map(mark_entry, line.numbers, table.metrics), *(_NumberText(text, is_text=True) for text in line.texts)]
         for line in table.rows
@@ -498,18 +505,27 @@ def _choose_formatter(
     return partial(_format_decimals, spread=spread, decimals=decimals)
 
 
+def _read_spread(summary: Summary, spread: Spread) -> float | None:
+    if clean_spread(summary.mean, summary.std) == 0:
+        return 0.0
+    return summary.std if spread == "std" else summary.ci95
+
+
 def _format_decimals(summary: Summary, spread: Spread, decimals: int) -> _NumberText:
-    width = getattr(summary, spread)
-    return _NumberText(f"{summary.mean:.{decimals}f}", "" if width is None else f"{width:.{decimals}f}")
+    width = _read_spread(summary, spread)
+    return _NumberText(f"{summary.mean:.{decimals}f}", "" if width is None else format_spread(width, decimals))
 
 
 def _format_scientific(summary: Summary, spread: Spread) -> _NumberText:
-    width = getattr(summary, spread)
-    if not math.isfinite(summary.mean) or summary.mean == 0:
-        return _NumberText(f"{summary.mean:.0f}", "" if not width else f"{width:.1e}")
-    exponent = int(f"{summary.mean:.3e}".partition("e")[2])
+    width = _read_spread(summary, spread)
+    size = summary.mean or width
+    if not size or not math.isfinite(size):
+        return _NumberText(f"{summary.mean:.0f}", str(width or ""))
+    exponent = int(f"{size:.3e}".partition("e")[2])
     magnitude = 10.0**exponent
-    return _NumberText(f"{summary.mean / magnitude:.2f}", "" if width is None else f"{width / magnitude:.2f}", exponent)
+    return _NumberText(
+        f"{summary.mean / magnitude:.2f}", "" if width is None else format_spread(width / magnitude, 2), exponent
+    )
 
 
 def _format_latex_entry(text: _NumberText | None) -> str:

@@ -1,7 +1,9 @@
 """Formats columns of means and standard deviations for the terminal."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from decimal import Decimal
+from functools import partial
 
 from gossipsim.config.trainer_options import read_cost_budget
 from gossipsim.results.run_metrics import resolve_metric
@@ -13,6 +15,36 @@ MAX_FIXED_RATIO = 1e3
 FIXED_RANGE = (1e-3, 1e6)
 """A column with a nonzero mean outside of this range of magnitudes uses scientific notation."""
 
+MAX_SPREAD_DECIMALS = 8
+"""With more decimals in the spread, scientific notation is shorter."""
+
+_SUM_ROUNDING = 1e-15  # equal values can get this relative spread, since their mean is rounded
+
+
+def clean_spread(mean: float | None, spread: float | None) -> float | None:
+    """The spread, or 0 if the values behind it are equal."""
+    if mean and spread and spread < _SUM_ROUNDING * abs(mean):
+        return 0.0
+    return spread
+
+
+def format_spread(spread: float, decimals: int | None = None) -> str:
+    """A spread without an exponent, by default with two digits. It gets more `decimals` if it would show as zero.
+
+    >>> format_spread(0.0123, 3), format_spread(2.6e-5, 3), format_spread(2.6e-5), format_spread(123.0)
+    ('0.012', '0.00003', '0.000026', '120')
+    """
+    if decimals is None:
+        return f"{Decimal(f'{spread:.2g}'):f}" if math.isfinite(spread) else str(spread)
+    if spread and not round(spread, decimals):
+        return f"{Decimal(f'{spread:.1g}'):f}"
+    return f"{spread:.{decimals}f}"
+
+
+def needs_exponent(spread: float | None) -> bool:
+    """Whether a spread is so small that it and its mean use scientific notation."""
+    return spread is not None and 0 < spread < 10.0**-MAX_SPREAD_DECIMALS
+
 
 def format_bytes(value: float, spread: float | None = None) -> str:
     """
@@ -21,7 +53,8 @@ def format_bytes(value: float, spread: float | None = None) -> str:
     """
     units = ("B", "kB", "MB", "GB", "TB")
     power = next((power for power in range(len(units)) if abs(value) < 1000 ** (power + 1)), len(units) - 1)
-    deviation = f" ± {spread / 1000**power:.2g}" if spread else ""
+    spread = clean_spread(value, spread)
+    deviation = f" ± {format_spread(spread / 1000**power)}" if spread else ""
     return f"{value / 1000**power:.4g}{deviation} {units[power]}"
 
 
@@ -66,31 +99,34 @@ def format_column(statistics: Sequence[tuple[float | None, float | None]], metri
     if resolve_metric(metric).field == "step":
         return ["-" if mean is None else f"{mean:,.0f}" for mean, _ in statistics]
     means = [mean for mean, _ in statistics]
-    deviations = [std for _, std in statistics]
-    mean_format, std_format = _choose_formats(means, deviations)
-    mean_texts = _align_points(["-" if mean is None else format(mean, mean_format) for mean in means])
-    std_texts = _align_points(["" if std is None else format(std, std_format) for std in deviations])
+    deviations = [clean_spread(mean, std) for mean, std in statistics]
+    format_mean, format_std = _choose_formats(means, deviations)
+    mean_texts = _align_points(["-" if mean is None else format_mean(mean) for mean in means])
+    std_texts = _align_points(["" if std is None else format_std(std) for std in deviations])
     texts = [f"{mean} ± {std}" if std.strip() else mean for mean, std in zip(mean_texts, std_texts, strict=True)]
     width = max(map(len, texts))
     return [text.ljust(width) for text in texts]
 
 
-def _choose_formats(means: Sequence[float | None], deviations: Sequence[float | None]) -> tuple[str, str]:
-    """Format specifications for the means and for the standard deviations of a column.
+def _choose_formats(
+    means: Sequence[float | None], deviations: Sequence[float | None]
+) -> tuple[Callable[[float], str], Callable[[float], str]]:
+    """Formatters for the means and for the standard deviations of a column.
 
     The largest mean gets at least four significant digits and the smallest three. The largest deviation gets two and
-    the smallest one, but deviations have no more decimals than means.
+    the smallest one, but deviations have more decimals than means only if they would show as zero.
     """
     sizes = [abs(mean) for mean in means if mean and math.isfinite(mean)] or [1.0]
     smallest, largest = min(sizes), max(sizes)
-    if largest > MAX_FIXED_RATIO * smallest or smallest < FIXED_RANGE[0] or largest >= FIXED_RANGE[1]:
-        return ".3e", ".1e"
+    is_wide = largest > MAX_FIXED_RATIO * smallest or smallest < FIXED_RANGE[0] or largest >= FIXED_RANGE[1]
+    if is_wide or any(map(needs_exponent, deviations)):
+        return "{:.3e}".format, "{:.1e}".format
     decimals = max(_count_decimals(largest, digits=4), _count_decimals(smallest, digits=3))
     spreads = [std for std in deviations if std and math.isfinite(std)]
     needed = (
         max(_count_decimals(max(spreads), digits=2), _count_decimals(min(spreads), digits=1)) if spreads else decimals
     )
-    return f".{decimals}f", f".{min(needed, decimals)}f"
+    return lambda mean: f"{mean:.{decimals}f}", partial(format_spread, decimals=min(needed, decimals))
 
 
 def _count_decimals(value: float, *, digits: int) -> int:

@@ -178,8 +178,8 @@ function explorer(element) {
         line: { color: colour, width: 2, dash: look.dash }, opacity: 0.95,
         marker: { symbol: look.symbol, size: 6.5, color: colour, maxdisplayed: 7 },
         hoverinfo: "text", ...axes,
-        hovertext: means.map((value, k) => value === null ? "" : `<b>${safe(item.title)}</b><br>${safe(names.y)} ${short(value)}` +
-          `${stds ? ` ± ${short(stds[k] ?? 0)}` : ""}<br>${safe(names.x)} ${short(xs[k])} · ${seeds}`),
+        hovertext: means.map((value, k) => value === null ? "" : `<b>${safe(item.title)}</b><br>${safe(names.y)} ` +
+          `${stds ? withSpread(value, stds[k] ?? 0) : short(value)}<br>${safe(names.x)} ${short(xs[k])} · ${seeds}`),
       });
     }
     return [...areas, ...lines];

@@ -50,6 +50,11 @@ const short = (value) => {
   }
   return size >= 1e-3 && size < 1e6 ? String(Number(value.toPrecision(4))) : value.toExponential(2);
 };
+const withSpread = (mean, spread) => {
+  const texts = [short(mean), short(spread)];
+  const isPlain = !spread || texts.every((text) => /^[-\d.]+$/.test(text));
+  return (isPlain ? texts : [mean.toExponential(3), spread.toExponential(1)]).join(" ± ");
+};
 const axisStyle = () => ({
   gridcolor: variable("--grid"), linecolor: variable("--line"), tickcolor: variable("--line"), ticks: "outside",
   ticklen: 4, zeroline: false, showline: true, automargin: true, title: { standoff: 10 },
