@@ -24,8 +24,9 @@ from gossipsim.results.cells import (
 from gossipsim.results.contest import Contest
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.lead import Lead, choose_lead
-from gossipsim.results.metrics import NODE_MODELS, format_label
+from gossipsim.results.metrics import AVERAGED_MODEL, NODE_MODELS, format_label, is_error
 from gossipsim.results.races import choose_race, find_cost_race, get_task_and_model
+from gossipsim.results.recorded_run import has_one_node
 from gossipsim.results.rivals import name_conditions
 from gossipsim.results.targets import find_target
 from gossipsim.utils.containers import group_by
@@ -147,12 +148,31 @@ def _add_missed_target(headline: Headline, cells: Sequence[Cell], lead: Lead, op
     return replace(headline, details=[f"{text}."])
 
 
+def _name_score(metric: str, cells: Sequence[Cell], lead: Lead) -> str:
+    """A metric and whose model it scores, such as "test accuracy of the averaged model, 95% pruned"."""
+    runs = [run for cell in cells for run in cell.complete]
+    sample = describe_node_sample(metric, runs)
+    if lead.averaged is not None and metric == lead.metric:
+        return f"{format_label(lead.averaged)} of {sample or f'the {NODE_MODELS}'}"
+    label = label_metric(metric, cells)
+    resolved = get_metric(cells, metric)
+    field = resolved.measured_field
+    scores_average = field.startswith(("val_", "test_", "train_loss", "train_accuracy")) or is_error(field)
+    if sample or resolved.source == "held" or all(run.own_loop or has_one_node(run) for run in runs):
+        scores_average = False
+    if label.endswith(f", {NODE_MODELS}"):
+        owner = NODE_MODELS
+    elif scores_average or (lead.note and metric == lead.metric and not sample):
+        owner = AVERAGED_MODEL
+    else:
+        return label
+    name, comma, rest = label.removesuffix(f", {owner}").partition(", ")
+    return f"{name} of the {owner}{comma}{rest}"
+
+
 def _describe_best(cells: Sequence[Cell], lead: Lead) -> Headline:
     metric = lead.scores[0] if lead.rank_by else lead.metric or ""
-    label = label_metric(metric, cells)
-    if lead.averaged is not None:
-        sample = describe_node_sample(metric, [run for cell in cells for run in cell.complete])
-        label = f"{format_label(lead.averaged)} of {sample or f'the {NODE_MODELS}'}"
+    label = _name_score(metric, cells, lead)
     ranked = [cell for cell in Contest(cells, metric).overall.sort(cells) if cell.summary(metric)]
     extreme = "Mean" if metric == lead.target else "Final"
     if len(ranked) > 1:
@@ -184,9 +204,7 @@ def _select_listed(standings: Sequence[Standing]) -> list[Standing]:
 
 
 def _add_standings(headline: Headline, opening: Opening, standings: Sequence[Standing], lead: Lead) -> Headline:
-    label = label_metric(opening.metric, opening.cells)
-    if lead.averaged is not None and opening.metric == lead.metric:
-        label = headline.metric
+    label = _name_score(opening.metric, opening.cells, lead)
     if not standings:
         return replace(headline, finding=f"The first figure shows the {label}." if opening.figure else "")
     first = standings[0]
@@ -206,17 +224,17 @@ def _add_standings(headline: Headline, opening: Opening, standings: Sequence[Sta
         conditions = [
             (standing.condition, standing.describe()) for standing in listed_standings if standing is not first
         ]
-    subject = f"Values are the {label}."
+    subject = f"Metric: {label}."
     if target := find_target(opening.metric, opening.cells[0].runs[0].targets):
         metric, value = target
-        subject = f"The target is {value:g} in {label_metric(metric, opening.cells)}."
+        subject = f"The target is {value:g} in {_name_score(metric, opening.cells, lead)}."
     if first.is_error_of_one_seed:
         subject = f"{subject.removesuffix('.')}, with one seed."
     details = [subject, *remarks]
     if not get_metric(opening.cells, opening.metric).is_comparable(
         run for cell in first.ranking.cells for run in cell.runs
     ):
-        details.append("They do not rank different feasible sets.")
+        details.append("Its values do not rank different feasible sets.")
     return replace(headline, finding=finding, details=details, conditions=conditions)
 
 

@@ -1,4 +1,4 @@
-"""The line below the headline: what ranks, what tuned, what is held fixed, and the settings that change this.
+"""The note on marks and tests: what ranks, what tuned, what is held fixed, and the settings that change this.
 
 Metrics have the names that `rank_by` takes.
 """

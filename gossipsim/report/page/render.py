@@ -5,6 +5,7 @@ import gzip
 import hashlib
 import json
 import pkgutil
+import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -42,7 +43,7 @@ from gossipsim.report.typesetting import ALL_METRICS, TARGET_COSTS
 from gossipsim.results import Results, Run, read_json
 from gossipsim.results.cells import clamp_rounding_error, format_seeds, format_verdicts, get_full_label, label_metric
 from gossipsim.results.coordinates import Coordinates
-from gossipsim.results.lead import Lead, choose_lead
+from gossipsim.results.lead import Lead, choose_lead, name_figure_metric
 from gossipsim.results.metrics import COST_AXES
 from gossipsim.results.private_paths import hide_paths
 from gossipsim.results.races import get_task_and_model
@@ -63,7 +64,7 @@ MAX_CONFIG_CHARS = 200_000
 
 @dataclass(frozen=True)
 class Picture:
-    """A figure on the page; ``data`` is None if it is only linked, ``note`` goes into the caption.
+    """A figure on the page; ``data`` is None if it is only linked.
 
     A ``wide`` figure takes two columns. ``call`` draws it in Python.
     """
@@ -71,7 +72,7 @@ class Picture:
     title: str
     path: str
     data: str | None
-    note: str = ""
+    caption: str = ""
     wide: bool = False
     call: str = ""
 
@@ -235,8 +236,23 @@ def _embed_pictures(results: Results, plots: Sequence[Plot]) -> dict[Path, Pictu
         bytes_left -= plot.png.stat().st_size
         data = "data:image/png;base64," + base64.b64encode(plot.png.read_bytes()).decode() if bytes_left >= 0 else None
         path = plot.png.relative_to(results.directory).as_posix()
-        pictures[plot.png] = Picture(plot.title, path, data, plot.note, is_wide(plot.png), _format_call(results, plot))
+        caption = f"{_describe_plot(results, plot)} {plot.note}".rstrip()
+        pictures[plot.png] = Picture(plot.title, path, data, caption, is_wide(plot.png), _format_call(results, plot))
     return pictures
+
+
+def _describe_plot(results: Results, plot: Plot) -> str:
+    """The first sentence of a caption. The title of a user's figure is only its name."""
+    subject = "The figure"
+    content = plot.title
+    for figure in results.figures:
+        if (plot.section, plot.title) == ("asked", figure.name):
+            metric = report_metrics.format_label(name_figure_metric(results.cells, figure))
+            axis = report_metrics.format_label(figure.over.rpartition(".")[2])
+            subject = f"The figure “{figure.name}”"
+            content = f"{metric} against {axis}"
+    content = re.sub(r", (.+) against ", r" (\1) against ", content)  # as in "test accuracy, worst node"
+    return f"{subject} shows the {content}."
 
 
 def _format_call(results: Results, plot: Plot) -> str:
