@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import wraps
 from pathlib import Path
 from typing import Any
@@ -40,12 +40,13 @@ from gossipsim.execution.progress import (
     render_progress,
 )
 from gossipsim.execution.progress.bars import TerminalBars
-from gossipsim.execution.progress.table import MetricScope, choose_metric_scopes
+from gossipsim.execution.progress.table import MetricScope, choose_metric_scopes, format_final_score
 from gossipsim.execution.progress.titles import list_title_forms, outline_run
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.terminal import print_plain
 from gossipsim.results import Results
 from gossipsim.results.coordinates import Coordinates
+from gossipsim.results.files import read_json, read_jsonl
 from gossipsim.results.metrics import MEAN_SQUARE_DISTANCE, RELATIVE
 from gossipsim.results.short_labels import shorten_run_labels
 from gossipsim.spec import did_you_mean
@@ -55,7 +56,7 @@ from gossipsim.world import Failure
 HEARTBEAT = 30.0
 """Seconds between lines about the same run, if there are no bars."""
 
-_TYPICAL_NUMBERS = "test accuracy 0.9512 10.0 s"
+_TYPICAL_NUMBERS = "test accuracy 0.9512 (nodes) 10.0 s"
 
 _CLASS_PATH = re.compile(r"""(?<![\w./"'`])(?:gossipsim|torch)\.(?!given\.)(?:[a-z_]+\.)+([A-Z]\w*)(?![\w(])""")
 """A built-in class in a sentence. In quotes or with arguments, it is code to be copied."""
@@ -81,6 +82,19 @@ class _ActiveRun:
         run = self.entry.run
         spec = {"network": run.network, "trainer": run.trainer, "strategy": run.strategy}
         return format_main_metric(self.metrics, spec, self.rank_by, run.stage, self.scope)
+
+    def read_final_metric(self) -> str:
+        """The score of the complete run. A selection can depend on earlier records, and on the task's directions."""
+        if self.scope is None or not self.scope.shows_selection(self.entry.run.stage):
+            return self.main_metric
+        try:
+            summary = read_json(self.entry.directory / "summary.json")
+            history = read_jsonl(self.entry.directory / "history.jsonl")
+        except (OSError, ValueError):  # the files of another machine can appear later
+            return self.main_metric
+        modes = summary.get("metric_modes", {})
+        run = replace(outline_run(self.entry.run), history=history, summary=summary, modes=modes)
+        return format_final_score(run, self.rank_by, self.scope) or self.main_metric
 
     def remaining(self, now: float) -> float | None:
         return None if self.total is None else self.pace.remaining(self.total, now)
@@ -111,13 +125,20 @@ class Display(Observer):
         entries: All runs of the experiment.
         pending: The runs to be executed.
         rank_by: The quantity that decides the experiment.
+        selection: The metric that selects among candidates, if the experiment names one.
     """
 
     def __init__(
-        self, console: Console, entries: Sequence[RunEntry], pending: Sequence[RunEntry], rank_by: str | None = None
+        self,
+        console: Console,
+        entries: Sequence[RunEntry],
+        pending: Sequence[RunEntry],
+        rank_by: str | None = None,
+        selection: str | None = None,
     ) -> None:
         self.console = console
         self._rank_by = rank_by
+        self._selection = selection
         self.statuses: dict[str, int] = {}
         self._total, self._existing = len(entries), len(entries) - len(pending)
         self._metric_width = 0
@@ -158,7 +179,7 @@ class Display(Observer):
 
     def _read_entries(self, entries: Sequence[RunEntry]) -> None:
         runs = [outline_run(entry.run) for entry in entries]
-        self._scopes = choose_metric_scopes(runs)
+        self._scopes = choose_metric_scopes(runs, self._selection)
         if self.console.is_terminal or self.console.is_jupyter:
             runs = shorten_run_labels(runs)
         for entry, run in zip(entries, runs, strict=True):
@@ -227,9 +248,9 @@ class Display(Observer):
         title = list_title_forms(self._places[entry.directory], entry.run.seed, self._varying)[self._title_form]
         line = Text.assemble((counter, "dim"), " ", (status, STATUS_STYLES.get(status, "")), f" {title}")
         line.pad_right(max(0, len(f"{counter} complete ") + self._title_width - len(line)))
-        metric = run.main_metric
-        if self.console.is_terminal:  # without a further note, the value is always that of the nodes
-            metric = metric.removesuffix(" (nodes)").replace("_", " ")
+        metric = run.read_final_metric() if status == "complete" else run.main_metric
+        if self.console.is_terminal:
+            metric = metric.replace("_", " ")
         self._metric_width = max(self._metric_width, len(metric))
         if self._metric_width:
             line.append(f" {metric.ljust(self._metric_width)}", "dim")

@@ -33,7 +33,7 @@ from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.header import print_shared_labels
 from gossipsim.execution.local import LocalExecutor
 from gossipsim.execution.preparation import describe_changes
-from gossipsim.execution.progress.snapshot import read_rank_by
+from gossipsim.execution.progress.snapshot import read_criteria
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.stage import Stage
 from gossipsim.execution.terminal import open_tolerant_stdout, print_plain
@@ -148,7 +148,7 @@ class SlurmJob:
             pending = [entry for entry in self.entries if not entry.has_result()]
             console = Console(width=160, file=open_tolerant_stdout())
             print_shared_labels(console, self.entries)
-            with Display(console, self.entries, pending, read_rank_by(self.directory)) as display:
+            with Display(console, self.entries, pending, *read_criteria(self.directory)) as display:
                 self.executor.execute(pending, display)
         return dict(Counter(entry.status() for entry in self.entries))
 

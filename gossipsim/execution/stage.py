@@ -36,7 +36,7 @@ from gossipsim.execution.newest import warn_about_conflicts
 from gossipsim.execution.options import Options
 from gossipsim.execution.post_mortem import PostMortem
 from gossipsim.execution.preparation import count_copies, describe_changes, describe_unextended, prepare_runs
-from gossipsim.execution.progress.snapshot import read_rank_by
+from gossipsim.execution.progress.snapshot import read_criteria
 from gossipsim.execution.reuse import gather_evidence, warn_about_stored_metrics
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.execution.summary import print_results_table
@@ -176,7 +176,7 @@ class Stage:
         executed = RunCollector()
         try:
             with (
-                Display(self.console, experiment.entries, pending, read_rank_by(experiment.directory)) as display,
+                Display(self.console, experiment.entries, pending, *read_criteria(experiment.directory)) as display,
                 Tracking(self.options.track, experiment, lambda text: print_warnings(self.console, [text])) as tracking,
             ):
                 find_more = None
@@ -237,7 +237,7 @@ class Stage:
         """Reads the results, and writes their tables and the report."""
         results = experiment.finish(execution.failures)
         if self.options.prints_table:
-            print_results_table(self.console, results)
+            print_results_table(self.console, results, stated=["grid edges"])  # a warning follows
         try:
             page = _make_report(results, self.console, self.options)
         except KeyboardInterrupt:

@@ -25,8 +25,8 @@ from gossipsim.results.short_labels import shorten_labels
 from gossipsim.utils.text_table import Column, is_shown
 
 
-def print_results_table(console: Console, results: Results) -> None:
-    """Prints the final values, as mean and standard deviation over seeds, and the notes on them."""
+def print_results_table(console: Console, results: Results, stated: Sequence[str] = ()) -> None:
+    """Prints the final values, as mean and standard deviation over seeds, and the caveats not `stated` elsewhere."""
     if console.is_terminal:
         results = shorten_labels(results)
     reported = results.winners if results.winners.runs else results
@@ -46,7 +46,7 @@ def print_results_table(console: Console, results: Results) -> None:
         print_plain(console, "mean ± standard deviation of the last value over n complete seeds")
     if note := lead.explain_columns(reported.cells, metrics, format_label):
         print_plain(console, note)
-    for caveat in list_caveats(reported.cells, metrics):
+    for caveat in list_caveats(reported.cells, metrics, stated=stated):
         print_plain(console, caveat)
 
 

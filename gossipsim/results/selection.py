@@ -300,7 +300,7 @@ def _build_selection(
     if "rank_by" in tuned:  # from a join of experiments that rank differently
         tuning_cells = [_set_rank_by(cell, tuned["rank_by"]) for cell in tuning_cells]
     tried = [cell for cell in tuning_cells if cell.runs]
-    metric, race = _choose_rule(tried, metric, _choose_default_metric(cells))
+    metric, race = _choose_rule(tried, metric, choose_default_metric(cells))
 
     candidates = []
     for cell, tuning in zip(cells, tuning_cells, strict=True):
@@ -385,7 +385,7 @@ def _run_race(cells: Sequence[Cell], race: Race | None) -> list[int]:
     return [indices[id(cell)] for cell in arrived]
 
 
-def _choose_default_metric(cells: Sequence[Cell]) -> str | None:
+def choose_default_metric(cells: Sequence[Cell]) -> str | None:
     """The first of SELECTION_METRICS that was recorded; a task's own scores come after accuracy.
 
     With `personal`, the metric scores the nodes' own models.

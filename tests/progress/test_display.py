@@ -384,6 +384,33 @@ def test_candidates_do_not_show_their_test_metrics(stage: Any, shown: str) -> No
     assert re.findall(r"\w+_accuracy \S+", file.getvalue()) == [shown]
 
 
+@pytest.mark.parametrize(
+    ("stage", "selection", "shown"),
+    [
+        ("tuning", None, "val accuracy 0.7 (averaged model)"),
+        (None, "val_loss", "val loss 2 "),
+        ("both", "best_val_loss", "best val loss 1 "),
+        ("tuning", "steps_to_val_loss_1.5", "steps to val loss 1.5 3 "),
+        ("tuning", "steps_to_val_loss_0.1", " val loss 2 "),
+        ("final", "val_loss", "val accuracy 0.6 (nodes)"),
+    ],
+)
+def test_candidates_show_the_score_that_selects(stage: Any, selection: Any, shown: str, tmp_path: Path) -> None:
+    planned = plan(config())
+    candidate = replace(planned.runs[0], stage=stage, tuned={"optimizer": "SGD", "params": {"lr": 1}})
+    (entry,) = Experiment(replace(planned, runs=[candidate]), tmp_path).entries
+    last = {"step": 6, "val_loss": 2, "val_accuracy": 0.7, "local_val_accuracy_mean": 0.6}
+    entry.directory.mkdir(parents=True)
+    (entry.directory / "summary.json").write_text("{}")
+    fake_experiment.write_lines(entry.directory / "history.jsonl", [last | {"step": 3, "val_loss": 1}, last])
+    screen, file = console(100, terminal=True)
+    display = Display(screen, [entry], [entry], selection=selection)
+    display.started(entry)
+    display.progressed(entry, message(6) | {"metrics": last})
+    display.ended(entry, "complete", None)
+    assert shown in re.sub(r"\x1b\[\d+m", "", file.getvalue())
+
+
 def test_a_duration_gets_no_line_of_its_own(entries: list[RunEntry]) -> None:
     for width in range(40, 56):
         screen, file = console(width, terminal=True)

@@ -213,7 +213,7 @@ def read_snapshot(directory: Path, before: Snapshot | None = None) -> Snapshot:
     now = time.time()
     known = {run.directory: run for run in before.runs} if before is not None else {}
     runs = [_read_run(directory, entry, known.get(entry["directory"]), now) for entry in plan["runs"]]
-    runs = _relate_runs(runs, plan["runs"])
+    runs = _relate_runs(runs, plan["runs"], plan.get("selection", {}).get("metric"))
     began = _read_mtime(directory / "env.json")
     elapsed = max(0.0, now - began) if began else 0.0
     has_launcher = was_locked or bool(read_lock_holders(directory)) or (directory / "slurm" / "jobs.json").exists()
@@ -222,13 +222,13 @@ def read_snapshot(directory: Path, before: Snapshot | None = None) -> Snapshot:
     return Snapshot(directory, name, runs, elapsed, has_launcher, _get_rank_by(plan), may_grow)
 
 
-def _relate_runs(states: list[RunState], entries: list[dict[str, Any]]) -> list[RunState]:
+def _relate_runs(states: list[RunState], entries: list[dict[str, Any]], selection: str | None) -> list[RunState]:
     """The states with their short labels and scopes, which depend on the other runs."""
     runs = []
     for state, entry in zip(states, entries, strict=True):
         listed = {name: entry[name] for name in ("tuned", "stage", "swept_labels") if name in entry}
         runs.append(Run(Path(), "", state.seed, dict(state.labels), entry.get("swept", {}), spec=state.spec, **listed))
-    scopes = choose_metric_scopes(runs)
+    scopes = choose_metric_scopes(runs, selection)
     related = []
     for state, run in zip(states, shorten_run_labels(runs), strict=True):
         labels = Coordinates.of(run.labels, run.swept, run.swept_labels)
@@ -236,12 +236,13 @@ def _relate_runs(states: list[RunState], entries: list[dict[str, Any]]) -> list[
     return related
 
 
-def read_rank_by(directory: Path) -> str | None:
-    """The quantity that decides a stored experiment, if it names one."""
+def read_criteria(directory: Path) -> tuple[str | None, str | None]:
+    """The quantity that decides a stored experiment, and the metric of its `selection`, if it names them."""
     try:
-        return _get_rank_by(read_json(directory / "resolved.json"))
+        listing = read_json(directory / "resolved.json")
     except (OSError, ValueError):
-        return None
+        return None, None
+    return _get_rank_by(listing), listing.get("selection", {}).get("metric")
 
 
 def _get_rank_by(listing: Mapping[str, Any]) -> str | None:

@@ -15,10 +15,11 @@ from rich.text import Text
 
 from gossipsim.execution.progress.titles import format_title
 from gossipsim.results import is_finite
-from gossipsim.results.cells import Run, clamp_rounding_error, read_local_nodes
+from gossipsim.results.cells import Cell, Run, clamp_rounding_error, read_local_nodes
 from gossipsim.results.lead import choose_metric, prefers_own_data
 from gossipsim.results.metrics import AVERAGED_MODEL, PERSONAL_SPREAD, RELATIVE, get_node_prefix, is_error
-from gossipsim.results.rank_by import list_deciding_names
+from gossipsim.results.rank_by import add_targets, list_deciding_names, name_without_test_data
+from gossipsim.results.selection import choose_default_metric
 from gossipsim.utils.containers import group_by
 
 STATUS_STYLES = {
@@ -127,11 +128,9 @@ def _render_runs(lines: Sequence[Line], varying: Collection[str], width: int) ->
 
 def _list_number_columns(lines: Sequence[Line], *, is_wide: bool) -> dict[str, list[str]]:
     columns = {"step": list(map(_format_steps, lines)), "loss": list(map(_format_loss, lines))}
+    columns["latest"] = [line.metric for line in lines]
     if is_wide:
-        columns["latest"] = [line.metric for line in lines]
         columns["node-steps/s"] = [format_speed(line.speed) for line in lines]
-    else:
-        columns["latest"] = [line.metric.removesuffix(" (nodes)") for line in lines]
     columns["ETA"] = list(map(_format_remaining, lines))
     return columns
 
@@ -188,20 +187,26 @@ class MetricScope:
 
     Attributes:
         prefers_own_data: Whether each node's own test data leads, as in the final table.
-        has_tuning_stage: Whether some runs only tune. The runs beside them then show no test metric either.
+        is_tuned: Whether some runs are candidates. The runs beside them then show the selecting score, too.
+        selection: The metric of `selection`, if it names one.
     """
 
     prefers_own_data: bool
-    has_tuning_stage: bool
+    is_tuned: bool
+    selection: str | None = None
+
+    def shows_selection(self, stage: str | None) -> bool:
+        return self.is_tuned and stage != "final"
 
 
-def choose_metric_scopes(runs: Sequence[Run]) -> dict[str, MetricScope]:
+def choose_metric_scopes(runs: Sequence[Run], selection: str | None = None) -> dict[str, MetricScope]:
     """The scope of each task, from the configurations of all runs."""
     scopes = {}
     for task, members in group_by(runs, lambda run: run.labels["task"]).items():
         scopes[task] = MetricScope(
             prefers_own_data=prefers_own_data([replace(run, status="complete") for run in members]),
-            has_tuning_stage=any(run.stage == "tuning" for run in members),
+            is_tuned=any(run.tuned or run.stage == "tuning" for run in members),
+            selection=selection,
         )
     return scopes
 
@@ -215,13 +220,17 @@ def format_main_metric(
 ) -> str:
     """The main metric of a record, e.g. `test_accuracy 0.94`. `spec` is the configuration of its run.
 
-    For a best value or a cost, `rank_by` gives the metric behind it. A run that only tunes does not show its test
-    metrics, since they must not guide the search.
+    For a best value or a cost, `rank_by` gives the metric behind it. A candidate shows the score that selects, and no
+    test metric, since that must not guide the search.
     """
     record = {name: value for name, value in metrics.items() if is_finite(value)}
-    hides_test_data = stage == "tuning"
+    hides_test_data = scope.shows_selection(stage) if scope else stage == "tuning"
+    if hides_test_data:
+        candidate = Run(Path(), key="", seed=0, labels={}, swept={}, spec=dict(spec or {}), history=[record])
+        for name in _list_selecting_metrics(candidate, rank_by, scope):
+            if score := _format_ranked_metric(candidate, name):
+                return score
     if scope is not None:
-        hides_test_data = scope.has_tuning_stage and stage != "final"
         if scope.prefers_own_data:  # this field of a record lets the nodes' own data lead
             record.setdefault(PERSONAL_SPREAD, 0.0)
         else:
@@ -247,20 +256,43 @@ def format_main_metric(
     return text
 
 
+def format_final_score(run: Run, rank_by: str | None, scope: MetricScope) -> str:
+    """The selecting score of a finished candidate. A best value or a cost needs its whole history."""
+    names = _list_selecting_metrics(run, rank_by, scope)
+    run = run.with_targets(add_targets({}, names))
+    for name in names:
+        if (value := run.value(name)) is not None:
+            return _format_score(run, name, value)
+        if score := _format_ranked_metric(run, name):  # it has missed the target
+            return score
+    return ""
+
+
+def _list_selecting_metrics(run: Run, rank_by: str | None, scope: MetricScope | None) -> list[str]:
+    """The first of these that the candidates record selects."""
+    default = choose_default_metric([Cell({}, {}, [replace(run, status="complete")])])
+    names = [scope.selection if scope else None, name_without_test_data(rank_by or ""), default]
+    return [name for name in names if name]
+
+
 def _format_ranked_metric(run: Run, rank_by: str | None) -> str:
     for metric in map(run.metric, list_deciding_names(rank_by)):
         name = metric.name if metric.source == "held" else metric.measured_field
         if name not in run.recorded:  # a single record does not have the initial value
             name = name.removeprefix(RELATIVE)
         if (value := run.value(name)) is not None:
-            text = f"{name} {clamp_rounding_error(value, name, [run]):.4g}"
-            default = choose_metric([run])
-            has_note = default.note and (default.metric == name or is_error(name))
-            is_pruned = "_pruned_" in name  # only the averaged model is pruned, and the name fills a narrow line
-            if not is_pruned and (has_note or run.metric(name).is_averaged([run])):
-                return f"{text} ({AVERAGED_MODEL})"
-            return text
+            return _format_score(run, name, value)
     return ""
+
+
+def _format_score(run: Run, name: str, value: float) -> str:
+    text = f"{name} {clamp_rounding_error(value, name, [run]):.4g}"
+    default = choose_metric([run])
+    has_note = default.note and (default.metric == name or is_error(name))
+    is_pruned = "_pruned_" in name  # only the averaged model is pruned, and the name fills a narrow line
+    if not is_pruned and (has_note or run.metric(name).is_averaged([run])):
+        return f"{text} ({AVERAGED_MODEL})"
+    return text
 
 
 def format_duration(seconds: float | None) -> str:

@@ -10,7 +10,7 @@ from pathlib import Path
 from gossipsim.config.names import format_cell_label, shorten_paths
 from gossipsim.config.runs import RunSpec
 from gossipsim.results.cells import Run
-from gossipsim.results.coordinates import UNSWEPT, Coordinates, Grid
+from gossipsim.results.coordinates import UNSWEPT, Coordinates, Grid, is_name
 from gossipsim.results.files import LABELS
 
 _SEPARATOR = " / "
@@ -78,26 +78,25 @@ def format_title(labels: Mapping[str, str], seed: int, varying: Collection[str],
 
     >>> labels = {"task": "digits", "model": "MLP", "optimizer": "SGD", "cell": "nodes=8, partition=IID"}
     >>> run = Coordinates.of(labels, {"network.nodes": 8, "partition": "IID"}, {})
-    >>> for width in (60, 25, 15):
+    >>> for width in (60, 25):
     ...     print(format_title(run, 0, {"optimizer", "cell", "partition", "seed"}, width))
     SGD / partition=IID / seed 0
     SGD / IID / seed 0
-    SGD / IID / 0
     """
     forms = list_title_forms(labels, seed, varying)
     return next((title for title in forms if len(title) <= width), forms[-1])
 
 
 def list_title_forms(labels: Mapping[str, str], seed: int, varying: Collection[str]) -> list[str]:
-    """The whole title of a run, then without the names of its settings, and also without the word "seed"."""
+    """The whole title of a run, and a short one in which names such as "ring" stand without their key."""
     _, distinct = split_labels(labels, varying)
     whole = {name: label for name, label in distinct.items() if label != UNSWEPT}
     if "seed" in varying or not whole:
         whole["seed"] = f"seed {seed}"
     _, variables = _divide_settings(labels, varying)
-    short = whole | {"cell": ", ".join(variables.values())} if variables else whole
-    shortest = short | {"seed": str(seed)} if "seed" in short else short
-    return [_SEPARATOR.join(parts.values()) for parts in (whole, short, shortest)]
+    settings = [label if is_name(label) else f"{key}={label}" for key, label in variables.items()]
+    short = whole | {"cell": ", ".join(settings)} if settings else whole
+    return [_SEPARATOR.join(parts.values()) for parts in (whole, short)]
 
 
 def _divide_settings(labels: Mapping[str, str], varying: Collection[str]) -> tuple[dict[str, str], dict[str, str]]:
