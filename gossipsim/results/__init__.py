@@ -38,6 +38,7 @@ The verdict on a sweep
     comparison          two experiments, cell by cell
 
 Caveats
+    feasible_sets       which runs have the same sets
     caveats             the caveats that every view shows
     differences         what else differs between two cells
     budgets             budgets that were not spent

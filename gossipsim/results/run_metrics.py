@@ -20,8 +20,7 @@ from typing import Any, Literal
 
 from gossipsim.config import NETWORK
 from gossipsim.config.models import AXIS_ALIASES
-from gossipsim.config.runs import strip_names, to_canonical_json
-from gossipsim.given import find_object_paths
+from gossipsim.results.feasible_sets import group_by_sets
 from gossipsim.results.metrics import (
     AT_BEST_VAL,
     COST_COUNTERS,
@@ -53,7 +52,6 @@ from gossipsim.results.recorded_run import (
 )
 from gossipsim.results.targets import parse_cost, read_accuracy_cost, read_metric, target_columns
 from gossipsim.spec.text import did_you_mean
-from gossipsim.utils.containers import group_by
 
 Source = Literal["last", "best", "best validation", "target", "network", "held"]
 Unit = Literal["bytes", "seconds", ""]
@@ -142,7 +140,7 @@ class Metric:
         measured = [run for run in runs if _read_last(run, field) is not None]
         if field == "distance" and not any("suboptimality" in run.recorded for run in measured):
             return True  # without an optimum, it is the user's own, such as the distance from a true signal
-        sets = list(group_by(measured, _identify_feasible_set).values())
+        sets = group_by_sets(measured)
         if field.removeprefix(RELATIVE) == "fw_gap":  # it grows with the set, even if the optimum stays
             return len(sets) <= 1
         return all(_share_optimum(sets[0], other) for other in sets[1:])
@@ -315,18 +313,6 @@ def _read_at_best_validation(run: RecordedRun, metric: str) -> float | None:
     choose = max if run.mode(watched) == "max" else min
     value = choose(records, key=lambda record: record[watched], default={}).get(metric)
     return value if is_number(value) else None
-
-
-def _identify_feasible_set(run: RecordedRun) -> str:
-    """A text that is equal for runs over the same set, as far as their specs show it."""
-    settings = []
-    for part in ("task", "optimizer"):
-        spec = run.spec.get(part, {})
-        params = spec.get("params", {})
-        settings += [params.get("constraint"), params.get("radius")]
-        if find_object_paths({"class": spec.get("class", "")}) and "constraint" not in params:
-            settings.append(spec["class"])  # an object of the user has its set inside
-    return to_canonical_json(strip_names(settings))
 
 
 def _share_optimum(first: Sequence[RecordedRun], second: Sequence[RecordedRun]) -> bool:

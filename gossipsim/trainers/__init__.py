@@ -49,6 +49,7 @@ Records
     monitoring_plan     which settings need the averaged model
     timing              timing.jsonl
     result_writer       parameters.npz and summary.json
+    set_record          the feasible sets in summary.json
     node_arrays         the arrays with an entry per node
 
 Checkpoints

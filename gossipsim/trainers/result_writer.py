@@ -18,6 +18,7 @@ from gossipsim.algorithm.unused import warn_unused_settings
 from gossipsim.mixing.disagreement import ROW_SUM_TOLERANCE
 from gossipsim.results import replace_atomically, write_json
 from gossipsim.results.convergence import Evidence, Verdict
+from gossipsim.results.feasible_sets import FEASIBLE_SETS
 from gossipsim.results.recorded_run import PARTIAL_METRICS
 from gossipsim.results.run_record import RunRecord
 from gossipsim.trainers.active_run import ActiveRun
@@ -33,6 +34,7 @@ from gossipsim.trainers.buffers import (
 )
 from gossipsim.trainers.node_arrays import StreamedArray, stream_by_name, stream_rows, write_npz
 from gossipsim.trainers.partial_metrics import describe_partial_fields, find_partial_fields
+from gossipsim.trainers.set_record import describe_sets
 from gossipsim.utils.trees import is_tree
 from gossipsim.world import release_freed_memory
 from gossipsim.world.pieces import Bytes, exhausting
@@ -226,6 +228,8 @@ class ResultWriter:
         description.update(run.evaluator.describe_models())
         if run.nodes.world.nodes > 1 and UNCOUNTED_MEAN in (run.loop.runner.list_used_operations() or ()):
             description["uncounted_means"] = True
+        if sets := describe_sets(run.nodes.oracles, run.evaluator.reported.model.parameters, components.run.task):
+            description[FEASIBLE_SETS] = sets
         if run.evaluator.start_moved:
             description["start_moved"] = run.evaluator.start_moved
         warnings = [*description["warnings"], *run.evaluator.warnings, *gathered_warnings, *self._warnings]
