@@ -24,7 +24,7 @@ from gossipsim.builder.link_notes import describe_monitoring, list_link_notes
 from gossipsim.builder.model_source import find_model_source
 from gossipsim.builder.optimum import explain_unused_optimum
 from gossipsim.builder.probe import build_trainer, depends_on_length, probe, probe_seed
-from gossipsim.builder.rank_by import check_rank_by, declare_target, request_metrics
+from gossipsim.builder.rank_by import check_rank_by, declare_target, request_metrics, warn_missing_gap
 from gossipsim.builder.run_objects import RunObjects
 from gossipsim.builder.schedules import check_rule_unit, describe_rule_starts
 from gossipsim.builder.shared_draws import list_shared_draws
@@ -235,7 +235,8 @@ def _check_run(plan: Plan, objects: RunObjects, facts: Facts) -> list[Issue]:
         errors.raise_if_any()
         about_targets = map(run.origins.locate, warn_targets("targets", plan.targets, run, facts))
         about_buffers = map(run.origins.locate, warn_buffer_averaging(plan, objects, facts))
-        return [*collect_warnings(objects, facts), *about_targets, *about_buffers]
+        about_gap = map(run.origins.locate, warn_missing_gap(plan.rank_by, facts))
+        return [*collect_warnings(objects, facts), *about_targets, *about_buffers, *about_gap]
 
 
 def _check_algorithm_of_cell(objects: RunObjects, facts: Facts) -> None:

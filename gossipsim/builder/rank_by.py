@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from gossipsim.builder.facts import Facts
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.builder.probe import probe
 from gossipsim.config import ConfigError, Issue, Plan, RunSpec
@@ -76,6 +77,22 @@ def check_rank_by(plan: Plan) -> None:
             return
         problems.append(problem)
     raise ConfigError([plan.runs[0].origins.locate(Issue.at("rank_by", problems[0]))])
+
+
+def warn_missing_gap(rank_by: str | None, facts: Facts) -> list[Issue]:
+    """A warning if `rank_by` needs the Frank-Wolfe gap, and a run will have none."""
+    if rank_by is None or resolve_metric(rank_by).measured_field.removeprefix(RELATIVE) != "fw_gap":
+        return []
+    optimizer = facts.optimizer
+    if optimizer.oracles.has_gap or "fw_gap" in facts.task.metric_modes:
+        return []
+    if optimizer.oracles.is_constrained:
+        cause = "its feasible set has no linear oracle lmo(g)"
+    elif optimizer.is_built_in or optimizer.oracles.belong_to_task:
+        cause = "it has no bounded feasible set; rank by train_loss to include it"
+    else:
+        cause = "it declares no feasible set; add a method constraints() that returns its (parameter, set) pairs"
+    return [Issue.at("rank_by", f"{optimizer.name} will have no fw_gap and will not be ranked, since {cause}")]
 
 
 def _find_problem(name: str, run: RunSpec) -> str | None:

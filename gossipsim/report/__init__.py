@@ -6,6 +6,7 @@ The headline
     opening            the question with which a report opens
     standings          the sentences about one condition
     across_conditions  the sentence about all conditions
+    coverage           its leader, and what it leaves out
     effects            the effect of each setting
     tuning             the protocol of the tuning
 

@@ -8,13 +8,15 @@ from typing import NamedTuple
 from gossipsim.results.batch_sizes import list_unequal_batch_sizes
 from gossipsim.results.budgets import find_budget_counter, leaves_budget_unspent, read_budget
 from gossipsim.results.cell_names import name_lines
-from gossipsim.results.cells import Cell, build_grid, divides_test_set, find_rank_by, get_metric, get_ranking_mode
+from gossipsim.results.cells import Cell, Run, build_grid, divides_test_set, find_rank_by, get_metric, get_ranking_mode
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.differences import list_disparities
+from gossipsim.results.feasible_sets import is_unconstrained
 from gossipsim.results.lead import choose_wide_cost
 from gossipsim.results.metrics import COST_COUNTERS, RELATIVE, format_label, is_error
 from gossipsim.results.negative_errors import CAUSES, ends_negative
 from gossipsim.results.races import choose_race, find_cost_race, get_task_and_model
+from gossipsim.results.recorded_run import is_partial
 from gossipsim.results.rivals import group_rivals
 from gossipsim.results.running_statistics import (
     can_average_buffers,
@@ -45,11 +47,12 @@ def list_caveats(
     """The sentences that every view of these cells has beside its verdict.
 
     Args:
-        metrics: The metrics and counters of the view.
+        metrics: The metrics and counters of the view. The first one ranks the cells.
         with_disparities: False if the view already lists the disparities of each pair of cells.
         stated: The costs and the reasons of doubts that a headline has stated.
     """
     caveats = [
+        *(explain_missing_metric(cells, metric) for metric in list(metrics)[:1]),
         _explain_unspent_budgets(cells),
         _explain_all_to_all(cells, metrics),
         _explain_statistics(cells, metrics),
@@ -69,6 +72,48 @@ def list_caveats_on_values(cells: Sequence[Cell], metrics: Collection[str]) -> l
     if any(divides_test_set(cells, metric) for metric in metrics):
         caveats.append("Own test data: the test set was divided by class, in each node's proportions.")
     return list(filter(None, caveats))
+
+
+def lacks_metric(cell: Cell, metric: str) -> bool:
+    """Whether missing records keep a complete cell out of a ranking. A missed target does not count."""
+    if not cell.complete or cell.is_biased():
+        return False
+    resolved = get_metric([cell], metric)
+    if all(map(resolved.is_unknown, cell.complete)):
+        return True
+    return resolved.source != "target" and cell.is_biased(metric)
+
+
+def explain_missing_metric(cells: Sequence[Cell], metric: str) -> str:
+    """Names the complete cells that lack the ranking metric, with the cause; "" if there are none."""
+    lacking = _name_affected(cells, lambda cell: lacks_metric(cell, metric))
+    if not lacking:
+        return ""
+    if len(lacking) == len(cells) and metric != cells[0].runs[0].rank_by:  # as in a figure of the logged steps
+        return ""
+    has_several_optimizers = build_grid(cells).count(["optimizer"]) > 1
+    parts = []
+    for cell, name in lacking:
+        runs = [run for run in cell.complete if run.value(metric) is None] or cell.complete
+        seeds = f" in {len(runs)} of {len(cell.complete)} seeds" if len(runs) < len(cell.complete) else ""
+        optimizer = cell.labels["optimizer"]  # usually the cause, even if a strategy identifies the cell
+        subject = f"{name}, {optimizer}" if has_several_optimizers and optimizer not in name else name
+        parts.append(f"{subject} {_explain_missing_value(runs[0], metric)}{seeds}")
+    label = format_label(get_metric(cells, metric).measured_field)
+    return f"Not ranked without the {label}: {_join_parts(sorted(parts), 'more')}."
+
+
+def _explain_missing_value(run: Run, metric: str) -> str:
+    field = run.metric(metric).measured_field.removeprefix(RELATIVE)
+    if is_partial(run, field):
+        return "recorded it for only a part of the run"
+    if field in run.recorded:
+        return "ended without a value"
+    if field == "fw_gap":
+        return "declares no feasible set" if is_unconstrained(run) else "has no feasible set with a linear oracle"
+    if field in ("suboptimality", "distance"):
+        return "has no known optimum"
+    return "did not record it"
 
 
 def _join_parts(parts: Sequence[str], rest: str) -> str:

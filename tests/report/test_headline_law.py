@@ -216,12 +216,35 @@ def check_marks(results, study, metric):
         assert starred == (set() if condition.doubted else winners)
 
 
+@pytest.mark.sampled(6)
+@pytest.mark.parametrize("seed", range(60))
+def test_cell_without_the_metric_is_named_and_changes_no_verdict(seed):
+    study, metric = draw_study(seed)
+    name = study[4].best.name[:-1] + "9"
+    study[4].entries.append(Entry(name, study[4].best.values))
+    results = build_results(study, metric)
+    runs = []
+    for run in results.runs:
+        history = run.history
+        if "9" in run.labels["cell"]:
+            history = [{key: value for key, value in record.items() if "test" not in key} for record in history]
+        runs.append(replace(run, history=history))
+    results = replace(results, runs=runs)
+    headline = read_headline(results)
+    (caveat,) = (text for text in headline.caveats if text.startswith("Not ranked"))
+    assert re.findall(NAME, caveat) == [name]
+    assert "did not record it" in caveat
+    assert caveat in results.to_markdown()
+    check_line(dict(headline.conditions).get("nodes=4", headline.finding), study[4])
+
+
 @pytest.mark.sampled(12)
 @pytest.mark.parametrize("seed", range(200))
 def test_headline_and_marks_state_the_expected_comparison(seed):
     study, metric = draw_study(seed)
     results = build_results(study, metric)
     check_marks(results, study, metric)
+    assert "Not ranked" not in str(read_headline(results).caveats)
     headline = read_headline(results)
     if len(study) == 1:
         check_line(headline.finding, study[4])

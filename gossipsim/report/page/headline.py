@@ -5,13 +5,15 @@ from dataclasses import dataclass, replace
 
 from gossipsim.report import metrics as report_metrics
 from gossipsim.report.across_conditions import WINNER_CHANGES, describe_standings
+from gossipsim.report.coverage import list_absences
 from gossipsim.report.effects import Effect, measure_effects
 from gossipsim.report.facets import Setting
-from gossipsim.report.labels import join_labels, split_shared_labels
+from gossipsim.report.labels import join_labels, join_names, split_shared_labels
 from gossipsim.report.opening import Opening, choose_opening
 from gossipsim.report.provenance import format_count
 from gossipsim.report.standings import Standing, describe_reaching, list_standings
 from gossipsim.results import Cell, Results
+from gossipsim.results.caveats import explain_missing_metric, lacks_metric
 from gossipsim.results.cells import (
     build_grid,
     clamp_rounding_error,
@@ -48,6 +50,7 @@ class Headline:
         details: The values behind that sentence.
         conditions: The finding under each condition, by its name, in the order of the tables.
         caveats: What else may explain these findings.
+        absences: The caveats on what the headline does not cover, unless the table has them, too.
         effects: The test of each setting, by its name. These stand further down.
         tested: The label of their metric.
     """
@@ -64,6 +67,7 @@ class Headline:
     details: Sequence[str] = ()
     conditions: Sequence[tuple[str, str]] = ()
     caveats: Sequence[str] = ()
+    absences: Sequence[str] = ()
     effects: Sequence[tuple[str, str]] = ()
     tested: str = ""
 
@@ -86,28 +90,38 @@ def build_headline(cells: Sequence[Cell], settings: Mapping[str, Setting], lead:
     )
     contest = Contest(opening.cells, opening.metric)
     stated = []
+    standings = []
     if len(cells) > 1 or opening.figure is not None:
         standings = list_standings(opening, contest)
         headline = _add_standings(headline, opening, standings, lead)
         stated = [name for standing in _select_listed(standings) for name in standing.list_stated()]
     caveats = [*_list_omissions(cells, lead, opening), *contest.list_caveats([*lead.metrics, opening.over], stated)]
-    return _add_missed_target(replace(headline, caveats=caveats), cells, lead, opening)
+    absences = list_absences(cells, opening, standings)
+    caveats = [*absences, *caveats]
+    if opening.metric != lead.metrics[0] and (missing := explain_missing_metric(opening.cells, opening.metric)):
+        absences.append(missing)
+    return _add_missed_target(replace(headline, caveats=caveats, absences=absences), cells, lead, opening)
 
 
 def list_headlines(results: Results) -> list[str]:
     """The headline of each task and model that has a result, as plain text."""
     sections = group_by(results.winners.cells, get_task_and_model)
     texts = []
+    absent = []
     for labels, cells in sections.items():
         lead = choose_lead(cells, figures=results.figures)
         opening = choose_opening(cells, lead, results.figures)
         headline = build_headline(cells, {}, lead, opening)
         if headline.best is None:
+            absent.append(join_labels(labels))
             continue
         text = " ".join([headline.finding or _format_best(headline), *headline.details[:1]])
         texts.append(f"{join_labels(labels)}: {text}" if len(sections) > 1 else text)
         if WINNER_CHANGES in headline.finding:  # only the lines have its sizes and doubts
             texts += [f"  {condition}: {line}" for condition, line in headline.conditions]
+        texts += [f"  {caveat}" for caveat in headline.absences]
+    if texts and absent:
+        texts.append(f"The headlines leave out {join_names(absent)}: no result to rank.")
     return texts
 
 
@@ -128,7 +142,8 @@ def _list_omissions(cells: Sequence[Cell], lead: Lead, opening: Opening) -> list
     if unfinished := sum(len(cell.runs) - len(cell.complete) for cell in opening.cells if not cell.is_biased()):
         parts.append(format_count(unfinished, "unfinished run"))
     metric = lead.rank_by or opening.metric
-    if unknown := sum(len(cell.complete) - len(list_known_runs(cell, metric)) for cell in opening.cells):
+    unnamed = [cell for cell in opening.cells if not lacks_metric(cell, opening.metric)]
+    if unknown := sum(len(cell.complete) - len(list_known_runs(cell, metric)) for cell in unnamed):
         parts.append(f"{format_count(unknown, 'run')} without the records for {format_label(metric)}")
     if len(opening.cells) < len(cells):
         parts.append(f"{format_count(len(cells) - len(opening.cells), 'cell')} that the first figure does not show")

@@ -1,0 +1,98 @@
+"""Gaps are ranked if the recorded sets are equal, whatever the optimizers call their arguments."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+import gossipsim as gs
+from gossipsim.nodes.oracles import Oracles
+from gossipsim.optim.constraints import L1, L2, Box, KSparsePolytope, Linf, SpectralBall
+from gossipsim.results.run_metrics import resolve_metric
+from gossipsim.trainers.set_record import describe_sets
+from tests.helpers import config, spec
+from tests.results.in_memory import make_run
+
+GAP = resolve_metric("fw_gap")
+
+
+class CountingCube:
+    def __init__(self, tau, calls=0):
+        self.tau = tau
+        self.calls = calls
+
+    def lmo(self, g):
+        self.calls += 1
+        return -self.tau * g.sign()
+
+
+class Undeclared(torch.optim.Optimizer):
+    def __init__(self, params, tau):
+        super().__init__(params, {})
+        self.ball = L1(tau)
+
+    @torch.no_grad()
+    def step(self):
+        for p in self.param_groups[0]["params"]:
+            p.lerp_(self.ball.lmo(p.grad), 0.05)
+
+
+class Declared(Undeclared):
+    def constraints(self):
+        return [(p, self.ball) for p in self.param_groups[0]["params"]]
+
+
+def record_run(feasible_set, **fields):
+    model = torch.nn.Linear(2, 3, bias=False)
+    oracles = Oracles(SimpleNamespace(constraint=feasible_set), model, None)
+    record = describe_sets(oracles, [model.weight], {})
+    return make_run({"fw_gap": 1.0}, summary={"feasible_sets": record}, **fields)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "are_equal"),
+    [
+        (L1(5), L1(5.0), True),
+        (L1(5), L1(5.00001), False),
+        (L1(5), L2(5), False),
+        (L2("auto*2"), L2(2), True),  # the initial norm is sqrt(6 / (3 * 2))
+        (Box(0, np.ones((3, 2))), Box(0.0, [[1, 1]] * 3), True),
+        (KSparsePolytope(1, k=1), KSparsePolytope(1, k=2), False),
+        (SpectralBall(1), SpectralBall(1, method="exact_fast"), True),
+        (CountingCube(2), CountingCube(2.0, calls=7), True),
+        (CountingCube(2), CountingCube(0.01), False),
+        (CountingCube(2), Linf(2), True),
+        (CountingCube(2), L1(2), False),
+    ],
+)
+def test_sets_are_identified_by_content(first, second, are_equal):
+    assert GAP.is_comparable([record_run(first), record_run(second, optimizer="other")]) == are_equal
+
+
+def test_specs_decide_if_a_complete_run_has_no_record():
+    runs = [record_run(L1(1)), record_run(L1(2), optimizer="other")]
+    earlier = make_run({"fw_gap": 1.0}, seed=1)
+    assert GAP.is_comparable([*runs, earlier])
+    assert not GAP.is_comparable([*runs, replace(earlier, status="interrupted")])
+
+
+def test_each_seed_may_have_its_own_set():
+    runs = [record_run(L1(1 + seed), seed=seed, optimizer=name) for name in "ab" for seed in (0, 1)]
+    assert GAP.is_comparable(runs)
+    assert not GAP.is_comparable([runs[0], runs[3]])
+    assert not GAP.is_comparable([*runs, record_run(L1(2), optimizer="c")])
+
+
+@pytest.mark.slow
+def test_own_optimizer_is_ranked_or_named(tmp_path):
+    study = config(optimizer=spec("FrankWolfe", constraint=spec("L1", radius=5)), rank_by="fw_gap")
+    for name, tau in [("Declared", 5.0), ("Undeclared", 5), ("Declared", 0.01)]:
+        study["tasks"][0]["optimizers"].append(spec(f"{__name__}.{name}", tau=tau))
+    with pytest.warns(gs.ExperimentWarning, match=r"Undeclared will have no fw_gap.*constraints\(\)"):
+        results = gs.run(study | {"workflow": str(tmp_path)})
+    assert not GAP.is_comparable(results.runs[1:])
+    table = replace(results, runs=results.runs[:3]).to_markdown(metrics=["fw_gap"])
+    assert "**" in table
+    assert "Undeclared(tau=5) declares no feasible set" in table
