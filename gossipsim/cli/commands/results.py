@@ -264,6 +264,40 @@ def export(
             typer.echo(make_printable(f"chosen {reason}"))
             written = selected.export(folder, node, merged=merged, best=best)
             typer.echo(f"{'adapter' if (written / 'adapter_config.json').exists() else 'model'}: {written}")
+            if note := _describe_other_leader(results, selected, directory):
+                typer.echo(make_printable(note))
+
+
+def _describe_other_leader(results: Results, exported: Run, directory: Path) -> str:
+    """A line if the headline leads with another cell, with the arguments that export it; otherwise ""."""
+    from gossipsim.report.coverage import find_other_leader
+    from gossipsim.results.cell_names import name_lines
+
+    leader = find_other_leader(results, exported)
+    if leader is None:
+        return ""
+    # A winner of tuning has the name of its method, but --run reads the stored labels.
+    run = next(run for run in results.runs if run.directory == leader.complete[0].directory)
+    cells = results.cells
+    names = name_lines([cell.coordinates for cell in cells])
+    name = next(name for name, cell in zip(names, cells, strict=True) if cell.labels == run.labels)
+    selector = _find_selector(results, run)
+    if selector is None:
+        arguments = ["gossipsim", "export", str(run.directory), "FOLDER"]
+    elif (directory / "run.json").is_file():
+        arguments = ["gossipsim", "export", str(results.directory), "FOLDER", "--run", selector]
+    else:
+        arguments = ["--run", selector]
+    return f"the headline leads with another cell, {name}; to export it, use {shlex.join(arguments)}"
+
+
+def _find_selector(results: Results, run: Run) -> str | None:
+    """The words for --run that match only the cell of a run; None if another cell has all its words."""
+    descriptions = list(map(_describe_run, results.runs))
+    own = {_describe_run(other) for other in results.runs if other.labels == run.labels}
+    varying = [label for key, label in run.labels.items() if any(other.labels[key] != label for other in results.runs)]
+    selector = " ".join(varying)
+    return selector if _match_descriptions(selector, descriptions) <= own else None
 
 
 def compare(
