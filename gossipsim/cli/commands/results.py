@@ -446,6 +446,8 @@ def _print_pairs(console: Console, compared: ExperimentComparison, names: list[s
     heads = ("cell", "A", "B", "B - A", "95% interval", "p", "p (Holm)", "identical", "")
     columns = [names, *zip(*rows, strict=True)]
     print_table(console, [Column(head, texts, head == "cell") for head, texts in zip(heads, columns, strict=True)])
+    if any(pair.change and pair.change.factor for pair in compared.pairs):
+        print_plain(console, "×: B over A, in geometric means")
 
 
 def _print_cell_differences(console: Console, pairs: Sequence[CellPair], names: list[str], metric: str) -> None:
