@@ -56,7 +56,7 @@ from gossipsim.world import Failure
 HEARTBEAT = 30.0
 """Seconds between lines about the same run, if there are no bars."""
 
-_TYPICAL_NUMBERS = "test accuracy 0.9512 (nodes) 10.0 s"
+_TYPICAL_NUMBERS = "test accuracy 0.9512 (averaged model)"
 
 _CLASS_PATH = re.compile(r"""(?<![\w./"'`])(?:gossipsim|torch)\.(?!given\.)(?:[a-z_]+\.)+([A-Z]\w*)(?![\w(])""")
 """A built-in class in a sentence. In quotes or with arguments, it is code to be copied."""
