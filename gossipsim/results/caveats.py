@@ -49,7 +49,7 @@ def list_caveats(
     Args:
         metrics: The metrics and counters of the view. The first one ranks the cells.
         with_disparities: False if the view already lists the disparities of each pair of cells.
-        stated: The costs and the reasons of doubts that a headline has stated.
+        stated: The costs and the reasons of doubts that a headline has stated; "grid edges" if a warning does.
     """
     caveats = [
         *(explain_missing_metric(cells, metric) for metric in list(metrics)[:1]),
@@ -58,7 +58,8 @@ def list_caveats(
         _explain_statistics(cells, metrics),
         _explain_batch_sizes(cells, metrics),
     ]
-    caveats.append(_explain_edges(cells))
+    if "grid edges" not in stated:
+        caveats.append(_explain_edges(cells))
     if "sparse evaluations" not in stated:
         caveats.append(_explain_sparse_evaluations(cells, metrics))
     if with_disparities:
