@@ -115,6 +115,7 @@ def train(
     keep_best: Sweepable[bool | None] = None,
     keep_nodes: Sweepable[bool] | None = None,
     monitor: Sweepable[Literal["full", "light"]] | None = None,
+    threads: Sweepable[int | None] = None,
     **options: Unpack[SharedOptions],
 ) -> Results:
     """Trains a model on several nodes and returns the results.
@@ -162,6 +163,7 @@ def train(
         augment: Data augmentation: a function (batch, generator) -> batch, or a list that is applied in order.
         label_smoothing: Weight of the uniform distribution in the targets of cross-entropy.
         ema: Per-step decay of an exponential moving average of the parameters, which is also evaluated.
+        threads: PyTorch's threads in each process, for training and evaluation. It changes the last bits. None: one.
 
     Nodes:
         nodes: Number of nodes. None: inferred from per-node data, the graph or the files of a path with `{node}`,

@@ -18,6 +18,7 @@ from gossipsim.data.problem import Problem
 from gossipsim.engines.node import RANDOM_TRANSFORMS_REASON, NodeConfig
 from gossipsim.tasks.classification import SoftCrossEntropy
 from gossipsim.trainers import SupervisedTrainer
+from gossipsim.trainers.options import get_threads
 from gossipsim.utils.spelling import spell_setting
 
 
@@ -53,6 +54,7 @@ def build_node_config(objects: RunObjects, facts: Facts) -> NodeConfig:
         names_step_size="step_size" in run.optimizer["params"],
         fork_problem=run.fork_problem,
         drops_messages=LOSSY_LINKS in facts.settings,
+        threads=get_threads(objects.trainer) or 1,
     )
 
 

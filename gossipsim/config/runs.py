@@ -58,6 +58,7 @@ class RunSpec:
     seed_formulas: dict[Path, str] = field(default_factory=dict)  # the specs have their values for this seed
     fork_problem: str | None = None  # from the checks: why forked processes cannot read the experiment's data
     hosting: Any = None  # from the checks under torchrun: the `Hosting` with which the ranks have loaded the task
+    threads: int = 1  # from the checks: PyTorch's threads in each process, which a subclass of the trainer may set
 
     def __post_init__(self) -> None:
         """Gives each part with a formula such as "seed": "=seed" its number. A topology evaluates its own."""
@@ -87,6 +88,11 @@ class RunSpec:
         """E.g. `digits / CNN / SGD(lr=0.1) / topology=ring / seed 0`, without labels that are "default"."""
         labels = [self.labels[name] for name in ("task", "model", "optimizer", "cell")]
         return " / ".join([*(label for label in labels if label != "default"), f"seed {self.seed}"])
+
+    @property
+    def has_threads_across_nodes(self) -> bool:
+        """Whether several threads divide the rows of a process, so that the last bits can depend on the layout."""
+        return self.threads > 1 and self.network["nodes"] > 1
 
     @property
     def communication(self) -> str:

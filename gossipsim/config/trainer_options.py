@@ -118,6 +118,7 @@ class TrainerOptions:
             `eval_every` then counts steps, and defaults to about 20 evaluations at ends of rounds.
         last_eval_samples: Like `eval_samples`, for the last evaluation. It also bounds the nodes' own test data, in all
             evaluations. null uses all samples.
+        threads: PyTorch's threads in each process, for training and evaluation. It changes the last bits. null: one.
     """
 
     # Programs may give options by position, so a new one goes to the end.
@@ -156,10 +157,12 @@ class TrainerOptions:
     personal: Training[list[str] | str | None] = None
     budget: Training[dict[str, float] | None] = None
     last_eval_samples: Recording[PositiveInt | None] = None
+    threads: Speed[PositiveInt | None] = None
 
 
 _OPTIONS = fields(TrainerOptions)
 del TrainerOptions.__dataclass_fields__  # a trainer of the user may be a dataclass, and must not inherit these fields
+del TrainerOptions.threads  # it would become the default of such a trainer's own `threads`
 
 
 def read_cost_budget(trainer: Mapping[str, Any]) -> dict[str, float]:
@@ -178,6 +181,6 @@ def list_options(*roles: Role) -> list[str]:
     """The names of the options with these roles, or of all.
 
     >>> list_options("speed")
-    ['device', 'engine', 'checkpoint_every', 'eval_batch_size']
+    ['device', 'engine', 'checkpoint_every', 'eval_batch_size', 'threads']
     """
     return [option.name for option in _OPTIONS if not roles or get_args(option.type)[-1] in roles]

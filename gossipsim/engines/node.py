@@ -123,6 +123,7 @@ class NodeConfig:
         names_step_size: Whether the optimizer was given a `step_size`.
         fork_problem: Why forked workers cannot read the data; None if they can.
         drops_messages: Whether the links lose messages.
+        threads: PyTorch's threads in each process.
     """
 
     model: Callable[[], nn.Module]
@@ -151,6 +152,7 @@ class NodeConfig:
     names_step_size: bool = False
     fork_problem: str | None = None
     drops_messages: bool = False
+    threads: int = 1
 
     @property
     def has_loaders(self) -> bool:

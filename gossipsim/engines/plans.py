@@ -289,6 +289,8 @@ def _plan_stacked_after_trial(request: Request) -> Plan | Refusal:
     context = request.context
     if context is None or len(context.ids) < MIN_STACKED_NODES:
         return Refusal(TOO_FEW_NODES)
+    if request.recipe.threads > 1 and not request.on_gpu:  # they divide all nodes differently from the trial's few
+        return Refusal("with several threads, stacking can change the last bits")
     if 2 * context.X[:1].nbytes > get_block_bytes(context.X.device):
         return Refusal("stacking does not speed up models of this size")  # a trial would double the memory
     if refusal := request.profile.find_stacking_refusal(requested=False) or _check_gpu_memory(context):

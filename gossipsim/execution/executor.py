@@ -21,10 +21,12 @@ from gossipsim.objects.groups import reset_objects
 from gossipsim.results import RESULT_STATES, CannotWrite
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.checkpoints import keeps_nodes
+from gossipsim.trainers.options import get_threads
 from gossipsim.utils.launchers import is_under_torchrun
 from gossipsim.world import Failure, Transport, blocks, deterministic_mode
 from gossipsim.world.gpus import forget_successful_fork
 from gossipsim.world.launcher import Emit
+from gossipsim.world.processes import use_threads
 
 
 class Observer(Protocol):
@@ -86,6 +88,7 @@ def _fit(run: RunSpec, directory: Path, transport: Transport, emit: Emit) -> str
         parts: Any = Parts(run)  # the user's trainer gets the components under their released names
         with (
             deterministic_mode(transport.device),
+            use_threads(get_threads(parts.trainer)),
             inject_faults(run.faults, parts.strategy, directory, emit) as parts.strategy,
         ):
             return cast(str, parts.trainer.fit(parts, transport, directory, emit))

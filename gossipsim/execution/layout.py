@@ -55,15 +55,16 @@ class Demand(NamedTuple):
     work: float
     row_bytes: int
     rank_bytes: int
+    threads: int = 1
 
     def count_ranks(self, jobs: int, cores: int) -> int:
-        return min(self.nodes, cores // jobs)
+        return max(1, min(self.nodes, cores // (jobs * self.threads)))
 
 
 class Layout(NamedTuple):
     """The number of concurrent runs, and a line that says so; None if there was nothing to choose.
 
-    `cores` limits the processes of all runs together, if memory does not allow one per core.
+    `cores` limits the threads of all runs together, if memory does not allow one per core.
     """
 
     jobs: int | str
@@ -104,15 +105,17 @@ def choose_layout(runs: Sequence[RunSpec], options: Options) -> Layout:
 
 
 def _list_choices(runs: Sequence[RunSpec], options: Options, cores: int) -> list[tuple[int, int]]:
-    """The pairs of concurrent runs and processes in total that the options allow."""
+    """The pairs of concurrent runs and cores in total that the options allow."""
     nodes = max((run.network["nodes"] for run in runs), default=1)
+    threads = max((run.threads for run in runs), default=1)
+    processes = cores // threads
     if options.jobs == "auto":
         ranks = {"auto": 1, "nodes": nodes}.get(str(options.processes)) or int(options.processes)
-        return [(jobs, jobs * ranks) for jobs in range(1, min(len(runs), cores // ranks) + 1)]
+        return [(jobs, jobs * ranks * threads) for jobs in range(1, min(len(runs), processes // ranks) + 1)]
     if options.processes != "auto" or not runs:
         return []
-    counts = range(1, min(len(runs), cores) + 1) if options.chooses_layout else [int(options.jobs)]
-    return [(jobs, jobs * ranks) for jobs in counts for ranks in range(1, min(nodes, cores // jobs) + 1)]
+    counts = range(1, min(len(runs), processes) + 1) if options.chooses_layout else [int(options.jobs)]
+    return [(jobs, jobs * ranks * threads) for jobs in counts for ranks in range(1, min(nodes, processes // jobs) + 1)]
 
 
 def _describe(choice: str) -> str:
@@ -129,7 +132,7 @@ def _measure_demand(runs: Sequence[RunSpec]) -> Demand | str:
         return "the runs use GPUs"
     if runs[0].faults:
         return "faults refer to the ranks"
-    if config.engine == "stacked" or facts.task.has_own_generator:
+    if config.engine == "stacked" or facts.task.has_own_generator or runs[0].has_threads_across_nodes:
         return "the results can depend on the number of processes"
     nodes = objects.algorithm.nodes
     model_bytes = sum(p.nbytes for p in objects.models.build_first_model(runs[0].seed).parameters())
@@ -138,7 +141,7 @@ def _measure_demand(runs: Sequence[RunSpec]) -> Demand | str:
     row_bytes = ROW_COPIES * nodes * facts.optimizer.parameters * facts.optimizer.itemsize
     (step_bytes,) = call_isolated([partial(_measure_step_bytes, objects, facts)])
     rank_bytes = PROCESS_BYTES + (step_bytes or 0)  # if the step fails, the run will say why
-    return Demand(len(runs), nodes, work, row_bytes, rank_bytes)
+    return Demand(len(runs), nodes, work, row_bytes, rank_bytes, runs[0].threads)
 
 
 def _measure_step_bytes(objects: RunObjects, facts: Facts) -> int:

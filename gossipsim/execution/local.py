@@ -66,7 +66,7 @@ class LocalExecutor:
         in_process: Whether runs with one rank are executed in this process if `jobs` is 1, so that `breakpoint()`
             works. If this process cannot fork, it executes all runs itself. Otherwise, GPU runs are always forked.
         raises: Whether the first failed run raises its exception, once it is recorded. Runs in progress are then ended.
-        cores: Number of cores available to "auto". None: all cores that this process may use.
+        cores: Number of cores available to "auto", one per thread. None: all cores that this process may use.
         post_mortem: The debugger for runs that fail in this process.
     """
 
@@ -97,7 +97,7 @@ class LocalExecutor:
             return int(self.processes)
         if self.jobs == "auto":
             return 1
-        return max(1, min(nodes, self._count_processors(run) // int(self.jobs)))
+        return max(1, min(nodes, self._count_processors(run) // (int(self.jobs) * count_rank_processors(run))))
 
     def device_problems(self, runs: list[RunSpec]) -> list[Issue]:
         """Errors about missing GPUs, and about environment variables that set the transport."""
@@ -120,7 +120,7 @@ class LocalExecutor:
     def runs_in_process(self, run: RunSpec) -> bool:
         """Whether a run is executed in this process."""
         is_alone = self.in_process and self.jobs == 1 and self._count_forked(run) == 1
-        return (is_alone and not is_gpu(_choose_device(run))) or not self._can_fork(run)
+        return (is_alone and not uses_gpu(run)) or not self._can_fork(run)
 
     def together(self, entries: list[RunEntry]) -> list[RunEntry]:
         """Groups the runs that can share ranks, and within each group, the runs with the same data."""
@@ -175,8 +175,8 @@ class LocalExecutor:
     def _has_capacity(self, pool: _RankPool, run: RunSpec) -> bool:
         if self.jobs != "auto":
             return len(pool.active) < int(self.jobs)
-        busy_ranks = sum(group.ranks.size for group in pool.active)
-        return not pool.active or busy_ranks + self.count(run) <= self._count_processors(run)
+        busy = sum(group.ranks.size * count_rank_processors(group.entry.run) for group in pool.active)
+        return not pool.active or busy + self.count(run) * count_rank_processors(run) <= self._count_processors(run)
 
     def _count_processors(self, run: RunSpec) -> int:
         """Number of cores or GPUs available for the ranks of a run."""
@@ -197,6 +197,15 @@ def find_fork_problem(run: RunSpec) -> str | None:
 
 def _choose_device(run: RunSpec) -> str:
     return resolve_device(str(run.trainer["params"].get("device", "cpu")))
+
+
+def uses_gpu(run: RunSpec) -> bool:
+    return is_gpu(_choose_device(run))
+
+
+def count_rank_processors(run: RunSpec) -> int:
+    """The processors that each rank of a run occupies: a GPU, or a core per thread."""
+    return 1 if uses_gpu(run) else run.threads
 
 
 def count_required_gpus(run: RunSpec, processes: int | str) -> int:

@@ -53,6 +53,7 @@ from gossipsim.spec.locate import locate_or_none
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.active_run import ActiveRun
 from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder
+from gossipsim.trainers.options import get_threads
 from gossipsim.trainers.part_states import find_doubts
 from gossipsim.trainers.recorder import Recorder
 from gossipsim.utils.cache_folder import get_cache_folder
@@ -302,7 +303,9 @@ def _can_replay(run: RunSpec) -> bool:
 
 
 def _expects_same_bits(run: RunSpec, stored: StoredRun) -> bool:
-    """The last bits depend on the machine, and with one engine on the number of processes."""
+    """The last bits depend on the machine, and with one engine or several threads on the number of processes."""
+    if run.has_threads_across_nodes:
+        return False
     return stored.platform == digest_platform() and run.trainer["params"].get("engine") != "stacked"
 
 
@@ -423,5 +426,7 @@ def _build_without_callbacks(run: RunSpec, recorder: Recorder) -> ActiveRun:
     components = build_components(run)
     trainer = copy.copy(components.trainer)
     trainer.callbacks = []
+    if threads := get_threads(trainer):
+        torch.set_num_threads(threads)  # until the caller leaves `single_thread_mode`
     world = World(components.algorithm.nodes, SingleProcessTransport("cpu"))
     return ActiveRun(trainer, components, world, recorder, lambda message: None)

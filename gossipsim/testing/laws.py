@@ -34,11 +34,13 @@ from gossipsim.testing.operations import count_last_clients, explain_layout, fin
 from gossipsim.testing.reference_loop import decentralized_loop, plain_loop
 from gossipsim.testing.rounds import states, trajectory
 from gossipsim.trainers import SupervisedTrainer
+from gossipsim.trainers.options import get_threads
 from gossipsim.utils.streams import generator
 from gossipsim.world import Failure, Ranks, SingleProcessTransport, Transport, World, single_thread_mode, wait_for_ranks
 from gossipsim.world.failure import ResumeRefuted
 from gossipsim.world.gpus import system_allows_forks
 from gossipsim.world.launcher import Emit
+from gossipsim.world.processes import use_threads
 
 
 @preserve_process()
@@ -69,7 +71,9 @@ def degenerate(config: Config, steps: int = 12) -> None:
     with tempfile.TemporaryDirectory(prefix="gossipsim-law-") as folder:
         actual = execute_first_run(config, 1, Path(folder), overrides).parameters()[0]
     with single_thread_mode():
-        expected = plain_loop(parts_of(config, overrides), steps)
+        parts = parts_of(config, overrides)
+        with use_threads(get_threads(parts.trainer)):
+            expected = plain_loop(parts, steps)
     difference = float(np.abs(actual - expected).max())
     remedy = 'if that is intended, set the claim "single_node_update" or "outer"'
     assert_law(
@@ -446,6 +450,7 @@ def _find_loop_obstacle(parts: Parts) -> str | None:
     obstacles = {
         "another trainer": not isinstance(trainer, SupervisedTrainer) or config.device != "cpu",
         f"more than {MAX_LOOP_NODES} nodes": parts.count > MAX_LOOP_NODES,
+        "several threads": (get_threads(trainer) or 1) > 1,
         "simulated links or attacks": parts.links is not None or parts.byzantine is not None,
         "average_buffers": parts.objects.algorithm.averages_buffers,
         "a task with a set or a regularizer": parts.oracles.belong_to_task,

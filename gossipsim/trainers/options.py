@@ -26,8 +26,9 @@ from gossipsim.trainers.record_schedule import (
     resolve_log_frequencies,
 )
 from gossipsim.world import check_device, resolve_device
+from gossipsim.world.forks import expect_threads
 
-_CONSUMED_OPTIONS = ("budget", "log", "log_every", "monitor", "optimizer_state")
+_CONSUMED_OPTIONS = ("budget", "log", "log_every", "monitor", "optimizer_state", "threads")
 """Options that do not become attributes. A subclass may use their names for methods, properties or fields."""
 
 
@@ -42,6 +43,7 @@ class CheckedOptions(TrainerOptions):
     eval_every: int | None
     keep_best: bool
     budget_option: Budget | None = None  # set only if given, since attributes are in the keys of subclasses' runs
+    threads_option: int | None = None  # likewise
 
     if not TYPE_CHECKING:  # type checkers keep the signature of the options
 
@@ -63,6 +65,9 @@ class CheckedOptions(TrainerOptions):
             self.augment = None
         if given["privacy"] is not None:
             self.privacy = Privacy.of(given["privacy"], self.until)
+        if given["threads"] is not None:
+            self.threads_option = given["threads"]
+            expect_threads(given["threads"])
         if given["keep_best"] is None:
             self.keep_best = self.patience is not None
         has_epochs = self.epochs is not None
@@ -96,6 +101,8 @@ class CheckedOptions(TrainerOptions):
             raise ValueError(f"initial must be the path of a file or a torch.nn.Module, got a {kind}")
         if self.tol is not None and (self.merge or self.privacy is not None):
             raise ValueError("tol cannot be combined with merge or privacy; remove one of them")
+        if given["threads"] == math.inf:
+            raise ValueError("threads: expected an integer >= 1, got inf")
         check_device(self.device)
         if self.checkpoint_every is not None:
             CheckpointFrequency.of(self.checkpoint_every)  # raises for an invalid interval
@@ -152,3 +159,8 @@ class CheckedOptions(TrainerOptions):
     def list_evaluation_fields(self) -> frozenset[str]:
         """The fields of steps.jsonl that are written only at steps with an evaluation."""
         return frozenset(self.frequencies.keys() - SCALAR_FIELDS - {*self.requested} if self.is_light else ())
+
+
+def get_threads(trainer: object) -> int | None:
+    """The option `threads` of any trainer, if it is given. A user's own parameter of that name does not count."""
+    return trainer.threads_option if isinstance(trainer, CheckedOptions) else None

@@ -37,6 +37,7 @@ from gossipsim.trainers.recorder import FLUSH_SECONDS, Recorder
 from gossipsim.trainers.result_writer import ResultWriter
 from gossipsim.world import Transport, World, release_freed_memory
 from gossipsim.world.launcher import Emit
+from gossipsim.world.processes import use_threads
 
 LARGE_ROWS_BYTES = 64 << 20
 """Rows of at least this many bytes fragment the heap, so the memory is returned when the run ends."""
@@ -71,7 +72,7 @@ class SupervisedTrainer(CheckedOptions):
         folder = CheckpointFolder(directory, components.run.key)
         light = self.is_light and world.size > 1
         checkpoints = Checkpointing(folder, self.checkpoint_every, emit, light=light, keeps_last=self.keep_nodes)
-        with closing(recorder), world.receive_ahead():
+        with use_threads(self.threads_option), closing(recorder), world.receive_ahead():
             run = ActiveRun(self, components, world, recorder, emit)
             try:
                 with run.nodes.reader.use_workers():

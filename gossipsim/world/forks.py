@@ -1,26 +1,34 @@
 """The one place where gossipsim forks. Every child is made safe before it runs any other code.
 
 A fork has none of its parent's threads. If the parent has used OpenMP, as torch does for any large tensor, the child's
-first parallel operation would wait for these threads forever. A fork also shares the offsets of open files.
+first parallel operation would wait for these threads forever. So the parent ends them first, and OpenMP starts new
+ones when either process needs them. A fork also shares the offsets of open files.
 """
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
-import multiprocessing
 import os
 import stat
 from collections.abc import Callable
 from contextlib import suppress
+from multiprocessing.context import ForkProcess
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 import torch
 from threadpoolctl import threadpool_limits
 
+_OMP_PAUSE_SOFT = 1
+_PF_FORKNOEXEC = 0x40  # Linux's flag for a process that was forked, and has not executed a new program
+
+_expects_threads = False
+
 
 def fork(function: Callable[[], object]) -> int:
     """Calls a function in a child, which then exits without any cleanup. Returns the child's process ID."""
+    _end_openmp_threads()
     child = os.fork()
     if child == 0:
         try:
@@ -35,7 +43,40 @@ def create_process(function: Callable[[], object], *, name: str | None = None, d
 
     Unlike after :func:`fork`, queues and managers connect again in the child. A daemon cannot start such a process.
     """
-    return multiprocessing.get_context("fork").Process(target=_run_safely, args=(function,), name=name, daemon=daemon)
+    return _Process(target=_run_safely, args=(function,), name=name, daemon=daemon)
+
+
+class _Process(ForkProcess):
+    def start(self) -> None:
+        _end_openmp_threads()
+        super().start()
+
+
+def expect_threads(count: int) -> None:
+    """Announces that this process or its forks will train with this number of threads."""
+    global _expects_threads  # noqa: PLW0603  it belongs to the process, like OpenMP's threads
+    if count > 1:
+        _expects_threads = True
+
+
+def can_fork_with_threads() -> bool:
+    """Whether forks can use several threads. That needs OpenMP 5, whose symbols torch loads globally."""
+    return hasattr(ctypes.CDLL(None), "omp_pause_resource_all")
+
+
+def _end_openmp_threads() -> None:
+    # A worker that the user has forked may have lost its threads, and ending them would then wait forever, too.
+    # Such a worker can still train with one thread.
+    if can_fork_with_threads() and (_expects_threads or not _may_be_fork()):
+        ctypes.CDLL(None).omp_pause_resource_all(_OMP_PAUSE_SOFT)
+
+
+def _may_be_fork() -> bool:
+    try:
+        flags = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[6])
+    except OSError:
+        return True
+    return flags == 0 or bool(flags & _PF_FORKNOEXEC)  # some sandboxes report no flags
 
 
 def prepare_child() -> None:

@@ -176,13 +176,22 @@ def single_thread_mode() -> Iterator[None]:
 @contextmanager
 def limit_threads(pools: ThreadpoolController) -> Iterator[None]:
     """The thread limit of :func:`single_thread_mode` for frequent use. Finding the `pools` takes milliseconds."""
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)
+    with use_threads(1), pools.limit(limits=1, user_api="blas"):
+        yield
+
+
+@contextmanager
+def use_threads(count: int | None) -> Iterator[None]:
+    """A context in which torch has this number of threads. None changes nothing."""
+    if count is None:
+        yield
+        return
+    previous = torch.get_num_threads()
+    torch.set_num_threads(count)
     try:
-        with pools.limit(limits=1, user_api="blas"):
-            yield
+        yield
     finally:
-        torch.set_num_threads(threads)
+        torch.set_num_threads(previous)
 
 
 TRACE_SIGNAL = signal.SIGVTALRM

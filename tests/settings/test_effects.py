@@ -175,6 +175,7 @@ NEUTRAL = {
     **dict.fromkeys(("device", "engine", "processes", "jobs", "eval_batch_size"), "it must not change results"),
     **dict.fromkeys(("on_error", "name", "new", "track"), "it decides what is done with runs"),
     **dict.fromkeys(("input", "target", "tokenizer", "max_length"), "it reads data, before any strategy"),
+    "threads": "it changes only the last bits",
     "seeds": "a method without random draws has one result",
     **dict.fromkeys(("targets", "figures", "rank_by", "within"), "they are read from the records afterwards"),
     "selection": "it decides which runs there are",
