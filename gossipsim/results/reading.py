@@ -83,7 +83,7 @@ from gossipsim.results.selection import (
     select_candidates,
     select_cells,
 )
-from gossipsim.results.short_labels import select_by_any_label, shorten_labels
+from gossipsim.results.short_labels import LabelCache, select_by_any_label, shorten_labels
 from gossipsim.results.states import RESULT_STATES
 from gossipsim.results.targets import name_cost_column, parse_cost, target_columns
 from gossipsim.results.versions import describe_version_differences
@@ -238,6 +238,10 @@ class Results:
         for name, value in run.tuned_values.items():
             row[f"tuned_{name}" if name in self.metrics else name] = Label.of(name, value)
         return row
+
+    @cached_property
+    def _label_cache(self) -> LabelCache:
+        return LabelCache()
 
     @cached_property
     def _final_runs(self) -> set[Path]:

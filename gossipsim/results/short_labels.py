@@ -11,7 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, Protocol, TypeVar, cast
 
 from gossipsim.config.names import format_candidate_name, format_spec, list_arguments, number_duplicates
@@ -29,6 +29,14 @@ ShortLabels = dict[str, dict[str, str]]
 """For each setting, the short labels by their full ones."""
 
 
+@dataclass
+class LabelCache:
+    """The work of :func:`shorten_labels` on one `Results`, which a script may plot or select from many times."""
+
+    labels: ShortLabels | None = None  # only for a whole experiment
+    shortened: _HasRuns | None = None
+
+
 class _HasRuns(Protocol):
     @property
     def runs(self) -> Sequence[Run]: ...
@@ -36,21 +44,22 @@ class _HasRuns(Protocol):
     @property
     def sources(self) -> Sequence[_HasRuns]: ...
 
+    @property
+    def _label_cache(self) -> LabelCache: ...
+
 
 _Results = TypeVar("_Results", bound=_HasRuns)
 
 
 def shorten_labels(results: _Results) -> _Results:
     """The results with short labels. The whole experiment decides them, so `where` changes none."""
-    whole: _HasRuns = results
-    while len(whole.sources) == 1:
-        whole = whole.sources[0]
-    if any(run.full_labels for run in whole.runs):
-        return results
-    short_labels = _choose_labels(whole.runs)
-    if not any(short_labels.values()):
-        return results
-    return cast(_Results, _relabel_results(results, short_labels))
+    cache = results._label_cache
+    if cache.shortened is None:
+        short_labels = _find_labels(results)
+        if not any(short_labels.values()):
+            return results
+        cache.shortened = _relabel_results(results, short_labels)
+    return cast(_Results, cache.shortened)
 
 
 def shorten_run_labels(runs: Sequence[Run]) -> list[Run]:
@@ -76,6 +85,18 @@ def select_by_any_label(results: _HasRuns, name: str, wanted: Any) -> list[Run]:
     with suppress(ValueError):
         return select_runs(results.runs, name, wanted)
     return select_runs(results.runs, name, restore_label(results, name, wanted))
+
+
+def _find_labels(results: _HasRuns) -> ShortLabels:
+    """The short labels of the whole experiment; none if it is already shortened."""
+    whole = results
+    while len(whole.sources) == 1:
+        whole = whole.sources[0]
+    cache = whole._label_cache
+    if cache.labels is None:
+        is_shortened = any(run.full_labels for run in whole.runs)
+        cache.labels = {} if is_shortened else _choose_labels(whole.runs)
+    return cache.labels
 
 
 def _choose_labels(runs: Sequence[Run]) -> ShortLabels:
@@ -205,7 +226,7 @@ def _get_short_label(path: str, value: Any, short_labels: ShortLabels) -> str | 
 def _relabel_results(results: Any, short_labels: ShortLabels) -> Any:
     sources = results.sources
     if len(sources) == 1:  # it has the winners and the styles
-        sources = [_relabel_results(sources[0], short_labels)]
+        sources = [shorten_labels(sources[0])]
     return replace(results, runs=_relabel_runs(results.runs, short_labels), sources=sources)
 
 

@@ -2,6 +2,7 @@
 
 import io
 from dataclasses import replace
+from unittest.mock import Mock
 
 import matplotlib.pyplot as plt
 import pytest
@@ -14,6 +15,7 @@ from gossipsim.report.composition import Composition
 from gossipsim.report.facets import choose_facets
 from gossipsim.report.requested import filter_results
 from gossipsim.report.style import Styles
+from gossipsim.results import short_labels
 from gossipsim.results.short_labels import shorten_labels
 from tests.helpers import config
 from tests.results.in_memory import make_results
@@ -55,6 +57,24 @@ def test_a_long_default_label_keeps_what_tells_it_apart(rival, expected):
     assert list_labels(shorten_labels(results)) == expected
     assert list_labels(shorten_labels(results.where(optimizer=FULL))) == expected[:1]
     assert list_labels(shorten_labels(results).where(optimizer=FULL)) == expected[:1]
+
+
+@pytest.mark.parametrize("method", [frank_wolfe(), {"class": "Adam"}])
+def test_an_experiment_is_shortened_once_for_all_selections(method, monkeypatch):
+    results = study(method, {"class": "SGD"})
+    choose = Mock(wraps=short_labels._choose_labels)
+    monkeypatch.setattr(short_labels, "_choose_labels", choose)
+    for name in (method["class"], "SGD"):
+        selection = shorten_labels(results.where(optimizer=name))
+        assert list_labels(selection) == [name]
+        assert selection.sources[0] is shorten_labels(results)
+    assert choose.call_count == 1
+
+
+def test_a_copy_with_other_runs_gets_its_own_labels():
+    results = study(frank_wolfe(), frank_wolfe(lr=1))
+    assert list_labels(shorten_labels(results))[0] == f"{SFW}(lr=0.5)"
+    assert list_labels(shorten_labels(replace(results, runs=results.runs[:1]))) == [SFW]
 
 
 def test_a_short_label_selects_its_runs():
