@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, cast
@@ -24,7 +23,6 @@ from gossipsim.objects.optimizers import list_parameters
 from gossipsim.own_loop.optimizers import list_members, only_reads_gradients
 from gossipsim.own_loop.parameters import UserParameters
 from gossipsim.utils.streams import list_global_generators
-from gossipsim.utils.torch_private import clone_lazily
 from gossipsim.utils.trees import Tree
 
 MAX_BUFFER_BYTES = 1 << 23
@@ -85,15 +83,6 @@ class UserStep:
             raise
         self._has_evaluated = True
         return loss
-
-
-def copy_on_write(values: Tensor) -> Tensor:
-    """A copy that takes no memory until it or the original changes. The one that changes moves to new memory."""
-    is_plain = type(values) is Tensor and values.layout == torch.strided
-    if is_plain and values.untyped_storage().resizable():  # otherwise numpy has its address
-        with suppress(RuntimeError):  # not all devices and allocators support it
-            return clone_lazily(values)
-    return values.clone()
 
 
 @dataclass

@@ -34,11 +34,12 @@ from gossipsim.mixing.swaps import SwappingMix, Swaps, add_correction
 from gossipsim.network import Network
 from gossipsim.nodes import NodeConfig, Nodes, OutOfSteps
 from gossipsim.nodes.oracles import Oracles
-from gossipsim.own_loop.engine import Request, Tape, UserLoopEngine, UserStep, copy_on_write
+from gossipsim.own_loop.engine import Request, Tape, UserLoopEngine, UserStep
 from gossipsim.own_loop.saved_state import migrate_rows
 from gossipsim.own_loop.settings import Setup
 from gossipsim.strategies import rounds_within
 from gossipsim.strategies.round_lengths import predict_round_steps
+from gossipsim.utils.sharing import copy_on_write
 from gossipsim.utils.torch_private import list_versions, pytree
 from gossipsim.utils.trees import Tree
 from gossipsim.world import World

@@ -38,6 +38,7 @@ from gossipsim.tasks.task import Task
 from gossipsim.trainers.buffers import combine_buffers, find_partial_ties, read_hosted_attributes
 from gossipsim.trainers.outputs import gather_outputs, join_outputs, list_tensors, replace_tensors
 from gossipsim.utils.progress import note_progress
+from gossipsim.utils.sharing import copy_on_write
 from gossipsim.utils.streams import NonTorchRngs, generator, stream_key
 from gossipsim.world import World, hide_process_group, release_freed_memory
 
@@ -52,6 +53,9 @@ ACTIVATION_BYTES = 1 << 22
 
 MAX_OUTPUT_BYTES = 1 << 29
 """Maximum size of the outputs that are kept at a time."""
+
+_MIN_SHARED_NUMBERS = 2**14
+"""Smaller buffers are cheap to copy. Many are statistics, which would move to new memory with each write if shared."""
 
 RELEASE_EVERY = 16
 """Batches of a pretrained model after which freed memory is returned to the system."""
@@ -520,7 +524,7 @@ class EvaluationModel:
             return
         layout = self.nodes.layout
         buffers = layout.buffers_of(self.module)
-        copies = {name: value.clone() for name, value in buffers.items() if name not in layout.frozen}
+        copies = {name: _copy_buffer(value) for name, value in buffers.items() if name not in layout.frozen}
         attributes = read_attributes(self.module)
         yield
         after = layout.buffers_of(self.module)
@@ -573,6 +577,13 @@ class EvaluationModel:
         self._node_specific |= find_unequal(undecided, by_node)
         for node_buffers in by_node:
             self._node_specific |= buffers.keys() ^ node_buffers.keys()
+
+
+def _copy_buffer(buffer: torch.Tensor) -> torch.Tensor:
+    """A copy that costs little to make and to compare, as long as the buffer stays constant."""
+    if buffer.numel() < _MIN_SHARED_NUMBERS:
+        return buffer.clone()
+    return copy_on_write(buffer)
 
 
 class PartMetrics(NamedTuple):

@@ -9,8 +9,10 @@ from __future__ import annotations
 import copy
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TypeVar
 
+import torch
 from torch import Tensor, nn
 
 from gossipsim.utils.torch_private import clone_lazily
@@ -28,12 +30,21 @@ def copy_sharing(model: M, shared: Iterable[nn.Parameter]) -> M:
 
 
 def clone_on_write(p: nn.Parameter) -> Tensor:
-    """A copy-on-write clone."""
+    """A copy-on-write clone. Unlike :func:`copy_on_write`, it moves a parameter whose memory cannot be shared."""
     try:
         return clone_lazily(p.data)
     except RuntimeError:  # the memory belongs to numpy or to a mapped file
         p.data = p.data.clone()
         return clone_lazily(p.data)
+
+
+def copy_on_write(values: Tensor) -> Tensor:
+    """A copy that takes no memory until it or the original changes. The one that changes moves to new memory."""
+    is_plain = type(values) is Tensor and values.layout == torch.strided
+    if is_plain and values.untyped_storage().resizable():  # otherwise numpy has its address
+        with suppress(RuntimeError):  # not all devices and allocators support it
+            return clone_lazily(values)
+    return values.clone()
 
 
 def is_peft_model(model: object) -> bool:

@@ -12,8 +12,10 @@ from gossipsim.optim import StochasticFrankWolfe
 from gossipsim.optim.constraints import L2
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.stacked_metrics import StackedMetrics
+from gossipsim.trainers import metrics
 from gossipsim.trainers.metrics import SetMetrics
 from gossipsim.trainers.record_schedule import EvaluationCost
+from gossipsim.utils.torch_private import get_storage_address
 
 INPUTS = torch.randn(1500, 7, generator=torch.Generator().manual_seed(0))
 CLASSES, NUMBERS = INPUTS[:, :3].argmax(1), INPUTS[:, :2].sum(1, keepdim=True).tanh()
@@ -181,3 +183,50 @@ def test_warning_is_repeated_only_if_it_depends_on_the_seed():
     assert len(list_warnings(gs.strategies.LocalThenGossip(5), "never average")) == 1
     messages = list_warnings(gs.strategies.Scaffnew(probability=1e-6), "never average")
     assert [re.findall(r"seed (\d)", message) for message in messages] == [["0"], ["1"], ["2"]]
+
+
+class WithTable(nn.Linear):
+    """Adds an entry of a large buffer to its output. `write` changes the buffer in each evaluation."""
+
+    def __init__(self, write):
+        super().__init__(7, 1)
+        self.register_buffer("table", torch.zeros(20_000))
+        self.write = write
+        self.array = None
+
+    def forward(self, inputs):
+        outputs = super().forward(inputs) + self.table[0]
+        if not self.training and self.write == "torch":
+            self.table.data.add_(1)
+        if not self.training and self.write == "numpy":
+            if self.array is None:
+                self.array = self.table.numpy()
+            self.array += 1
+        return outputs
+
+
+def train_with_table(write):
+    data = INPUTS[:16], NUMBERS[:16]
+    return train(WithTable(write), data, val=data, test=data, nodes=1, steps=1, batch_size=8)
+
+
+@pytest.mark.parametrize("write", ["torch", "numpy"])
+def test_a_held_out_set_does_not_see_what_another_wrote_to_a_large_buffer(write):
+    run = train_with_table(write)
+    model = run.model()
+    expected = functional.mse_loss(functional.linear(INPUTS[:16], model.weight, model.bias), NUMBERS[:16]).item()
+    assert run.last["val_loss"] == run.last["test_loss"] == pytest.approx(expected)
+
+
+def test_a_large_constant_buffer_is_not_copied_for_a_held_out_set(monkeypatch):
+    is_shared = []
+    copy_buffer = metrics._copy_buffer
+
+    def copy_and_compare(buffer):
+        copy = copy_buffer(buffer)
+        is_shared.append(get_storage_address(copy) == get_storage_address(buffer))
+        return copy
+
+    monkeypatch.setattr(metrics, "_copy_buffer", copy_and_compare)
+    train_with_table(None)
+    assert set(is_shared) == {True}
