@@ -4,6 +4,9 @@ Format 1 left out the user's own code and most files, and at first also data set
 parts, such as a `Links` object, by the digest of the object instead of their params. Up to revision 4, the digest of a
 constrained optimizer did not cover the rules that wait for the parameters' names. Up to version 0.2.0, the digest of a
 trainer did not cover `last_eval_samples`. Up to version 0.4.0, the digest of a networkx graph covered its caches.
+
+Up to version 0.5.0, `frankwolfe_mnist_cnn` named no engine. An override cannot remove a setting, so a run with the
+engine "auto" also finds the stored run without one.
 """
 
 from __future__ import annotations
@@ -64,7 +67,8 @@ def _use_earlier_paths(value: Any, version: int) -> Any:
 def list_digest_forms(run: RunSpec) -> tuple[RunSpec, ...]:
     """The same run with each version of its objects' earlier digests, and the oldest with :func:`name_by_digest`, too.
 
-    All runs have the same number of forms. One that changes nothing is the run itself.
+    One more form omits the default engine. All runs have the same number of forms. One that changes nothing is the run
+    itself.
     """
     if run not in _digest_forms:
         paths = [spec["class"] for spec in iter_specs(run.deciding)]
@@ -75,8 +79,17 @@ def list_digest_forms(run: RunSpec) -> tuple[RunSpec, ...]:
         by_digest = None
         if any(isinstance(path, PartPath) for path in paths):
             by_digest = _rename_parts(run, lambda spec: _use_earlier_paths(name_by_digest(spec), -1))
-        _digest_forms[run] = *earlier, by_digest or earlier[-1]
+        _digest_forms[run] = _omit_default_engine(run), *earlier, by_digest or earlier[-1]
     return tuple(form or run for form in _digest_forms[run])
+
+
+def _omit_default_engine(run: RunSpec) -> RunSpec | None:
+    """The same run without `"engine": "auto"`; None if it lacks that, or if its trainer may have another default."""
+    params = dict(run.trainer["params"])
+    engine = params.pop("engine", None)
+    if engine != "auto" or run.trainer["class"] != "gossipsim.trainers.SupervisedTrainer":
+        return None
+    return replace(run, trainer={**run.trainer, "params": params})
 
 
 def _rename_parts(run: RunSpec, rename: Callable[[Any], Any]) -> RunSpec | None:
@@ -122,6 +135,8 @@ def use_recorded_keys(plan: Plan, experiment: Path) -> Plan:
     affected = {run: forms for run in plan.runs if (forms := list_earlier_forms(run))}
     digest_plans = list_digest_plans(plan)
     stored_keys = read_run_directories(experiment) if affected or digest_plans else {}
+    if all(run.key in stored_keys for run in plan.runs):  # the experiment may hold other forms, too
+        return plan
     other_keys = stored_keys.keys() - {run.key for run in plan.runs}
     counts = [sum(run.key in other_keys for run in earlier.runs) for earlier in digest_plans]
     if any(counts):
