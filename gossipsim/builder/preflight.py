@@ -235,7 +235,7 @@ def _check_run(plan: Plan, objects: RunObjects, facts: Facts) -> list[Issue]:
         errors.raise_if_any()
         about_targets = map(run.origins.locate, warn_targets("targets", plan.targets, run, facts))
         about_buffers = map(run.origins.locate, warn_buffer_averaging(plan, objects, facts))
-        about_gap = map(run.origins.locate, warn_missing_gap(plan.rank_by, facts))
+        about_gap = map(run.origins.locate, warn_missing_gap(plan.rank_by, objects, facts))
         return [*collect_warnings(objects, facts), *about_targets, *about_buffers, *about_gap]
 
 

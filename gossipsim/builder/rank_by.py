@@ -8,6 +8,7 @@ from typing import Any
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.builder.probe import probe
+from gossipsim.builder.run_objects import RunObjects
 from gossipsim.config import ConfigError, Issue, Plan, RunSpec
 from gossipsim.data.problem import Problem
 from gossipsim.results.metrics import (
@@ -79,12 +80,12 @@ def check_rank_by(plan: Plan) -> None:
     raise ConfigError([plan.runs[0].origins.locate(Issue.at("rank_by", problems[0]))])
 
 
-def warn_missing_gap(rank_by: str | None, facts: Facts) -> list[Issue]:
+def warn_missing_gap(rank_by: str | None, objects: RunObjects, facts: Facts) -> list[Issue]:
     """A warning if `rank_by` needs the Frank-Wolfe gap, and a run will have none."""
     if rank_by is None or resolve_metric(rank_by).measured_field.removeprefix(RELATIVE) != "fw_gap":
         return []
     optimizer = facts.optimizer
-    if optimizer.oracles.has_gap or "fw_gap" in facts.task.metric_modes:
+    if optimizer.oracles.has_gap or "fw_gap" in facts.task.metric_modes or _may_record_own_gap(objects):
         return []
     if optimizer.oracles.is_constrained:
         cause = "its feasible set has no linear oracle lmo(g)"
@@ -93,6 +94,15 @@ def warn_missing_gap(rank_by: str | None, facts: Facts) -> list[Issue]:
     else:
         cause = "it declares no feasible set; add a method constraints() that returns its (parameter, set) pairs"
     return [Issue.at("rank_by", f"{optimizer.name} will have no fw_gap and will not be ranked, since {cause}")]
+
+
+def _may_record_own_gap(objects: RunObjects) -> bool:
+    """Whether the user's code can add any field to a record. If it adds no gap, a caveat names the cell afterwards."""
+    run = objects.run
+    recorders = [run.trainer["params"].get("callbacks"), run.strategy]
+    if Problem(objects.data.task).parameter_metrics is not None:
+        recorders += [{"class": run.task["class"], "params": {}}, run.task["params"].get("metrics")]
+    return has_user_code(recorders)
 
 
 def _find_problem(name: str, run: RunSpec) -> str | None:
