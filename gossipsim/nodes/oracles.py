@@ -35,12 +35,14 @@ class Oracles:
         regularizer: The regularizer, or None.
         belong_to_task: Whether the task defines them, not the optimizer.
         step_rule: The step size of a Frank-Wolfe optimizer, in its first group; None for other optimizers.
+        took_negative_costs: Whether the gradient of the latest gap had a negative entry for a set.
     """
 
     def __init__(self, task: object, model: nn.Module, optimizer: object, guard: BlowUpGuard | None = None) -> None:
         self._guard = guard or BlowUpGuard()
         self._layout = RowLayout(model)
         self._takes_rows: dict[tuple[type, str], bool] = {}
+        self.took_negative_costs = False
         self.step_rule = optimizer.get_step_rule() if isinstance(optimizer, RuledOptimizer) else None
 
         constraint = _read_constraint(task)
@@ -159,6 +161,7 @@ class Oracles:
         gap = 0.0
         for (feasible_set, x), (_, g) in zip(self._iter_sets(row), self._iter_sets(gradient), strict=True):
             gap += float(torch.sum(g.double() * (x - feasible_set.lmo(g)).double()))
+        self.took_negative_costs = any(bool((g < 0).any()) for _, g in self._iter_sets(gradient))
         return gap
 
     def compute_violation(self, row: Tensor) -> float:

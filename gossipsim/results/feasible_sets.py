@@ -47,11 +47,15 @@ def is_unconstrained(run: RecordedRun) -> bool:
 def _are_equal(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
     if "names" in first and "names" in second:
         return bool(first["names"] == second["names"])
+    if "source" in first and first["source"] == second.get("source"):  # an oracle with a warm start varies by run
+        return True
     ours = first.get("support", ())
     theirs = second.get("support", ())
     if len(ours) != len(theirs):
         return False
-    return all(math.isclose(a, b, rel_tol=_SUPPORT_TOLERANCE) for a, b in zip(ours, theirs, strict=True))
+    # An oracle that has got only positive costs has fewer values.
+    pairs = (pair for values in zip(ours, theirs, strict=True) for pair in zip(*values, strict=False))
+    return all(math.isclose(a, b, rel_tol=_SUPPORT_TOLERANCE) for a, b in pairs)
 
 
 def _follow_seed(groups: Sequence[Sequence[RecordedRun]]) -> bool:

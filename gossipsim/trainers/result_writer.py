@@ -228,7 +228,8 @@ class ResultWriter:
         description.update(run.evaluator.describe_models())
         if run.nodes.world.nodes > 1 and UNCOUNTED_MEAN in (run.loop.runner.list_used_operations() or ()):
             description["uncounted_means"] = True
-        if sets := describe_sets(run.nodes.oracles, run.evaluator.reported.model.parameters, components.run.task):
+        parameters = run.evaluator.reported.model.parameters
+        if sets := describe_sets(run.nodes.oracles, parameters, components.run.task, components.run.optimizer):
             description[FEASIBLE_SETS] = sets
         if run.evaluator.start_moved:
             description["start_moved"] = run.evaluator.start_moved

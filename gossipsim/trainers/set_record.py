@@ -19,15 +19,17 @@ from gossipsim.nodes.oracles import Oracles
 from gossipsim.optim.constraints import ConstraintSet, OracleSet
 from gossipsim.optim.orthogonalize import is_exact_method
 from gossipsim.spec.build import Spec
-from gossipsim.utils.streams import seed_non_torch_rngs, seeded
+from gossipsim.utils.streams import seeded
 
-_DIRECTIONS = 3
+_DIRECTIONS = 2  # with positive costs, and as many with both signs
 _MAX_NAME = 100  # a box can have a bound for each entry
 _MAX_MEASURED_ENTRIES = 10**6  # beyond this, an SVD is too slow to spend on a set that has a name
 
 
-def describe_sets(oracles: Oracles, parameters: Sequence[torch.Tensor], task: Spec) -> dict[str, Any] | None:
-    """The `names` of the parameters' sets and their `support`, as far as they are known; None if neither is."""
+def describe_sets(
+    oracles: Oracles, parameters: Sequence[torch.Tensor], task: Spec, optimizer: Spec | None = None
+) -> dict[str, Any] | None:
+    """The `names` of the parameters' sets, their `support` and their `source`, as far as known; None if nothing is."""
     if not oracles.is_constrained:
         return {"names": []}
     names = [_name_set(feasible_set, p) for feasible_set, p in zip(oracles.sets, parameters, strict=True)]
@@ -41,9 +43,24 @@ def describe_sets(oracles: Oracles, parameters: Sequence[torch.Tensor], task: Sp
         record["names"] = names[:1] if len(set(names)) == 1 else names
         if sum(p.numel() for p in parameters) > _MAX_MEASURED_ENTRIES:
             return record
-    if oracles.has_gap and (support := _measure_support(oracles.sets, parameters)):
+    # Shortest paths may never end with negative costs, so a user's oracle gets them only if the gap gave it some.
+    takes_any_sign = "names" in record or oracles.took_negative_costs
+    if oracles.has_gap and (support := _measure_support(oracles.sets, parameters, takes_any_sign=takes_any_sign)):
         record["support"] = support
+        source = task if oracles.belong_to_task else _select_set_arguments(optimizer)
+        if source and "names" not in record:
+            record["source"] = _shorten_name(to_canonical_json(strip_names(source)))
     return record or None
+
+
+def _select_set_arguments(optimizer: Spec | None) -> dict[str, Any]:
+    """The part of an optimizer's spec that can determine its sets."""
+    if optimizer is None:
+        return {}
+    params = optimizer.get("params", {})
+    if optimizer["class"].startswith("gossipsim.optim.") and "constraint" in params:
+        return {**optimizer, "class": "", "params": {name: params.get(name) for name in ("constraint", "radius")}}
+    return {**optimizer, "params": {name: value for name, value in params.items() if name not in ("lr", "step_size")}}
 
 
 def _name_set(feasible_set: ConstraintSet | None, parameter: torch.Tensor) -> str | None:
@@ -79,16 +96,25 @@ def _shorten_name(name: str) -> str:
     return name if len(name) <= _MAX_NAME else hashlib.sha256(name.encode()).hexdigest()
 
 
-def _measure_support(sets: Sequence[ConstraintSet | None], parameters: Sequence[torch.Tensor]) -> list[float] | None:
-    generator = torch.Generator().manual_seed(0)
-    values = []
-    with seeded(0, None, "trial"), seed_non_torch_rngs(0):  # an oracle may draw its start
+def _measure_support(
+    sets: Sequence[ConstraintSet | None], parameters: Sequence[torch.Tensor], *, takes_any_sign: bool
+) -> list[list[float]] | None:
+    """The values of each set. Those for positive costs come first."""
+    supports = []
+    with seeded(0, None, "trial"):  # an oracle may draw its start
         for feasible_set, p in zip(sets, parameters, strict=True):
-            for _ in range(_DIRECTIONS):
-                direction = torch.randn(p.shape, generator=generator, dtype=torch.float32, device="cpu").to(p)
+            generator = torch.Generator().manual_seed(0)
+            values = []
+            for index in range(2 * _DIRECTIONS if takes_any_sign else _DIRECTIONS):
+                costs = torch.randn(p.shape, generator=generator, dtype=torch.float32, device="cpu").to(p)
+                if index < _DIRECTIONS:
+                    costs = costs.exp()
                 try:
-                    value = 0.0 if feasible_set is None else float(feasible_set.support(direction))
+                    value = 0.0 if feasible_set is None else float(feasible_set.support(-costs))
                 except Exception:  # an oracle may refuse directions that training never gives it
                     return None
+                if not math.isfinite(value):
+                    return None
                 values.append(float(f"{value:.6g}"))
-    return values if all(map(math.isfinite, values)) else None
+            supports.append(values)
+    return supports

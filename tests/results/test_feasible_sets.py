@@ -71,6 +71,45 @@ def test_sets_are_identified_by_content(first, second, are_equal):
     assert GAP.is_comparable([record_run(first), record_run(second, optimizer="other")]) == are_equal
 
 
+@pytest.mark.parametrize("least_cost", [1.0, -1.0])
+def test_oracle_gets_negative_costs_only_if_the_gap_had_some(least_cost):
+    costs = []
+
+    def lmo(g):
+        costs.append(g)
+        return -g.sign()
+
+    model = torch.nn.Linear(2, 3, bias=False)
+    oracles = Oracles(SimpleNamespace(constraint=SimpleNamespace(lmo=lmo)), model, None)
+    oracles.compute_gap(torch.zeros(6), least_cost + torch.arange(6))
+    costs.clear()
+    record = describe_sets(oracles, [model.weight], {})
+    assert bool(torch.stack(costs).min() < 0) == (least_cost < 0)
+    run = make_run({"fw_gap": 1.0}, summary={"feasible_sets": record}, optimizer="other")
+    assert GAP.is_comparable([run, record_run(Linf(1))])
+
+
+@pytest.mark.parametrize(("argument", "are_equal"), [("lr", True), ("tau", False)])
+def test_inexact_oracle_is_one_set_for_all_rates(argument, are_equal):
+    model = torch.nn.Linear(2, 3, bias=False)
+    runs = []
+    for value in (0.99, 1.0):
+        optimizer = SimpleNamespace(constraints=[(model.weight, CountingCube(value))].copy)
+        given = spec("mine.Own", **{argument: value})
+        record = describe_sets(Oracles(None, model, optimizer), [model.weight], {}, given)
+        runs.append(make_run({"fw_gap": 1.0}, summary={"feasible_sets": record}, optimizer=str(value)))
+    assert GAP.is_comparable(runs) == are_equal
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("own", [{"callbacks": [lambda run: {"fw_gap": 0.0}]}, {"metrics": {"fw_gap": lambda x: 0.0}}])
+def test_own_gap_gets_no_warning(own, tmp_path, monkeypatch, recwarn):
+    monkeypatch.chdir(tmp_path)
+    results = gs.minimize(lambda x: x @ x, torch.ones(2), lr=0.5, steps=2, rank_by="fw_gap", **own)
+    assert results.runs[0].last["fw_gap"] == 0
+    assert not any("no fw_gap" in str(warning.message) for warning in recwarn)
+
+
 def test_specs_decide_if_a_complete_run_has_no_record():
     runs = [record_run(L1(1)), record_run(L1(2), optimizer="other")]
     earlier = make_run({"fw_gap": 1.0}, seed=1)
