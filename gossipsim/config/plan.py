@@ -666,6 +666,7 @@ class _Planner(_SectionPlanner):
                         swept_labels=cell.labels,
                         seed_formulas={},
                         fork_problem=None,
+                        threads=1,
                     )
                     runs.append(run)
         return runs

@@ -68,6 +68,11 @@ class EngineSupervisor:
         return self._compiled_code is not None and self.engine.shares_models
 
     @property
+    def uses_threads(self) -> bool:
+        """Whether PyTorch computes the gradients. Compiled code has one thread."""
+        return self._name != "closed" and self.compiled is None
+
+    @property
     def description(self) -> str:
         """The name of the current engine, and why it was selected."""
         description = f"{self._name}: {self._reason}"

@@ -32,6 +32,7 @@ Deciding what to train
 Executors
     executor          what all of them share
     layout            divides the cores
+    cores             messages about too many threads, and idle cores
     local             this machine
     work_ahead        starts the next stage on idle cores
     torchrun          the ranks of a torchrun job

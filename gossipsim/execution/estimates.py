@@ -293,7 +293,7 @@ class Estimator:
         seconds = None
         if measurement.setup is not None:
             work = self._estimate_seconds(trainer, measurement, steps, length) * hosted / algorithm.nodes
-            processes_per_core = count_concurrent_runs(self._jobs, processes) * processes / count_cores()
+            processes_per_core = count_concurrent_runs(self._jobs, processes * run.threads) * processes / count_cores()
             seconds = measurement.setup + work * max(1.0, processes_per_core)
         return Cost(steps, forecast.rounds, forecast.bytes_sent, memory, seconds)
 
@@ -336,6 +336,6 @@ class Estimator:
         return self._measured[key]
 
 
-def count_concurrent_runs(jobs: int | str, processes: int) -> int:
-    """Number of concurrent runs. "auto": as many as there are cores for their processes."""
-    return int(jobs) if jobs != "auto" else max(1, count_cores() // processes)
+def count_concurrent_runs(jobs: int | str, cores_per_run: int) -> int:
+    """Number of concurrent runs. "auto": as many as there are cores for their threads."""
+    return int(jobs) if jobs != "auto" else max(1, count_cores() // cores_per_run)

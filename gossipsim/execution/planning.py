@@ -59,6 +59,7 @@ def check_plan(plan: Plan, options: Options) -> CheckedPlan:
     from gossipsim.builder.inputs import watch_inputs
     from gossipsim.builder.preflight import CheckedPlan, preflight
     from gossipsim.config import ConfigError, Issue
+    from gossipsim.execution.cores import warn_about_threads
     from gossipsim.execution.local import find_fork_problem
     from gossipsim.utils.torch_private import defer_compiler
     from gossipsim.world.gpus import forget_successful_fork
@@ -84,6 +85,7 @@ def check_plan(plan: Plan, options: Options) -> CheckedPlan:
     elif not is_under_torchrun() and (options.processes, options.jobs) != (1, 1):
         reasons = dict.fromkeys(filter(None, map(find_fork_problem, plan.runs)))
         warnings += [Issue((), f"processes and jobs have no effect: {reason}") for reason in reasons]
+    warnings += warn_about_threads(plan.runs, options.processes, options.jobs)
     warnings += [Issue((), message) for message in warn_about_launcher(options.config)]
     warnings += [Issue((), message) for message in describe_edited_modules()]
     return CheckedPlan(plan, warnings)

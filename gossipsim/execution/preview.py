@@ -129,6 +129,7 @@ def _survey_cell(
         "missing": missing,
         "nodes": algorithm.nodes,
         "processes": processes,
+        **({"threads": run.threads} if run.threads > 1 else {}),
         "lambda_2": certificate.get("lambda_2"),
         "slem": costs["slem"],
         **({"phases": certificate["phases"]} if "phases" in certificate else {}),
@@ -160,7 +161,7 @@ def _estimate_total_seconds(rows: list[dict[str, Any]], jobs: int | str) -> floa
     mean, total, longest = sum(known) / len(known), 0.0, 0.0
     for row in rows:
         seconds = mean if row["cost"]["seconds"] is None else row["cost"]["seconds"]
-        total += seconds * row["missing"] / count_concurrent_runs(jobs, row["processes"])
+        total += seconds * row["missing"] / count_concurrent_runs(jobs, row["processes"] * row.get("threads", 1))
         longest = max(longest, seconds * (row["missing"] > 0))
     return max(total, longest)
 

@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stderr
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -27,8 +28,10 @@ from rich.console import Console
 from gossipsim.builder.fingerprints import warn_about_failed_trials
 from gossipsim.builder.inputs import watch_inputs
 from gossipsim.config import ConfigError
+from gossipsim.execution.cores import IdleCores
 from gossipsim.execution.decisions import list_pending
 from gossipsim.execution.display import Display
+from gossipsim.execution.executor import ObserverGroup
 from gossipsim.execution.experiment import Experiment
 from gossipsim.execution.header import print_shared_labels
 from gossipsim.execution.local import LocalExecutor
@@ -149,7 +152,8 @@ class SlurmJob:
             console = Console(width=160, file=open_tolerant_stdout())
             print_shared_labels(console, self.entries)
             with Display(console, self.entries, pending, *read_criteria(self.directory)) as display:
-                self.executor.execute(pending, display)
+                idle_cores = IdleCores(self.executor, pending, partial(print_plain, console))
+                self.executor.execute(pending, ObserverGroup(display, idle_cores))
         return dict(Counter(entry.status() for entry in self.entries))
 
     def _check_code_unchanged(self) -> None:

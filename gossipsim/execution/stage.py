@@ -16,6 +16,7 @@ from gossipsim.builder.fingerprints import warn_about_failed_trials
 from gossipsim.compat.revisions import REVISION
 from gossipsim.config import Plan
 from gossipsim.execution.code_folder import store_code
+from gossipsim.execution.cores import IdleCores
 from gossipsim.execution.decisions import Decision, list_pending, put_errors_last, put_failures_first
 from gossipsim.execution.display import Display, print_warnings
 from gossipsim.execution.evidence import Evidence
@@ -185,6 +186,9 @@ class Stage:
                 run_warnings = RunWarnings(self.warnings.add)
                 notes = MonitoringNotes(partial(self.header.print_monitoring_note, self.console))
                 observer = ObserverGroup(display, executed, run_warnings, notes, TotalStepsWriter(), tracking)
+                if isinstance(executor, LocalExecutor) and not self.options.debug:
+                    idle_cores = IdleCores(executor, pending, partial(self.header.print_once, self.console))
+                    observer = ObserverGroup(observer, idle_cores)
                 executor.execute(pending, observer, find_more)
             self.evidence.replays.remove_incomplete_states(executed.directories)
             if pending:  # with the modules that the runs have imported

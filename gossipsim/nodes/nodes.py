@@ -655,6 +655,7 @@ class Nodes:
     guard: BlowUpGuard = _delegate("_models.context.guard")
     engine: Engine = _delegate("_models.supervisor.engine")
     engine_choice: str = _delegate("_models.supervisor.description")
+    uses_threads: bool = _delegate("_models.supervisor.uses_threads")
     compiled: CompiledModel | None = _delegate("_models.supervisor.compiled")
     gradient_evals: int = _delegate("engine.gradient_evals")
 

@@ -43,6 +43,7 @@ from gossipsim.trainers.round_ends import RoundEnds
 from gossipsim.trainers.run_callbacks import RunCallbacks
 from gossipsim.trainers.timing import RunTimer
 from gossipsim.utils.omissions import fill_gaps
+from gossipsim.utils.spelling import spell_entry, spell_option, spell_setting
 from gossipsim.utils.trees import Tree
 from gossipsim.world import World, release_freed_memory
 from gossipsim.world.launcher import Emit
@@ -70,6 +71,8 @@ class ActiveRun:
         train, held_out = components.samples.to(world.device, trainer.dtype)
         shards = [components.shards[i].to(world.device) for i in world.hosted]
         self.nodes = Nodes(world, components.task, components.node_config, shards, train)
+        if world.rank == 0 and self.nodes.recipe.threads > 1 and not self.nodes.uses_threads:
+            emit({"warning": _describe_unused_threads(self.nodes)})
         self.nodes.guard.enable(list_trainable_parameters(self.nodes.template), self.nodes.X.dtype)
         self.nodes.step_clock.closing_steps = steps_per_round(algorithm.strategy)  # until a round is observed
         if trainer.shortens_last_round(world.nodes):
@@ -287,6 +290,15 @@ class ActiveRun:
             self.callbacks.watcher.load_node_models(shared["watch"], dict(zip(self.nodes.ids, nodes, strict=True)))
         self.timer.traffic.resume(shared.get("real_traffic", {}))
         self.timer.load_state_dict(shared)
+
+
+def _describe_unused_threads(nodes: Nodes) -> str:
+    engine = nodes.engine_choice.partition(":")[0]
+    remedy = "remove it" if nodes.world.nodes == 1 else f"use {spell_option('processes')} instead"
+    return (
+        f'{spell_setting("trainer.params.threads")} has no effect on the compiled code of the engine "{engine}"; '
+        f"{remedy}, or set {spell_entry('trainer.params.engine', 'loop')}"
+    )
 
 
 def _require_rehearsed_steps(budget: Budget, steps: int, world: World) -> None:

@@ -126,7 +126,8 @@ class Checkpointing:
 
         doubts = find_doubts(shared, world.size)
         is_exact = run.nodes.X.is_cpu and run.nodes.recipe.engine != "stacked" and not self._folder.has_other_platform()
-        is_exact = is_exact and not run.components.run.has_threads_across_nodes
+        if run.nodes.recipe.threads > 1 and world.nodes > 1:  # the last bits can depend on the layout
+            is_exact = False
         self.check.begin(world, shared, doubts, expected, is_exact=is_exact)
         if doubts.names:
             run.recorder.before_write = self.check.compare

@@ -160,8 +160,11 @@ class RecordWriter:
         return is_finite
 
     def _show_progress(self) -> None:
+        self._emit_progress(loss=self._last_loss)
+
+    def _emit_progress(self, **fields: object) -> None:
         clock = self.nodes.step_clock
-        self.emit({"step": clock.step, "total": clock.total, "loss": self._last_loss})
+        self.emit({"step": clock.step, "total": clock.total, "uses_threads": self.nodes.uses_threads, **fields})
 
     def _append_step(self, step: int, values: dict[str, float | None], batch_loss: tuple[float, bool]) -> bool:
         loss, has_non_finite_node = batch_loss
@@ -219,7 +222,7 @@ class RecordWriter:
 
         if self.schedule.has_snapshot(clock.step, is_last=is_last or ends_run, evaluated_steps=evaluated_steps):
             self._write_snapshot(state, local_metrics)
-        self.emit({"step": clock.step, "total": clock.total, "metrics": record})
+        self._emit_progress(metrics=record)
         self.round_ends.write("timing", self.timer.end_evaluation(record.get("sim_time")))
         if self.divergence.is_diverged:
             self.divergence.report(state)

@@ -392,6 +392,7 @@ def slurm(
     if partition is not None:
         parameters["slurm_partition"] = partition
     from gossipsim.config import ConfigError
+    from gossipsim.execution.cores import warn_about_threads
     from gossipsim.execution.local import LocalExecutor, count_required_gpus
     from gossipsim.execution.slurm import Cluster, check_cluster, submit_runs
     from gossipsim.execution.stage import begin_launch
@@ -406,6 +407,7 @@ def slurm(
         console = make_console()
         stage = begin_launch(planned, options, console, WarningReporter(console, options.render, to_python=False))
         stage.warnings.add(issues)
+        stage.warnings.add(warn_about_threads(planned.runs, options.processes, options.jobs, cpus))
         if needed := gpus or max(count_required_gpus(run, options.processes) for run in planned.runs):
             parameters["gpus_per_node"] = needed
         connect = partial(Cluster, kind=executor, parameters=parameters)
