@@ -39,7 +39,9 @@ from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.run_warnings import list_settings, merge_warnings
 from gossipsim.spec.formulas import uses_seed
 from gossipsim.trainers import SupervisedTrainer
+from gossipsim.trainers.options import get_threads
 from gossipsim.world import single_thread_mode
+from gossipsim.world.forks import can_fork_with_threads
 from gossipsim.world.memory import limit_memory
 
 
@@ -129,6 +131,8 @@ def _merge_run_warnings(outcomes: Sequence[_CheckedRun], expected: set[str]) -> 
 
 def _complete_plan(plan: Plan, outcomes: Sequence[_CheckedRun], fork_problem: str | None) -> Plan:
     runs = [outcome.run for outcome in outcomes]
+    if any(run.threads > 1 for run in runs) and not can_fork_with_threads():
+        fork_problem = "this build of PyTorch lacks OpenMP 5, which forked processes need for several threads"
     if fork_problem is not None:
         runs = [replace(run, fork_problem=fork_problem) for run in runs]
     about_rules = describe_rule_starts([outcome.rule_start for outcome in outcomes if outcome.rule_start])
@@ -141,6 +145,11 @@ def _complete_plan(plan: Plan, outcomes: Sequence[_CheckedRun], fork_problem: st
         graph_users=plan.graph_users.union(outcome.run.communication for outcome in outcomes if outcome.uses_graph),
         expected_warnings=plan.expected_warnings.union(_list_expected_warnings(outcomes)),
     )
+
+
+def _add_threads(run: RunSpec, trainer: object) -> RunSpec:
+    threads = get_threads(trainer) or 1
+    return run if threads == run.threads else replace(run, threads=threads)
 
 
 def _list_expected_warnings(outcomes: Sequence[_CheckedRun]) -> Iterator[str]:
@@ -188,7 +197,7 @@ class _RunChecker:
             with locate_errors(run.origins):
                 run_seed_trials(objects, facts)
                 about_seed = warn_seed(run, objects.trainer, objects.algorithm, facts)
-                return _CheckedRun(run, list(map(run.origins.locate, about_seed)))
+                return _CheckedRun(_add_threads(run, objects.trainer), list(map(run.origins.locate, about_seed)))
         self._probed = None  # it holds the data of the last cell
         with locate_errors(run.origins):
             check_rule_unit(run)
@@ -211,7 +220,7 @@ class _RunChecker:
             self._cell = cell
             self._probed = objects, facts
         return _CheckedRun(
-            objects.stored_run,
+            _add_threads(objects.stored_run, objects.trainer),
             warnings,
             notes,
             shared_draws=list(list_shared_draws(objects.run, objects.algorithm)),
