@@ -14,6 +14,8 @@ from gossipsim.spec.imports import import_scope
 from gossipsim.spec.locate import NEEDS_UNIX, UNIX_MODULES
 from gossipsim.spec.trust import allow_only, get_allowed_prefixes
 from gossipsim.utils.debugger import support_debugger
+from gossipsim.utils.named_warnings import issue_warning
+from gossipsim.utils.warning_names import GENERAL
 
 WORKER_VARIABLE = "_GOSSIPSIM_STARTS_WORKER"
 """An environment variable that is set for the workers of a DataLoader."""
@@ -35,7 +37,13 @@ _GLOBAL_GENERATORS = (
 
 
 class ExperimentWarning(UserWarning):
-    """A setting of an experiment is unusual or has no effect, or a result needs attention."""
+    """A setting of an experiment is unusual or has no effect, or a result needs attention.
+
+    Attributes:
+        name: The name that `ignore_warnings` takes, such as "wrong-fixed-point".
+    """
+
+    name: str = GENERAL
 
 
 @contextmanager
@@ -112,4 +120,4 @@ def warn_caller(messages: Iterable[str], *, show: bool = True, category: type[Wa
         frame, level = frame.f_back, level + 1
     for message in messages:
         with nullcontext() if show else redirect_stderr(io.StringIO()):
-            warnings.warn(message, category, stacklevel=level)
+            issue_warning(message, category, stacklevel=level, is_printed=not show)

@@ -17,7 +17,6 @@ import re
 import secrets
 import sys
 import types
-import warnings
 import weakref
 from collections.abc import Callable
 from typing import Any, ParamSpec, TypeVar
@@ -33,6 +32,7 @@ from gossipsim.spec.built import AnnotatedPath, BuiltPath, check_unchanged
 from gossipsim.spec.formulas import is_formula, uses_seed
 from gossipsim.spec.signature import RECORDED_ARGUMENTS, find_signature_problems
 from gossipsim.utils.hooks import get_hook
+from gossipsim.utils.named_warnings import WarningText, issue_warning
 from gossipsim.utils.signatures import get_signature
 
 P = ParamSpec("P")
@@ -311,7 +311,11 @@ def _register_object(value: Any, name: str, factory: Any) -> dict[str, Any]:
     if unknown:
         # The first and the last object of a long path say enough. Those in between are the insides of a library.
         place = re.sub(r"^([^.]*\.\w+).*\..*\.(\w+)$", r"\1, which holds a \2", unknown[0])
-        warnings.warn(f"{name} cannot be identified because of {place}: it trains each time", stacklevel=2)
+        issue_warning(
+            WarningText("unidentified-code", f"{name} cannot be identified because of {place}: it trains each time"),
+            UserWarning,
+            stacklevel=2,
+        )
         job = [os.environ.get(variable) for variable in ("TORCHELASTIC_RUN_ID", "MASTER_PORT")]  # the same on all ranks
         digest = identify_object([digest, job if any(job) else secrets.token_hex()]).digest
     path = _register_path(value, name, factory, digest)

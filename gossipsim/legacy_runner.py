@@ -34,6 +34,7 @@ from gossipsim.execution.legacy_flags import (
 from gossipsim.execution.options import Options, parse_processes, parse_seeds
 from gossipsim.execution.terminal import BAD_CONFIGURATION, INTERRUPTED, OK, exit_on_interrupt, run_app
 from gossipsim.results import load, resolve_experiment
+from gossipsim.utils.named_warnings import WarningText, list_warning_lines
 
 Mode = Literal["single", "matrix", "checks"]
 
@@ -132,9 +133,9 @@ def _animate_first_run(folders: list[Path]) -> None:
             if run.status == "complete" and run.frames():
                 typer.echo(f"animation: {animate(results, run)}")
                 return
-    typer.echo(
-        "warning: no animation: no complete run has snapshots of its nodes (written for 2 to 256 nodes)", err=True
-    )
+    text = "no animation: no complete run has snapshots of its nodes (written for 2 to 256 nodes)"
+    for line in list_warning_lines([WarningText("incomplete-output", text)]):
+        typer.echo(line, err=True)
 
 
 def _parse_flags(arguments: dict[str, Any]) -> Flags:

@@ -15,6 +15,7 @@ from gossipsim.network import ALittleIsEnough, Dissensus, LabelFlip, Noise
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.strategies import ADPSGD
 from gossipsim.strategies.fedavg import count_clients
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import spell_entry
 
 MAX_EXAMINED_ROUNDS = 64
@@ -44,9 +45,12 @@ def warn_attacks_and_defenses(algorithm: Algorithm) -> Iterator[Issue]:
                 "network.byzantine",
                 "with compression the attack forges the update, and without it the model, so compression can look "
                 f'like a defense; set {spell_entry("on", "model")} or "update" for the same attack in both',
+                name="weak-attack",
             )
         elif byzantine.on is not None and algorithm.flips_labels:
-            yield Issue.at("network.byzantine.on", "has no effect: label_flip forges nothing")
+            yield Issue.at(
+                "network.byzantine.on", "has no effect: label_flip forges nothing", name="unused-network-setting"
+            )
     if tolerance is not None and senders:
         yield from (Issue.at("strategy", text) for text in _warn_weak_defense(algorithm, tolerance, senders))
 
@@ -75,14 +79,19 @@ def _warn_void_attack(algorithm: Algorithm, senders: Counter[Senders]) -> Iterat
     assert algorithm.byzantine is not None
     attacked = {kind: count for kind, count in senders.items() if kind.forged}
     if not attacked:
-        yield "the attack has no effect: no honest node receives a message from a Byzantine node"
+        yield WarningText(
+            "weak-attack", "the attack has no effect: no honest node receives a message from a Byzantine node"
+        )
     void: Counter[str] = Counter()
     for kind, count in attacked.items():
         if reason := _explain_void_attack(algorithm, kind):
             void[reason] += count
     for reason, count in void.items():
         share = count / sum(attacked.values())
-        yield f"the attack has no effect{'' if share == 1 else f' on {share:.0%} of its receivers'}: {reason}"
+        yield WarningText(
+            "weak-attack",
+            f"the attack has no effect{'' if share == 1 else f' on {share:.0%} of its receivers'}: {reason}",
+        )
 
 
 def _explain_void_attack(algorithm: Algorithm, senders: Senders) -> str | None:
@@ -113,12 +122,18 @@ def _warn_weak_defense(algorithm: Algorithm, tolerance: Tolerance, senders: Coun
         assumed = "" if tolerance.attackers is None else f" with tolerated = {tolerance.attackers}"
         remedy = "use more clients per round" if at_server else "use a denser graph"
         yield (
-            f"{name}{assumed} needs at least {tolerance.min_rows} rows, but {receiver} combines only {rows}"
-            f"{'' if at_server else ', including its own'}; {remedy}"
+            WarningText(
+                "weak-defense",
+                f"{name}{assumed} needs at least {tolerance.min_rows} rows, but {receiver} combines only {rows}"
+                f"{'' if at_server else ', including its own'}; {remedy}",
+            )
         )
     worst = max(senders, key=lambda kind: kind.forged - tolerance.count_tolerated(kind.rows))
     if worst.forged > (tolerated := tolerance.count_tolerated(worst.rows)):
         yield (
-            f"{name} tolerates {tolerated} Byzantine rows of {worst.rows}, but {receiver} can receive {worst.forged}"
-            f"{'' if tolerance.attackers is None else '; raise tolerated'}"
+            WarningText(
+                "weak-defense",
+                f"{name} tolerates {tolerated} Byzantine rows of {worst.rows}, but {receiver} can receive "
+                f"{worst.forged}{'' if tolerance.attackers is None else '; raise tolerated'}",
+            )
         )

@@ -59,7 +59,7 @@ def network_errors() -> Iterator[None]:
 def to_network_issue(message: str) -> Issue:
     """An error or a warning of a :class:`~gossipsim.network.Network` as data."""
     if isinstance(message, FieldMessage):
-        return Issue(("network", message.field), " ".join(message.text.split()), kind=message.kind)
+        return Issue(("network", message.field), " ".join(message.text.split()), kind=message.kind, name=message.name)
     return Issue(("network", "topology"), message)
 
 

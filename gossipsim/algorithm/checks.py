@@ -183,18 +183,32 @@ def _warn_ignored_settings(algorithm: Algorithm, *, has_given_weights: bool) -> 
     is_compressed = algorithm.compressor is not None
     if not is_compressed and claims.compresses_uplink and getattr(algorithm.strategy, "error_feedback", False):
         yield Issue.at(
-            "strategy.params.error_feedback", f"has no effect without {spell_setting('network.compression')}"
+            "strategy.params.error_feedback",
+            f"has no effect without {spell_setting('network.compression')}",
+            name="unused-network-setting",
         )
     if is_compressed and claims.with_compression().collective != claims.collective:
         receiver = "a server" if claims.over == "server" else "all nodes"
         reason = f"compressed messages cannot be added, so each goes to {receiver}"
-        yield Issue.at("strategy.params.collective", f"has no effect: {reason}")
+        yield Issue.at("strategy.params.collective", f"has no effect: {reason}", name="unused-network-setting")
     if algorithm.uses_graph and algorithm.is_isolated and algorithm.network.certificate()["connected"]:
-        yield Issue.at("network.weights", "W connects no nodes, so they never communicate, as with LocalOnly")
+        yield Issue.at(
+            "network.weights",
+            "W connects no nodes, so they never communicate, as with LocalOnly",
+            name="disconnected-nodes",
+        )
     if claims.over != "graph" and has_given_weights:
-        yield Issue.at("network.weights", f"has no effect: {algorithm.name} does not exchange over the graph")
+        yield Issue.at(
+            "network.weights",
+            f"has no effect: {algorithm.name} does not exchange over the graph",
+            name="unused-network-setting",
+        )
     if isinstance(algorithm.strategy, ADPSGD | RelaySGD | RobustGossip) and has_given_weights:
-        yield Issue.at("network.weights", f"has no effect, except for its zeros: {algorithm.name} uses only the edges")
+        yield Issue.at(
+            "network.weights",
+            f"has no effect, except for its zeros: {algorithm.name} uses only the edges",
+            name="unused-network-setting",
+        )
 
 
 def _warn_optimizer(
@@ -206,6 +220,7 @@ def _warn_optimizer(
             "optimizer",
             f"it does not train {abbreviate_names(optimizer.left_out)}, which are still exchanged; "
             "freeze them with requires_grad_(False)",
+            name="untrained-parameters",
         )
     uses_lmo = algorithm.nodes > 1 and claims.oracle is None and optimizer.normalizes_steps
     if claims.exact_lmo is False and uses_lmo and not is_homogeneous:
@@ -217,6 +232,7 @@ def _warn_optimizer(
             "strategy",
             f"{optimizer.path} with {algorithm.name} converges to the wrong point if the nodes' data differ, even on "
             f"a complete graph (with full batches, random shards differ enough); {remedy}",
+            name="wrong-fixed-point",
         )
     may_be_published = optimizer.lmo_based and not optimizer.is_built_in  # the user's own form of the same oracle
     if algorithm.name in COMPANIONS and not may_be_published:
@@ -224,7 +240,9 @@ def _warn_optimizer(
         actual = optimizer.path if section == "optimizer" else algorithm.network_spec[section]["class"]
         if expected not in actual:
             text = f"{algorithm.name} is the published method only with the {section} {expected}"
-            yield Issue(("strategy",), f"{text}, but this run has {actual}", kind=VARIANT_WARNING)
+            yield Issue(
+                ("strategy",), f"{text}, but this run has {actual}", kind=VARIANT_WARNING, name="method-variant"
+            )
 
 
 def _warn_two_momenta(algorithm: Algorithm, optimizer: OptimizerFacts) -> Iterator[Issue]:
@@ -237,6 +255,7 @@ def _warn_two_momenta(algorithm: Algorithm, optimizer: OptimizerFacts) -> Iterat
             "optimizer",
             f"{type(strategy).__name__} and {optimizer.name} both have a momentum, so it is applied twice; the "
             'published method needs an optimizer without momentum, such as optimizer="SGD"',
+            name="method-variant",
         )
 
 
@@ -247,18 +266,25 @@ def warn_constraints(algorithm: Algorithm, optimizer: OptimizerFacts) -> Iterato
     strategy = algorithm.name.removeprefix("gossipsim.strategies.")
     is_network = algorithm.nodes > 1
     if optimizer.has_wrong_oracle:
-        yield Issue.at("task.params.constraint" if oracles.belong_to_task else "optimizer", WRONG_ORACLE)
+        yield Issue.at(
+            "task.params.constraint" if oracles.belong_to_task else "optimizer", WRONG_ORACLE, name="suspect-function"
+        )
     if optimizer.has_coarse_parameters:
-        yield Issue.at("optimizer", COARSE_PARAMETERS)
+        yield Issue.at("optimizer", COARSE_PARAMETERS, name="infeasible-iterates")
     if oracles.is_constrained and (cause := find_infeasibility(algorithm)) is not None:
         metric = "see feasibility_worst" if oracles.has_violation else "give the set a projection to measure that"
-        yield Issue.at("strategy", f"{cause}, so nodes can be infeasible, and their loss below the optimum; {metric}")
+        yield Issue.at(
+            "strategy",
+            f"{cause}, so nodes can be infeasible, and their loss below the optimum; {metric}",
+            name="infeasible-iterates",
+        )
     projects = optimizer.restricts and not optimizer.lmo_based
     if is_network and projects and claims.exact and claims.exact_prox is False:
         yield Issue.at(
             "strategy",
             f"{strategy} corrects the step after {optimizer.name} has projected it, and stalls at a wrong point; use "
             "its proximal form, gossipsim.strategies.PGEXTRA or NIDS",
+            name="projected-correction",
         )
     keeps_rows = claims.over in ("complete", "none") and claims.full_participation
     if is_network and optimizer.active_set is not None and not keeps_rows:
@@ -266,23 +292,33 @@ def warn_constraints(algorithm: Algorithm, optimizer: OptimizerFacts) -> Iterato
             "optimizer",
             f"{optimizer.active_set} has no effect across exchanges: each one resets the active set, so the next step "
             "is that of plain Frank-Wolfe; only AllReduce keeps it",
+            name="unused-optimizer-setting",
         )
     if optimizer.lmo_based and not (optimizer.is_built_in or oracles.is_nonsmooth):
         yield Issue.at(
             "optimizer",
             f"the feasible set of {optimizer.name} is unknown, so suboptimality refers to the unconstrained optimum; "
             "give it a method constraints(), or give the set to the problem",
+            name="ignored-constraint",
         )
     is_ignored = optimizer.is_built_in and not optimizer.restricts and claims.oracle is None
     if oracles.is_nonsmooth and is_ignored and algorithm.name.startswith("gossipsim.strategies."):
-        yield Issue.at("optimizer", f"{optimizer.name} and {strategy} ignore the problem's feasible set or regularizer")
+        yield Issue.at(
+            "optimizer",
+            f"{optimizer.name} and {strategy} ignore the problem's feasible set or regularizer",
+            name="ignored-constraint",
+        )
     if claims.oracle is not None and optimizer.options:
         yield Issue.at(
-            "optimizer", f"{', '.join(optimizer.options)}: no effect, because {strategy} takes its own steps"
+            "optimizer",
+            f"{', '.join(optimizer.options)}: no effect, because {strategy} takes its own steps",
+            name="unused-optimizer-setting",
         )
     if oracles.regularizer is not None and not oracles.regularizer.has_value:
         yield Issue.at(
-            "task", "the regularizer has no method value(x), so train_loss omits it and suboptimality is unknown"
+            "task",
+            "the regularizer has no method value(x), so train_loss omits it and suboptimality is unknown",
+            name="ignored-constraint",
         )
 
 
@@ -316,6 +352,7 @@ def _warn_unstable_weights(algorithm: Algorithm) -> Iterator[Issue]:
             "network.weights",
             f"lambda_min of W is {lambda_min:.4g}, and {algorithm.name} diverges with small steps below {bound:.4g}; "
             "gossipsim.network.Lazy lifts it",
+            name="unstable-step",
         )
 
 
@@ -332,6 +369,7 @@ def _warn_small_gamma(algorithm: Algorithm, optimizer: OptimizerFacts) -> Iterat
             "strategy",
             f"the default gamma of {gamma:.2g} is safe for the compressor's worst case, but hardly mixes the nodes in "
             f"{algorithm.rounds} rounds; tune gamma",
+            name="default-step-size",
         )
 
 
@@ -341,7 +379,7 @@ def warn_no_exchange(algorithm: Algorithm) -> list[Issue]:
         return []
     with config_errors_at("strategy"):
         text = _describe_missing_exchange(algorithm, algorithm.steps)
-    return [] if text is None else [Issue.at("strategy", text)]
+    return [] if text is None else [Issue.at("strategy", text, name="missing-exchange")]
 
 
 def _describe_missing_exchange(algorithm: Algorithm, steps: int) -> str | None:

@@ -16,6 +16,7 @@ import torch
 from numpy.random.mtrand import get_bit_generator
 
 from gossipsim.nodes import Nodes
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.streams import NonTorchRngs, global_stream, list_global_generators, stream_key
 
 FIRST_ROUNDS = 16
@@ -106,7 +107,8 @@ def _to_comparable(value: Any) -> object:
 
 def describe_global_draws(name: str) -> str:
     """The warning about a strategy that draws from a global generator."""
-    return (
+    return WarningText(
+        "not-reproducible",
         f"{name} draws from a global random generator (torch, numpy.random or random) in its round. These numbers "
-        "repeat in every process, so the result can depend on the number of processes; use nodes.rand or nodes.randn"
+        "repeat in every process, so the result can depend on the number of processes; use nodes.rand or nodes.randn",
     )

@@ -203,4 +203,4 @@ def find_unsupported_settings(
         settings = settings - {CLOSURE}
     for row in REQUIREMENTS:
         if row.is_fatal == fatal and row.setting in settings and not row.is_met(algorithm.claims):
-            yield Issue.at(row.setting.path, row.message.format(**fields))
+            yield Issue.at(row.setting.path, row.message.format(**fields), name="unused-setting")

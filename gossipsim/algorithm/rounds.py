@@ -23,6 +23,7 @@ from gossipsim.nodes.personal import Personal
 from gossipsim.nodes.rows_mark import RowsMark
 from gossipsim.strategies.server_buffers import ServerBuffers
 from gossipsim.strategies.strategy import Strategy, claims_of
+from gossipsim.utils.named_warnings import WarningText
 
 UNCOUNTED_MEAN = "uncounted mean"
 """Marks a call of `nodes.mean` within a round, which averages without counting any traffic."""
@@ -171,16 +172,22 @@ class RoundRunner:
 
     def list_decay_warnings(self) -> list[str]:
         """The warnings about user code that has interfered with `nodes.move_decay`."""
-        warnings = []
+        warnings: list[str] = []
         if "decay set in step" in self.nodes.used:
             warnings.append(
-                f"the optimizer's step sets weight_decay after {self.name} has added it to the gradient, so the new "
-                "value can be lost or count twice; set it between steps, for example in a scheduler"
+                WarningText(
+                    "weight-decay",
+                    f"the optimizer's step sets weight_decay after {self.name} has added it to the gradient, so the "
+                    "new value can be lost or count twice; set it between steps, for example in a scheduler",
+                )
             )
         if "hidden move_decay" in self.mix.used and self.nodes.engine.list_decaying_groups():
             warnings.append(
-                f"the weight_decay of SGD bypasses the momentum in {self.name}, which weakens it; "
-                "give your wrapper of the nodes the method nodes.move_decay"
+                WarningText(
+                    "weight-decay",
+                    f"the weight_decay of SGD bypasses the momentum in {self.name}, which weakens it; "
+                    "give your wrapper of the nodes the method nodes.move_decay",
+                )
             )
         return warnings
 
@@ -189,32 +196,45 @@ class RoundRunner:
         nodes = self.nodes
         warnings = self.list_decay_warnings()
         if nodes.step_clock.warning is not None:
-            warnings.append(nodes.step_clock.warning)
+            warnings.append(WarningText("step-counting", nodes.step_clock.warning))
         if self.state.lost:
             warnings.append(
-                f"the run has resumed without the attributes {', '.join(self.state.lost)} of {self.name}; keep them "
-                "in nodes.rows(name) or in a state_dict(), and train again"
+                WarningText(
+                    "incomplete-checkpoint",
+                    f"the run has resumed without the attributes {', '.join(self.state.lost)} of {self.name}; keep "
+                    "them in nodes.rows(name) or in a state_dict(), and train again",
+                )
             )
         if not self.draws.is_enabled:  # built-in strategies are tested for the following mistakes
             return warnings
         if nodes.step_clock.is_within_round and nodes.step >= nodes.step_clock.last_exchange:
             warnings.append(
-                f"the last epoch ends within a round of {self.name}, before its exchange; take the local steps with "
-                "`for _ in range(nodes.limit_steps(local_steps))`, which shortens the last round"
+                WarningText(
+                    "missing-exchange",
+                    f"the last epoch ends within a round of {self.name}, before its exchange; take the local steps "
+                    "with `for _ in range(nodes.limit_steps(local_steps))`, which shortens the last round",
+                )
             )
         used = self.list_used_operations() or set()
         if "server" in used and "server with buffers" not in used and self.mix.server_buffers.nodes.shared_buffers:
             warnings.append(
-                f"{self.name} does not send the model's buffers, such as the statistics of BatchNorm, so the server's "
-                "model is evaluated with stale ones; pass buffers=True to mix.from_server and mix.to_server"
+                WarningText(
+                    "buffer-averaging",
+                    f"{self.name} does not send the model's buffers, such as the statistics of BatchNorm, so the "
+                    "server's model is evaluated with stale ones; pass buffers=True to mix.from_server and "
+                    "mix.to_server",
+                )
             )
         if nodes.holds_anywhere(self.draws.has_drawn):
             warnings.append(describe_global_draws(self.name))
         requests = nodes.world.share_numbers(torch.full((len(nodes), 1), nodes.oracle_requests, device="cpu"))
         if requests.min() < requests.max():
             warnings.append(
-                f"{self.name} calls grad, loss, hvp, lmo or prox more often in some processes than in others, so "
-                "counts such as function_evals, and sim_time, depend on the number of processes; loop with "
-                "`while nodes.any(flags)`, and select the nodes with `nodes.only(flags)`"
+                WarningText(
+                    "not-reproducible",
+                    f"{self.name} calls grad, loss, hvp, lmo or prox more often in some processes than in others, so "
+                    "counts such as function_evals, and sim_time, depend on the number of processes; loop with "
+                    "`while nodes.any(flags)`, and select the nodes with `nodes.only(flags)`",
+                )
             )
         return warnings

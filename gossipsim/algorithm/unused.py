@@ -16,6 +16,7 @@ from gossipsim.algorithm.optimizers import OptimizerFacts, inspect_optimizer
 from gossipsim.algorithm.rounds import RoundRunner
 from gossipsim.config.models import NetworkConfig
 from gossipsim.network import Links
+from gossipsim.utils.named_warnings import WarningText, get_warning_name
 from gossipsim.utils.spelling import spell_setting, spell_value
 
 
@@ -43,13 +44,17 @@ def _warn_clock(algorithm: Algorithm, runner: RoundRunner) -> Iterator[str]:
     could_overlap = algorithm.nodes > 1 and getattr(runner.mix.clock, "could_overlap", False)
     if could_overlap and getattr(links, "prevents_overlap", False):
         yield (
-            f"{spell_setting('network.links')}: {name} computes while its messages travel, but without `uplink` the "
-            f"two times are added; set `overlap` to {spell_value(True)}, or to {spell_value(False)} to keep that"
+            WarningText(
+                "time-model",
+                f"{spell_setting('network.links')}: {name} computes while its messages travel, but without `uplink` "
+                f"the two times are added; set `overlap` to {spell_value(True)}, or to {spell_value(False)} to keep "
+                "that",
+            )
         )
     has_used_server = algorithm.nodes > 1 and getattr(runner.mix.clock, "server", 0) > 0
     if has_used_server and isinstance(links, Links) and not claims_server(algorithm):  # a claim warns before the run
         for text in links.warn_about_server():
-            yield f"{spell_setting('network.links')}: {text}"
+            yield WarningText(get_warning_name(text), f"{spell_setting('network.links')}: {text}")
 
 
 def _warn_network(algorithm: Algorithm, runner: RoundRunner, used: Set[str]) -> Iterator[str]:
@@ -64,27 +69,47 @@ def _warn_network(algorithm: Algorithm, runner: RoundRunner, used: Set[str]) -> 
     spelled = {key: spell_setting(f"network.{key}") for key in NetworkConfig.model_fields}
     if algorithm.byzantine is not None and not algorithm.flips_labels and not (uses_edges or "attack" in used):
         yield (
-            f"{spelled['byzantine']} has no effect, because {name} sends no message that can be forged; "
-            "for a server, call mix.to_server(X, clients, combine=mix.combine_at_server(x))"
+            WarningText(
+                "unused-network-setting",
+                f"{spelled['byzantine']} has no effect, because {name} sends no message that can be forged; "
+                "for a server, call mix.to_server(X, clients, combine=mix.combine_at_server(x))",
+            )
         )
     if algorithm.compressor is not None and algorithm.nodes == 1:
-        yield f"{spelled['compression']} has no effect, because a single node sends nothing"
+        yield WarningText(
+            "unused-network-setting", f"{spelled['compression']} has no effect, because a single node sends nothing"
+        )
     elif algorithm.compressor is not None and "compression" not in used:
         yield (
-            f"{spelled['compression']} has no effect, because {name} only calls operations that do not compress; use "
-            "mix(X) or mix.gather, or send mix.compress(X)"
+            WarningText(
+                "unused-network-setting",
+                f"{spelled['compression']} has no effect, because {name} only calls operations that do not compress; "
+                "use mix(X) or mix.gather, or send mix.compress(X)",
+            )
         )
     if algorithm.uses_graph and "weights" not in used:
         if "edges" not in used:
             for setting in ("topology", "weights"):
                 if not algorithm.has_default(setting):
-                    yield f"{spelled[setting]} has no effect, because {name} does not exchange over the graph"
+                    yield WarningText(
+                        "unused-network-setting",
+                        f"{spelled[setting]} has no effect, because {name} does not exchange over the graph",
+                    )
         elif not algorithm.has_default("weights") and algorithm.byzantine is None:  # some attacks read the weights
-            yield f"{spelled['weights']} has no effect, except for its zeros, because {name} never reads inbox.weights"
+            yield WarningText(
+                "unused-network-setting",
+                f"{spelled['weights']} has no effect, except for its zeros, because {name} never reads inbox.weights",
+            )
     if links is not None and links.drops and algorithm.claims.over == "graph" and not uses_edges:
-        yield f"{spelled['links']}: drop has no effect, because {name} sends nothing along edges; use churn or absences"
+        yield WarningText(
+            "unused-network-setting",
+            f"{spelled['links']}: drop has no effect, because {name} sends nothing along edges; use churn or absences",
+        )
     if links is not None and links.times_messages and mix.traffic.messages == 0:
-        yield f"{spelled['links']}: latency and bandwidth have no effect, because {name} has sent no message"
+        yield WarningText(
+            "unused-network-setting",
+            f"{spelled['links']}: latency and bandwidth have no effect, because {name} has sent no message",
+        )
 
 
 def _warn_local_update(
@@ -93,7 +118,7 @@ def _warn_local_update(
     name = runner.name
     nodes = runner.nodes
     if nodes.recipe.privacy is not None and "grad" not in used:
-        yield f"privacy has no effect, because {name} takes no gradient"
+        yield WarningText("unused-setting", f"privacy has no effect, because {name} takes no gradient")
 
     if "apply" in used and is_built_in(runner.strategy):
         return
@@ -109,18 +134,24 @@ def _warn_local_update(
     if "clip_grad_norm" in spec:
         options.append("clip_grad_norm")
     if options:
-        yield f"optimizer: {', '.join(options)} of {optimizer.name}: {reason}; use plain SGD, or call it"
+        yield WarningText(
+            "unused-optimizer-setting",
+            f"optimizer: {', '.join(options)} of {optimizer.name}: {reason}; use plain SGD, or call it",
+        )
     reads_rate = "nodes.learning_rates" if oracles.step_rule is None else "nodes.step_size"
     has_rate = oracles.step_rule is None or "lr" in spec.get("params", {})  # Frank-Wolfe needs none
     if "lr" not in used and has_rate and "lr" not in defaults:
-        yield f"lr of the optimizer has {reason} or {reads_rate}"
+        yield WarningText("unused-optimizer-setting", f"lr of the optimizer has {reason} or {reads_rate}")
     if "lr" not in used and "schedule" in spec:
-        yield f"schedule has {reason} or {reads_rate}"
+        yield WarningText("unused-optimizer-setting", f"schedule has {reason} or {reads_rate}")
     if "step_size" not in used and nodes.has_given_step_size:
         if oracles.open_loop_rule is not None:
-            yield f"step_size of the optimizer has {reason} or nodes.step_size"
+            yield WarningText("unused-optimizer-setting", f"step_size of the optimizer has {reason} or nodes.step_size")
         else:
-            yield f'step_size of the optimizer has {reason}; use one that depends only on t, such as "2/(t+2)"'
+            yield WarningText(
+                "unused-optimizer-setting",
+                f'step_size of the optimizer has {reason}; use one that depends only on t, such as "2/(t+2)"',
+            )
 
 
 def _warn_problem(name: str, optimizer: OptimizerFacts, used: Set[str]) -> Iterator[str]:
@@ -128,9 +159,15 @@ def _warn_problem(name: str, optimizer: OptimizerFacts, used: Set[str]) -> Itera
     if ("apply" in used and may_restrict) or used & {"lmo", "prox", "sets"}:
         return
     if optimizer.oracles.regularizer is not None:
-        yield f"regularizer has no effect, because {name} ignores it; call nodes.prox, or step with ProximalSGD"
+        yield WarningText(
+            "ignored-constraint",
+            f"regularizer has no effect, because {name} ignores it; call nodes.prox, or step with ProximalSGD",
+        )
     elif optimizer.oracles.has_sets:
         yield (
-            f"constraint has no effect, because {name} ignores it; call nodes.lmo or nodes.prox, or step with "
-            "FrankWolfe or ProjectedSGD"
+            WarningText(
+                "ignored-constraint",
+                f"constraint has no effect, because {name} ignores it; call nodes.lmo or nodes.prox, or step with "
+                "FrankWolfe or ProjectedSGD",
+            )
         )

@@ -47,6 +47,7 @@ from gossipsim.execution.python_calls import (
     choose_trackers,
     convert_containers,
     hide_own_frames,
+    read_ignored_warnings,
     render_errors,
 )
 from gossipsim.execution.terminal import is_main_process, make_console, print_error
@@ -54,6 +55,7 @@ from gossipsim.given import is_instance
 from gossipsim.results import Results
 from gossipsim.spec import did_you_mean
 from gossipsim.utils.containers import split_names
+from gossipsim.utils.named_warnings import hide_warnings, list_warning_lines
 from gossipsim.utils.spelling import advise_on_rounds, use_spelling
 
 P = ParamSpec("P")
@@ -95,6 +97,7 @@ class SharedOptions(TypedDict, total=False):
         name: Name of the experiment, whose results go to `workflow/<name>`. None: the name of the script.
         new: Whether to train again even if identical runs have stored results.
         track: Experiment trackers that log newly trained runs: "tensorboard", "wandb", "trackio", or a list.
+        ignore_warnings: Names of warnings to hide, such as `["wrong-fixed-point"]`. Runs and reports still keep them.
     """
 
     topology: Sweepable[TopologyLike]
@@ -115,6 +118,7 @@ class SharedOptions(TypedDict, total=False):
     new: bool
     selection: Mapping[str, Any] | None
     track: str | Sequence[str] | None
+    ignore_warnings: Sequence[str] | None
 
 
 _DEFAULTS: dict[str, Any] = dict.fromkeys(SharedOptions.__annotations__) | {
@@ -178,11 +182,13 @@ class Call:
     Attributes:
         options: The shared options, with their defaults.
         grid: The swept values so far.
+        ignored_warnings: The checked names of `ignore_warnings`.
     """
 
     def __init__(self, options: SharedOptions, render: Callable[[Issue], Issue]) -> None:
         self.options: dict[str, Any] = _DEFAULTS | dict(options)
         self.grid = Grid()
+        self.ignored_warnings = read_ignored_warnings(self.options["ignore_warnings"])
         self._render = render
 
     @property
@@ -257,13 +263,16 @@ class Call:
         given = self.options
         for message, applies in warnings.items():
             if applies and is_main_process():
-                print_error(f"warning: {message}", "yellow")
+                for line in list_warning_lines([message]):
+                    print_error(line, "yellow")
                 warn_caller([message], show=False)
         config = {"name": given["name"] or get_script_name(), **config, "seeds": given["seeds"]}
         if self.grid:
             config["grid"] = dict(self.grid)
         if given["selection"] is not None:
             config["selection"] = given["selection"]
+        if self.ignored_warnings:
+            config["ignore_warnings"] = self.ignored_warnings
         overrides = dict(given["overrides"] or {})
         for kind in ("grid", "zip"):  # entry by entry, so that they join the sweeps of the arguments
             if isinstance(overrides.get(kind), Mapping):
@@ -293,7 +302,7 @@ def begin_call(options: SharedOptions, arguments: Arguments) -> Iterator[Call]:
         refuse_default_device()
         from gossipsim.utils.torch_private import defer_compiler
 
-        with defer_compiler():  # optimizers are already created to name them
+        with hide_warnings(call.ignored_warnings), defer_compiler():  # optimizers are already created to name them
             yield call
 
 

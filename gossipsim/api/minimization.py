@@ -42,6 +42,7 @@ from gossipsim.spec.formulas import advise_step_rule
 from gossipsim.spec.locate import locate_or_none
 from gossipsim.spec.short_names import expand_short_name
 from gossipsim.spec.signature import Default
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.signatures import get_signature
 
 if TYPE_CHECKING:
@@ -213,8 +214,10 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> tuple[Spec, dict[
         *find_mistakes(problem, {step for pair in pairs if (step := _find_first_step(*pair)) is not None}),
     ]
     unused = {
-        "batch_size has no effect without data": has_batches and arguments["data"] is None,
-        "tol has no effect without a gradient; use until": arguments["tol"] is not None and not problem.has_gradient,
+        WarningText("unused-setting", "batch_size has no effect without data"): has_batches
+        and arguments["data"] is None,
+        WarningText("unused-setting", "tol has no effect without a gradient; use until"): arguments["tol"] is not None
+        and not problem.has_gradient,
     }
     return config, dict.fromkeys(mistakes, True) | methods.list_unused() | unused
 
@@ -278,7 +281,8 @@ class _Methods:
             "step_size": f"only FrankWolfe takes it; {advise_step_rule()}",
         }
         return {
-            f"{name} has no effect: {remedy}": self._given[name] is not None and name not in self._used
+            WarningText("unused-optimizer-setting", f"{name} has no effect: {remedy}"): self._given[name] is not None
+            and name not in self._used
             for name, remedy in remedies.items()
         }
 

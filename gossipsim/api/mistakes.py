@@ -17,6 +17,7 @@ import torch
 from gossipsim.api.problems import Problem
 from gossipsim.introspection.references import list_defaults
 from gossipsim.optim.constraints.trials import find_other_sum, seems_outside
+from gossipsim.utils.named_warnings import WarningText, read_summary_warnings, to_summary_fields
 from gossipsim.utils.streams import seeded
 
 TOLERANCE = 0.02
@@ -42,14 +43,14 @@ def find_mistakes(problem: Problem, first_steps: Collection[float]) -> list[str]
         if min(first_steps, default=1) < 1 and not feasible_set.has_projection:
             checks.append(_check_start)
 
-    def run_checks() -> list[str]:
+    def run_checks() -> dict[str, list[str]]:
         messages: list[str] = []
         for check in checks:
             with suppress(Exception), seeded(0, None, "trial"):  # the user's code may refuse a random point
                 messages += check(problem)
-        return messages
+        return to_summary_fields(messages)  # a fork answers in JSON
 
-    return problem.try_aside(run_checks, []) if checks else []
+    return read_summary_warnings(problem.try_aside(run_checks, {})) if checks else []
 
 
 def find_repeated_function(name: str, functions: Any) -> list[str]:
@@ -64,8 +65,11 @@ def find_repeated_function(name: str, functions: Any) -> list[str]:
     if not (first.__closure__ or reads_globals):
         return []
     return [
-        f"{name}: all {len(functions)} functions are the same, because they share their code and their variables; "
-        "if a loop made them, bind its variable, as in `lambda x, i=i: ...`, and otherwise pass one function"
+        WarningText(
+            "suspect-function",
+            f"{name}: all {len(functions)} functions are the same, because they share their code and their variables; "
+            "if a loop made them, bind its variable, as in `lambda x, i=i: ...`, and otherwise pass one function",
+        )
     ]
 
 
@@ -83,8 +87,11 @@ def _check_gradients(problem: Problem) -> Iterator[str]:
             is_factor = max(ratios) - min(ratios) <= TOLERANCE * abs(ratios[0])
             finding = f"is {ratios[0]:.3g} times" if is_factor else "differs from"
             yield (
-                f"grad: the gradient of node {node} {finding} the finite differences of its function; unless that is "
-                "intended, check signs, factors, and sums against means"
+                WarningText(
+                    "suspect-function",
+                    f"grad: the gradient of node {node} {finding} the finite differences of its function; unless that "
+                    "is intended, check signs, factors, and sums against means",
+                )
             )
             return
 
@@ -125,8 +132,12 @@ def _check_domain(problem: Problem) -> Iterator[str]:
             is_inside = False
         if not is_inside:
             yield (
-                f"step_size: the first Frank-Wolfe step of 1 goes to a vertex, where the function of node {node} is "
-                'not finite; start with a smaller step, such as step_size="2/(t+10)"'
+                WarningText(
+                    "unstable-step",
+                    f"step_size: the first Frank-Wolfe step of 1 goes to a vertex, where the function of node {node} "
+                    "is "
+                    'not finite; start with a smaller step, such as step_size="2/(t+10)"',
+                )
             )
             return
 
@@ -136,7 +147,9 @@ def _check_start(problem: Problem) -> Iterator[str]:
     positive_costs = problem.has_positive_costs()
     advice = "only a first step of 1 forgets the start; pass a feasible x0, such as a result of the oracle"
     if any(seems_outside(feasible_set, x0, positive_costs=positive_costs) for x0 in problem.starts):
-        yield f"x0 is outside the feasible set, which has no projection, and {advice}"
+        yield WarningText(
+            "infeasible-iterates", f"x0 is outside the feasible set, which has no projection, and {advice}"
+        )
         return
     if not positive_costs or feasible_set.has_violation:
         return
@@ -144,7 +157,10 @@ def _check_start(problem: Problem) -> Iterator[str]:
         total = find_other_sum(feasible_set, x0)
         if total is not None:
             yield (
-                f"x0 sums to {float(x0.sum()):.6g}, but each vertex that was tried sums to {total:.6g}: x0 is outside "
-                f"the feasible set if all feasible points have that sum. In that case, {advice}"
+                WarningText(
+                    "infeasible-iterates",
+                    f"x0 sums to {float(x0.sum()):.6g}, but each vertex that was tried sums to {total:.6g}: x0 is "
+                    f"outside the feasible set if all feasible points have that sum. In that case, {advice}",
+                )
             )
             return

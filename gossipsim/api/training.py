@@ -51,6 +51,7 @@ from gossipsim.spec import is_spec
 from gossipsim.spec.kinds import is_loader_task
 from gossipsim.spec.short_names import expand_short_name
 from gossipsim.spec.signature import Default
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.signatures import get_signature
 
 _DATASET_TASK = "gossipsim.tasks.DatasetTask"
@@ -228,11 +229,18 @@ def train(
         is_function = _is_per_node(arguments["train"]) and callable(arguments["train"].data)
         has_default_nodes = is_function and nodes is None and _count_nodes(arguments, call) is _NODES
         has_one_node = is_function and 1 in (split_name(count)[0] for count in expand_sweep(nodes))
-        warnings = {
-            f"train is a function of the node, and is called for {_NODES} nodes; set nodes": has_default_nodes,
-            "nodes=1 trains only on the data of node 0; to pool all data, pass per_node a list": has_one_node,
-            "all seeds start from the weights of this model; a class or function varies them": has_module and has_seeds,
-            "epochs has no effect, because steps is set": epochs is not None and steps is not None,
+        warnings: dict[str, bool] = {
+            WarningText(
+                "node-data", f"train is a function of the node, and is called for {_NODES} nodes; set nodes"
+            ): has_default_nodes,
+            WarningText(
+                "node-data", "nodes=1 trains only on the data of node 0; to pool all data, pass per_node a list"
+            ): has_one_node,
+            WarningText(
+                "initial-weights", "all seeds start from the weights of this model; a class or function varies them"
+            ): has_module and has_seeds,
+            WarningText("unused-setting", "epochs has no effect, because steps is set"): epochs is not None
+            and steps is not None,
         }
         return call.launch(config, warnings)
 

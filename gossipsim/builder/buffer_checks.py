@@ -51,15 +51,27 @@ def warn_buffer_averaging(plan: Plan, objects: RunObjects, facts: Facts) -> Iter
         return
     if algorithm.nodes == 1:
         if all(other.network["nodes"] == 1 for other in plan.runs):
-            yield Issue.at(PATH, "it has no effect, because a single node sends nothing")
+            yield Issue.at(PATH, "it has no effect, because a single node sends nothing", name="unused-network-setting")
     elif not algorithm.averages_buffers:
         if all(other.strategy == plan.runs[0].strategy for other in plan.runs):
-            yield Issue.at(PATH, f"it has no effect, because {algorithm.name} does not average with neighbors")
+            yield Issue.at(
+                PATH,
+                f"it has no effect, because {algorithm.name} does not average with neighbors",
+                name="unused-network-setting",
+            )
     elif not _has_float_buffers(objects, facts):
         if all((other.model, other.trainer) == (plan.runs[0].model, plan.runs[0].trainer) for other in plan.runs):
-            yield Issue.at(PATH, "it has no effect, because training changes no shared floating-point buffer")
+            yield Issue.at(
+                PATH,
+                "it has no effect, because training changes no shared floating-point buffer",
+                name="unused-network-setting",
+            )
     elif algorithm.uses_graph and algorithm.network.matrix(0).min() < 0:
-        yield Issue.at(PATH, "negative mixing weights can make a running variance negative; use nonnegative weights")
+        yield Issue.at(
+            PATH,
+            "negative mixing weights can make a running variance negative; use nonnegative weights",
+            name="buffer-averaging",
+        )
 
 
 def _has_float_buffers(objects: RunObjects, facts: Facts) -> bool:

@@ -31,6 +31,7 @@ from gossipsim.config import Issue, RunSpec
 from gossipsim.config.build_errors import locate_errors
 from gossipsim.data.untouched import forget_unopened_datasets
 from gossipsim.trainers.components import Components
+from gossipsim.utils.named_warnings import to_summary_fields
 from gossipsim.world import release_freed_memory
 
 CELL = ("model", "optimizer", "trainer", "network", "strategy", "partition")
@@ -99,13 +100,14 @@ def collect_warnings(objects: RunObjects, facts: Facts) -> list[Issue]:
 def _warn_clients(objects: RunObjects) -> Iterator[Issue]:
     """Warnings about samples whose node is unknown or in doubt."""
     if renumbering := explain_renumbering(objects.run, objects.data.partition):
-        yield Issue.at("partition", renumbering)
+        yield Issue.at("partition", renumbering, name="node-data")
     yield from objects.alignment.warnings
     if getattr(objects.trainer, "local_eval", False) and objects.data.lacks_test_owners():
         yield Issue.at(
             "task.params.test",
             "own_test_ metrics are not recorded, because no test sample is known to belong to a node; they need test "
             "data per node, test samples of the nodes' groups, or a partition that reads only the labels",
+            name="missing-metric",
         )
 
 
@@ -123,4 +125,4 @@ def _describe_run(objects: RunObjects, facts: Facts) -> dict[str, Any]:
         description["personal"] = list(personal.names)
     if objects.models.optimizer_traits.requires_grad:
         description["requires_grad"] = objects.models.optimizer_traits.requires_grad
-    return description | {"warnings": list(map(str, collect_warnings(objects, facts)))}
+    return description | to_summary_fields([issue.to_warning() for issue in collect_warnings(objects, facts)])

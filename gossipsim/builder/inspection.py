@@ -21,6 +21,7 @@ from gossipsim.objects.groups import Group, is_adapter, link_objects
 from gossipsim.tasks.batches import parse_step_results
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.trainers.components import cast_samples
+from gossipsim.utils.named_warnings import WarningText
 
 
 def has_user_code(specs: object) -> bool:
@@ -126,9 +127,15 @@ def adapt_uint8_inputs(
     try:
         with torch.no_grad():
             build(task).eval()(cast_samples(tuple(values[:2].clone() for values in data.tensors), device, dtype)[0])
-        notes = ["the model gets the inputs as uint8, not divided by 255"] if isinstance(data, Held) else []
+        notes = (
+            [WarningText("data-reading", "the model gets the inputs as uint8, not divided by 255")]
+            if isinstance(data, Held)
+            else []
+        )
     except Exception:
-        notes = ["the model does not take inputs of the type uint8, so they are divided by 255"]
+        notes = [
+            WarningText("data-reading", "the model does not take inputs of the type uint8, so they are divided by 255")
+        ]
         vars(task).update({role: convert_tensors(datasets[role], scale_bytes) for role in roles})
     vars(task)["assumptions"] = (*Problem(task).assumptions, *notes)
     return task
@@ -164,7 +171,12 @@ def check_loss(task: DatasetTask, model: nn.Module, samples: tuple[Tensor, Tenso
                 f"the loss uses parameters of another {type(model).__name__}, which no node trains; {remedy}"
             )
     foreign_shapes = abbreviate_names([str(tuple(leaf.shape)) for key, leaf in leaves.items() if key in foreign_ids])
-    return [f"parameters outside of the model are not trained: {foreign_shapes}; add them to it, or freeze them"]
+    return [
+        WarningText(
+            "untrained-parameters",
+            f"parameters outside of the model are not trained: {foreign_shapes}; add them to it, or freeze them",
+        )
+    ]
 
 
 def _find_parameters(loss: Tensor) -> Iterator[Tensor]:

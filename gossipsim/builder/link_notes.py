@@ -74,12 +74,15 @@ def warn_about_budget(objects: RunObjects) -> Iterator[Issue]:
     if budget.rehearsed is not None and not budget.rehearsed.spends_budget:
         share = max(budget.rehearsed.costs[name] / limit for name, limit in budget.limits.items())
         problem = f"the given steps or epochs end the run after {share:.0%} of its budget"
-        yield Issue.at(BUDGET_PATH, f"{problem}; to compare at equal cost, remove or raise them")
+        yield Issue.at(
+            BUDGET_PATH, f"{problem}; to compare at equal cost, remove or raise them", name="budget-mismatch"
+        )
     if _spends_budget_on_all_to_all(objects):
         yield Issue.at(
             "strategy",
             f"{type(algorithm.strategy).__name__} is charged as all-to-all, {algorithm.nodes / 2:g} times the bytes "
             'of a real all-reduce, so its budget buys fewer steps; set collective="direct"',
+            name="budget-mismatch",
         )
 
 

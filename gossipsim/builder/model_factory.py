@@ -53,14 +53,16 @@ from gossipsim.tasks.task import Task
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.components import cast_samples
 from gossipsim.trainers.interface import TrainerConfig
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.streams import seeded
 
 TRIAL_SAMPLES = 8
 """Samples on which the two losses are compared."""
 
-_ALREADY_SHIFTED = (
+_ALREADY_SHIFTED = WarningText(
+    "label-reading",
     "the labels are the next tokens already, so the loss is cross-entropy, and not that of the model, which would "
-    "shift them again; set labels to input_ids to use the model's loss"
+    "shift them again; set labels to input_ids to use the model's loss",
 )
 
 

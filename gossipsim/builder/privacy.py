@@ -101,6 +101,7 @@ def warn_batch_loss(objects: RunObjects) -> Iterator[Issue]:
             "trainer.params.privacy",
             f"the loss is applied to each sample alone, and these losses are averaged. For {len(alone)} samples that "
             f"gives {sum(alone) / len(alone):.4g}, but their batch has the loss {together:.4g}",
+            name="per-sample-loss",
         )
 
 

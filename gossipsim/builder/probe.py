@@ -84,6 +84,7 @@ from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.components import get_schedule_unit
 from gossipsim.trainers.interface import TrainerConfig
 from gossipsim.trainers.merging import list_batch_norms
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import seed_non_torch_rngs, seeded
 from gossipsim.utils.torch_private import is_batch_norm
@@ -339,7 +340,9 @@ def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
         "batches are collated from the data set": problem.loads_batches,
         "the data set has random transforms with their own generator": problem.randomness == "own",
     }
-    notes = [*problem.assumptions, *get_hosting(run).notes, problem.choices]
+    notes = [*problem.assumptions, *get_hosting(run).notes]
+    if problem.choices:
+        notes.append(WarningText("data-reading", problem.choices))
     # If the targets are not classes, the randomness may be the task itself, as in denoising.
     if isinstance(problem.task, DatasetTask) and problem.randomness and has_classes:
         notes += warn_about_augmented_shares(problem.task.sources, problem.randomness)

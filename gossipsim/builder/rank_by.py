@@ -93,7 +93,13 @@ def warn_missing_gap(rank_by: str | None, objects: RunObjects, facts: Facts) -> 
         cause = "it has no bounded feasible set; rank by train_loss to include it"
     else:
         cause = "it declares no feasible set; add a method constraints() that returns its (parameter, set) pairs"
-    return [Issue.at("rank_by", f"{optimizer.name} will have no fw_gap and will not be ranked, since {cause}")]
+    return [
+        Issue.at(
+            "rank_by",
+            f"{optimizer.name} will have no fw_gap and will not be ranked, since {cause}",
+            name="missing-metric",
+        )
+    ]
 
 
 def _may_record_own_gap(objects: RunObjects) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -67,6 +66,7 @@ from gossipsim.trainers.buffers import (
 from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.trainers.interface import TrainerConfig
 from gossipsim.trainers.node_arrays import NODE_PREFIX, read_rows
+from gossipsim.utils.named_warnings import WarningText, issue_warning
 from gossipsim.utils.sharing import is_peft_model
 from gossipsim.world import World
 from gossipsim.world.hosting import PLACEHOLDER, Hosting
@@ -111,7 +111,7 @@ def load_trained_model(run: Run, node: int | None, best: bool = False, *, for_ex
         node = 0 if prefix or not has_nodes else None  # a single model is stored as one row
     with rebuilding(run):
         if not for_export and _find_standardized_table(run) is not None:
-            warn_caller([_TAKES_STANDARDIZED_ROWS])
+            warn_caller([WarningText("standardized-inputs", _TAKES_STANDARDIZED_ROWS)])
         return _load_model(run, read_rows(path, f"{prefix}params"), arrays, node)
 
 
@@ -134,7 +134,7 @@ def _warn_about_mean(run: Run, *, has_nodes: bool) -> None:
         return
     cause = "personal parameters" if "personal" in run.summary else "nodes that never communicate"
     remedy = "pass a node, as in run.model(0)" if has_nodes else "keep_nodes=True stores the nodes' own models"
-    warn_caller([f"no node has this model: it is an average over {cause}; {remedy}"])
+    warn_caller([WarningText("personal-models", f"no node has this model: it is an average over {cause}; {remedy}")])
 
 
 @contextmanager
@@ -248,7 +248,7 @@ def _restore_node_buffers(model: nn.Module, layout: RowLayout, buffers: dict[str
     """The buffers and frozen parameters of a node, or those of the averaged model."""
     if missing := sorted(layout.buffers_of(model).keys() - buffers.keys() - layout.frozen):
         text = f"the files of this run do not have {', '.join(missing)}, which earlier versions did not store"
-        warnings.warn(text, stacklevel=5)
+        issue_warning(WarningText("missing-weights", text), UserWarning, stacklevel=5)
     restore_buffers(model, buffers)
 
 
@@ -353,7 +353,14 @@ def export_model(run: Run, folder: str | PathLike[str], node: int | None, merged
     _apply_umask(path)
     if omitted:
         reason = f"the export leaves out {abbreviate_names(omitted)}, because safetensors holds only dense tensors"
-        warn_caller([f"{reason}; load it with strict=False, or use torch.save(run.model().state_dict(), ...)"])
+        warn_caller(
+            [
+                WarningText(
+                    "missing-weights",
+                    f"{reason}; load it with strict=False, or use torch.save(run.model().state_dict(), ...)",
+                )
+            ]
+        )
     return path
 
 
@@ -438,7 +445,11 @@ def _load_tokenizer(run: Run, model: nn.Module) -> Any:
         try:
             return load_tokenizer(build(source) if is_spec(source) else source)
         except (BuildError, ValueError) as error:  # such as an object of a script that has ended
-            warnings.warn(f"the tokenizer is not exported; save it to the same folder: {error}", stacklevel=4)
+            issue_warning(
+                WarningText("missing-weights", f"the tokenizer is not exported; save it to the same folder: {error}"),
+                UserWarning,
+                stacklevel=4,
+            )
             return None
     bases = (module for module in model.modules() if is_instance(module, "transformers", "PreTrainedModel"))
     base: Any = next(bases, None)
@@ -473,7 +484,14 @@ def _export_standardization(run: Run, path: Path) -> None:
     try:
         values = table.standardization if isinstance(table, TableTask) else _recompute_standardization(run, table)
     except (BuildError, ConfigError, ValueError) as error:
-        warn_caller([f"the model takes standardized rows, but {path.name} is not exported: {error}"])
+        warn_caller(
+            [
+                WarningText(
+                    "standardized-inputs",
+                    f"the model takes standardized rows, but {path.name} is not exported: {error}",
+                )
+            ]
+        )
         return
     if values is not None:
         write_json(path, {"columns": values.columns, "shift": values.shift.tolist(), "scale": values.scale.tolist()})

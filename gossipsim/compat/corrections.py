@@ -29,6 +29,7 @@ from gossipsim.results.cells import Run, read_local_nodes
 from gossipsim.results.existing import StoredRun, read_stored_run, read_stored_runs
 from gossipsim.results.networks import name_graph_replacement
 from gossipsim.spec.build import iter_specs
+from gossipsim.utils.named_warnings import WarningText
 
 
 class Settings:
@@ -789,13 +790,16 @@ def warn_about_mixed_cells(experiment: Path) -> list[str]:
     for run in read_stored_runs(experiment):
         if run.listed and run.status in RESULT_STATES:
             cells.setdefault(tuple(run.labels.values()), []).append(run)
-    lines = []
+    lines: list[str] = []
     for runs in cells.values():
         listed = {name for run in runs for name in run.corrections}
         for run in runs:
             if missing := list_missing(listed, run):
                 lines.append(
-                    f"{run.directory}: {explain_missing(missing)}, but is averaged with corrected runs; "
-                    "run the experiment again with its --exp-id"
+                    WarningText(
+                        "unverified-result",
+                        f"{run.directory}: {explain_missing(missing)}, but is averaged with corrected runs; "
+                        "run the experiment again with its --exp-id",
+                    )
                 )
     return lines

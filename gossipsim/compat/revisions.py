@@ -20,6 +20,7 @@ from gossipsim.given import find_object_paths
 from gossipsim.results.existing import StoredRun, digest_cell
 from gossipsim.results.run_record import RunRecord
 from gossipsim.spec import format_error_line
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.world import single_thread_mode
 from gossipsim.world.isolation import call_isolated
 
@@ -105,7 +106,7 @@ def warn_about_other_seeds(plan: Plan, others: Sequence[StoredRun], changes: Map
             folders[f"{explain_missing(run.lacks)}, so it is not averaged with the new runs"] = run.directory.parent
         elif error := errors.get(cell):
             folders[f"it may lack a correction ({error}), but is averaged with the new runs"] = run.directory.parent
-    return [f"{folder}: {text}" for text, folder in folders.items()]
+    return [WarningText("unverified-result", f"{folder}: {text}") for text, folder in folders.items()]
 
 
 def find_changes(plan: Plan, earlier: Sequence[StoredRun], known: Mapping[str, Changes]) -> dict[str, Changes]:

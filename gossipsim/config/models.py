@@ -29,12 +29,13 @@ from pydantic import (
 from pydantic_core import CoreSchema, PydanticCustomError
 
 from gossipsim.config.faults import Fault
-from gossipsim.spec import Path, describe_value, is_text
+from gossipsim.spec import Path, describe_value, did_you_mean, is_text
 from gossipsim.spec.formulas import is_formula, is_single_formula
 from gossipsim.spec.kinds import KINDS
 from gossipsim.spec.signature import read_hints, suggest_key
 from gossipsim.spec.text import MAX_NAME_LENGTH, Mismatch
 from gossipsim.utils.spelling import advise_on_rounds, name_json_type
+from gossipsim.utils.warning_names import WARNINGS
 
 DEFAULT_TRAINER = "gossipsim.trainers.SupervisedTrainer"
 DEFAULT_STRATEGY = "gossipsim.strategies.LocalThenGossip"
@@ -487,6 +488,16 @@ def _reject_duplicate_seeds(seeds: list[int]) -> list[int]:
 Seeds = Annotated[list[Annotated[int, Field(ge=0)]], Field(min_length=1), AfterValidator(_reject_duplicate_seeds)]
 
 
+def explain_unknown_warning(name: str) -> str:
+    return f"no warning has the name {name!r}{did_you_mean(name, WARNINGS, similarity=0)}"
+
+
+def _check_warning_name(name: str) -> str:
+    if name not in WARNINGS:
+        raise PydanticCustomError("warning_name", "{problem}", {"problem": explain_unknown_warning(name)})
+    return name
+
+
 class Selection(Strict):
     """Selection of the best candidate of a tuned optimizer or strategy."""
 
@@ -580,6 +591,10 @@ class Experiment(Strict):
         default_factory=dict, description="Dotted path -> values. Combines the lists element by element."
     )
     faults: list[Fault] = Field(default_factory=list, description="Faults to inject in every run.")
+    ignore_warnings: list[Annotated[str, AfterValidator(_check_warning_name)]] = Field(
+        default_factory=list,
+        description='Names of warnings to hide, such as "wrong-fixed-point". Runs and reports still keep them.',
+    )
 
     @field_validator("name")
     @classmethod

@@ -12,7 +12,9 @@ from gossipsim.config.json_source import JsonSource, parse_json
 from gossipsim.spec import Path, format_dotted_path, make_printable
 from gossipsim.spec.text import Mismatch
 from gossipsim.spec.user_frames import TracedMessage, join_frames
+from gossipsim.utils.named_warnings import WarningText, get_warning_name
 from gossipsim.utils.spelling import get_spelling
+from gossipsim.utils.warning_names import GENERAL
 
 DICT_SOURCE = "<config>"
 """The source of a configuration that was given as a dict."""
@@ -57,6 +59,7 @@ class Issue:
         frames: The lines of the user's code that have raised the error.
         kind: A name for code that treats this issue in a special way, whatever its wording.
         remark: For a warning of several runs, which of them it concerns.
+        name: For a warning, the name that `ignore_warnings` takes.
     """
 
     path: Path
@@ -65,11 +68,16 @@ class Issue:
     frames: str = field(default="", compare=False)
     kind: str = field(default="", compare=False)
     remark: str = field(default="", compare=False)
+    name: str = field(default=GENERAL, compare=False)
 
     @classmethod
-    def at(cls, path: str, message: str) -> Issue:
-        """An issue about the setting at a dotted path."""
-        return cls(parse_path(path), message)
+    def at(cls, path: str, message: str, *, name: str | None = None) -> Issue:
+        """An issue about the setting at a dotted path. Without `name`, it has the name of its message."""
+        return cls(parse_path(path), message, name=name or get_warning_name(message))
+
+    def to_warning(self) -> str:
+        """The same text as `str`, which keeps the name."""
+        return WarningText(self.name, str(self))
 
     def __str__(self) -> str:
         location = format_dotted_path(self.path) if self.origin is None else str(self.origin)

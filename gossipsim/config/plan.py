@@ -86,6 +86,7 @@ from gossipsim.spec import Path, allow_only, did_you_mean, format_dotted_path, i
 from gossipsim.spec.build import BuildError, Spec
 from gossipsim.spec.formulas import broadcast_formulas, eval_cell_formulas, stub_seed
 from gossipsim.spec.short_names import expand_short_name
+from gossipsim.utils.named_warnings import hide_warnings
 
 MAX_RUNS = 100_000
 _OTHER_KEYS = tuple(
@@ -336,9 +337,14 @@ class _Planner(_SectionPlanner):
         self.value_labels: dict[Path, str] = {}  # by ("grid" | "zip", dotted path, position in its list)
 
     def plan(self) -> Plan:
-        document = self.document
         self.apply_overrides()
         self.check_shape()
+        ignored = self.document.value.get("ignore_warnings")
+        with hide_warnings(ignored if isinstance(ignored, list) else ()):  # reading a graph can warn
+            return self.build_plan()
+
+    def build_plan(self) -> Plan:
+        document = self.document
         folders = list_search_folders(document)
         use_import_path(folders)
         self.check_metrics()
@@ -380,6 +386,7 @@ class _Planner(_SectionPlanner):
             figures=figures,
             within=experiment.within,
             rank_by=experiment.rank_by,
+            ignore_warnings=experiment.ignore_warnings,
             own_files=own_files,
             study=Study(experiment.seeds, candidates) if is_study else None,
             notes={*self.scope.describe(grid), *self.explain_single_seed()},

@@ -161,6 +161,7 @@ class Plan:
     within: list[str] | None = None
     rank_by: str | None = None
     monitoring_note: str | None = None  # about the first cell whose records will send more than its algorithm
+    ignore_warnings: list[str] = field(default_factory=list)
 
     @property
     def first_stage(self) -> Plan:

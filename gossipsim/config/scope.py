@@ -64,7 +64,7 @@ class Scope:
         message = f"{missing.part} takes no '{missing.name}'{hint}, so these values are not tried"
         if missing.accepted and not hint:
             message += f"; it takes {', '.join(missing.accepted)}"
-        warning = Issue(anchor.path, message, anchor.to_origin(anchor.path))
+        warning = Issue(anchor.path, message, anchor.to_origin(anchor.path), name="unused-setting")
         if warning not in self.warnings:
             self.warnings.append(warning)
 

@@ -28,6 +28,7 @@ from gossipsim.data.sparse import SparseRows, build_dataset
 from gossipsim.files.columns import is_index, to_column
 from gossipsim.spec import did_you_mean, is_spec
 from gossipsim.spec.built import is_built_by_user
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.streams import generator
 from gossipsim.world.hosting import Hosting, get_hosting
 
@@ -136,7 +137,12 @@ def to_datasets(sets: Mapping[str, Any], target: str | int | None, hosting: Host
 
 def warn_about_indices(columns: Sequence[str], remedy: str) -> None:
     """Warns about features that only number the rows."""
-    warn_about_data(*(f"{name} seems to only number the rows, but is used as a feature; {remedy}" for name in columns))
+    warn_about_data(
+        *(
+            WarningText("index-feature", f"{name} seems to only number the rows, but is used as a feature; {remedy}")
+            for name in columns
+        )
+    )
 
 
 def warn_about_data(*messages: str) -> None:

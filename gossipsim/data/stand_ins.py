@@ -22,6 +22,7 @@ from gossipsim.data.in_memory import Held
 from gossipsim.data.partition import flatten_targets
 from gossipsim.data.samples import fetch_samples
 from gossipsim.data.sparse import SparseRows, build_dataset
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.world.hosting import Hosting
 
 TRIAL_ROWS = 64
@@ -104,7 +105,10 @@ def pad_dataset(data: Any, shards: Sequence[Tensor], sizes: Sequence[int], hosti
     samples.randomness = next((cause for cause in ("own", "global") if cause in causes), None)
     samples.data = _Shifted(samples.data, start, total)
     if samples.randomness:
-        note = "train_loss is measured on one draw of the random transforms, which depends on the number of ranks"
+        note = WarningText(
+            "evaluation-data",
+            "train_loss is measured on one draw of the random transforms, which depends on the number of ranks",
+        )
         hosting.notes[note] = None
     return Held(tensors, samples, data.classes, data.conversions)
 

@@ -34,6 +34,7 @@ from gossipsim.engines.optimizer_state import (
 from gossipsim.engines.privacy import Privacy
 from gossipsim.objects.state import GENERATORS, ObjectState, find_held_objects
 from gossipsim.utils.aliases import forward_members
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.sharing import clone_on_write, copy_sharing, has_adapters
 from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import generator, global_stream, redirect_all_rngs, seeded
@@ -318,7 +319,12 @@ class Node:
         restore_attributes(self.model, state.get("attributes", {}))
         for owner, attributes in self._objects.items():
             lost = attributes.restore(state.get("objects", {}).get(owner, {}))
-            warn_caller(f"a run has resumed without {owner}.{name}, which its checkpoint lacks" for name in lost)
+            warn_caller(
+                WarningText(
+                    "incomplete-checkpoint", f"a run has resumed without {owner}.{name}, which its checkpoint lacks"
+                )
+                for name in lost
+            )
         self.loss, self.batch, self.unused = state["loss"], deserialize_batch(state["batch"]), state.get("unused", [])
 
 

@@ -25,6 +25,7 @@ from gossipsim.results.files import INPUTS, read_json, write_bytes
 from gossipsim.results.run_record import RunRecord
 from gossipsim.spec.imports import is_project_file, list_own_folders
 from gossipsim.utils.imported_texts import iter_loaded_files
+from gossipsim.utils.named_warnings import WarningText
 
 _UNKNOWN_SUFFIX = ".unknown"
 _UNKNOWN_REASON = "the file was edited, and no known version of it matches all the code in use"
@@ -133,4 +134,10 @@ def _write_texts(experiment: Path, texts: Mapping[Path, bytes | None]) -> None:
             write_bytes(target, content)
             if target.suffix == _UNKNOWN_SUFFIX:
                 remedy = "to store it, restart Python and repeat the call"
-                warn_caller([f"{target.with_suffix('')} is not stored: {_UNKNOWN_REASON}; {remedy}"])
+                warn_caller(
+                    [
+                        WarningText(
+                            "unidentified-code", f"{target.with_suffix('')} is not stored: {_UNKNOWN_REASON}; {remedy}"
+                        )
+                    ]
+                )

@@ -9,6 +9,7 @@ from gossipsim.results import Results, Run
 from gossipsim.results.convergence import get_measure
 from gossipsim.results.negative_errors import CAUSES, ends_negative
 from gossipsim.results.setbacks import FEASIBILITY_TOLERANCE, ends_worse, format_losses
+from gossipsim.utils.named_warnings import WarningText
 
 FUNCTION_TASK = "gossipsim.tasks.FunctionTask"
 
@@ -24,10 +25,10 @@ def warn_not_converged(results: Results) -> list[str]:
         return []
     outcome = "did not converge" if all(run.verdict for run in runs) else "may not have converged"
     if len(reported) == 1:
-        return [f"the run {outcome}{_format_last_measure(runs[0])}: {_advise(runs[0])}"]
+        return [WarningText("not-converged", f"the run {outcome}{_format_last_measure(runs[0])}: {_advise(runs[0])}")]
     remedies = Counter(map(_advise, runs)).most_common(MAX_REMEDIES)
     details = "; ".join(f"{count} {remedy}" for remedy, count in remedies)
-    return [f"{len(runs)} of {len(reported)} runs {outcome}: {details}"]
+    return [WarningText("not-converged", f"{len(runs)} of {len(reported)} runs {outcome}: {details}")]
 
 
 def warn_about_setbacks(results: Results) -> list[str]:
@@ -38,9 +39,14 @@ def warn_about_setbacks(results: Results) -> list[str]:
         return []
     rise = f"train_loss went {format_losses(runs[0])}"
     if len(reported) == 1:
-        return [f"the run ended worse than its start ({rise}): try a smaller lr"]
+        return [WarningText("worse-than-start", f"the run ended worse than its start ({rise}): try a smaller lr")]
     name = ", ".join(filter(None, (runs[0].labels["optimizer"], runs[0].labels["cell"])))
-    return [f"{len(runs)} of {len(reported)} runs ended worse than their start ({name}: {rise}): try a smaller lr"]
+    return [
+        WarningText(
+            "worse-than-start",
+            f"{len(runs)} of {len(reported)} runs ended worse than their start ({name}: {rise}): try a smaller lr",
+        )
+    ]
 
 
 def warn_about_negative_errors(results: Results) -> list[str]:
@@ -52,7 +58,9 @@ def warn_about_negative_errors(results: Results) -> list[str]:
         values = [run.last[error] for run in unexplained if _has_suspicious_sign(run, error)]
         if values:
             subject = "the run" if len(reported) == 1 else f"{len(values)} of {len(reported)} runs"
-            return [f"{subject} ended with a negative {error} ({min(values):.3g}): {causes}"]
+            return [
+                WarningText("negative-error", f"{subject} ended with a negative {error} ({min(values):.3g}): {causes}")
+            ]
     return []
 
 

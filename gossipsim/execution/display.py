@@ -51,6 +51,7 @@ from gossipsim.results.metrics import MEAN_SQUARE_DISTANCE, RELATIVE
 from gossipsim.results.short_labels import shorten_run_labels
 from gossipsim.spec import did_you_mean
 from gossipsim.utils.launchers import is_under_torchrun
+from gossipsim.utils.named_warnings import WarningText, list_warning_lines
 from gossipsim.world import Failure
 
 HEARTBEAT = 30.0
@@ -323,23 +324,32 @@ class FailurePrinter(Observer):
 
 
 def print_warnings(console: Console, warnings: list[str]) -> None:
-    for warning in warnings:
-        print_plain(console, "warning: " + _CLASS_PATH.sub(r"\1", warning), "yellow")
+    for line in list_warning_lines(warnings):
+        print_plain(console, _CLASS_PATH.sub(r"\1", line), "yellow")
 
 
 def warn_undefined_metrics(results: Results) -> list[str]:
     """Warnings about targets and selections whose metric has no value in any run."""
     recorded = [*results.metrics, *([MEAN_SQUARE_DISTANCE] if "distance" in results.metrics else [])]
     undefined = {name for run in results.runs for record in run.history for name in record}.difference(recorded)
-    warnings = []
+    warnings: list[str] = []
     for metric in results.targets if recorded else ():
         if metric.removeprefix(RELATIVE) in undefined:
-            warnings.append(f"targets: {metric!r} is undefined in all runs")
+            warnings.append(WarningText("missing-metric", f"targets: {metric!r} is undefined in all runs"))
         elif metric not in recorded and metric.removeprefix(RELATIVE) not in recorded:
-            warnings.append(f"targets: no run has recorded {metric!r}{did_you_mean(metric, recorded)}")
+            warnings.append(
+                WarningText(
+                    "missing-metric", f"targets: no run has recorded {metric!r}{did_you_mean(metric, recorded)}"
+                )
+            )
     selection_metric = results.selection.get("metric")
     if selection_metric in undefined:
-        warnings.append(f"selection: {selection_metric!r} is undefined in all runs, so no candidate is selected")
+        warnings.append(
+            WarningText(
+                "missing-metric",
+                f"selection: {selection_metric!r} is undefined in all runs, so no candidate is selected",
+            )
+        )
     return warnings
 
 

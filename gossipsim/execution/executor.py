@@ -23,6 +23,7 @@ from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.trainers.options import get_threads
 from gossipsim.utils.launchers import is_under_torchrun
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.world import Failure, Transport, blocks, deterministic_mode
 from gossipsim.world.gpus import forget_successful_fork
 from gossipsim.world.launcher import Emit
@@ -119,7 +120,7 @@ def discard_resume(entry: RunEntry, observer: Observer, refutation: str) -> None
     entry.checkpoints.clear()
     entry.replays.restarted.add(entry.run.key)
     mark_interrupted(entry)
-    observer.warned(entry, f"a run starts again from step 0: {refutation}")
+    observer.warned(entry, WarningText("repeated-run", f"a run starts again from step 0: {refutation}"))
 
 
 def end_run(entry: RunEntry, observer: Observer, status: str, failure: Failure | None = None) -> None:

@@ -17,11 +17,10 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, overload
-from warnings import warn
 
 from rich.console import Console
 
-from gossipsim.caller import preserve_process
+from gossipsim.caller import preserve_process, warn_caller
 from gossipsim.execution.options import Options, parse_allow
 from gossipsim.execution.planning import check_plan, read_plan
 from gossipsim.execution.python_calls import (
@@ -39,6 +38,7 @@ from gossipsim.execution.terminal import (
 )
 from gossipsim.utils.garbage import reduce_garbage_collection
 from gossipsim.utils.launchers import is_under_torchrun
+from gossipsim.utils.named_warnings import WarningText, hide_warnings
 from gossipsim.utils.spelling import PYTHON, PYTHON_WITH_FILE, use_spelling
 from gossipsim.utils.waiting import explain_wait
 
@@ -121,10 +121,7 @@ def run(
     )
     spelling = PYTHON if isinstance(config, Mapping) else PYTHON_WITH_FILE
     with use_spelling(spelling), render_errors(render_in_python, on_error):
-        results = launch(options, make_console(quiet=not is_main_process()))
-    if report and results.report is None:
-        warn(f"the report could not be made; `gossipsim report {results.directory}` shows the reason", stacklevel=3)
-    return results
+        return launch(options, make_console(quiet=not is_main_process()))
 
 
 @overload
@@ -158,8 +155,9 @@ def launch(
             instead.
     """
     console = console or Console(quiet=True)
-    with preserve_process():
+    with preserve_process(), ExitStack() as hiding:
         plan, issues = planned or make_plan(options)
+        hiding.enter_context(hide_warnings(plan.ignore_warnings))
         from gossipsim.execution.rank_by import require_rank_by
         from gossipsim.execution.stage import begin_launch
         from gossipsim.execution.study import plan_next_stage
@@ -168,7 +166,8 @@ def launch(
         from gossipsim.results.lock import HeldLocks
         from gossipsim.utils.torch_private import defer_compiler
 
-        warnings = WarningReporter(console, options.render, to_python=planned is None and not options.owns_process)
+        to_python = planned is None and not options.owns_process
+        warnings = WarningReporter(console, options.render, to_python=to_python)
         warnings.add(issues)
         warnings.issue()
         with defer_compiler(), HeldLocks() as locks:
@@ -187,6 +186,9 @@ def launch(
         warnings.issue()
         if results is not None:
             require_rank_by(plan, results)
+            if to_python and options.report and results.report is None:
+                text = f"the report could not be made; `gossipsim report {results.directory}` shows the reason"
+                warn_caller([WarningText("incomplete-output", text)], category=UserWarning)
         return results
 
 

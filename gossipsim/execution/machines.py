@@ -13,6 +13,7 @@ from gossipsim.execution.experiment import Experiment
 from gossipsim.results import find_experiments
 from gossipsim.results.files import read_experiment_number
 from gossipsim.utils.launchers import has_several_machines
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.world import World
 
 
@@ -55,6 +56,9 @@ def warn_about_other_disks(disks: Sequence[Disk], workflow: Path, exp_id: int | 
     source = f"{holders[0].host}:{holders[0].interrupted}"
     target = f"{disks[0].host}:{workflow.resolve() / f'exp_{exp_id:04d}'}"
     return [
-        f"the unfinished experiment of this command is on {holders[0].host}, but rank 0 is on {disks[0].host}. "
-        f"To resume it, stop this job, copy {source} to {target}, and start again"
+        WarningText(
+            "launch-setup",
+            f"the unfinished experiment of this command is on {holders[0].host}, but rank 0 is on {disks[0].host}. "
+            f"To resume it, stop this job, copy {source} to {target}, and start again",
+        )
     ]

@@ -17,6 +17,7 @@ from gossipsim.execution.reuse import find_matches, find_result
 from gossipsim.results import Results, find_experiments, read_json, run_to_experiment
 from gossipsim.results.existing import StoredRun, read_run_directories
 from gossipsim.results.run_record import RunRecord
+from gossipsim.utils.named_warnings import WarningText
 
 _PLATFORM_FIELDS = ("python", "platform", "processor", "packages", "cpu_capability")
 """The fields of env.json on which the last bits of a result may depend."""
@@ -69,8 +70,11 @@ def warn_about_conflicts(plan: Plan, evidence: Evidence, results: Results) -> li
         if _read_platform(other) == _read_platform(directories[run]):
             older, newer = map(run_to_experiment, sorted([other, directories[run]], key=_read_order))
             return [
-                f"{older} and {newer} have runs with the same key but different parameters: an input has changed "
-                f"that gossipsim cannot see, or training is not deterministic; the runs of {newer.name} count"
+                WarningText(
+                    "not-reproducible",
+                    f"{older} and {newer} have runs with the same key but different parameters: an input has changed "
+                    f"that gossipsim cannot see, or training is not deterministic; the runs of {newer.name} count",
+                )
             ]
     return []
 

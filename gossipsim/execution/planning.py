@@ -16,6 +16,7 @@ from gossipsim.execution.options import Options
 from gossipsim.execution.terminal import format_torchrun_command, warn_about_launcher
 from gossipsim.introspection.loaded_code import describe_edited_modules
 from gossipsim.utils.launchers import find_launcher, is_under_torchrun
+from gossipsim.utils.named_warnings import hide_warnings
 from gossipsim.utils.spelling import spell_option, spell_setting
 
 if TYPE_CHECKING:
@@ -69,7 +70,7 @@ def check_plan(plan: Plan, options: Options) -> CheckedPlan:
         raise ConfigError(problems)  # before the ranks connect to load their data
     watch_inputs(plan.runs)
     try:
-        with defer_compiler():
+        with defer_compiler(), hide_warnings(plan.ignore_warnings):
             plan, warnings = preflight(plan)
     except ConfigError as error:
         raise ConfigError(error.issues + _check_process_count(plan, options)) from error.__cause__
@@ -81,13 +82,21 @@ def check_plan(plan: Plan, options: Options) -> CheckedPlan:
     if options.submits_jobs:
         return CheckedPlan(plan, warnings)
     if is_under_torchrun() and options.jobs != 1:
-        warnings.append(Issue((), "jobs has no effect under torchrun, where all ranks take part in each run"))
+        warnings.append(
+            Issue(
+                (),
+                "jobs has no effect under torchrun, where all ranks take part in each run",
+                name="unused-parallelism",
+            )
+        )
     elif not is_under_torchrun() and (options.processes, options.jobs) != (1, 1):
         reasons = dict.fromkeys(filter(None, map(find_fork_problem, plan.runs)))
-        warnings += [Issue((), f"processes and jobs have no effect: {reason}") for reason in reasons]
+        warnings += [
+            Issue((), f"processes and jobs have no effect: {reason}", name="unused-parallelism") for reason in reasons
+        ]
     warnings += warn_about_threads(plan.runs, options.processes, options.jobs)
-    warnings += [Issue((), message) for message in warn_about_launcher(options.config)]
-    warnings += [Issue((), message) for message in describe_edited_modules()]
+    warnings += [Issue.at("", message) for message in warn_about_launcher(options.config)]
+    warnings += [Issue.at("", message) for message in describe_edited_modules()]
     return CheckedPlan(plan, warnings)
 
 

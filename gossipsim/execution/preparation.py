@@ -12,6 +12,7 @@ from gossipsim.execution.experiment import MAX_LISTED, Experiment
 from gossipsim.execution.rank_by import explain_new_ranking
 from gossipsim.results import run_to_experiment
 from gossipsim.results.files import SET_ASIDE_FOLDER
+from gossipsim.utils.named_warnings import WarningText
 
 
 def prepare_runs(
@@ -33,27 +34,35 @@ def warn_about_decisions(decisions: Sequence[Decision]) -> list[str]:
     """Warnings about work in the experiment itself that is lost, or that resumes without a part of its state."""
     results = _select_refusals(decisions, "result")
     consequence = f"the run will be repeated, and its files moved to {SET_ASIDE_FOLDER}"
-    lines = [f"{decision.entry.directory}: {decision.reason}; {consequence}" for decision in results[:MAX_LISTED]]
+    lines = [
+        WarningText("repeated-run", f"{decision.entry.directory}: {decision.reason}; {consequence}")
+        for decision in results[:MAX_LISTED]
+    ]
     if len(results) > MAX_LISTED:
-        lines.append(f"{len(results) - MAX_LISTED} more results have changed files")
+        lines.append(WarningText("repeated-run", f"{len(results) - MAX_LISTED} more results have changed files"))
     for decision in _select_refusals(decisions, "checkpoint")[:MAX_LISTED]:
-        lines.append(f"{decision.entry.directory}: {decision.reason}; it starts from step 0")
+        lines.append(
+            WarningText("repeated-run", f"{decision.entry.directory}: {decision.reason}; it starts from step 0")
+        )
 
     resumed = [decision.entry.directory for decision in decisions if decision.action == "resume"]
     if changed := sorted({name for directory in resumed for name in list_changed_values(directory)}):
         lines.append(
-            f"training has changed {', '.join(changed[:MAX_LISTED])}, which checkpoints omit; if the result "
-            "depends on it, keep it in an attribute, and train again"
+            WarningText(
+                "incomplete-checkpoint",
+                f"training has changed {', '.join(changed[:MAX_LISTED])}, which checkpoints omit; if the result "
+                "depends on it, keep it in an attribute, and train again",
+            )
         )
     return lines + describe_unextended(decisions, "shorter run")
 
 
 def describe_unextended(decisions: Sequence[Decision], refused: Refused) -> list[str]:
     """A line for each reason why shorter runs are passed over."""
-    lines = []
+    lines: list[str] = []
     for reason, count in Counter(decision.reason for decision in _select_refusals(decisions, refused)).items():
         subject = "1 run starts" if count == 1 else f"{count} runs start"
-        lines.append(f"{subject} from step 0 instead of continuing shorter ones: {reason}")
+        lines.append(WarningText("repeated-run", f"{subject} from step 0 instead of continuing shorter ones: {reason}"))
     return lines
 
 

@@ -34,6 +34,7 @@ from gossipsim.results import LABELS
 from gossipsim.results.coordinates import Coordinates, Grid
 from gossipsim.results.short_labels import shorten_run_labels
 from gossipsim.utils.containers import group_by
+from gossipsim.utils.named_warnings import hide_warnings
 from gossipsim.utils.text_table import Column
 from gossipsim.utils.torch_private import defer_compiler
 from gossipsim.utils.waiting import explain_wait
@@ -42,9 +43,12 @@ from gossipsim.utils.waiting import explain_wait
 def preview_decisions(plan: Plan, options: Options) -> tuple[Experiment, list[Decision], list[str]]:
     """The experiment that would be continued or created, the decisions on its runs, and the warnings."""
     evidence = Evidence()
-    directory = Experiment.choose_directory(plan, evidence, exp_id=options.exp_id, new=options.new, debug=options.debug)
-    experiment = Experiment(plan, directory or Path(plan.workflow) / "exp_new", evidence)
-    decisions = decide(experiment, restart=not options.skip_existing, new=options.new, debug=options.debug)
+    with hide_warnings(plan.ignore_warnings):  # trial steps can warn
+        directory = Experiment.choose_directory(
+            plan, evidence, exp_id=options.exp_id, new=options.new, debug=options.debug
+        )
+        experiment = Experiment(plan, directory or Path(plan.workflow) / "exp_new", evidence)
+        decisions = decide(experiment, restart=not options.skip_existing, new=options.new, debug=options.debug)
     failed_trials = warn_about_failed_trials(evidence.fingerprints.values())
     return experiment, decisions, [*warn_about_decisions(decisions), *failed_trials, *experiment.warnings()]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, ParamSpec, SupportsIndex, TypeVar
@@ -16,6 +16,7 @@ from gossipsim.spec.plain import to_plain
 from gossipsim.spec.user_frames import find_user_exception, format_user_frames, select_user_frames
 from gossipsim.utils.launchers import is_under_torchrun
 from gossipsim.utils.spelling import PYTHON, use_spelling
+from gossipsim.utils.warning_names import WARNINGS
 
 if TYPE_CHECKING:
     from gossipsim.config import Issue
@@ -64,6 +65,21 @@ def choose_trackers(track: str | Sequence[str] | None) -> tuple[str, ...]:
             return parse_track(names or (), is_main=is_main_process())
     except ValueError as error:
         raise ConfigError([str(error)]) from None
+
+
+def read_ignored_warnings(argument: object) -> list[str]:
+    """The names in the argument `ignore_warnings`. Raises a ConfigError for unknown ones."""
+    from gossipsim.config import ConfigError
+    from gossipsim.config.models import explain_unknown_warning
+
+    if argument is None:
+        return []
+    if isinstance(argument, str) or not isinstance(argument, Iterable):
+        raise ConfigError([f"ignore_warnings: expected a list of names, got {argument!r}"])
+    names = sorted(map(str, argument))
+    if unknown := [name for name in names if name not in WARNINGS]:
+        raise ConfigError([f"ignore_warnings: {explain_unknown_warning(name)}" for name in unknown])
+    return names
 
 
 def check_execution_options(processes: object, jobs: object, on_error: object) -> None:

@@ -15,6 +15,7 @@ from gossipsim.results.races import infer_rank_by
 from gossipsim.results.rank_by import USES_FINEST_TARGET, begins_with_error
 from gossipsim.results.recorded_run import is_partial
 from gossipsim.spec import did_you_mean
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import get_spelling
 
 
@@ -69,8 +70,11 @@ def explain_new_ranking(plan: Plan, key: str, directory: Path) -> list[str]:
         rule = f"without the target for {error}, since the runs have different feasible sets"
     others = f", and {len(changes) - 1} more" if len(changes) > 1 else ""
     return [
-        f"tune: the winners are selected again, {rule}: {changes[0]}{others}; "
-        "set rank_by or selection to choose another metric"
+        WarningText(
+            "deciding-metric",
+            f"tune: the winners are selected again, {rule}: {changes[0]}{others}; "
+            "set rank_by or selection to choose another metric",
+        )
     ]
 
 

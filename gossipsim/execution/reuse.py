@@ -19,6 +19,7 @@ from gossipsim.results.files import read_experiment_number
 from gossipsim.results.run_record import RunRecord
 from gossipsim.trainers.model_metrics import parse_pruned_metric, select_model_metrics
 from gossipsim.trainers.partial_metrics import is_field_of
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.waiting import explain_wait
 from gossipsim.world.isolation import call_in_one_fork
@@ -191,7 +192,10 @@ def warn_about_stored_metrics(plan: Plan, results: Results) -> list[str]:
     for run in finished:
         problems.update(list_metric_problems(plan.runs[0], RunRecord.read(run.directory), run.history))
     return [
-        f"metrics: {problem} in {count} of {len(finished)} runs, which were stored earlier; "
-        f"{spell_option('new', True)} trains them again"
+        WarningText(
+            "missing-metric",
+            f"metrics: {problem} in {count} of {len(finished)} runs, which were stored earlier; "
+            f"{spell_option('new', True)} trains them again",
+        )
         for problem, count in problems.items()
     ]

@@ -45,6 +45,7 @@ from gossipsim.results import RESULT_STATES, lock_experiment, read_json, write_j
 from gossipsim.spec import allow_only, use_import_path
 from gossipsim.utils.allocator import keep_freed_memory
 from gossipsim.utils.installing import format_install_hint
+from gossipsim.utils.named_warnings import hide_warnings
 
 if TYPE_CHECKING:
     from submitit import Job
@@ -107,10 +108,12 @@ def submit_runs(
 
     pending = executor.together(list_pending(decisions))
     directory = experiment.directory.resolve()
-    paths = [Path(path).resolve() for path in experiment.plan.search_paths]
+    plan = experiment.plan
+    paths = [Path(path).resolve() for path in plan.search_paths]
     jobs = []
     for part in split_runs(pending, job_count=job_count, runs_per_job=runs_per_job):
-        jobs.append(SlurmJob(directory, [entry.resolved() for entry in part], paths, experiment.plan.allow, executor))
+        entries = [entry.resolved() for entry in part]
+        jobs.append(SlurmJob(directory, entries, paths, plan.allow, executor, plan.ignore_warnings))
     return cluster.submit(jobs) if jobs else []
 
 
@@ -132,6 +135,7 @@ class SlurmJob:
     search_paths: list[Path]
     allow: tuple[str, ...]
     executor: LocalExecutor
+    ignore_warnings: Sequence[str] = ()
 
     def __call__(self) -> dict[str, int]:
         """Executes the runs that have no result yet. Returns the number of runs per status."""
@@ -145,6 +149,7 @@ class SlurmJob:
         import_compiler()  # once here, not in every forked rank
 
         with (
+            hide_warnings(self.ignore_warnings),
             _requeue_at_time_limit(self._read_progress),
             lock_experiment(self.directory, shared=True, patience=SECONDS_TO_SUBMIT),
         ):

@@ -53,6 +53,7 @@ from gossipsim.results.lock import HeldLocks
 from gossipsim.spec import explain_shadowing, format_error_line
 from gossipsim.utils.garbage import reduce_garbage_collection
 from gossipsim.utils.launchers import is_under_torchrun
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.world import Failure
 
 _FEW_RANKS = 4
@@ -110,7 +111,13 @@ class Stage:
         try:
             mark_as_last_used(directory)
         except CannotWrite as error:
-            self.warnings.add([f"gs.load of {directory.parent} may not return {directory.name}: {error}"])
+            self.warnings.add(
+                [
+                    WarningText(
+                        "incomplete-output", f"gs.load of {directory.parent} may not return {directory.name}: {error}"
+                    )
+                ]
+            )
 
         results = load(directory)
         if any(map(self._may_be_unverified, results.runs)):
@@ -293,6 +300,6 @@ def _make_report(results: Results, console: Console, options: Options) -> Path |
         return None
     except Exception as error:
         reason = f"{type(error).__name__}: {format_error_line(error)}{explain_shadowing(error)}"
-        warning = f"warning: the report failed ({reason}); try again with `gossipsim report {results.directory}`"
-        print_plain(console, warning, "yellow")
+        warning = f"the report failed ({reason}); try again with `gossipsim report {results.directory}`"
+        print_warnings(console, [WarningText("incomplete-output", warning)])
         return None

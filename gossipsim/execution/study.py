@@ -85,7 +85,13 @@ def _explain_new_winner(selection: Selection, results: Results) -> list[Issue]:
     reason = f"it is the best by {selection.metric}"
     if selection.race is not None and not selection.race.is_target:
         reason = f"several candidates reach the level of rounding, so the {format_label(selection.race.cost)} decide"
-    return [Issue((), f"tune: {selection.chosen.optimizer} replaces the stored winner {min(stored)}: {reason}")]
+    return [
+        Issue(
+            (),
+            f"tune: {selection.chosen.optimizer} replaces the stored winner {min(stored)}: {reason}",
+            name="deciding-metric",
+        )
+    ]
 
 
 def _select_winners(plan: Plan, results: Results) -> dict[Method, Selection]:

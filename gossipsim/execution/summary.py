@@ -22,6 +22,7 @@ from gossipsim.results.files import LABELS
 from gossipsim.results.lead import MAX_TERMINAL_METRICS, Lead, choose_lead, select_terminal_metrics
 from gossipsim.results.metrics import format_label
 from gossipsim.results.short_labels import shorten_labels
+from gossipsim.utils.named_warnings import WarningText, list_warning_lines
 from gossipsim.utils.text_table import Column, is_shown
 
 
@@ -67,7 +68,9 @@ def _print_headlines(console: Console, results: Results) -> None:
 
         headlines = list_headlines(shorten_labels(results))
     except Exception as error:
-        print_plain(console, f"warning: the headline failed ({type(error).__name__}: {error})", "yellow")
+        warning = WarningText("incomplete-output", f"the headline failed ({type(error).__name__}: {error})")
+        for line in list_warning_lines([warning]):
+            print_plain(console, line, "yellow")
         return
     for text in headlines:
         print_plain(console, text, "bold")

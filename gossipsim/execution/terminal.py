@@ -25,6 +25,7 @@ from rich.text import Text
 from gossipsim.spec.locate import NEEDS_UNIX, UNIX_MODULES
 from gossipsim.utils.allocator import keep_freed_memory
 from gossipsim.utils.launchers import find_launcher, is_under_torchrun
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.text_table import Column, fit_table
 from gossipsim.utils.write_errors import CannotWrite
 
@@ -117,9 +118,12 @@ def warn_about_launcher(config: object = None) -> list[str]:
     # With one torchrun per task, the launcher's options stay valid, however it spreads the tasks over machines.
     command = f"torchrun --nnodes={launcher.size} --rdzv_backend=c10d --rdzv_endpoint=HOST:29500"
     return [
-        f"{starter} started {launcher.size} processes, but each trains alone; to connect them, let it start "
-        f"`{command} {_format_program(config)}` with your other arguments, where HOST is one of their machines; "
-        "if they are independent tasks, set WORLD_SIZE=1"
+        WarningText(
+            "launch-setup",
+            f"{starter} started {launcher.size} processes, but each trains alone; to connect them, let it start "
+            f"`{command} {_format_program(config)}` with your other arguments, where HOST is one of their machines; "
+            "if they are independent tasks, set WORLD_SIZE=1",
+        )
     ]
 
 

@@ -22,6 +22,7 @@ from typing import IO, TYPE_CHECKING, Any, Protocol
 
 from gossipsim.results import LABELS, is_finite, safe_name
 from gossipsim.utils.installing import format_install_hint
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import spell_option
 
 if TYPE_CHECKING:
@@ -140,7 +141,9 @@ class Tracking:
         except Exception as error:
             if self._trackers.pop(name, None) is not None:
                 reason = " ".join(f"{type(error).__name__}: {error}".split())
-                self._warn(f"{name} tracking failed ({reason}); continuing without it")
+                self._warn(
+                    WarningText("incomplete-output", f"{name} tracking failed ({reason}); continuing without it")
+                )
             for tracked in self._runs.values():
                 tracked.logs.pop(name, None)
 

@@ -21,6 +21,7 @@ from gossipsim.results.selection import (
     warn_about_sparse_evaluations,
 )
 from gossipsim.results.within_round import advise_on_targets
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import spell_option
 
 
@@ -41,10 +42,10 @@ class WarningReporter:
 
     def add(self, warnings: Sequence[Issue | str]) -> None:
         """Prints new warnings."""
-        issues = [Issue((), warning) if isinstance(warning, str) else warning for warning in warnings]
+        issues = [Issue.at("", warning) if isinstance(warning, str) else warning for warning in warnings]
         unseen = [issue for issue in issues if _identify_warning(issue) not in self._seen]
         self._seen.update(map(_identify_warning, unseen))
-        lines = list(dict.fromkeys(str(self._render(issue)) for issue in unseen))
+        lines = list(dict.fromkeys(self._render(issue).to_warning() for issue in unseen))
         self._pending += lines
         print_warnings(self._console, lines)
 
@@ -54,26 +55,45 @@ class WarningReporter:
         messages = plan.expected_warnings | {message for _, message in self._seen}
         known = tuple(map(mask_numbers, messages))
         stored = merge_stored_warnings(results.runs)
-        self.add([str(warning) for warning in stored if not mask_numbers(warning.text).endswith(known)])
+        self.add([warning.to_warning() for warning in stored if not mask_numbers(warning.text).endswith(known)])
         self.add(
             warn_undefined_metrics(results) + format_edge_warnings(results.selections) + warn_not_converged(results)
         )
         self.add(warn_about_setbacks(results) + warn_about_negative_errors(results))
         if "radius_share" in plan.metrics and results.metrics and "radius_share" not in results.metrics:
-            self.add(["metrics: no run has recorded radius_share, which needs a norm ball for each constrained weight"])
+            self.add(
+                [
+                    WarningText(
+                        "missing-metric",
+                        "metrics: no run has recorded radius_share, which needs a norm ball for each constrained "
+                        "weight",
+                    )
+                ]
+            )
         self.add(warn_about_missing_winners(results.selections) + warn_about_sparse_evaluations(results.selections))
         if plan.rank_by and not plan.selection.get("metric"):
             self.add(warn_about_other_metric(results.selections, plan.rank_by))
         for advice in advise_on_targets(results.cells, results.targets):
             remedy = f"{spell_option('new', True)} trains the runs again with the missing evaluations"
-            self.add([f"{advice}, and {remedy}, which can also change their best values"])
+            self.add(
+                [WarningText("sparse-evaluations", f"{advice}, and {remedy}, which can also change their best values")]
+            )
         if not all(path.exists() for path in self._outputs):
             remedy = f"`gossipsim report {results.directory}` makes them again"
-            self.add([f"runs or names have changed, so outdated tables, plots and reports were removed; {remedy}"])
+            self.add(
+                [
+                    WarningText(
+                        "incomplete-output",
+                        f"runs or names have changed, so outdated tables, plots and reports were removed; {remedy}",
+                    )
+                ]
+            )
         if self._to_python and results.failed:
             reason = (results.failed[0].error or {}).get("message", "see run.json")
             count = f"{len(results.failed)} of {len(results.runs)}"
-            self.add([f'{count} runs failed ({reason}); on_error="raise" raises the exception'])
+            self.add(
+                [WarningText("failed-runs", f'{count} runs failed ({reason}); on_error="raise" raises the exception')]
+            )
 
     def issue(self) -> None:
         """Issues the Python warnings. Filters can turn them into errors, so no other rank may be waiting."""

@@ -30,6 +30,7 @@ from gossipsim.integrations.node import (
 )
 from gossipsim.own_loop import Decentralized
 from gossipsim.own_loop.model_hooks import list_held_models
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.torch_private import pytree
 
 with require_package("lightning"):
@@ -326,7 +327,9 @@ class FabricGossipStrategy(_Gossip, FabricDDPStrategy):
             self._search_state(state)
         elif not state and name is not None and self._node.is_training:
             remedy = 'to resume, call fabric.load(path, {"model": model, "optimizer": optimizer})'
-            warn_caller([f"the ranks' states of {path} are not restored; {remedy}"])
+            warn_caller(
+                [WarningText("incomplete-checkpoint", f"the ranks' states of {path} are not restored; {remedy}")]
+            )
         if self._node.is_training:
             self._node.resume()
         return remainder

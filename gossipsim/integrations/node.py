@@ -22,6 +22,7 @@ from gossipsim.integrations.averages import FoundAverages, name_by_class
 from gossipsim.own_loop import Decentralized
 from gossipsim.own_loop.model_hooks import list_held_models, warn_own_weights
 from gossipsim.utils.installing import format_install_hint
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import get_spelling, use_spelling
 
 State = dict[str, Any]
@@ -39,7 +40,14 @@ def require_package(package: str) -> Iterator[None]:
 
 def warn_synchronization(setting: str, remedy: str) -> None:
     """Warns about a setting that leaves the results correct, but takes away the speed of gossip."""
-    warn_caller([f"{setting}: all ranks wait for each other in every step, which defeats gossip; {remedy}"])
+    warn_caller(
+        [
+            WarningText(
+                "global-synchronization",
+                f"{setting}: all ranks wait for each other in every step, which defeats gossip; {remedy}",
+            )
+        ]
+    )
 
 
 class FrameworkNode:
@@ -142,7 +150,14 @@ class FrameworkNode:
         self._averages.owners |= owners
         if late := [name for name in self._averages.state_dict() if name not in known]:
             problem = f"{late[0]} looks like a moving average, but is that of one node, since mean_model() has begun"
-            warn_caller([f"{problem}; save outside of mean_model(), or pass the average to gossip.track()"])
+            warn_caller(
+                [
+                    WarningText(
+                        "single-node-weights",
+                        f"{problem}; save outside of mean_model(), or pass the average to gossip.track()",
+                    )
+                ]
+            )
 
     def begin_step(self) -> None:
         """Runs the strategy up to the next gradient. Frameworks often compute it without calling `model(...)`."""

@@ -35,6 +35,7 @@ from gossipsim.spec.plain import is_omegaconf, to_plain
 from gossipsim.spec.signature import RECORDED_ARGUMENTS
 from gossipsim.utils.aliases import find_stored_path
 from gossipsim.utils.hooks import get_hook
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.user_code import is_user_file
 
 _IGNORED_CLASS_ATTRIBUTES = {
@@ -140,6 +141,8 @@ class ObjectHasher:
         return Identity(self.digest(value, "").hex(), tuple(self.unknown))
 
     def digest(self, value: object, path: str) -> bytes:
+        if isinstance(value, WarningText):  # as in the assumptions of a task; names enter no key
+            value = str(value)
         if value is None or isinstance(value, bool | int | float | complex | str | bytes):
             return _hash_parts([type(value).__name__.encode(), repr(value).encode()])
         if id(value) in self._in_progress:

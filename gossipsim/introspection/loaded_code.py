@@ -20,6 +20,7 @@ from gossipsim.introspection.bytecode import describe_instructions
 from gossipsim.introspection.module_source import ModuleSource, hash_text, load_source, parse_source
 from gossipsim.spec.imports import is_project_file, list_own_folders
 from gossipsim.utils.imported_texts import get_imported_text, read_first_text
+from gossipsim.utils.named_warnings import WarningText
 
 _imported_sources: WeakKeyDictionary[ModuleType, tuple[object, ModuleSource]] = WeakKeyDictionary()
 """The `__spec__` of each imported module, which a reload replaces, and its source when it was first needed."""
@@ -88,8 +89,11 @@ def describe_edited_modules() -> list[str]:
     """Warnings about own modules whose imported code is not the code in their files."""
     folders = [Path(folder) for folder in list_own_folders()]
     return [
-        f"{file} differs from the module that this process has imported, and the imported code is used; "
-        f"to use the file, call importlib.reload({module.__name__}) or restart Python"
+        WarningText(
+            "edited-code",
+            f"{file} differs from the module that this process has imported, and the imported code is used; "
+            f"to use the file, call importlib.reload({module.__name__}) or restart Python",
+        )
         for module in list(_imported_sources)
         if sys.modules.get(module.__name__) is module
         if is_project_file(file := Path(str(module.__file__)), folders) and _differs_from_file(module, file)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -14,6 +13,7 @@ from gossipsim.caller import ExperimentWarning
 from gossipsim.compression import Compressor, Shapes
 from gossipsim.compression.compressor import WireFormat, has_fixed_payload
 from gossipsim.mixing.plan import MixingPlan
+from gossipsim.utils.named_warnings import WarningText, issue_warning
 from gossipsim.utils.torch_private import get_version, pytree
 from gossipsim.world import IncomingRows, World
 from gossipsim.world.transport import SingleProcessTransport
@@ -127,9 +127,12 @@ class Encoder:
             part.nbytes for part in pytree.tree_leaves(payload) if isinstance(part, Tensor) and not part.is_sparse
         )
         if actual > declared and self._world.rank == 0:
-            warnings.warn(
-                f"{type(compressor).__name__}.nbytes declares {declared} bytes, which bytes_sent counts, but its "
-                f"payload has {actual}; count all its tensors, including indices, or pack them",
+            issue_warning(
+                WarningText(
+                    "uncounted-bytes",
+                    f"{type(compressor).__name__}.nbytes declares {declared} bytes, which bytes_sent counts, but its "
+                    f"payload has {actual}; count all its tensors, including indices, or pack them",
+                ),
                 ExperimentWarning,
                 stacklevel=2,
             )
@@ -151,9 +154,12 @@ class Encoder:
     def _warn_dense(self, compressor: Compressor) -> None:
         if self._world.rank == 0 and (key := (type(compressor),)) not in self._formats:
             self._formats[key] = compressor, None
-            warnings.warn(
-                f"{type(compressor).__name__} does not declare fixed_payload = True, so dense rows are sent between "
-                "processes, which is more than bytes_sent",
+            issue_warning(
+                WarningText(
+                    "uncounted-bytes",
+                    f"{type(compressor).__name__} does not declare fixed_payload = True, so dense rows are sent "
+                    "between processes, which is more than bytes_sent",
+                ),
                 ExperimentWarning,
                 stacklevel=2,
             )

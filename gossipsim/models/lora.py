@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import math
 import re
-import warnings
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextvars import ContextVar
@@ -18,6 +17,7 @@ from torch.nn import functional
 from gossipsim.given import is_instance
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import Positive, PositiveInt
+from gossipsim.utils.named_warnings import WarningText, issue_warning
 from gossipsim.utils.sharing import is_peft_model
 
 ADAPTS_TIED_LAYERS = ContextVar("adapts_tied_layers", default=False)
@@ -93,7 +93,13 @@ class LoRA(nn.Module):
         clone = copy.deepcopy(self)
         adapted = [module for module in clone.modules() if isinstance(module, _Adapted)]
         if set(_find_tied_layers(clone)) & {layer.base for layer in adapted}:
-            warnings.warn("an adapted layer had a tied weight; load the result into a model without ties", stacklevel=2)
+            issue_warning(
+                WarningText(
+                    "missing-weights", "an adapted layer had a tied weight; load the result into a model without ties"
+                ),
+                UserWarning,
+                stacklevel=2,
+            )
             if hasattr(config := getattr(clone.model, "config", None), "tie_word_embeddings"):
                 vars(config)["tie_word_embeddings"] = False
         for layer in adapted:

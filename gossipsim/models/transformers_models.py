@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
@@ -13,6 +12,7 @@ from torch import nn
 
 from gossipsim.models.pretrained_files import MAX_LOADED_MODELS, ModelFiles, explain_load_errors, import_optional
 from gossipsim.spec import did_you_mean
+from gossipsim.utils.named_warnings import WarningText, issue_warning
 from gossipsim.utils.sharing import copy_sharing
 from gossipsim.utils.streams import seeded
 
@@ -157,7 +157,9 @@ def _warn_missing_base(source: ModelFiles, model: Any, missing: set[str]) -> Non
     prefix = "" if model.base_model is model else f"{model.base_model_prefix}."
     if names := sorted(name for name in missing if name.startswith(prefix) and "pooler." not in name):
         text = f"{source.name} has no fitting weights for {len(names)} tensors of its base, such as {names[0]}"
-        warnings.warn(f"{text}; they start from random values", stacklevel=2)
+        issue_warning(
+            WarningText("missing-weights", f"{text}; they start from random values"), UserWarning, stacklevel=2
+        )
 
 
 def _list_new_modules(model: nn.Module, missing: set[str]) -> tuple[str, ...]:

@@ -12,7 +12,6 @@ import inspect
 import linecache
 import os
 import sys
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, partial
@@ -25,6 +24,7 @@ import torch
 from filelock import FileLock, Timeout
 
 from gossipsim.utils.cache_folder import get_cache_folder
+from gossipsim.utils.named_warnings import WarningText, issue_warning
 
 if TYPE_CHECKING:
     from gossipsim.native.llvm_backend import Machine
@@ -96,7 +96,11 @@ class Native:
             return None
         except Exception as error:  # e.g. an incompatible version of numba
             reason = f"{type(error).__name__}: {str(error).splitlines()[0] if str(error) else ''}"
-            warnings.warn(f"{name} runs without machine code, which is slower: {reason}", stacklevel=2)
+            issue_warning(
+                WarningText("slow-execution", f"{name} runs without machine code, which is slower: {reason}"),
+                UserWarning,
+                stacklevel=2,
+            )
             return None
         return Code(machine.load(code, name), self.kinds)
 
@@ -135,7 +139,11 @@ def _announce_compilation() -> None:
 @cache
 def _warn_no_compiler(reason: str) -> None:
     """Warns once, not for every function."""
-    warnings.warn(f"numba cannot be imported, so slower, uncompiled code runs: {reason}", stacklevel=3)
+    issue_warning(
+        WarningText("slow-execution", f"numba cannot be imported, so slower, uncompiled code runs: {reason}"),
+        UserWarning,
+        stacklevel=3,
+    )
 
 
 def native(*, contracts: bool = False) -> Callable[[Callable[..., None]], Native]:

@@ -45,6 +45,7 @@ from gossipsim.network.speeds import warn_about_units
 from gossipsim.spec import checked
 from gossipsim.spec.ranges import ProperFraction
 from gossipsim.spec.signature import records_arguments
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import spell_value
 from gossipsim.utils.streams import draw_by_key, draws
 
@@ -293,11 +294,16 @@ class Links:
             yield from self._warn_about_clock(over, certificate.get("max_degree", 0))
         if over != "graph":
             if self.drops:
-                yield "drop has no effect: this strategy does not use the edges of the graph"
+                yield WarningText(
+                    "unused-network-setting", "drop has no effect: this strategy does not use the edges of the graph"
+                )
             if over == "complete" and self._has_absences:
                 yield (
-                    "a node that rejoins keeps its old parameters; strategies that average only gradients never "
-                    "re-synchronize it"
+                    WarningText(
+                        "poor-mixing",
+                        "a node that rejoins keeps its old parameters; strategies that average only gradients never "
+                        "re-synchronize it",
+                    )
                 )
         elif self.loses and not (certificate["symmetric"] and (self.symmetric or not self.drops)):
             broken_sums = {"column_stochastic" if self.renormalise == "receiver" else "row_stochastic"}
@@ -306,11 +312,18 @@ class Links:
             if "column_stochastic" in broken_sums and certificate["column_stochastic"]:
                 push = "column_stochastic" in needs
                 remedy = 'set renormalise to "sender"' if push else "a symmetric W and symmetric drops preserve it"
-                yield f"missing messages change the column sums of W, so the mean of the nodes drifts; {remedy}"
+                yield WarningText(
+                    "poor-mixing",
+                    f"missing messages change the column sums of W, so the mean of the nodes drifts; {remedy}",
+                )
             if "row_stochastic" in broken_sums and certificate["row_stochastic"]:
                 yield (
-                    "missing messages change the row sums of W, so parameters change even if all nodes agree; use a "
-                    'push-sum method, or set renormalise to "receiver"'
+                    WarningText(
+                        "poor-mixing",
+                        "missing messages change the row sums of W, so parameters change even if all nodes agree; use "
+                        "a "
+                        'push-sum method, or set renormalise to "receiver"',
+                    )
                 )
 
     def _warn_about_clock(self, over: str, max_degree: int) -> Iterator[str]:
@@ -318,27 +331,41 @@ class Links:
             cause = "messages of a node do not slow each other down with `bandwidth`"
             if over != "graph":
                 effect = "simulated time does not grow with the number of nodes"
-                yield f"{cause}, so {effect}; add `uplink` per node to compare strategies"
+                yield WarningText("time-model", f"{cause}, so {effect}; add `uplink` per node to compare strategies")
             elif max_degree > 2:
-                yield f"{cause}, so even a complete graph is as fast as a ring; add `uplink` per node to compare graphs"
+                yield WarningText(
+                    "time-model",
+                    f"{cause}, so even a complete graph is as fast as a ring; add `uplink` per node to compare graphs",
+                )
         if self.times_messages and self._compute is None:
-            yield "local steps are free in simulated time; set `compute` to the seconds per gradient, or to 0"
+            yield WarningText(
+                "time-model",
+                "local steps are free in simulated time; set `compute` to the seconds per gradient, or to 0",
+            )
         for parameter in ("uplink", "downlink"):
             if parameter in self._find_edge_tables():
-                yield f"only the diagonal of the matrix is used: {_advise_per_node(parameter)}"
+                yield WarningText(
+                    "time-model", f"only the diagonal of the matrix is used: {_advise_per_node(parameter)}"
+                )
         yield from warn_about_units(self.speed_models)
 
     def warn_about_server(self) -> Iterator[str]:
         """Warnings for a strategy that has a server."""
         if self.given_site is not None:
             if not self.pair_tables:
-                yield "server has no effect: only a PerEdge as latency or bandwidth tells the sites apart"
+                yield WarningText(
+                    "unused-network-setting",
+                    "server has no effect: only a PerEdge as latency or bandwidth tells the sites apart",
+                )
             return
         for parameter, table in self.pair_tables.items():
             if table.matrix.diagonal().any() and is_diagonal_a_shortcut(parameter, table):
                 yield (
-                    f"the diagonal of {parameter} counts as the link to the server, so the way through the server is "
-                    "far faster than the direct one; if it holds values within a site, set `server` to a site"
+                    WarningText(
+                        "time-model",
+                        f"the diagonal of {parameter} counts as the link to the server, so the way through the server "
+                        "is far faster than the direct one; if it holds values within a site, set `server` to a site",
+                    )
                 )
 
     def find_server_site(self) -> int | None:

@@ -54,6 +54,7 @@ from gossipsim.network.weights import EdgeWeights, Lazy, MetropolisHastings, Own
 from gossipsim.spec.topologies import PACKAGE, find_topology_family
 from gossipsim.utils.spelling import spell_setting
 from gossipsim.utils.streams import seeded
+from gossipsim.utils.warning_names import GENERAL
 
 NEEDS = frozenset(
     {"connected", "doubly_stochastic", "row_stochastic", "column_stochastic", "symmetric", "static", "tree"}
@@ -77,11 +78,13 @@ class FieldMessage(str):
 
     Attributes:
         kind: As for an `Issue`.
+        name: As for an `Issue`.
     """
 
     field: str
     text: str
     kind = ""
+    name = GENERAL
 
     def __new__(cls, field: str, text: str) -> FieldMessage:
         message = super().__new__(cls, f"network.{field}: {text}")
@@ -94,6 +97,13 @@ class FieldMessage(str):
 
     def __add__(self, more: str) -> FieldMessage:
         return FieldMessage(self.field, self.text + more)
+
+    def with_name(self, name: str) -> FieldMessage:
+        """This message as a warning with a name."""
+        warning = FieldMessage(self.field, self.text)
+        warning.kind = self.kind
+        warning.name = name
+        return warning
 
 
 class Network:
@@ -306,13 +316,15 @@ class Network:
         if self.period is None and self._repeat_problems:
             return list(self._repeat_problems), []
         if not self.is_connected:
-            (errors if "connected" in needs else warnings).append(self._describe_disconnected())
+            (errors if "connected" in needs else warnings).append(
+                self._describe_disconnected().with_name("disconnected-nodes")
+            )
         sums = needs & {"row_stochastic", "column_stochastic", "doubly_stochastic"}
         for required in sorted(sums):
             if not self._has_property(required):
                 errors.append(self._describe_not_stochastic(required))
         if not sums and not self._has_property("doubly_stochastic"):
-            warnings.append(self._describe_not_stochastic("doubly_stochastic"))
+            warnings.append(self._describe_not_stochastic("doubly_stochastic").with_name("poor-mixing"))
         if "symmetric" in needs and not self._has_property("symmetric"):
             asymmetry = (
                 self._describe_field("weights") + f" is not symmetric (W[i, j] differs from W[j, i]); "
@@ -332,12 +344,14 @@ class Network:
                 f"{PACKAGE}binary_tree"
             )
         if self._has_own_weights and not isinstance(self.weights, Own):
-            warnings.append(
+            replacement = (
                 self._describe_field("weights") + f" replaces this topology's own weights, on which its convergence "
                 f"depends; use {PACKAGE}Own"
             )
+            warnings.append(replacement.with_name("poor-mixing"))
         for part in ("topology", "weights"):
-            warnings.extend(self._describe_field(part) + f": {note}" for note in _read_notes(getattr(self, part)))
+            for note in _read_notes(getattr(self, part)):
+                warnings.append((self._describe_field(part) + f": {note}").with_name("graph-reading"))
         warnings.extend(self._describe_ignored_attributes())
         warnings.extend(self._describe_ignored_labels())
         warnings.extend(self._repeat_problems)  # a period is read once and in order, so a seeded generator works
@@ -427,7 +441,7 @@ class Network:
         ):
             first = [read(t) for t in rounds]
             if any((read(t) - first[t]).nnz for t in reversed(rounds)):
-                return [self._describe_field(field) + problem]
+                return [(self._describe_field(field) + problem).with_name("not-reproducible")]
         return []
 
     @cached_property
@@ -444,7 +458,7 @@ class Network:
             return FieldMessage(field, f"{self.name} with {self.nodes} nodes")
         return FieldMessage(field, f"{_format_class_path(self.weights)} on {self.name} with {self.nodes} nodes")
 
-    def _describe_disconnected(self) -> str:
+    def _describe_disconnected(self) -> FieldMessage:
         when = {1: "", None: f" over the first {_ROUNDS_WITHOUT_PERIOD} rounds"}.get(
             self.period, f" over its period of {self.period} rounds"
         )
@@ -458,7 +472,7 @@ class Network:
 
     def _describe_ignored_labels(self) -> list[str]:
         doubt = self._labels.explain_doubt(self._choose_names(self._labels))
-        return [FieldMessage("weights", doubt)] if doubt else []
+        return [FieldMessage("weights", doubt).with_name("node-order")] if doubt else []
 
     def _choose_names(self, labels: MatrixLabels) -> Sequence[str]:
         """The names of the clients or of the graph's nodes, whichever the labels have more of."""
@@ -486,7 +500,7 @@ class Network:
             problem += ", with PushSum unless the weights into and out of each node are balanced"
         if list(self._numbers.values()) != list(range(self.nodes)):
             problem += "; row i of a mixing matrix belongs to node i, but networkx lists these nodes in another order"
-        return [self._describe_field("topology") + f": {problem}"]
+        return [(self._describe_field("topology") + f": {problem}").with_name("graph-reading")]
 
     def _uses_attributes(self, graph: Graph, names: list[str]) -> bool:
         """Whether W of round 0 consists of the weights of the edges, or depends on their attributes."""
@@ -507,7 +521,7 @@ class Network:
         except Exception:  # the user's function needs the attributes
             return True
 
-    def _describe_not_stochastic(self, required: str) -> str:
+    def _describe_not_stochastic(self, required: str) -> FieldMessage:
         details = []
         for axis, name in _SUMS.get(required, ((1, "rows"), (0, "columns"))):
             sums = np.concatenate([np.asarray(self.matrix(r).sum(axis=axis)) for r in self._rounds])
@@ -540,7 +554,8 @@ class Network:
             cause = "the graph is bipartite or periodic, and nodes without a weight for themselves oscillate"
         else:
             cause = "negative weights amplify differences"
-        return [self._describe_field("weights") + f" does not contract (slem = {self._slem:.6g} >= 1): {cause}; {lazy}"]
+        problem = f" does not contract (slem = {self._slem:.6g} >= 1): {cause}; {lazy}"
+        return [(self._describe_field("weights") + problem).with_name("poor-mixing")]
 
     # --- building and caching ---
 

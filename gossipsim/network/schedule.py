@@ -212,9 +212,11 @@ class ScheduledNetwork(Network):
             errors += phase_errors
             warnings += [text for text in phase_warnings if text != phase._describe_disconnected()]
             if start >= self._length:
-                warnings.append(prefix + f": the phase from round {start} has no effect in {self._length} rounds")
+                unused = prefix + f": the phase from round {start} has no effect in {self._length} rounds"
+                warnings.append(unused.with_name("unused-network-setting"))
         if len(self._component_sizes) > 1:
-            warnings.append(prefix + f" leaves {len(self._component_sizes)} groups of nodes that never communicate")
+            separated = prefix + f" leaves {len(self._component_sizes)} groups of nodes that never communicate"
+            warnings.append(separated.with_name("disconnected-nodes"))
         return errors, warnings
 
     def certificate(self) -> dict[str, Any]:

@@ -8,6 +8,7 @@ import numpy as np
 
 from gossipsim.network.clock import Seconds
 from gossipsim.network.durations import UNITS, Constant, Exponential, LogNormal, PerEdge, Table
+from gossipsim.utils.named_warnings import WarningText
 
 _MAX_LATENCY = 1.0  # seconds; a geostationary satellite needs 0.3
 _MIN_BANDWIDTH = 10_000  # bytes per second; the usual figures in Mbit/s are below it
@@ -42,7 +43,7 @@ def warn_about_units(models: Mapping[str, object]) -> Iterator[str]:
         else:
             continue
         remedy = f'give PerEdge the unit "{unit}"' if isinstance(model, PerEdge) else f"write {value * UNITS[unit]:g}"
-        yield f"{problem}; for {value:g} {unit}, {remedy}"
+        yield WarningText("link-units", f"{problem}; for {value:g} {unit}, {remedy}")
 
 
 def _describe_model(parameter: str, model: object) -> str:

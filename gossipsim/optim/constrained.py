@@ -26,6 +26,7 @@ from gossipsim.optim.constraints.custom import as_constraint_set
 from gossipsim.optim.constraints.rules import ByShape, report_unused_patterns, suggest_rule
 from gossipsim.optim.constraints.stacks import report_guess
 from gossipsim.optim.step_sizes import Move, Objective, OpenLoop, Rule, StepSize, dot, step_size
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.streams import seeded
 
 Params = Iterable[Tensor] | Iterable[dict[str, Any]] | Iterable[tuple[str, Tensor]]
@@ -231,8 +232,11 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
                 self._sets[index] = choose_sets(rule, places)
                 return
         report_guess(
-            "the rule for the feasible sets does not repeat its answers, so the first ones are used, which it gave "
-            "without names; to give it the names, create the optimizer with model.named_parameters()"
+            WarningText(
+                "parameter-roles",
+                "the rule for the feasible sets does not repeat its answers, so the first ones are used, which it gave "
+                "without names; to give it the names, create the optimizer with model.named_parameters()",
+            )
         )
 
     def constraints(self) -> list[tuple[Tensor, ConstraintSet]]:

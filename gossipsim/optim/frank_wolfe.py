@@ -34,7 +34,6 @@ Notes:
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, Self
@@ -47,6 +46,7 @@ from gossipsim.optim.constraints import ConstraintSet
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.optim.step_sizes import OpenLoop, Rule, dot
 from gossipsim.spec.ranges import NonNegative
+from gossipsim.utils.named_warnings import WarningText, issue_warning
 from gossipsim.utils.spelling import spell_value
 
 
@@ -124,9 +124,13 @@ class FrankWolfe(RuledOptimizer):
             return
         _check_polytopes(group, self._sets[-1])
         if group["variant"] != "vanilla" and isinstance(rule, OpenLoop):
-            warnings.warn(
-                f"variant={group['variant']!r} does not converge linearly with the open-loop step size {rule}; use a "
-                "closed-loop one such as Backtracking(), LineSearch() or ShortStep(L)",
+            issue_warning(
+                WarningText(
+                    "method-variant",
+                    f"variant={group['variant']!r} does not converge linearly with the open-loop step size {rule}; use "
+                    "a closed-loop one such as Backtracking(), LineSearch() or ShortStep(L)",
+                ),
+                UserWarning,
                 stacklevel=2,
             )
 

@@ -25,7 +25,6 @@ Notes:
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable
 from typing import Any, ClassVar, Literal, Self
 
@@ -40,6 +39,7 @@ from gossipsim.optim.orthogonalize import Method, check_method, orthogonalize_al
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.optim.roles import Roles, choose_by_role
 from gossipsim.spec.ranges import Momentum, NonNegative
+from gossipsim.utils.named_warnings import WarningText, issue_warning
 from gossipsim.utils.spelling import name_json_type
 
 _DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
@@ -66,7 +66,7 @@ def muon_groups(model: nn.Module, *, head: bool = False, stacks: bool | None = N
     def choose_methods(roles: Roles) -> list[bool]:
         if not roles.matrices:
             message = f"Muon: {type(model).__name__} has no weight matrices; Adam updates all parameters"
-            warnings.warn(message, stacklevel=4)
+            issue_warning(WarningText("parameter-roles", message), UserWarning, stacklevel=4)
         with_output = head or len(roles.matrices) == 1
         muon_params = {p for p in roles.matrices if with_output or roles.by_parameter[p] != "output"}
         return [p in muon_params for p in trainable]

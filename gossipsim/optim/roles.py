@@ -26,6 +26,7 @@ import torch
 from torch import fx, nn
 
 from gossipsim.optim.constraints.stacks import report_guess
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.torch_private import strip_compiled, unwrap_compiled
@@ -238,9 +239,12 @@ def choose_by_role(model: nn.Module, choose: Callable[[Roles], list[Any]], title
     roles = assign_roles(model)
     if roles.has_compiled_function:
         report_guess(
-            f"{title(roles)}: a compiled function prevents tracing forward(), so the roles of the parameters follow "
-            "the order of definition; check that the input layer is defined first and the output layer last, or apply "
-            "torch.compile to the model instead"
+            WarningText(
+                "parameter-roles",
+                f"{title(roles)}: a compiled function prevents tracing forward(), so the roles of the parameters "
+                "follow the order of definition; check that the input layer is defined first and the output layer "
+                "last, or apply torch.compile to the model instead",
+            )
         )
     if (assignments := _assignments.get()) is not None:
         assignments.append(Assignment(f"{title(roles)}, {_describe_roles(model, roles)}", model, choose))

@@ -49,12 +49,14 @@ from gossipsim.optim.orthogonalize import Method
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.optim.roles import Role, Roles, assign_roles, choose_by_role, has_attention_or_positions
 from gossipsim.spec.ranges import Momentum, NonNegative
+from gossipsim.utils.named_warnings import WarningText
 
 Norm = Literal["Spectral", "SpectralMax", "Sign", "ColNorm", "RowNorm", "Embedding", "BiasRMS"]
 
-DEFAULT_RATE_WARNING = (
+DEFAULT_RATE_WARNING = WarningText(
+    "default-step-size",
     "Scion's default lr of 2**-8 is too large for the radii of a transformer, so the loss may rise; "
-    "its authors use lr=2**-12, which is 0.000244"
+    "its authors use lr=2**-12, which is 0.000244",
 )
 
 

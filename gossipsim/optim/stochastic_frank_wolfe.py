@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import warnings
 from collections.abc import Sequence
 from typing import Any, Literal
 
@@ -34,6 +33,7 @@ from gossipsim.optim.constraints import ConstraintSet, Unconstrained
 from gossipsim.optim.ranges import check_ranges
 from gossipsim.optim.step_sizes import Objective, Rule
 from gossipsim.spec.ranges import Momentum, NonNegative
+from gossipsim.utils.named_warnings import WarningText, issue_warning
 
 DECREASING_MOMENTUM = "4/(t+8)^(2/3)"
 
@@ -74,7 +74,11 @@ class StochasticFrankWolfe(RuledOptimizer):
         estimator: Literal["momentum", "nesterov", "storm"] = "momentum",
     ) -> None:
         if step_size is not None and lr != 0.1:
-            warnings.warn(f"lr={lr} is ignored, since step_size={step_size!r} is given", stacklevel=2)
+            issue_warning(
+                WarningText("unused-optimizer-setting", f"lr={lr} is ignored, since step_size={step_size!r} is given"),
+                UserWarning,
+                stacklevel=2,
+            )
         check_ranges(StochasticFrankWolfe, {"estimator": estimator})
         self._estimator = estimator
         super().__init__(params, constraint, {"lr": lr, "momentum": momentum, "rescale": rescale}, step_size)

@@ -18,6 +18,7 @@ from gossipsim.mixing.swaps import Swaps
 from gossipsim.own_loop.engine import UserStep
 from gossipsim.own_loop.member import Call, Load, Member
 from gossipsim.own_loop.settings import Setup
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.trees import Tree
 from gossipsim.world import PeerLost
 from gossipsim.world.team import AsynchronousTeam, Progress
@@ -65,7 +66,14 @@ class AsynchronousMember(Member):
         if has_scheduler and step is not self._idle_step and not self._knows_common_step:
             self._knows_common_step = True
             problem = "max_age: a scheduler counts its rank's own steps, so fast ranks run past its end"
-            warn_caller([f"{problem}; use `while scheduler.last_epoch < gossip.common_step: scheduler.step()`"])
+            warn_caller(
+                [
+                    WarningText(
+                        "schedule-length",
+                        f"{problem}; use `while scheduler.last_epoch < gossip.common_step: scheduler.step()`",
+                    )
+                ]
+            )
         super().answer(step)
 
     def reach_gradient(self) -> bool:
@@ -146,7 +154,13 @@ class AsynchronousMember(Member):
             fastest = f"rank {np.argmax(steps)} has taken {max(steps)} steps"
             slowest = f"rank {np.argmin(steps)} only {min(steps)}"
             remedy = "if the ranks' data differ, use the strategy GradientTracking"
-            warn_caller([f"{fastest}, and {slowest}, so the data of fast ranks count more; {remedy}"])
+            warn_caller(
+                [
+                    WarningText(
+                        "node-weighting", f"{fastest}, and {slowest}, so the data of fast ranks count more; {remedy}"
+                    )
+                ]
+            )
 
     # Checkpoints
 

@@ -21,7 +21,7 @@ from gossipsim.api.arguments import RING
 from gossipsim.api.types import CompressionLike, MixingLike, StrategyLike, TopologyLike
 from gossipsim.caller import warn_caller
 from gossipsim.config import ConfigError
-from gossipsim.execution.python_calls import convert_containers
+from gossipsim.execution.python_calls import convert_containers, read_ignored_warnings
 from gossipsim.own_loop.asynchronous import AsynchronousMember
 from gossipsim.own_loop.driver import Driver
 from gossipsim.own_loop.member import Call, Member
@@ -42,6 +42,7 @@ from gossipsim.own_loop.settings import (
 from gossipsim.own_loop.steps import StepHooks, require_unhooked
 from gossipsim.strategies import Claims
 from gossipsim.utils.aliases import forward_names
+from gossipsim.utils.named_warnings import WarningText, hide_warnings
 from gossipsim.utils.torch_private import describe_lost_behavior, pytree
 from gossipsim.world.elastic_team import StoreLost
 from gossipsim.world.team import AsynchronousTeam, Team
@@ -94,6 +95,7 @@ class Decentralized:
             this rank's values at the start and in the averaged model, as do the buffers of modules that match entirely.
         max_age: Number of rounds that a node may run without a neighbor's answer. 0: every exchange waits.
         trace: Folder in which each rank records its run, for `gossipsim replay`.
+        ignore_warnings: Names of warnings to hide until :meth:`close`, such as `["wrong-fixed-point"]`.
 
     Attributes:
         rank: ID of this process's node.
@@ -122,6 +124,7 @@ class Decentralized:
         personal: Sequence[str] | None = None,
         max_age: int = 0,
         trace: str | os.PathLike[str] | None = None,
+        ignore_warnings: Sequence[str] | None = None,
     ) -> None:
         strategy, topology, mixing, compression, personal = convert_containers(
             (strategy, topology, mixing, compression, personal)
@@ -129,36 +132,39 @@ class Decentralized:
         settings = Settings(
             strategy, topology, mixing, compression, steps, seed, on_failure, samples, name, personal, max_age, trace
         )
+        self._ignored_warnings = read_ignored_warnings(ignore_warnings)
         if trace is not None and group is not None:
             raise ConfigError(["trace: a replay has no process groups; leave out group"])
         given = optimizer if isinstance(optimizer, list | tuple) else [optimizer]
         parameters = UserParameters(model.get_submodule("module") if is_ddp(model) else model)
         require_unhooked(parameters.trainable)
-        self._placement = Placement(group, is_asynchronous=bool(max_age))
-        self._placement.check_model(model, parameters)
-        self._replayed = REPLAYED_RANK.get()
-        if self._replayed is None:
-            team = self._placement.connect(parameters.device, on_failure)
-        else:
-            team = self._replayed.connect(parameters.device)
-        self.rank = team.rank
-        self.nodes = team.size
-        self._model = parameters.model
-        try:
-            optimizers = list(map(unwrap_optimizer, given))
-            self._setup, self._settings = _build_agreed_setup(parameters, optimizers, settings, team)
-            step_hooks = StepHooks(list_members(self._setup.optimizer), parameters.trainable)
-            events = self._replayed or _open_trace(trace, team)
-            member_class = AsynchronousMember if self._setup.settings.max_age and team.size > 1 else Member
-            self._member = member_class(self._setup, cast(AsynchronousTeam, team), step_hooks.step_plainly, events)
-        except BaseException:
-            team.leave()
-            raise
-        warn_caller([*self._setup.warnings, *describe_lost_behavior()] if self.rank == 0 else [])
-        self._records: RunRecords | None = None
-        self._resumed_from = self.step if self._member.has_rejoined else None
-        self._own_buffers: dict[str, Tensor] = {}  # within mean_model()
-        self._driver = Driver(self._setup, self._member, self._placement, step_hooks)
+        with hide_warnings(self._ignored_warnings):
+            self._placement = Placement(group, is_asynchronous=bool(max_age))
+            self._placement.check_model(model, parameters)
+            self._replayed = REPLAYED_RANK.get()
+            if self._replayed is None:
+                team = self._placement.connect(parameters.device, on_failure)
+            else:
+                team = self._replayed.connect(parameters.device)
+            self.rank = team.rank
+            self.nodes = team.size
+            self._model = parameters.model
+            try:
+                optimizers = list(map(unwrap_optimizer, given))
+                self._setup, self._settings = _build_agreed_setup(parameters, optimizers, settings, team)
+                step_hooks = StepHooks(list_members(self._setup.optimizer), parameters.trainable)
+                events = self._replayed or _open_trace(trace, team)
+                member_class = AsynchronousMember if self._setup.settings.max_age and team.size > 1 else Member
+                self._member = member_class(self._setup, cast(AsynchronousTeam, team), step_hooks.step_plainly, events)
+            except BaseException:
+                team.leave()
+                raise
+            warn_caller([*self._setup.warnings, *describe_lost_behavior()] if self.rank == 0 else [])
+            self._records: RunRecords | None = None
+            self._resumed_from = self.step if self._member.has_rejoined else None
+            self._own_buffers: dict[str, Tensor] = {}  # within mean_model()
+            self._driver = Driver(self._setup, self._member, self._placement, step_hooks)
+        self._driver.hooks.enter_context(hide_warnings(self._ignored_warnings))
         for wrapper in given:
             refresh_wrapper(wrapper)
 
@@ -338,7 +344,14 @@ class Decentralized:
             self._finish(waits=False)  # so that the other ranks do not wait for this one
             raise
         if self._member.has_rejoined:
-            warn_caller([f"rank {self.rank} has joined a running job, so it keeps its neighbor's newer state"])
+            warn_caller(
+                [
+                    WarningText(
+                        "missing-rank",
+                        f"rank {self.rank} has joined a running job, so it keeps its neighbor's newer state",
+                    )
+                ]
+            )
             if self._setup.personal and state["rank"] == self.rank:  # which no neighbor has
                 self._member.load_personal(state)
             return
@@ -408,7 +421,8 @@ class Decentralized:
             remedy = "for a feasible start, create the optimizer with for_model(model, ...)"
             if has_coarse_parameters(self._setup.optimizer, self._member.rounds.nodes.oracles, self._setup.model):
                 remedy = COARSE_PARAMETERS
-            warn_caller([f"{ENDS_OUTSIDE}; {remedy}"])
+            with hide_warnings(self._ignored_warnings):
+                warn_caller([WarningText("infeasible-iterates", f"{ENDS_OUTSIDE}; {remedy}")])
 
     def __enter__(self) -> Self:
         return self

@@ -24,6 +24,7 @@ from gossipsim.own_loop.model_hooks import install_model_hooks, list_held_models
 from gossipsim.own_loop.placement import Placement
 from gossipsim.own_loop.settings import Setup
 from gossipsim.own_loop.steps import StepHooks
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.progress import note_progress
 from gossipsim.utils.spelling import spell_call
 from gossipsim.utils.torch_private import get_active_ddp, pytree
@@ -125,7 +126,14 @@ class Driver:
             self.hooks.enter_context(note_signals(STOP_SIGNALS, self._member.note_signal))
             if count := count_unprotected_workers():
                 problem = f"a signal to the whole job would end {count} worker processes of this rank"
-                warn_caller([f"{problem}; if they are a DataLoader's, create Decentralized before you iterate over it"])
+                warn_caller(
+                    [
+                        WarningText(
+                            "launch-setup",
+                            f"{problem}; if they are a DataLoader's, create Decentralized before you iterate over it",
+                        )
+                    ]
+                )
         with defer_handlers():
             self._has_stopped = self._member.vote_to_stop()
         return self._has_stopped
@@ -155,7 +163,9 @@ class Driver:
             and self._member.loads.compare(self._member.rounds.engine.read_model()) is Load.LOADED
         ):
             problem = "the model was loaded after gossip.load_state_dict(), so the strategy starts again"
-            warn_caller([f"{problem}; to resume exactly, load the state of Decentralized last"])
+            warn_caller(
+                [WarningText("loop-order", f"{problem}; to resume exactly, load the state of Decentralized last")]
+            )
 
     def read_model(self, action: str) -> None:
         """Gives the node's row the present values of the model, unless that has another row."""
@@ -224,7 +234,14 @@ class Driver:
         if self.is_running:
             return
         if self.holds_mean:
-            warn_caller(["weights that are loaded within mean_model() are dropped at its end; load them outside"])
+            warn_caller(
+                [
+                    WarningText(
+                        "loop-order",
+                        "weights that are loaded within mean_model() are dropped at its end; load them outside",
+                    )
+                ]
+            )
             return
         parameters = self._parameters
         untrained = set(parameters.apart)
@@ -249,7 +266,14 @@ class Driver:
         self.require_training("optimizer.step()")
         if not (self._is_prepared or self._prepare_late(has_closure=step.closure is not None)):
             if not self._has_overrun:
-                warn_caller([f"the run has ended with steps={self._run_steps}, so further steps change nothing"])
+                warn_caller(
+                    [
+                        WarningText(
+                            "loop-order",
+                            f"the run has ended with steps={self._run_steps}, so further steps change nothing",
+                        )
+                    ]
+                )
             self._has_overrun = True
             return None
         self._forget_request()
@@ -324,7 +348,7 @@ class Driver:
     def _warn_bypass(self, problem: str) -> None:
         if not self._has_reported_bypass:
             self._has_reported_bypass = True
-            warn_caller([problem])
+            warn_caller([WarningText("loop-order", problem)])
 
 
 class CollectiveWatch:
@@ -377,7 +401,14 @@ class CollectiveWatch:
         self._has_seen_round |= ends_round
         if recurring:
             remedy = "call it rarely, or within a node, unless the loss needs it"
-            warn_caller([f"{recurring}: all ranks wait for each other in every step, which defeats gossip; {remedy}"])
+            warn_caller(
+                [
+                    WarningText(
+                        "global-synchronization",
+                        f"{recurring}: all ranks wait for each other in every step, which defeats gossip; {remedy}",
+                    )
+                ]
+            )
         return not recurring and not (self._has_seen_round and self._steps >= MIN_WATCHED_STEPS)
 
     def close(self) -> None:

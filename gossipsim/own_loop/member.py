@@ -32,6 +32,7 @@ from gossipsim.own_loop.transfers import (
     load_optimizer,
 )
 from gossipsim.own_loop.untrained import UntrainedState
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import spell_call
 from gossipsim.utils.trees import Tree
 from gossipsim.world import PeerLost, World
@@ -353,7 +354,7 @@ class Member:
         is_exact = is_common and own.resumes != UNRESUMABLE
         if not is_common and not isinstance(self.team, ElasticTeam):
             _require_nearby_points(points)
-            warn_caller([self._describe_catching_up([point.step for point in points])])
+            warn_caller([WarningText("missing-rank", self._describe_catching_up([point.step for point in points]))])
         if is_exact:
             self._replace_rounds(0, 0)
             self.rounds.load_state_dict(state["rounds"])
@@ -429,7 +430,7 @@ class Member:
             )
             if load is not Load.SAME and not is_harmless:
                 raise RuntimeError(problem) from None
-            warn_caller([] if load is Load.SAME else [problem])
+            warn_caller([] if load is Load.SAME else [WarningText("loop-order", problem)])
         finally:
             self._loaded_row = None
 
@@ -532,7 +533,14 @@ class Member:
         if is_own and not self._has_idled:
             self._has_idled = True
             call = f"rank {self.team.rank} calls {self._call.name.lower()}() at step {self.rounds.nodes.step}"
-            warn_caller([f"{call}, while others still train; it takes part without gradients until they call it too"])
+            warn_caller(
+                [
+                    WarningText(
+                        "missing-rank",
+                        f"{call}, while others still train; it takes part without gradients until they call it too",
+                    )
+                ]
+            )
         self._advance(self._idle_step)
 
     def _average(self) -> MeanModel:
@@ -645,7 +653,9 @@ class Member:
             changes.append("the neighbors of missing ranks exchange with each other")
         if step or changes:
             count = f"training continues at step {step} with {len(members)} of {self.team.size} ranks"
-            warn_caller(["; ".join([*(changes or ["the ranks have connected again"]), count])])
+            warn_caller(
+                [WarningText("missing-rank", "; ".join([*(changes or ["the ranks have connected again"]), count]))]
+            )
 
 
 def _require_nearby_points(points: list[_SavedPoint]) -> None:

@@ -15,6 +15,7 @@ from torch import nn
 
 from gossipsim.caller import warn_caller
 from gossipsim.own_loop.steps import restore_attribute
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.torch_private import FORWARD_PRE_HOOKS, allows_graph_breaks
 
 Callback = Callable[[nn.Module], None]
@@ -59,7 +60,13 @@ def install_model_hooks(model: nn.Module, before_forward: Callback, before_load:
 def warn_own_weights() -> None:
     """Warns that one node's weights are being saved as the model."""
     remedy = "save within `with gossip.mean_model():` on every rank, or after gossip.close(mean=True)"
-    warn_caller([f"the saved weights are those of one node, not the mean of all nodes; {remedy}"])
+    warn_caller(
+        [
+            WarningText(
+                "single-node-weights", f"the saved weights are those of one node, not the mean of all nodes; {remedy}"
+            )
+        ]
+    )
 
 
 def watch_savers(model: nn.Module, has_own_weights: Callable[[], bool], hooks: ExitStack) -> None:

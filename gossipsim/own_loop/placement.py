@@ -19,6 +19,7 @@ from gossipsim.config import ConfigError
 from gossipsim.execution.terminal import warn_about_launcher
 from gossipsim.given import is_instance
 from gossipsim.own_loop.parameters import UserParameters, get_local, is_sharded
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.world.elastic_team import ElasticTeam
 from gossipsim.world.team import SHORT_TIMEOUT, FixedTeam, SingleRank, Team, get_group, list_job_ranks, locate_rank
 from gossipsim.world.transport import DEFAULT_TIMEOUT
@@ -141,5 +142,12 @@ class Placement:
         if len(self._own_node) > 1:
             raise ConfigError(['on_failure: nodes of several ranks cannot continue after a failure; use "raise"'])
         if int(os.environ.get("LOCAL_WORLD_SIZE", "1")) > 1 and os.environ.get("LOCAL_RANK") == "0":
-            warn_caller(["on_failure: torchrun ends all of its ranks if one fails; start one job per node instead"])
+            warn_caller(
+                [
+                    WarningText(
+                        "launch-setup",
+                        "on_failure: torchrun ends all of its ranks if one fails; start one job per node instead",
+                    )
+                ]
+            )
         return ElasticTeam(self._group, device)

@@ -51,6 +51,7 @@ from gossipsim.results.run_record import RunRecord
 from gossipsim.spec import use_import_path
 from gossipsim.trainers.recorder import Recorder
 from gossipsim.utils.launchers import find_launcher, is_under_torchrun
+from gossipsim.utils.named_warnings import to_summary_fields
 
 LOCK_SECONDS = 120.0
 """Maximum time to wait for other scripts, which lock the workflow while they add a run or write its tables."""
@@ -73,7 +74,7 @@ class RunRecords:
         parameters = sum(p.numel() for p in setup.parameters.trainable)
         plan = _describe_as_plan(setup, parameters)
         sizes = {"nodes": setup.algorithm.nodes, "parameters": parameters}
-        self._description = setup.algorithm.describe_network() | sizes | {"warnings": setup.warnings}
+        self._description = setup.algorithm.describe_network() | sizes | to_summary_fields(setup.warnings)
         self._closed = False
         self._workflow = Path(plan.workflow).resolve()  # the script may change its working directory
         with wrap_write_errors(self._workflow):

@@ -39,6 +39,7 @@ from gossipsim.own_loop.saved_state import migrate_rows
 from gossipsim.own_loop.settings import Setup
 from gossipsim.strategies import rounds_within
 from gossipsim.strategies.round_lengths import predict_round_steps
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.sharing import copy_on_write
 from gossipsim.utils.torch_private import list_versions, pytree
 from gossipsim.utils.trees import Tree
@@ -149,7 +150,7 @@ class Rounds:
         if self._runner.draws.has_drawn:
             self._warn_once(describe_global_draws(self._runner.name))
         if self._clock.warning is not None and self.nodes.world.rank == 0:
-            self._warn_once(self._clock.warning)
+            self._warn_once(WarningText("step-counting", self._clock.warning))
         for message in self._runner.list_decay_warnings():
             self._warn_once(message)
 
@@ -204,7 +205,10 @@ class Rounds:
             if self.has_state:
                 remedy = "save directly after the optimizer.step() that ends a round"
                 self._warn_once(
-                    f"the strategy's state within this round is not saved, so it will start again; {remedy}"
+                    WarningText(
+                        "incomplete-checkpoint",
+                        f"the strategy's state within this round is not saved, so it will start again; {remedy}",
+                    )
                 )
         return state
 
@@ -227,8 +231,11 @@ class Rounds:
         self._runner.state.load_state_dict(copy.deepcopy(start["strategy"]))
         if self._runner.state.lost and self.nodes.world.rank == 0:
             self._warn_once(
-                f"the state lacks the attributes {', '.join(self._runner.state.lost)} of {self._runner.name}; if later "
-                "rounds need their values, give the strategy state_dict() and load_state_dict()"
+                WarningText(
+                    "incomplete-checkpoint",
+                    f"the state lacks the attributes {', '.join(self._runner.state.lost)} of {self._runner.name}; if "
+                    "later rounds need their values, give the strategy state_dict() and load_state_dict()",
+                )
             )
         self._parameters.copy_to_model()
         self.is_finished = self.nodes.step >= self._clock.total

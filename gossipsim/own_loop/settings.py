@@ -124,7 +124,7 @@ def build_setup(parameters: UserParameters, optimizers: list[Any], settings: Set
             warnings = _check_setup(parameters, optimizer, algorithm, settings, personal)
     except ConfigError as error:
         raise ConfigError(list(map(render_for_python, error.issues))) from error.__cause__
-    texts = [str(render_for_python(warning)) for warning in warnings]
+    texts = [render_for_python(warning).to_warning() for warning in warnings]
     optimizer_name = " + ".join(map(describe_optimizer, optimizers))
     return Setup(model, parameters, optimizer, optimizer_name, algorithm, settings, texts, personal)
 
@@ -187,7 +187,9 @@ def _check_setup(
 def _warn_left_out(names: tuple[str, ...]) -> Iterator[Issue]:
     if names:
         remedy = "if another optimizer does, pass both as a list; otherwise freeze them with requires_grad_(False)"
-        yield Issue.at("optimizer", f"it does not train {abbreviate_names(names)}; {remedy}")
+        yield Issue.at(
+            "optimizer", f"it does not train {abbreviate_names(names)}; {remedy}", name="untrained-parameters"
+        )
 
 
 def _find_optimizer_problems(model: nn.Module, optimizers: list[Any]) -> Iterator[str]:
@@ -287,10 +289,16 @@ def _warn_arguments(
     model: nn.Module, optimizer: Optimizer, algorithm: Algorithm, settings: Settings
 ) -> Iterator[Issue]:
     if settings.samples is not None and not algorithm.claims.by_samples:
-        yield Issue.at("samples", "has no effect, because the strategy gives all nodes the same weight")
+        yield Issue.at(
+            "samples", "has no effect, because the strategy gives all nodes the same weight", name="unused-setting"
+        )
     own = set(map(id, model.parameters()))
     if algorithm.nodes > 1 and (outside := sum(id(p) not in own for p in list_parameters(optimizer))):
-        yield Issue.at("optimizer", f"{outside} of its parameters are not part of the model, so they are not exchanged")
+        yield Issue.at(
+            "optimizer",
+            f"{outside} of its parameters are not part of the model, so they are not exchanged",
+            name="untrained-parameters",
+        )
 
 
 # The settings that all ranks must share

@@ -13,6 +13,7 @@ from gossipsim.nodes.buffers import read_persistent_buffers
 from gossipsim.own_loop.parameters import UserParameters, get_local
 from gossipsim.own_loop.tracked import HELD, HeldTensors, is_dense
 from gossipsim.own_loop.transfers import average_tensors, find_unequal_shapes
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.torch_private import get_version
 from gossipsim.world import World
 from gossipsim.world.trace import hash_row
@@ -137,7 +138,14 @@ class UntrainedState:
         """Restores a saved result of :meth:`read`, whose weights then stay part of this state."""
         known = self.read(values) | self._read_held(with_numbers=True)
         if missing := [name for name in values if name.startswith(TRACKED) and name not in known]:
-            warn_caller([f"the state's {missing[0]} is not restored; track() the same objects before you load it"])
+            warn_caller(
+                [
+                    WarningText(
+                        "incomplete-checkpoint",
+                        f"the state's {missing[0]} is not restored; track() the same objects before you load it",
+                    )
+                ]
+            )
         weights = self._list_weights()
         saved = {id(p) for name, p in weights.items() if name in values}
         self._parameters.exclude_from_gossip({k for k, p in enumerate(self._parameters.trainable) if id(p) in saved})

@@ -1,7 +1,6 @@
 """The tables that users ask for: `gossipsim table`, and `to_latex`, `to_markdown` and `compare` of the results."""
 
 import sys
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -41,6 +40,7 @@ from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.short_labels import restore_label, select_by_any_label, shorten_labels
 from gossipsim.results.tables import format_csv
 from gossipsim.utils.containers import group_by, split_names
+from gossipsim.utils.named_warnings import WarningText, issue_warning
 from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.waiting import is_terminal
 
@@ -167,11 +167,15 @@ def list_differences(results: Results, metric: str, baseline: Baseline) -> list[
     if unmatched := [each.labels for each in differences if each.baseline is None]:
         more = f", and of {len(unmatched) - 1} more" if len(unmatched) > 1 else ""
         lack = "has a result to compare with" if baseline == FRONTIER else "has the other settings of"
-        warnings.warn(f"no baseline {lack} {unmatched[0]}{more}", ExperimentWarning, stacklevel=3)
+        issue_warning(
+            WarningText("incomplete-output", f"no baseline {lack} {unmatched[0]}{more}"),
+            ExperimentWarning,
+            stacklevel=3,
+        )
     # With other data, the two values do not even measure the same thing.
     if other_data := [each for each in differences if any(other.is_data for other in each.disparities)]:
         text = f"{other_data[0].labels} and its baseline have different data; see the column `differs`"
-        warnings.warn(text, ExperimentWarning, stacklevel=3)
+        issue_warning(WarningText("unfair-comparison", text), ExperimentWarning, stacklevel=3)
     if baseline == FRONTIER:
         return [each.to_row() | {"baseline": each.baseline_labels or None} for each in differences]
     return [each.to_row() for each in differences]

@@ -47,6 +47,7 @@ from gossipsim.results.statistics import Summary, summarize
 from gossipsim.results.targets import Targets, get_target_costs
 from gossipsim.utils.containers import get_nested
 from gossipsim.utils.hooks import get_hook
+from gossipsim.utils.named_warnings import WarningText
 
 OWN_LOOP_TRAINER = "gossipsim.own_loop.OwnLoop"
 """The "class" of the trainer in the runs that `gs.Decentralized` has recorded. No such class builds them."""
@@ -667,5 +668,7 @@ def find_parameters(run: Run) -> Path:
     if not path.exists():
         raise FileNotFoundError(f"{path}: no final parameters; the status of this run is {run.status!r}")
     changes = find_changed_weights(run.directory, run.key)
-    warn_caller([f"{run.directory}: {change}" for change in changes], category=ChangedResult)
+    warn_caller(
+        [WarningText("unverified-result", f"{run.directory}: {change}") for change in changes], category=ChangedResult
+    )
     return path

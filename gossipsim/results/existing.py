@@ -45,6 +45,7 @@ from gossipsim.results.states import RESULT_STATES
 from gossipsim.spec import is_spec
 from gossipsim.utils.containers import get_nested, group_by
 from gossipsim.utils.hooks import get_hook
+from gossipsim.utils.named_warnings import WarningText
 
 _INPUTS = ("files", "code")
 """The inputs of a run besides its specs."""
@@ -565,8 +566,11 @@ def join_cells(
     if not assume_equal and len(_merge_parts(parts, assume_equal=True)) < len(joined):
         warn_caller(
             [
-                "seeds with equal settings stay in separate cells, marked #2, because their objects, code or files may "
-                "differ; if they are equal, pass assume_equal=True to gs.load, or --assume-equal"
+                WarningText(
+                    "unfair-comparison",
+                    "seeds with equal settings stay in separate cells, marked #2, because their objects, code or "
+                    "files may differ; if they are equal, pass assume_equal=True to gs.load, or --assume-equal",
+                )
             ]
         )
     named, paths = name_cells([cell for cell, _ in joined], swept)

@@ -7,7 +7,6 @@ import shutil
 import sys
 import textwrap
 import time
-import warnings
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -90,6 +89,7 @@ from gossipsim.results.versions import describe_version_differences
 from gossipsim.results.within_round import infer_marks
 from gossipsim.utils.containers import get_nested, group_by, split_names
 from gossipsim.utils.hooks import get_hook
+from gossipsim.utils.named_warnings import WarningText, issue_warning
 from gossipsim.utils.processes import Process
 from gossipsim.utils.spelling import PYTHON, spell_option, use_spelling
 from gossipsim.utils.text_table import Column, fit_table, is_shown
@@ -487,7 +487,13 @@ class Results:
             return ranked
         best = self._find_best_by(None)
         if best.metric != self.rank_by and len(select_shown(self).runs) > 1:
-            warn_caller([f"the best run is chosen {explain_other_metric(self.rank_by, best.metric)}"])
+            warn_caller(
+                [
+                    WarningText(
+                        "deciding-metric", f"the best run is chosen {explain_other_metric(self.rank_by, best.metric)}"
+                    )
+                ]
+            )
         return best
 
     def _find_best_by(self, metric: str | None) -> BestRun:
@@ -503,7 +509,14 @@ class Results:
             raise ValueError(f"no complete run has {name!r}; there are {', '.join(self.metrics)}")
         if metric is None and len(values) > 1 and "test" in name.split("_"):
             remedy = "add a validation set, or take each run's own model, as in results.runs[0].model()"
-            warn_caller([f"the best of {len(values)} runs is chosen by {name}, which biases all later tests; {remedy}"])
+            warn_caller(
+                [
+                    WarningText(
+                        "deciding-metric",
+                        f"the best of {len(values)} runs is chosen by {name}, which biases all later tests; {remedy}",
+                    )
+                ]
+            )
         return _select_best(find_metric(name, runs), values)
 
     def _find_best_ranked(self) -> BestRun | None:
@@ -565,7 +578,7 @@ class Results:
         objects = sorted({path for path in iter_class_paths(document) if path.startswith("gossipsim.given.")})
         if objects:
             text = f"Python objects without a class path: {', '.join(objects)}; define them in a module"
-            warnings.warn(text, stacklevel=2)
+            issue_warning(WarningText("unidentified-code", text), UserWarning, stacklevel=2)
         return document
 
     def __repr__(self) -> str:
@@ -734,10 +747,14 @@ def _read_experiment(path: Path) -> Results:
     runs = _read_runs(path, plan["runs"], declared_modes)
     for run in runs:
         if run.doubts:
-            warnings.warn(ChangedResult(f"{run.directory}: {', '.join(run.doubts)}"), stacklevel=2)
+            issue_warning(
+                WarningText("unverified-result", f"{run.directory}: {', '.join(run.doubts)}"),
+                ChangedResult,
+                stacklevel=2,
+            )
     if len({run.revision for run in runs if run.status in RESULT_STATES}) > 1:
         for text in get_hook("warn_about_mixed_cells")(path):
-            warnings.warn(text, ExperimentWarning, stacklevel=2)
+            issue_warning(text, ExperimentWarning, stacklevel=2)
     results = Results(
         directory=path,
         runs=runs,
@@ -765,7 +782,7 @@ def _join_results(parts: list[Results], *, assume_equal: bool) -> Results:
     runs, swept = join_cells([cell for part in parts for cell in part.cells], swept, assume_equal=assume_equal)
     runs = _keep_selection_rules(runs, parts)
     for text in describe_version_differences([(part.name, part.directory) for part in parts if part.selections]):
-        warnings.warn(text, ExperimentWarning, stacklevel=3)
+        issue_warning(WarningText("unfair-comparison", text), ExperimentWarning, stacklevel=3)
     targets: dict[str, list[float]] = {}
     for part in parts:
         for metric, values in part.targets.items():
@@ -842,7 +859,14 @@ def _keep_selection_rules(runs: list[Run], parts: Sequence[Results]) -> list[Run
             )
         marked[index] = replace(run, tuned={**run.tuned, "selection": next(iter(rules))._asdict()})
     listed = format_selection_rules(all_rules)
-    warn_caller([f"these experiments select by different rules ({listed}); each method keeps its own winner"])
+    warn_caller(
+        [
+            WarningText(
+                "unfair-comparison",
+                f"these experiments select by different rules ({listed}); each method keeps its own winner",
+            )
+        ]
+    )
     return marked
 
 

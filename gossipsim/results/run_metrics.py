@@ -52,6 +52,7 @@ from gossipsim.results.recorded_run import (
 )
 from gossipsim.results.targets import parse_cost, read_accuracy_cost, read_metric, target_columns
 from gossipsim.spec.text import did_you_mean
+from gossipsim.utils.named_warnings import WarningText
 
 Source = Literal["last", "best", "best validation", "target", "network", "held"]
 Unit = Literal["bytes", "seconds", ""]
@@ -147,7 +148,10 @@ class Metric:
 
     def explain_different_sets(self) -> str:
         """The warning for runs in which it is not comparable."""
-        return f"the runs have different feasible sets, so the lowest {self.label()} need not be the best"
+        return WarningText(
+            "unfair-comparison",
+            f"the runs have different feasible sets, so the lowest {self.label()} need not be the best",
+        )
 
     def is_ranked(self, runs: Iterable[RecordedRun]) -> bool:
         """Whether a better value means a more successful run. That holds for any metric that `rank_by` names."""

@@ -8,13 +8,15 @@ from typing import Any, NamedTuple
 from gossipsim.config.names import shorten_paths
 from gossipsim.results.cells import Run, format_tuned_value
 from gossipsim.results.coordinates import COMPONENTS, Coordinates
+from gossipsim.utils.named_warnings import WarningText, get_warning_name, read_summary_warnings
+from gossipsim.utils.warning_names import GENERAL
 
 Settings = Mapping[str, str]
 """The labels of a run's parts, and of its swept and tuned values, by path."""
 
 MAX_NAMED_CELLS = 3
 
-# summary.json has warnings only as texts, each after the place in the configuration that it is about.
+# summary.json has the text of each warning after the place in the configuration that it is about.
 _ORIGIN = re.compile(r"^(<config>|[^:]+:\d+): [^:]+: ")
 _NUMBER = re.compile(r"(?<!\w)(?<!seed )-?\d+(\.\d+)?(e[+-]?\d+)?")  # a seed names the run to look at
 
@@ -27,7 +29,11 @@ class MergedWarning(NamedTuple):
     run_count: int
 
     def __str__(self) -> str:
-        return f"{self.text} ({self.remark})" if self.remark else self.text
+        return f"{self.text} ({self.remark})" if self.remark else str(self.text)
+
+    def to_warning(self) -> str:
+        """The same text as `str`, which keeps the name."""
+        return WarningText(get_warning_name(self.text), str(self))
 
 
 def list_settings(coordinates: Coordinates, tuned: Mapping[str, Any] | None) -> Settings:
@@ -62,7 +68,9 @@ def merge_warnings(runs: Sequence[tuple[Settings, Sequence[str]]]) -> list[Merge
             remarks.append(f"only for {cells}")
         if len({_ORIGIN.sub("", text) for text in texts}) > 1:
             remarks.append("with the numbers of the first such run")
-        merged.append(MergedWarning(texts[0], "; ".join(remarks), len(texts)))
+        names = [name for name in map(get_warning_name, texts) if name != GENERAL]  # older runs have stored none
+        first = WarningText(names[0], texts[0]) if names else texts[0]
+        merged.append(MergedWarning(first, "; ".join(remarks), len(texts)))
     return merged
 
 
@@ -76,14 +84,17 @@ def merge_stored_warnings(runs: Sequence[Run]) -> list[MergedWarning]:
         replacements = dict.fromkeys(projections, describe_projection(max(distances), is_maximum=True))
     warned = []
     for run in finished:
-        texts = [replacements.get(text, text) for text in run.summary.get("warnings", ())]
+        texts = [replacements.get(text, text) for text in read_summary_warnings(run.summary)]
         warned.append((list_settings(run.coordinates, run.tuned), texts))
     return merge_warnings(warned)
 
 
 def describe_projection(distance: float, *, is_maximum: bool = False) -> str:
     amount = f"up to {distance:.3g}" if is_maximum else f"{distance:.3g}"
-    return f"the initial model was infeasible and was projected: its parameters moved by {amount} (L2 norm)"
+    return WarningText(
+        "projected-start",
+        f"the initial model was infeasible and was projected: its parameters moved by {amount} (L2 norm)",
+    )
 
 
 def _name_cells(concerned: Sequence[Settings], cells: Sequence[Settings]) -> str:

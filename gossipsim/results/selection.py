@@ -45,6 +45,7 @@ from gossipsim.results.run_metrics import resolve_metric
 from gossipsim.results.statistics import Summary, summarize
 from gossipsim.results.targets import Targets
 from gossipsim.utils.containers import group_by
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import spell_setting
 
 MAX_LISTED_CELLS = 3
@@ -186,16 +187,23 @@ def format_edge_warnings(selections: Sequence[Selection]) -> list[str]:
     groups: dict[tuple[str, str, Any, str], list[Selection]] = {}
     for selection in selections:
         if problem := _explain_different_sets(selection):
-            about_sets.append(f"tune: for {selection.optimizer}, {problem}; select by a loss or an accuracy")
+            about_sets.append(
+                WarningText(
+                    "unfair-comparison", f"tune: for {selection.optimizer}, {problem}; select by a loss or an accuracy"
+                )
+            )
             continue
         for name, side in selection.at_edge.items():
             assert selection.chosen is not None
             groups.setdefault((selection.optimizer, name, selection.chosen.params[name], side), []).append(selection)
     about_edges = [
-        f"tune: the best {name} of {optimizer} is {value if isinstance(value, str) else format(value, 'g')}, "
-        f"the {side} value tried"
-        f"{_format_affected_cells(members, selections)}; "
-        f"add {'larger' if side == 'largest' else 'smaller'} values"
+        WarningText(
+            "tuning-range",
+            f"tune: the best {name} of {optimizer} is {value if isinstance(value, str) else format(value, 'g')}, "
+            f"the {side} value tried"
+            f"{_format_affected_cells(members, selections)}; "
+            f"add {'larger' if side == 'largest' else 'smaller'} values",
+        )
         for (optimizer, name, value, side), members in groups.items()
     ]
     return [*dict.fromkeys(about_sets), *about_edges]
@@ -218,8 +226,12 @@ def warn_about_sparse_evaluations(selections: Sequence[Selection]) -> list[str]:
     """One sentence for each optimizer whose fastest candidates reach their accuracy between the same evaluations."""
     groups = group_by([selection for selection in selections if selection.is_close], lambda each: each.optimizer)
     return [
-        f"tune: the evaluations are too sparse to separate the fastest candidates of {optimizer}"
-        f"{_format_affected_cells(members, selections)}; use a smaller {spell_setting('trainer.params.eval_every')}"
+        WarningText(
+            "sparse-evaluations",
+            f"tune: the evaluations are too sparse to separate the fastest candidates of {optimizer}"
+            f"{_format_affected_cells(members, selections)}; use a smaller "
+            f"{spell_setting('trainer.params.eval_every')}",
+        )
         for optimizer, members in groups.items()
     ]
 
@@ -231,8 +243,11 @@ def warn_about_missing_winners(selections: Sequence[Selection]) -> list[str]:
         if selection.chosen is None:
             groups.setdefault(selection.optimizer, []).append(selection)
     return [
-        f"tune: {optimizer} has no winner{_format_affected_cells(members, selections)}: every candidate has diverged, "
-        f"has failed, or has no {members[0].metric or 'result'}; try other values"
+        WarningText(
+            "tuning-range",
+            f"tune: {optimizer} has no winner{_format_affected_cells(members, selections)}: every candidate has "
+            f"diverged, has failed, or has no {members[0].metric or 'result'}; try other values",
+        )
         for optimizer, members in groups.items()
     ]
 
@@ -245,8 +260,11 @@ def warn_about_other_metric(selections: Sequence[Selection], rank_by: str) -> li
         if selection.chosen and selection.metric and selection.metric not in (wanted.name, wanted.measured_field):
             groups.setdefault((selection.optimizer, selection.metric), []).append(selection)
     return [
-        f"tune: the winner of {optimizer}{_format_affected_cells(members, selections)} is selected "
-        f"{explain_other_metric(rank_by, metric)}; `selection` can name the metric"
+        WarningText(
+            "deciding-metric",
+            f"tune: the winner of {optimizer}{_format_affected_cells(members, selections)} is selected "
+            f"{explain_other_metric(rank_by, metric)}; `selection` can name the metric",
+        )
         for (optimizer, metric), members in groups.items()
     ]
 

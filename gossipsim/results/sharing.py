@@ -18,6 +18,7 @@ from gossipsim.results.private_paths import hide_paths, hide_paths_in_code
 from gossipsim.results.reading import Results, load
 from gossipsim.results.run_record import RunRecord
 from gossipsim.results.states import FINAL_STATES, RESULT_STATES
+from gossipsim.utils.named_warnings import WarningText
 
 RUNNING_AT = "running_at"
 """An entry of resolved.json in the copy of a running sweep: the time of that copy."""
@@ -175,7 +176,13 @@ def _collect_code(experiment: Path) -> dict[str, bytes]:
             continue
         public = hide_paths_in_code(source)
         if public != source:
-            warn_caller([f"{name} has absolute paths; in the archive, digests replace their folders"])
+            warn_caller(
+                [
+                    WarningText(
+                        "unidentified-code", f"{name} has absolute paths; in the archive, digests replace their folders"
+                    )
+                ]
+            )
         files[name] = public.encode(errors="surrogateescape")
     return files
 

@@ -17,6 +17,7 @@ from gossipsim.data.samples import INPUT_NAMES, READ_BATCH_SIZE, TARGET_NAMES
 from gossipsim.data.sources import Source
 from gossipsim.tasks.model_loss import LABELS
 from gossipsim.tasks.signatures import list_forward_parameters, read_forward_signature, takes_any_keyword
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.streams import seeded
 from gossipsim.world.hosting import Hosting
 
@@ -109,8 +110,9 @@ class Unpacking:
         if isinstance(batch, tuple | list) and len(batch) > 1 and not isinstance(target, str):
             self._target = (-1 if target is None else target) % len(batch)
             if target is None and len(batch) > 2:
-                self.note = (
-                    f"the last of the {len(batch)} parts of a batch is taken as the target; target=-1 confirms it"
+                self.note = WarningText(
+                    "label-reading",
+                    f"the last of the {len(batch)} parts of a batch is taken as the target; target=-1 confirms it",
                 )
         elif target is None:
             self._target = next((name for name in TARGET_NAMES if _get_entry(batch, name) is not None), None)

@@ -16,6 +16,7 @@ from typing import Any
 
 from gossipsim.files.records import check_nesting
 from gossipsim.spec import format_error_line
+from gossipsim.utils.named_warnings import WarningText
 
 TEMPLATE_ENTRIES = ("tools", "chat_template_kwargs")
 """The entries of a sample that the template gets besides the messages."""
@@ -114,15 +115,22 @@ def warn_about_chats(tokenizer: Any, chats: Iterable[tuple[Sequence[Message], Ma
             if message["role"] == "assistant" and message.get("weight") != 0:
                 answers += 1
                 empty += not has_text
-    warnings = []
+    warnings: list[str] = []
     if parts := [text.replace("{}", f"{count:,}") for text, count in dropped.items() if count]:
         remedy = "use a template that writes them, or put them into the content"
-        warnings.append(f"the chat template leaves out {' and '.join(parts)}; {remedy}")
+        warnings.append(WarningText("text-encoding", f"the chat template leaves out {' and '.join(parts)}; {remedy}"))
     if empty:
-        warnings.append(f"{empty:,} of {answers:,} answers are empty in the text, so the model learns to say nothing")
+        warnings.append(
+            WarningText(
+                "text-encoding",
+                f"{empty:,} of {answers:,} answers are empty in the text, so the model learns to say nothing",
+            )
+        )
     if find_turn_end(tokenizer) is None:
         problem = f"the chat template ends answers without a special token (all {answers:,})"
-        warnings.append(f"{problem}, so generate will not stop there; add an end token to it")
+        warnings.append(
+            WarningText("text-encoding", f"{problem}, so generate will not stop there; add an end token to it")
+        )
     return warnings
 
 

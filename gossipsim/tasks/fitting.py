@@ -27,11 +27,13 @@ from gossipsim.tasks.reductions import Reduction, find_reduction
 from gossipsim.tasks.set_reading import may_ignore
 from gossipsim.tasks.signatures import find_objective, find_transformer
 from gossipsim.tasks.text_samples import TextReading
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.torch_private import may_be_modified
 
-_NO_ACCURACY = (
+_NO_ACCURACY = WarningText(
+    "missing-metric",
     "the accuracy of probabilities is not recorded by default; pass "
-    'metrics={"accuracy": lambda p, y: ((p.view_as(y) > 0.5) == y).float().mean()}'
+    'metrics={"accuracy": lambda p, y: ((p.view_as(y) > 0.5) == y).float().mean()}',
 )
 
 
@@ -137,7 +139,11 @@ def _find_label_use(
         use = replace(use, shifts=not use.has_loss)
     task = task.with_changes(label_use=use, texts=texts)
     if use.shifts and (task.conventions.functions or has_own_loss):
-        task.assumptions += ("your functions get the next token as the target of each position; do not shift it",)
+        task.assumptions += (
+            WarningText(
+                "label-reading", "your functions get the next token as the target of each position; do not shift it"
+            ),
+        )
     return task
 
 
@@ -151,7 +157,12 @@ def _fit_functions(
         conventions = replace(conventions, logits_only=False)
     task = task.with_changes(conventions=conventions)
     if reshaped := [name for name, call in conventions.functions.items() if call.reshaped]:
-        task.assumptions += (f"outputs get the shape of the targets for {', '.join(reshaped)}, which would broadcast",)
+        task.assumptions += (
+            WarningText(
+                "label-reading",
+                f"outputs get the shape of the targets for {', '.join(reshaped)}, which would broadcast",
+            ),
+        )
     has_metrics = measured or task.metric_names or task.overrides("metrics_fn")
     lacks_accuracy = not has_metrics and conventions.default_metric in ("rmse", None)
     if lacks_accuracy and conventions.loss is not None and is_sigmoid_classifier(conventions.loss, output, target):

@@ -15,6 +15,7 @@ from gossipsim.data.forms import warn_about_data
 from gossipsim.files.column_roles import Table
 from gossipsim.files.paths import FileError
 from gossipsim.files.tables import read_tables
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.world.hosting import PLACEHOLDER, Hosting, get_hosting
 
 
@@ -37,7 +38,12 @@ def list_node_paths(pattern: str, hosting: Hosting, digest: Callable[[str], str 
         raise ValueError(f"{pattern.replace(PLACEHOLDER, '0')} is missing: the nodes and their files count from 0")
     count = hosting.nodes if hosting.nodes > 1 else max(1, count_consecutive(numbers))
     if unused := [pattern.replace(PLACEHOLDER, str(number)) for number in sorted(numbers) if number >= count]:
-        warn_about_data(f"only the files of the nodes 0 to {count - 1} are used, and not {abbreviate_names(unused)}")
+        warn_about_data(
+            WarningText(
+                "unused-data",
+                f"only the files of the nodes 0 to {count - 1} are used, and not {abbreviate_names(unused)}",
+            )
+        )
     paths = [pattern.replace(PLACEHOLDER, str(node)) for node in range(count)]
     hosted = paths if hosting.size == 1 else [paths[node] for node in hosting.hosted]
     digests = hosting.gather_nodes(f"files {pattern}", list(map(digest, hosted)))

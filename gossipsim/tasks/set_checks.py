@@ -10,6 +10,7 @@ from torch.utils.data import ConcatDataset, Subset
 
 from gossipsim.data.samples import Randomness, fetch_samples, find_randomness
 from gossipsim.data.sources import Source
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.streams import seeded
 from gossipsim.world.hosting import Hosting
 
@@ -41,9 +42,12 @@ def warn_about_augmented_shares(sources: Mapping[str, Sequence[Source]], cause: 
     if not roles:
         return []
     return [
-        f"the samples for {' and '.join(roles)} come from the training set and have its random transforms, so their "
-        "metrics are too poor; move those transforms to augment=, as in augment=gs.data.RandomCrop(4), or pass a "
-        "separate set without them"
+        WarningText(
+            "evaluation-data",
+            f"the samples for {' and '.join(roles)} come from the training set and have its random transforms, so "
+            "their metrics are too poor; move those transforms to augment=, as in augment=gs.data.RandomCrop(4), or "
+            "pass a separate set without them",
+        )
     ]
 
 
@@ -71,9 +75,12 @@ def warn_about_class_numbers(
     if len(conflicts) > _MAX_NAMED_CLASSES:
         conflicts[_MAX_NAMED_CLASSES:] = [f"{len(conflicts) - _MAX_NAMED_CLASSES} more"]
     return [
-        f"the data sets number their classes differently ({'; '.join(conflicts)}); unless that is intended, give each "
-        "ImageFolder a folder for every class and allow_empty=True, or a target_transform that maps its labels to one "
-        "list of classes; after editing targets, also update class_to_idx"
+        WarningText(
+            "label-reading",
+            f"the data sets number their classes differently ({'; '.join(conflicts)}); unless that is intended, give "
+            "each ImageFolder a folder for every class and allow_empty=True, or a target_transform that maps its "
+            "labels to one list of classes; after editing targets, also update class_to_idx",
+        )
     ]
 
 

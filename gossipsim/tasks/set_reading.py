@@ -23,12 +23,14 @@ from gossipsim.tasks.outputs import IGNORE_INDEX
 from gossipsim.tasks.sets import Sets
 from gossipsim.tasks.text_batches import TextCollator
 from gossipsim.tasks.text_samples import TextReading, find_text_reading, has_token_ids
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.streams import seeded
 from gossipsim.world.hosting import Hosting, RankFailed
 
-_BUDGET_NOTE = (
+_BUDGET_NOTE = WarningText(
+    "memory-use",
     "the samples do not fit into the memory of this process, and are read for each batch; with more memory or fewer "
-    "ranks per host they are held, which is faster and can change the last bits"
+    "ranks per host they are held, which is faster and can change the last bits",
 )
 
 

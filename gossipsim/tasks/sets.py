@@ -26,6 +26,7 @@ from gossipsim.tasks.node_files import is_per_node_path, list_node_paths
 from gossipsim.tasks.set_checks import warn_about_class_numbers
 from gossipsim.tasks.table import TableTask, read_pairs
 from gossipsim.tasks.text_samples import read_text_sets
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.streams import seeded
 from gossipsim.world.hosting import PLACEHOLDER, Hosting, get_hosting
 
@@ -80,7 +81,12 @@ class Sets:
         self.names = {role: value.names for role, value in given.items() if isinstance(value, PerNode) and value.names}
         for role, names in self.names.items():
             if others := sorted({*names} - {*self.names.get("train", names)}):
-                warn_about_data(f"no node has the {role} samples of {abbreviate_names(others)}, which train lacks")
+                warn_about_data(
+                    WarningText(
+                        "unused-data",
+                        f"no node has the {role} samples of {abbreviate_names(others)}, which train lacks",
+                    )
+                )
         datasets, has_columns = _load_datasets(given, target, nodes, self.hosting, of_texts=of_texts)
         self.target = None if has_columns else target
         if shares:
@@ -202,7 +208,7 @@ def _choose_hosting(data: Mapping[str, Any], shares: Mapping[str, float], nodes:
         reason = "some ranks host no node"
     else:
         return hosting
-    hosting.notes[f"every rank loads the data of all nodes, because {reason}"] = None
+    hosting.notes[WarningText("memory-use", f"every rank loads the data of all nodes, because {reason}")] = None
     return Hosting(hosting.nodes)
 
 
@@ -308,7 +314,11 @@ def warn_about_dropped_parts(task: Any, unused_roles: Iterable[str]) -> None:
     parts = [label for name, label in _TASK_PARTS.items() if getattr(problem, name) not in (None, {})]
     parts += [f"{role} set" for role in unused_roles if role in problem.datasets]
     if parts:
-        warn_about_data(f"{type(task).__name__} provides only samples here, without its {', '.join(parts)}")
+        warn_about_data(
+            WarningText(
+                "unused-data", f"{type(task).__name__} provides only samples here, without its {', '.join(parts)}"
+            )
+        )
     warn_about_data(*problem.assumptions)
 
 

@@ -11,6 +11,7 @@ from typing import Any, Literal
 from torch import nn
 
 from gossipsim.given import is_instance
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.torch_private import unwrap_compiled
 
@@ -81,7 +82,12 @@ def warn_vocabularies(task_size: int, model_size: int | None, remedy: str) -> li
     """A warning if the numbers of tokens show that task and model have different tokenizers."""
     if model_size is None or task_size <= model_size <= task_size * MAX_VOCABULARY_PADDING:
         return []
-    return [f"the task has a vocabulary of {task_size} tokens, but the model has {model_size}; {remedy}"]
+    return [
+        WarningText(
+            "text-encoding",
+            f"the task has a vocabulary of {task_size} tokens, but the model has {model_size}; {remedy}",
+        )
+    ]
 
 
 def choose_eval_batch_size(model: nn.Module, batch_size: int | None) -> int | None:

@@ -47,6 +47,7 @@ from gossipsim.tasks.node_files import (
 from gossipsim.tasks.objectives import CLASSIFICATION_LOSSES, Name, Objective
 from gossipsim.tasks.targets import Targets
 from gossipsim.tasks.task import InMemory, Optimum, Project
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.world.hosting import Hosting, get_hosting
 
 MAX_DENSE_CELLS = 1 << 20
@@ -175,7 +176,7 @@ class TableTask(InMemory):
 
     def _note_dropped_rows(self, counts: Sequence[str]) -> None:
         if dropped := list(filter(None, counts)):
-            self.assumptions = (f'missing="drop" has dropped {", ".join(dropped)}',)
+            self.assumptions = (WarningText("data-reading", f'missing="drop" has dropped {", ".join(dropped)}'),)
 
     def _load_table(
         self,

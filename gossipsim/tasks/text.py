@@ -44,6 +44,7 @@ from gossipsim.tasks.token_files import (
 )
 from gossipsim.tasks.tokenizers import hash_tokenizer_files, load_tokenizer, tokenize_serially
 from gossipsim.utils.installing import format_install_hint
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.world.hosting import Hosting, get_hosting
 
 MAX_HELD_TOKENS = 1 << 24
@@ -200,15 +201,18 @@ def _list_assumptions(
 ) -> Iterator[str]:
     """What a user who comes from nanoGPT would not expect."""
     if isinstance(val, str | Sequence) and test is None and not is_per_node_path(path):
-        yield "a tenth of the training text is the test set, although val is a file; set test=0 to train on all of it"
+        yield WarningText(
+            "evaluation-data",
+            "a tenth of the training text is the test set, although val is a file; set test=0 to train on all of it",
+        )
     for source in (path, val, test):
         if isinstance(source, str) and (advice := advise_on_skipped_tokens(source)):
-            yield advice
+            yield WarningText("unused-data", advice)
     if path is None or not names_shards(path):
         return
     for role, source in {"val": val, "test": test}.items():
         if isinstance(source, str | Sequence) and (shared := find_shared_file(path, source)):
-            yield f"{shared} is in both path and {role}, so the nodes train on it"
+            yield WarningText("evaluation-data", f"{shared} is in both path and {role}, so the nodes train on it")
 
 
 def _cut_into_parts(corpus: dict[str, Tokens], count: int) -> dict[str, Tokens]:

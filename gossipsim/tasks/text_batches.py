@@ -24,6 +24,7 @@ from gossipsim.tasks.signatures import Objective, find_objective, find_transform
 from gossipsim.tasks.special_tokens import align_model, doubles_start, get_changes, list_missing_end
 from gossipsim.tasks.text_samples import TOKENS, TextLayout, to_python
 from gossipsim.tasks.tokenizers import tokenize_serially
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.streams import seeded
 
 MAX_DECLARED_LENGTH = 1 << 30
@@ -143,18 +144,31 @@ class TextCollator:
         return warn_vocabularies(len(self.tokenizer), size, "use the model's own tokenizer")
 
     def _list_assumptions(self, requested_length: int | None, samples: Sequence[Sample]) -> list[str]:
-        notes, layout = [], self.layout
+        notes: list[str] = []
+        layout = self.layout
         if requested_length and self.max_length != requested_length:
-            notes.append(f"max_length is lowered to {self.max_length}, the number of positions of the model")
+            notes.append(
+                WarningText(
+                    "text-encoding", f"max_length is lowered to {self.max_length}, the number of positions of the model"
+                )
+            )
         if self.objective in ("causal", "masked") and layout.form in ("text", "words") and layout.target:
-            notes.append(f"a language model learns the texts themselves; {layout.target} is used only by partitions")
+            notes.append(
+                WarningText(
+                    "unused-data",
+                    f"a language model learns the texts themselves; {layout.target} is used only by partitions",
+                )
+            )
         if self.objective == "causal" and (layout.form == "completion" or self._has_chats):
             with tokenize_serially():
                 encoded = list(map(self._encode, samples))
             if cut := sum(set(tokens[LABELS]) <= {IGNORE_INDEX} for tokens in encoded):
                 notes.append(
-                    f"{cut} of the first {len(encoded)} prompts fill all {self.max_length} tokens, so their "
-                    "completions are not learned; raise max_length"
+                    WarningText(
+                        "text-encoding",
+                        f"{cut} of the first {len(encoded)} prompts fill all {self.max_length} tokens, so their "
+                        "completions are not learned; raise max_length",
+                    )
                 )
         return notes
 
@@ -185,8 +199,11 @@ class TextCollator:
         if not change > PADDING_TOLERANCES[any(p.dtype.itemsize == 2 for p in model.parameters())]:
             return []
         return [
-            f"padding changes the outputs of a text by {change:.1%}, so they depend on the other texts of its batch; "
-            "let the model use attention_mask and the tokenizer's pad_token_id"
+            WarningText(
+                "text-encoding",
+                f"padding changes the outputs of a text by {change:.1%}, so they depend on the other texts of its "
+                "batch; let the model use attention_mask and the tokenizer's pad_token_id",
+            )
         ]
 
     # One sample

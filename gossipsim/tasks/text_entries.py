@@ -21,6 +21,7 @@ from typing import Any, Literal
 from gossipsim.data.samples import TARGET_NAMES
 from gossipsim.files.cells import parse_number
 from gossipsim.spec import did_you_mean
+from gossipsim.utils.named_warnings import WarningText
 
 TOKENS = "input_ids"
 MESSAGES = "messages"
@@ -185,10 +186,13 @@ def warn_unused_entries(entries: TextEntries, sample: Sample, recurring: Collect
     Args:
         recurring: The entries that have few distinct values, as labels do.
     """
-    warnings = []
+    warnings: list[str] = []
     if entries.is_guess:
         warnings.append(
-            f"no entry has a usual name, so the texts are in {entries.input}; input={entries.input!r} says so"
+            WarningText(
+                "data-reading",
+                f"no entry has a usual name, so the texts are in {entries.input}; input={entries.input!r} says so",
+            )
         )
     is_plain_text = entries.target is None and entries.form in ("text", "words")
     for name in sample:
@@ -196,15 +200,36 @@ def warn_unused_entries(entries: TextEntries, sample: Sample, recurring: Collect
             continue
         usual = str(name).lower()
         if has_messages(sample[name]):
-            warnings.append(f"{name} holds messages, but is not used; to learn them, pass input={name!r}")
+            warnings.append(
+                WarningText(
+                    "unused-data", f"{name} holds messages, but is not used; to learn them, pass input={name!r}"
+                )
+            )
         elif is_answer_name(name):
-            warnings.append(f"{name} seems to hold answers, but is not used; to learn them, pass target={name!r}")
+            warnings.append(
+                WarningText(
+                    "unused-data", f"{name} seems to hold answers, but is not used; to learn them, pass target={name!r}"
+                )
+            )
         elif is_plain_text and (name in recurring or usual in _OTHER_LABEL_NAMES):
-            warnings.append(f"{name} seems to hold labels, but is not used; to learn them, pass target={name!r}")
+            warnings.append(
+                WarningText(
+                    "unused-data", f"{name} seems to hold labels, but is not used; to learn them, pass target={name!r}"
+                )
+            )
         elif usual in LABEL_NAMES and not entries.has_labels:
-            warnings.append(f"{name} holds labels, but is not used; to learn them, pass input and target={name!r}")
+            warnings.append(
+                WarningText(
+                    "unused-data",
+                    f"{name} holds labels, but is not used; to learn them, pass input and target={name!r}",
+                )
+            )
         elif usual in ("text", "context", "passage", "history", *_PROMPT_NAMES, *_SYSTEM_NAMES):
-            warnings.append(f"{name} is not used; the model gets only {entries.input}, which input selects")
+            warnings.append(
+                WarningText(
+                    "unused-data", f"{name} is not used; the model gets only {entries.input}, which input selects"
+                )
+            )
     return warnings
 
 

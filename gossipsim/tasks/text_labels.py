@@ -13,6 +13,7 @@ from torch import Tensor
 from gossipsim.files.labels import decide_label_kind, parse_labels
 from gossipsim.files.records import Cell
 from gossipsim.tasks.outputs import IGNORE_INDEX
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.world.hosting import Hosting
 
 _MAX_LISTED_CLASSES = 5
@@ -194,7 +195,10 @@ def _interpret_names(seen: SeenLabels, parsed: dict[str, float] | None, name: st
         return Labels(None)
     note = ""
     if parsed is not None and decide_label_kind(parsed.values(), samples, may_be_indices=True) == "numbers":
-        note = f"{name} has numbers as strings, which are taken as classes; for a regression, pass num_classes=1"
+        note = WarningText(
+            "label-reading",
+            f"{name} has numbers as strings, which are taken as classes; for a regression, pass num_classes=1",
+        )
     return Labels(len(names), names, note=note)
 
 
@@ -223,9 +227,15 @@ def _interpret_numbers(
     labels = _index_classes(values, present, name, declared, as_written=as_written)
     note = ""
     if labels.is_renumbered and labels.names[:2] == ("-1", "0"):  # unlike -1 and 1, which are usual for two classes
-        note = f"{name} has the value -1, which is taken as a class; if it marks samples without a label, remove them"
+        note = WarningText(
+            "label-reading",
+            f"{name} has the value -1, which is taken as a class; if it marks samples without a label, remove them",
+        )
     elif is_unclear or has_decimals:
-        note = f"{name} has whole numbers, which are taken as classes; for a regression, pass num_classes=1"
+        note = WarningText(
+            "label-reading",
+            f"{name} has whole numbers, which are taken as classes; for a regression, pass num_classes=1",
+        )
     return replace(labels, has_unclear_type=seen.floats, note=note)
 
 

@@ -35,6 +35,7 @@ from gossipsim.testing.reference_loop import decentralized_loop, plain_loop
 from gossipsim.testing.rounds import states, trajectory
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.options import get_threads
+from gossipsim.utils.named_warnings import WarningText, read_summary_warnings, to_summary_fields
 from gossipsim.utils.streams import generator
 from gossipsim.world import Failure, Ranks, SingleProcessTransport, Transport, World, single_thread_mode, wait_for_ranks
 from gossipsim.world.failure import ResumeRefuted
@@ -316,7 +317,7 @@ def resume(config: Config, after: int | None = None, hosted: Sequence[Hosting] |
         if warnings := [message["warning"] for message in messages if "warning" in message]:
             # The run may be unable to check its own resume. The files below decide instead.
             summary = read_json(cut_dir / "summary.json")
-            summary["warnings"] = [text for text in summary["warnings"] if text not in warnings]
+            summary |= to_summary_fields([text for text in read_summary_warnings(summary) if text not in warnings])
             write_json(cut_dir / "summary.json", summary, durable=False)
         for name in COMPARED_FILES:
             expected, actual = (
@@ -543,7 +544,14 @@ def list_laws(config: Config) -> dict[str, Callable[[Config], object]]:
         or find_infeasibility(parts.objects.algorithm),
     }
     if not system_allows_forks():
-        warn_caller([f"these laws need forked processes, and are not checked on macOS: {', '.join(_FORKING_LAWS)}"])
+        warn_caller(
+            [
+                WarningText(
+                    "platform-limit",
+                    f"these laws need forked processes, and are not checked on macOS: {', '.join(_FORKING_LAWS)}",
+                )
+            ]
+        )
         exceptions |= dict.fromkeys(_FORKING_LAWS, True)
     return {name: law for name, law in LAWS.items() if not exceptions.get(name)}
 

@@ -42,6 +42,7 @@ from gossipsim.trainers.recorder import Recorder
 from gossipsim.trainers.round_ends import RoundEnds
 from gossipsim.trainers.run_callbacks import RunCallbacks
 from gossipsim.trainers.timing import RunTimer
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.omissions import fill_gaps
 from gossipsim.utils.spelling import spell_entry, spell_option, spell_setting
 from gossipsim.utils.trees import Tree
@@ -295,9 +296,10 @@ class ActiveRun:
 def _describe_unused_threads(nodes: Nodes) -> str:
     engine = nodes.engine_choice.partition(":")[0]
     remedy = "remove it" if nodes.world.nodes == 1 else f"use {spell_option('processes')} instead"
-    return (
+    return WarningText(
+        "unused-parallelism",
         f'{spell_setting("trainer.params.threads")} has no effect on the compiled code of the engine "{engine}"; '
-        f"{remedy}, or set {spell_entry('trainer.params.engine', 'loop')}"
+        f"{remedy}, or set {spell_entry('trainer.params.engine', 'loop')}",
     )
 
 

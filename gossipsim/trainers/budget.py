@@ -10,6 +10,7 @@ from typing import NamedTuple
 from gossipsim.config.trainer_options import COST_NAMES
 from gossipsim.mixing import Mix
 from gossipsim.spec import did_you_mean
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import advise_on_rounds
 
 Costs = dict[str, float]
@@ -79,9 +80,9 @@ class Budget:
             spent = f"{name} is {costs[name]:g} instead of {limit:g}"
             mean_round = costs[name] / max(mix.round, 1)
             if name in exceeded:
-                yield f"the run exceeds its budget: {spent}, because {cause}"
+                yield WarningText("budget-mismatch", f"the run exceeds its budget: {spent}, because {cause}")
             elif should_be_spent and costs[name] + mean_round < self.rehearsed.costs[name]:
-                yield f"the run does not use up its budget: {spent}, because {cause}"
+                yield WarningText("budget-mismatch", f"the run does not use up its budget: {spent}, because {cause}")
 
 
 def read_costs(mix: Mix) -> Costs:

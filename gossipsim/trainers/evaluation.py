@@ -52,6 +52,7 @@ from gossipsim.trainers.model_metrics import (
 from gossipsim.trainers.radius_advice import warn_about_small_sets
 from gossipsim.trainers.reported_model import ReportedModel, compute_mean
 from gossipsim.trainers.train_objective import TrainObjective
+from gossipsim.utils.named_warnings import WarningText
 
 
 class Evaluator:
@@ -260,34 +261,49 @@ class Evaluator:
     @property
     def warnings(self) -> list[str]:
         """Warnings about the initial model and the evaluations."""
-        warnings = []
+        warnings: list[str] = []
         if moved := self.start_moved:
             warnings.append(describe_projection(moved))
         warnings += self._set_warnings
         warnings += self._warn_edited_loss()
         if self.objective.has_rejected_optimum:
-            warnings.append("suboptimality is not recorded: the task's optimum is not in the optimizer's feasible set")
+            warnings.append(
+                WarningText(
+                    "missing-metric",
+                    "suboptimality is not recorded: the task's optimum is not in the optimizer's feasible set",
+                )
+            )
         derives_all = getattr(type(self.task), "metrics_fn", None) is LanguageModeling.metrics_fn
         reduces_all = isinstance(self.task, DatasetTask) and self.task.has_only_reduced_metrics
         combines_exactly = (derives_all or reduces_all) and not self._metrics.has_edited_metrics
         if self._metrics.measured_in_parts and not combines_exactly:
             warnings.append(
-                "the outputs for a held-out set need too much memory: metrics_fn is averaged over parts of the set; "
-                "metrics with update and compute, such as those of torchmetrics, still cover the whole set"
+                WarningText(
+                    "memory-use",
+                    "the outputs for a held-out set need too much memory: metrics_fn is averaged over parts of the "
+                    "set; metrics with update and compute, such as those of torchmetrics, still cover the whole set",
+                )
             )
         if self.reported.has_personal_models and not (self.held_out.evaluated_ids and self.plan.held_out):
             cause = "personal" if self.plan.personal else "the nodes never communicate"
             warnings.append(
-                f"{cause}: all metrics are those of the averaged model, which no node has; to evaluate the nodes' own "
-                "models, pass a validation or test set and leave local_eval on"
+                WarningText(
+                    "personal-models",
+                    f"{cause}: all metrics are those of the averaged model, which no node has; to evaluate the nodes' "
+                    "own models, pass a validation or test set and leave local_eval on",
+                )
             )
         if self.nodes.guard.has_monitoring_failed:  # which explains missing metrics
             return warnings
         if self._never_logged:
-            warnings.append(f"log: the task has no {', '.join(self._never_logged)}")
+            warnings.append(WarningText("missing-metric", f"log: the task has no {', '.join(self._never_logged)}"))
         # A baseline has no radius. The experiment warns if none of its runs has one.
         if undefined := [name for name in self._undefined if name not in (*self._never_logged, "radius_share")]:
-            warnings.append(f"not recorded, because the task or the model has none: {', '.join(undefined)}")
+            warnings.append(
+                WarningText(
+                    "missing-metric", f"not recorded, because the task or the model has none: {', '.join(undefined)}"
+                )
+            )
         return warnings
 
     def _warn_edited_loss(self) -> list[str]:
@@ -295,16 +311,22 @@ class Evaluator:
         method = find_edited_loss(self.task)
         if method is None:
             return []
-        warnings = []
+        warnings: list[str] = []
         if self.plan.optimum is not None:
             warnings.append(
-                f"{method} was edited, but the task's optimum does not follow from it; "
-                "if the minimum has moved, change `optimum` too, or suboptimality and distance are wrong"
+                WarningText(
+                    "edited-code",
+                    f"{method} was edited, but the task's optimum does not follow from it; "
+                    "if the minimum has moved, change `optimum` too, or suboptimality and distance are wrong",
+                )
             )
         if self.nodes.recipe.loss is not None:
             warnings.append(
-                f"{method} was edited, but label smoothing and mixup train with SoftCrossEntropy instead of loss_fn; "
-                "edit that class too, or turn them off"
+                WarningText(
+                    "edited-code",
+                    f"{method} was edited, but label smoothing and mixup train with SoftCrossEntropy instead of "
+                    "loss_fn; edit that class too, or turn them off",
+                )
             )
         return warnings
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from gossipsim.results.metrics import get_base_metric
 from gossipsim.trainers.model_metrics import parse_pruned_metric, select_model_metrics
+from gossipsim.utils.named_warnings import WarningText
 
 
 def is_field_of(field: str, metric: str) -> bool:
@@ -39,7 +40,8 @@ def find_partial_fields(
 
 
 def describe_partial_fields(fields: Sequence[str]) -> str:
-    return (
+    return WarningText(
+        "missing-metric",
         f"metrics changed before a run was resumed, so its best values and costs of {', '.join(fields)} "
-        "are unknown and left out; --new or new=True trains it again"
+        "are unknown and left out; --new or new=True trains it again",
     )

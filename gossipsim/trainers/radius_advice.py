@@ -9,6 +9,7 @@ from torch import nn
 from gossipsim.nodes import Nodes
 from gossipsim.optim.constraints import L1, NormBall, Place
 from gossipsim.optim.scion import Scion
+from gossipsim.utils.named_warnings import WarningText
 
 _MARGIN = 1.1
 """The norms of the initial parameters depend on the seed."""
@@ -24,7 +25,7 @@ def warn_about_small_sets(nodes: Nodes, moved: float) -> list[str]:
     )
     if any(isinstance(feasible_set, L1) for feasible_set in nodes.oracles.sets):
         text += "; for a network that survives pruning, use KSparsePolytope"
-    return [text]
+    return [WarningText("small-feasible-set", text)]
 
 
 def _has_collapsed(model: nn.Module, moved: float) -> bool:

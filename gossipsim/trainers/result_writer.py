@@ -35,6 +35,7 @@ from gossipsim.trainers.buffers import (
 from gossipsim.trainers.node_arrays import StreamedArray, stream_by_name, stream_rows, write_npz
 from gossipsim.trainers.partial_metrics import describe_partial_fields, find_partial_fields
 from gossipsim.trainers.set_record import describe_sets
+from gossipsim.utils.named_warnings import WarningText, read_summary_warnings, to_summary_fields
 from gossipsim.utils.trees import is_tree
 from gossipsim.world import release_freed_memory
 from gossipsim.world.pieces import Bytes, exhausting
@@ -63,7 +64,7 @@ class ResultWriter:
             gathered_warnings = run.loop.runner.gather_warnings() + run.callbacks.gather_warnings()
             gathered_warnings += self._warn_tied_buffers()
             if self._ends_outside():
-                gathered_warnings.append(ENDS_OUTSIDE)
+                gathered_warnings.append(WarningText("infeasible-iterates", ENDS_OUTSIDE))
             end_norm = self._measure_end_norm()
             statistics = self._describe_statistics()
             digest = hashlib.sha256()
@@ -89,7 +90,7 @@ class ResultWriter:
         if fields := find_partial_fields(self._run.recorder.history, record.changed_metrics, record.metrics):
             summary[PARTIAL_METRICS] = fields
             summary["best"] = {name: value for name, value in summary["best"].items() if name not in fields}
-            summary["warnings"].append(describe_partial_fields(fields))
+            summary.update(to_summary_fields([*read_summary_warnings(summary), describe_partial_fields(fields)]))
 
     def _list_arrays(self, rows: StreamedArray) -> dict[str, StreamedArray]:
         """The arrays of parameters.npz, in the same order on all ranks. Collective."""
@@ -135,8 +136,11 @@ class ResultWriter:
         for name, first_name in sorted(run.evaluator.reported.model.partial_ties):
             if sends_buffers or name not in separate:
                 return [
-                    f"the buffers {first_name} and {name} are tied on only some nodes, so their averages can be wrong; "
-                    "give each its own tensor with clone()"
+                    WarningText(
+                        "buffer-averaging",
+                        f"the buffers {first_name} and {name} are tied on only some nodes, so their averages can be "
+                        "wrong; give each its own tensor with clone()",
+                    )
                 ]
         if not sends_buffers:
             return []
@@ -144,8 +148,11 @@ class ResultWriter:
             may_be_personal = run.evaluator.reported.has_personal_models and first_name not in run.nodes.shared_buffers
             if not may_be_personal:
                 return [
-                    f"the buffer {name} is never sent, because it starts as the same tensor as {first_name}; "
-                    "give each its own tensor with clone()"
+                    WarningText(
+                        "buffer-averaging",
+                        f"the buffer {name} is never sent, because it starts as the same tensor as {first_name}; "
+                        "give each its own tensor with clone()",
+                    )
                 ]
         return []
 
@@ -233,13 +240,13 @@ class ResultWriter:
             description[FEASIBLE_SETS] = sets
         if run.evaluator.start_moved:
             description["start_moved"] = run.evaluator.start_moved
-        warnings = [*description["warnings"], *run.evaluator.warnings, *gathered_warnings, *self._warnings]
+        warnings = [*read_summary_warnings(description), *run.evaluator.warnings, *gathered_warnings, *self._warnings]
         if self._status == "complete":  # a diverged run may have ended before a setting could take effect
             spec = components.run
             warnings += warn_unused_settings(components.algorithm, run.loop.runner, spec.optimizer, spec.cell)
             if (budget := run.trainer.budget_option) is not None:
                 warnings += budget.warn_about_spending(run.mix, has_all_steps=run.nodes.step == run.trainer.steps)
-        return description | {"warnings": warnings}
+        return description | to_summary_fields(warnings)
 
 
 def _add_to_digest(digest: hashlib._Hash, pieces: Iterator[Bytes]) -> Iterator[Bytes]:

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from gossipsim.trainers.part_states import Doubts
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.trees import Tree
 from gossipsim.utils.user_code import PACKAGE_FOLDER
@@ -67,7 +68,7 @@ class ResumeCheck:
             is_exact: Whether a repetition is promised to have the same bits.
         """
         earlier = shared.get("resume_check", {})
-        self._earlier_warnings = list(earlier.get("warnings", ()))
+        self._earlier_warnings = [WarningText("incomplete-checkpoint", text) for text in earlier.get("warnings", ())]
         self._suspects = sorted({*earlier.get("suspects", ()), *doubts.names})
         if not doubts.names:
             return
@@ -129,7 +130,7 @@ class ResumeCheck:
         if _is_raised_near(error, self._suspects):
             raise ResumeRefuted(f"{problem}, and code that uses such state raises {type(error).__name__}") from error
         remedy = f"if that is the cause, {spell_option('new', True)} starts again"
-        self._emit({"warning": f"a run has failed, and {problem}; {remedy}"})
+        self._emit({"warning": WarningText("incomplete-checkpoint", f"a run has failed, and {problem}; {remedy}")})
 
     @property
     def warnings(self) -> list[str]:
@@ -148,7 +149,9 @@ class ResumeCheck:
         if self._other_fields:
             finding += f", and its repeated steps differ in {', '.join(sorted(self._other_fields))}"
         remedy = f"{spell_option('new', True)} trains it again"
-        return f"a run has resumed, although {self._doubts.describe()}; {finding}; {remedy}"
+        return WarningText(
+            "incomplete-checkpoint", f"a run has resumed, although {self._doubts.describe()}; {finding}; {remedy}"
+        )
 
     def _refute(self, finding: str) -> ResumeRefuted:
         self._refutation = ResumeRefuted(f"{self._doubts.describe()}, and {finding}; {self._doubts.advise()}")

@@ -17,6 +17,7 @@ from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.merging import FinalMerge
 from gossipsim.trainers.metrics import all_gather_json
 from gossipsim.trainers.options import CheckedOptions
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.trees import Tree
 
 
@@ -115,8 +116,11 @@ class RunCallbacks:
     def gather_warnings(self) -> list[str]:
         """A warning for each callback whose request to stop has been ignored until the end of the run."""
         return [
-            f"callbacks: run.stop() in {name}.on_step did not end the run at step {total}, because the first process "
-            "did not call it; decide from run.parameters(), which has all nodes, or stop in on_evaluation"
+            WarningText(
+                "callback-effect",
+                f"callbacks: run.stop() in {name}.on_step did not end the run at step {total}, because the first "
+                "process did not call it; decide from run.parameters(), which has all nodes, or stop in on_evaluation",
+            )
             for name, total in self._gather_ignored_stops().items()
             if total < self._training.step
         ]

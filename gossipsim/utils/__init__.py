@@ -14,6 +14,8 @@ State
 
 Messages
     spelling        options as each entrance spells them
+    warning_names   the table of all warnings
+    named_warnings  shows, hides and stores them
     installing      how to install an optional package
     write_errors    errors of writing files
     waiting         what takes long

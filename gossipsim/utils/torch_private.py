@@ -19,6 +19,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from gossipsim.utils.named_warnings import WarningText
+
 if TYPE_CHECKING:
     import torch.utils._pytree
 
@@ -327,7 +329,12 @@ def describe_lost_behavior() -> list[str]:
         losses.append("_non_persistent_buffers_set, so caches are averaged and saved like other buffers")
     if not hasattr(Tensor, "_version"):
         losses.append("Tensor._version, so changes of weights outside of the optimizer are not noticed")
-    return [f"torch {torch.__version__} has no {loss}; update gossipsim, or use an earlier torch" for loss in losses]
+    return [
+        WarningText(
+            "platform-limit", f"torch {torch.__version__} has no {loss}; update gossipsim, or use an earlier torch"
+        )
+        for loss in losses
+    ]
 
 
 def allows_graph_breaks() -> bool:

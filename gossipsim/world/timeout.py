@@ -22,6 +22,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 
+from gossipsim.utils.named_warnings import WarningText, list_warning_lines
 from gossipsim.utils.progress import get_progress_time
 
 TICK_SECONDS = 0.2
@@ -183,10 +184,13 @@ class _StallReports:
             elif rank < self._rank:
                 return
         awaited = name_ranks(silent) if silent else f"a message to rank {self._rank}"
-        _write_error(
-            f"warning: the job has waited {WARNING_SECONDS:g} s for {awaited}, and will end after {timeout:g} s "
-            "without progress; GOSSIPSIM_TIMEOUT sets that limit in seconds"
+        warning = WarningText(
+            "missing-rank",
+            f"the job has waited {WARNING_SECONDS:g} s for {awaited}, and will end after {timeout:g} s "
+            "without progress; GOSSIPSIM_TIMEOUT sets that limit in seconds",
         )
+        for line in list_warning_lines([warning]):
+            _write_error(line)
 
     def raise_alarm(self) -> None:
         """Asks the silent ranks for their stacks."""

@@ -67,7 +67,7 @@ def test_metric_has_a_title_in_the_terminal_and_its_key_in_python(interrupted):
 def test_warnings_have_short_class_names_except_in_code():
     console = Console(file=io.StringIO(), width=200)
     print_warnings(console, ["gossipsim.optim.FrankWolfe needs gossipsim.tasks.TableTask(path)"])
-    assert read_lines(console) == ["warning: FrankWolfe needs gossipsim.tasks.TableTask(path)"]
+    assert read_lines(console) == ["warning: FrankWolfe needs gossipsim.tasks.TableTask(path) [general]"]
 
 
 def test_note_on_monitoring_is_printed_once_per_command(place, monkeypatch):

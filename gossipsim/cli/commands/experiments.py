@@ -55,6 +55,7 @@ from gossipsim.execution.terminal import (
     report_interrupt,
 )
 from gossipsim.utils.launchers import is_under_torchrun
+from gossipsim.utils.named_warnings import hide_warnings, to_summary_fields
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
@@ -201,11 +202,12 @@ def preview_runs(options: Options, form: Literal["text", "json"]) -> int:
     except ConfigError as error:
         return report_errors(str(error))
     console = make_console(quiet=not is_main_process())
-    warnings = [*map(str, issues), *about_stored]
+    warnings = [*(issue.to_warning() for issue in issues), *about_stored]
     if form == "json":
-        console.print_json(data=survey_runs(experiment, decisions) | {"warnings": warnings})
+        console.print_json(data=survey_runs(experiment, decisions) | to_summary_fields(warnings))
         return OK
-    print_warnings(console, warnings)
+    with hide_warnings(plan.ignore_warnings):
+        print_warnings(console, warnings)
     print_runs(console, experiment, list_pending(decisions))
     return OK
 
@@ -245,15 +247,17 @@ def plan(
         from gossipsim.execution.preview import preview_decisions, print_cells, survey_cells
 
         experiment, decisions, about_stored = preview_decisions(planned, options)
-        warnings = [*map(str, issues), *about_stored]
-    overview = survey_cells(experiment, list_pending(decisions), options, timed=not no_time)
+        warnings = [*(issue.to_warning() for issue in issues), *about_stored]
+    with hide_warnings(planned.ignore_warnings):
+        overview = survey_cells(experiment, list_pending(decisions), options, timed=not no_time)
     if as_json:
-        typer.echo(json.dumps(overview | {"warnings": warnings}, indent=2))
+        typer.echo(json.dumps(overview | to_summary_fields(warnings), indent=2))
         return
     from gossipsim.execution.display import print_warnings
 
     console = make_console()
-    print_warnings(console, warnings)
+    with hide_warnings(planned.ignore_warnings):
+        print_warnings(console, warnings)
     print_cells(console, experiment, overview)
 
 
@@ -406,14 +410,15 @@ def slurm(
         planned, issues = check_plan(planned, options)
         console = make_console()
         stage = begin_launch(planned, options, console, WarningReporter(console, options.render, to_python=False))
-        stage.warnings.add(issues)
-        stage.warnings.add(warn_about_threads(planned.runs, options.processes, options.jobs, cpus))
         if needed := gpus or max(count_required_gpus(run, options.processes) for run in planned.runs):
             parameters["gpus_per_node"] = needed
         connect = partial(Cluster, kind=executor, parameters=parameters)
         in_job = LocalExecutor(options.processes, options.jobs, in_process=False)
         submit = partial(submit_runs, executor=in_job, job_count=job_count, runs_per_job=runs_per_job)
-        raise typer.Exit(_submit_stages(stage, planned, connect, submit, in_job.count, wait=wait))
+        with hide_warnings(planned.ignore_warnings):
+            stage.warnings.add(issues)
+            stage.warnings.add(warn_about_threads(planned.runs, options.processes, options.jobs, cpus))
+            raise typer.Exit(_submit_stages(stage, planned, connect, submit, in_job.count, wait=wait))
 
 
 def _submit_stages(

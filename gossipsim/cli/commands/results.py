@@ -17,6 +17,7 @@ from gossipsim.cli.commands.arguments import Directory, exit_on_error, exit_with
 from gossipsim.execution.terminal import FAILED, make_console, print_plain, print_table
 from gossipsim.spec import make_printable
 from gossipsim.utils.containers import group_by
+from gossipsim.utils.named_warnings import WarningText, list_warning_lines
 from gossipsim.utils.text_table import Column
 from gossipsim.utils.waiting import is_terminal
 
@@ -466,7 +467,9 @@ def _print_cell_differences(console: Console, pairs: Sequence[CellPair], names: 
             reason = "misses the target" if is_cost(metric) else f"lacks {metric}"
             print_plain(console, f"{name} {reason} in A and in B, so its row compares {pair.target_metric}")
         for part, (in_a, in_b) in pair.classes.items():
-            print_plain(console, f"warning: {' · '.join(pair.labels)}: the {part} is {in_a} in A, but {in_b} in B")
+            text = f"{' · '.join(pair.labels)}: the {part} is {in_a} in A, but {in_b} in B"
+            for line in list_warning_lines([WarningText("unfair-comparison", text)]):
+                print_plain(console, line)
 
 
 def _print_experiment_differences(console: Console, compared: ExperimentComparison) -> None:

@@ -28,6 +28,7 @@ from gossipsim.optim.constrained import Member
 from gossipsim.optim.constraints import L1, L2, ConstraintSet, KSparsePolytope, Linf, Unconstrained
 from gossipsim.optim.step_sizes import OpenLoop
 from gossipsim.optim.stochastic_frank_wolfe import StochasticFrankWolfe, rescale_lr, rescale_lr_for_set
+from gossipsim.utils.named_warnings import WarningText
 
 VERTEX_KINDS: dict[type, int] = {
     L2: kernels.SCALE,
@@ -55,8 +56,12 @@ def warn_edited_step(optimizer: Optimizer) -> Iterator[str]:
         return
     if method := find_edited_step(optimizer) or find_edited_oracle(optimizer):
         yield (
-            f"{method} or a function that it calls was edited, so the step runs in PyTorch, without the compiled copy "
-            'in the engine "fast"'
+            WarningText(
+                "edited-code",
+                f"{method} or a function that it calls was edited, so the step runs in PyTorch, without the compiled "
+                "copy "
+                'in the engine "fast"',
+            )
         )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import replace
 from typing import Any
 
@@ -11,6 +10,7 @@ import networkx as nx
 from gossipsim.caller import ExperimentWarning
 from gossipsim.network.graph_files.contents import Edges, describe_ignored_weights, is_edge, normalize_name, parse_value
 from gossipsim.network.topologies import Graph, build_directed, build_undirected
+from gossipsim.utils.named_warnings import WarningText, issue_warning
 
 
 def build_plain_graph(path: str, edges: Edges, *, directed: bool) -> Graph:
@@ -23,7 +23,7 @@ def build_plain_graph(path: str, edges: Edges, *, directed: bool) -> Graph:
     if ignored := _list_ignored(edges, directed):
         # A note would be part of the graph, and so change the keys of its runs.
         message = f'edge_list ignores {" and ".join(ignored)} in {path}; to keep them, pass directed="auto"'
-        warnings.warn(message, ExperimentWarning, stacklevel=3)
+        issue_warning(WarningText("graph-reading", message), ExperimentWarning, stacklevel=3)
     return graph
 
 

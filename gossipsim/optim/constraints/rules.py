@@ -9,6 +9,7 @@ from fnmatch import fnmatchcase
 
 from gossipsim.optim.constraints.base import ConstraintSet, Place, initial_norm
 from gossipsim.optim.constraints.stacks import report_guess
+from gossipsim.utils.named_warnings import WarningText
 
 
 def _check_set(field: str, value: object) -> None:
@@ -103,4 +104,9 @@ def report_unused_patterns(rule: object, names: Sequence[str]) -> None:
         return
     for pattern in rule.sets:
         if not any(fnmatchcase(name, pattern) for name in names):
-            report_guess(f"the pattern {pattern!r} of ByName matches no parameter; they have names like {names[-1]!r}")
+            report_guess(
+                WarningText(
+                    "unused-optimizer-setting",
+                    f"the pattern {pattern!r} of ByName matches no parameter; they have names like {names[-1]!r}",
+                )
+            )

@@ -15,6 +15,7 @@ from contextvars import ContextVar
 
 from gossipsim.caller import warn_caller
 from gossipsim.optim.constraints.base import Place
+from gossipsim.utils.named_warnings import WarningText
 
 _guesses: ContextVar[list[str] | None] = ContextVar("guesses", default=None)
 
@@ -58,7 +59,7 @@ def _report_reading(place: Place, guess: bool) -> None:
         f"{name} of shape {place.shape} is taken for {reading}; set stacks=True of Muon, Scion or the ball for "
         "a stack (..., outputs, inputs) such as experts, or stacks=False for a convolution"
     )
-    report_guess(message)
+    report_guess(WarningText("parameter-roles", message))
 
 
 def report_guess(message: str) -> None:

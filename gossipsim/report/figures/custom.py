@@ -1,6 +1,5 @@
 """The figures defined in the configuration of an experiment: ``plots/<name>``."""
 
-import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -47,6 +46,7 @@ from gossipsim.results.matching import select_figure_cells
 from gossipsim.results.metrics import GRAPH_PROPERTIES
 from gossipsim.results.targets import Targets
 from gossipsim.results.within_round import advise_on_axis
+from gossipsim.utils.named_warnings import WarningText, issue_warning
 
 
 class NothingToDraw(UserWarning):
@@ -66,7 +66,7 @@ def draw_custom_figures(results: Results, styles: Styles, parts: Composition, pr
             text = f"figure {figure.name!r} is not drawn: no complete run has {figure.metric} over {figure.over}"
             text += ", or its direction for best_so_far is unknown" * figure.best_so_far
             advice = advise_on_axis(select_figure_cells(figure, results.selected_cells), figure.over)
-            warnings.warn(NothingToDraw("; ".join([text, *advice])), stacklevel=2)
+            issue_warning(WarningText("incomplete-output", "; ".join([text, *advice])), NothingToDraw, stacklevel=2)
         else:
             png = results.directory / "plots" / f"{file}.png"
             call = format_call(figure=figure.name)
@@ -172,7 +172,7 @@ def _warn_of_namesakes(figure: Figure, cells: Sequence[Cell], groups: Sequence[L
     if not names:
         return []
     text = f"figure {figure.name!r} leaves out {'; '.join(names)}: names are equal; add a line for the numbered name"
-    warnings.warn(NothingToDraw(text), stacklevel=2)
+    issue_warning(WarningText("incomplete-output", text), NothingToDraw, stacklevel=2)
     return [f"Not shown: {'; '.join(names)}."]
 
 

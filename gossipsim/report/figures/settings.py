@@ -1,7 +1,6 @@
 """matplotlib settings of all figures, fonts for names in any script, and the files of a figure."""
 
 import unicodedata
-import warnings
 import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ from matplotlib.ft2font import FT2Font
 from gossipsim.report.provenance import Provenance
 from gossipsim.results.files import write_bytes
 from gossipsim.results.private_paths import hide_paths
+from gossipsim.utils.named_warnings import WarningText, issue_warning
 from gossipsim.utils.progress import note_progress
 
 FONT = "gossipsim sans"
@@ -97,7 +97,9 @@ def _find_fallback_fonts(characters: str) -> list[str]:
             break
     if missing:
         message = f"no installed font has {''.join(sorted(missing))}: plots show boxes instead"
-        warnings.warn(MissingFont(f"{message}; install one, such as Noto Sans"), stacklevel=2)
+        issue_warning(
+            WarningText("incomplete-output", f"{message}; install one, such as Noto Sans"), MissingFont, stacklevel=2
+        )
     return families
 
 

@@ -1,6 +1,5 @@
 """`Results.plot`: finds the chart that the user asks for, and draws it on axes in the user's own style."""
 
-import warnings
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -51,6 +50,7 @@ from gossipsim.results.run_metrics import find_metric, list_derived_counters
 from gossipsim.results.short_labels import shorten_labels
 from gossipsim.results.within_round import advise_on_axis
 from gossipsim.spec import did_you_mean
+from gossipsim.utils.named_warnings import WarningText, issue_warning
 
 Panels = str | Sequence[str] | bool
 Colors = str | Mapping[str, Any] | None
@@ -360,9 +360,11 @@ def _chart_curves(
         reasons = "; ".join([*chart.notes, *advice])
         raise ValueError(f"no run has two values of {metric} to draw a line through: {reasons}")
     for text in advice:
-        warnings.warn(text, ExperimentWarning, stacklevel=6)
+        issue_warning(WarningText("sparse-evaluations", text), ExperimentWarning, stacklevel=6)
     if any(explain_missing_axis(cell, x) for cell in cells) and chart.notes:
-        warnings.warn(f"not drawn over {x}: {'; '.join(chart.notes)}", stacklevel=6)
+        issue_warning(
+            WarningText("incomplete-output", f"not drawn over {x}: {'; '.join(chart.notes)}"), UserWarning, stacklevel=6
+        )
     return replace(chart, cells=cells) if has_named_panels else chart
 
 
@@ -372,7 +374,11 @@ def _chart_costs(results: Results, metric: str, x: str, request: _Request, style
         raise ValueError(f"no complete run has final values of both {metric} and {x}")
     if len(cells) < len(results.cells):
         missing = format_count(len(results.cells) - len(cells), "cell")
-        warnings.warn(f"not drawn: {missing} without final values of {metric} and {x}", stacklevel=6)
+        issue_warning(
+            WarningText("incomplete-output", f"not drawn: {missing} without final values of {metric} and {x}"),
+            UserWarning,
+            stacklevel=6,
+        )
     return chart_costs(cells, request.choose_panels(cells, styles, parts), metric, x, results.directory)
 
 
