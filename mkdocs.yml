@@ -123,6 +123,7 @@ nav:
       - reference/parts.md
       - reference/configuration.md
       - reference/commands.md
+      - reference/warnings.md
       - reference/metrics.md
       - reference/ranking.md
       - reference/result_rules.md

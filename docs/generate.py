@@ -85,6 +85,7 @@ def pages() -> dict[str, str]:
         "reference/configuration.md": configuration(),
         "reference/commands.md": commands(),
         "reference/parts.md": parts(),
+        "reference/warnings.md": warning_names(),
         "reference/compatibility.md": compatibility(),
         "security.md": (ROOT / "SECURITY.md").read_text(),
         "../configs/README.md": builtin_experiments(),
@@ -660,6 +661,20 @@ def builtin_experiments() -> str:
 def _link_to_manual(escaped_path: re.Match[str]) -> str:
     path = escaped_path[0].replace("\\", "")
     return f"[`{path}`](../{path})"
+
+
+def warning_names() -> str:
+    """The table of all warnings."""
+    from gossipsim.utils.warning_names import WARNINGS
+
+    sections = [
+        "# Warnings",
+        "Each warning ends with its name, in brackets. "
+        "[`ignore_warnings`](../experiments.md#silence-a-known-warning) takes these names.",
+    ]
+    for name, (meaning, remedy) in sorted(WARNINGS.items()):
+        sections += [f"## {name}", f"{meaning} {remedy}"]
+    return "\n\n".join(sections) + "\n"
 
 
 # Commands

@@ -68,7 +68,7 @@ def test_tracking_warning_follows_the_shards_of_the_task(centers: list[float], e
 @pytest.mark.slow
 def test_plan_prints_the_tracking_warning_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(Path(__file__).parents[2])
-    arguments = ["plan", "configs/experiments/lasso_defw.json"]
+    arguments = ["plan", "configs/experiments/lasso_defw.json", "--set", "ignore_warnings=[]"]
     output = CliRunner().invoke(app, arguments).output
     assert output.count("converges to the wrong point") == 1
     assert "use DeFW" in output

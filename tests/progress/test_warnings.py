@@ -11,7 +11,11 @@ SHORT = {"trainer.params.steps": 2}
 @pytest.mark.filterwarnings("ignore::gossipsim.ExperimentWarning")
 def test_run_shows_progress_and_an_equal_warning_once(tmp_path, capsys):
     strategies = [{"class": "gossipsim.strategies.LocalAndGossip", "name": name} for name in "ab"]
-    gs.run("lasso_defw", overrides=SHORT | {"grid.strategy": strategies, "gates": []}, workflow=tmp_path)
+    gs.run(
+        "lasso_defw",
+        overrides=SHORT | {"grid.strategy": strategies, "gates": [], "ignore_warnings": []},
+        workflow=tmp_path,
+    )
     printed = capsys.readouterr().out
     assert "4/4 complete" in printed
     assert printed.count("converges to the wrong point") == 1
