@@ -40,7 +40,7 @@ def clone_on_write(p: nn.Parameter) -> Tensor:
 
 def copy_on_write(values: Tensor) -> Tensor:
     """A copy that takes no memory until it or the original changes. The one that changes moves to new memory."""
-    is_plain = type(values) is Tensor and values.layout == torch.strided
+    is_plain = type(values) is Tensor and values.layout == torch.strided and not values.is_quantized
     if is_plain and values.untyped_storage().resizable():  # otherwise numpy has its address
         with suppress(RuntimeError):  # not all devices and allocators support it
             return clone_lazily(values)

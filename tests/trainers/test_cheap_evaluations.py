@@ -230,3 +230,10 @@ def test_a_large_constant_buffer_is_not_copied_for_a_held_out_set(monkeypatch):
     monkeypatch.setattr(metrics, "_copy_buffer", copy_and_compare)
     train_with_table(None)
     assert set(is_shared) == {True}
+
+
+@pytest.mark.filterwarnings("ignore:.*quantize")  # newer versions of torch deprecate it
+def test_a_large_quantized_buffer_can_be_copied():
+    values = torch.ones(20_000)
+    buffer = torch.quantize_per_tensor(values, 0.5, 0, torch.qint8)
+    assert torch.equal(metrics._copy_buffer(buffer).dequantize(), values)
