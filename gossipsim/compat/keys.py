@@ -135,10 +135,10 @@ def use_recorded_keys(plan: Plan, experiment: Path) -> Plan:
     affected = {run: forms for run in plan.runs if (forms := list_earlier_forms(run))}
     digest_plans = list_digest_plans(plan)
     stored_keys = read_run_directories(experiment) if affected or digest_plans else {}
-    if all(run.key in stored_keys for run in plan.runs):  # the experiment may hold other forms, too
-        return plan
     other_keys = stored_keys.keys() - {run.key for run in plan.runs}
-    counts = [sum(run.key in other_keys for run in earlier.runs) for earlier in digest_plans]
+    # The experiment may hold a run in several forms. Then it keeps its own.
+    missing = [index for index, run in enumerate(plan.runs) if run.key not in stored_keys]
+    counts = [sum(earlier.runs[index].key in other_keys for index in missing) for earlier in digest_plans]
     if any(counts):
         return digest_plans[counts.index(max(counts))]
     if not stored_keys or any(run.key in stored_keys for run in affected):

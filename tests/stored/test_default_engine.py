@@ -26,6 +26,8 @@ def test_auto_finds_the_earlier_runs_of_frankwolfe_mnist_cnn(monkeypatch, tmp_pa
 
     stored.update({run.key: tmp_path for run in automatic.runs})
     assert keys.use_recorded_keys(automatic, tmp_path) is automatic
+    more_seeds = plan(file, overrides={ENGINE: "auto", "seeds": [automatic.runs[0].seed, 99]})
+    assert keys.use_recorded_keys(more_seeds, tmp_path) is more_seeds
 
 
 @pytest.mark.slow
