@@ -36,7 +36,7 @@ from gossipsim.introspection.identity import have_same_identity, identify_object
 from gossipsim.introspection.reads import ReadWatch, get_watch
 from gossipsim.spec import format_error_line
 from gossipsim.world.forks import prepare_child
-from gossipsim.world.processes import die_with_parent
+from gossipsim.world.processes import die_with_parent, use_threads
 from gossipsim.world.stopping import block_scheduler_signals, ignore_scheduler_signals
 
 Read = Callable[[Tensor, torch.Generator], Any]
@@ -168,7 +168,9 @@ class ReadAhead:
             return self._decline(_explain_other_state(method, f"cannot read the data ({format_error_line(error)})"))
         if answer is None:
             return False
-        if method != "fork" and not have_same_identity(answer, _read_request(self._read, first)):
+        with use_threads(1):  # as in a worker
+            is_same = method == "fork" or have_same_identity(answer, _read_request(self._read, first))
+        if not is_same:
             return self._decline(_explain_other_state(method, "reads another first batch than this process"))
         return True
 

@@ -76,7 +76,7 @@ class IdleCores(Observer):
 
     def progressed(self, entry: RunEntry, message: dict[str, Any]) -> None:
         step = message["step"]
-        if self._is_decided or not step:  # the first step can include compiling
+        if self._is_decided or not step or message["total"] is None:  # the first step can include compiling
             return
         now = monotonic()
         first_step, start = self._first_steps.setdefault(entry, (step, now))

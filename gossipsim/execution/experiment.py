@@ -356,6 +356,8 @@ class Experiment:
     def _describe_launch(self, command: Sequence[str] | None) -> dict[str, Any]:
         """The environment of this process, with the user's script and commit."""
         launch = dict(describe_environment(command, self.plan.search_paths))
+        if command is None:  # the user's own loop names its command, and trains with the threads of this process
+            launch["threads_per_process"] = max((run.threads for run in self.plan.runs), default=1)
         source = find_script()
         if source is not None:
             launch["script"] = source.name

@@ -22,7 +22,7 @@ import hashlib
 import math
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
@@ -410,7 +410,10 @@ def _judge(run: RunSpec, stored: StoredRun, agrees: Callable[[ActiveRun, Path], 
     def try_run(folder: Path) -> bool:
         try:
             with single_thread_mode(), deterministic_mode(torch.device("cpu")), closing(Recorder(folder)) as recorder:
-                return agrees(_build_without_callbacks(run, recorder), folder)
+                active = _build_without_callbacks(run, recorder)
+                # A DataLoader's workers have one thread, so several would round their transforms differently.
+                with active.nodes.reader.use_workers() if run.threads > 1 else nullcontext():
+                    return agrees(active, folder)
         except (Exception, SystemExit):  # user code can raise anything
             return False
 

@@ -23,7 +23,8 @@ from threadpoolctl import threadpool_limits
 _OMP_PAUSE_SOFT = 1
 _PF_FORKNOEXEC = 0x40  # Linux's flag for a process that was forked, and has not executed a new program
 
-_expects_threads = False
+_threaded_processes: set[int] = set()
+"""The IDs of the processes that expect threads. A flag would be inherited by the user's own forks."""
 
 
 def fork(function: Callable[[], object]) -> int:
@@ -54,9 +55,8 @@ class _Process(ForkProcess):
 
 def expect_threads(count: int) -> None:
     """Announces that this process or its forks will train with this number of threads."""
-    global _expects_threads  # noqa: PLW0603  it belongs to the process, like OpenMP's threads
     if count > 1:
-        _expects_threads = True
+        _threaded_processes.add(os.getpid())
 
 
 def can_fork_with_threads() -> bool:
@@ -67,7 +67,7 @@ def can_fork_with_threads() -> bool:
 def _end_openmp_threads() -> None:
     # A worker that the user has forked may have lost its threads, and ending them would then wait forever, too.
     # Such a worker can still train with one thread.
-    if can_fork_with_threads() and (_expects_threads or not _may_be_fork()):
+    if can_fork_with_threads() and (os.getpid() in _threaded_processes or not _may_be_fork()):
         ctypes.CDLL(None).omp_pause_resource_all(_OMP_PAUSE_SOFT)
 
 

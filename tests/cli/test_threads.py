@@ -1,6 +1,7 @@
 """The option `threads`, and the note about idle cores. Runs are tiny, since threads spin on a busy machine."""
 
 import copy
+import json
 import subprocess
 import sys
 from dataclasses import dataclass, replace
@@ -10,6 +11,7 @@ import pytest
 import torch
 from torch import nn
 from torch.nn.utils import parameters_to_vector
+from torch.utils.data import DataLoader, Dataset
 
 import gossipsim as gs
 from gossipsim.builder.preflight import preflight
@@ -63,6 +65,26 @@ def test_one_node_equals_a_plain_loop_and_is_reused(capsys):
     )
     assert "reusing 1 of 1" in capsys.readouterr().out
     assert torch.get_num_threads() == before
+    assert json.loads((results.directory / "env.json").read_text())["threads_per_process"] == 2
+
+
+class NoisySamples(Dataset):
+    """Like the mean of a large image, a sample depends on the number of threads."""
+
+    def __len__(self):
+        return 8
+
+    def __getitem__(self, index):
+        return torch.randn(4) + torch.get_num_threads(), torch.ones(2)
+
+
+@pytest.mark.slow
+def test_run_with_workers_is_reused(capsys):
+    model = nn.Linear(4, 2)
+    loader = DataLoader(NoisySamples(), batch_size=4, num_workers=1)
+    for _ in range(2):
+        gs.train(model, loader, loss=scaled_loss, nodes=1, steps=3, threads=2)
+    assert "reusing 1 of 1" in capsys.readouterr().out
 
 
 @pytest.mark.slow
@@ -89,6 +111,7 @@ process.start()
 process.join()
 assert process.exitcode == 0
 compute()
+forks.expect_threads(2)
 if os.fork() == 0:  # a worker of the user, which has lost its threads
     signal.alarm(30)
     os._exit(os.waitpid(forks.fork(int), 0)[1])
@@ -163,3 +186,12 @@ def test_long_run_names_idle_cores_once(settings, seconds, uses_threads, remedie
     for step in range(seconds):
         observer.progressed(entry, {"step": step, "total": seconds, "uses_threads": uses_threads})
     assert [note.partition("try ")[2] for note in notes] == remedies
+
+
+def test_own_trainer_may_not_know_its_length(monkeypatch):
+    monkeypatch.setattr(cores, "monotonic", iter(range(60)).__next__)
+    entry = Mock(run=make_run(1))
+    observer = cores.IdleCores(LocalExecutor(1), [entry], pytest.fail)
+    observer.started(entry)
+    for step in range(60):
+        observer.progressed(entry, {"step": step, "total": None})
