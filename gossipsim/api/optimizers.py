@@ -17,7 +17,7 @@ from gossipsim.config.json_source import to_json
 from gossipsim.config.names import format_candidate_name, format_spec
 from gossipsim.given import is_instance, is_scheduler, object_to_spec
 from gossipsim.spec import BuildError, build
-from gossipsim.spec.built import PathWithDefaults
+from gossipsim.spec.built import OptimizerPath, PathWithDefaults
 from gossipsim.spec.kinds import is_rule_class
 from gossipsim.spec.short_names import expand_short_name
 from gossipsim.utils.signatures import get_signature
@@ -52,13 +52,16 @@ def optimizer_to_spec(optimizer: Any, lr: Any, models: list[Any], users: list[An
     parameters = _list_parameter_names(value)
     if lr is not None and inspect.isroutine(value) and "lr" not in parameters:
         raise ConfigError([f"lr={lr}: not supported if the optimizer is a function, which sets its own learning rate"])
-    if is_instance(value, "torch.optim", "Optimizer"):
+    is_object = is_instance(value, "torch.optim", "Optimizer")
+    if is_object:
         value = _optimizer_to_partial(value, models, users) or value
     elif parameters[:1] == ["model"] and not hasattr(value, "for_model"):
         value = _wrap_model_factory(value)
     elif inspect.isfunction(value):
         name = name or _describe_factory(value)
     spec: dict[str, Any] = expand_short_name("optimizer", to_full_spec(NamedValue(value, name) if name else value))
+    if is_object and isinstance(value, functools.partial):
+        spec["class"] = OptimizerPath(spec["class"])
     if chosen:
         spec["params"] = spec["params"] | chosen
     if lr is not None and not isinstance(lr, Sweep):

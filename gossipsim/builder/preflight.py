@@ -208,6 +208,8 @@ class _RunChecker:
         notes = list(list_link_notes(objects, facts))
         if facts.task.job is not None:
             notes.append(facts.task.job)
+        if facts.task.loaders is not None and facts.task.loaders.has_worker_init:
+            notes.append("worker_init_fn is not called: each node reads its samples with its own random streams")
         if reason := explain_unused_optimum(objects, facts.optimizer.oracles):
             notes.append(f"suboptimality is not recorded, since the task's optimum does not apply: {reason}")
         rule_start = None

@@ -20,6 +20,7 @@ from gossipsim.config import Issue, RunSpec
 from gossipsim.config.build_errors import abbreviate_names
 from gossipsim.network import Network
 from gossipsim.results.metrics import get_base_metric, get_node_prefix
+from gossipsim.spec.built import OptimizerPath
 from gossipsim.strategies import AllReduce, Claims, PowerSGD, convergence_rate, stability_limit
 from gossipsim.tasks.signatures import warn_vocabularies
 from gossipsim.trainers.checkpoints import keeps_nodes
@@ -228,9 +229,6 @@ def _warn_loaders(run: RunSpec, facts: Facts) -> Iterator[Issue]:
     if loaders.is_shared and loaders.has_batch_sampler and run.network["nodes"] > 1:
         remedy = "per_node keeps batches whole"
         yield Issue.at("task", f"each node takes its own samples of each batch of the batch_sampler; {remedy}")
-    if loaders.has_worker_init:
-        reason = "each node reads its samples itself, with its own random streams"
-        yield Issue.at("task", f"worker_init_fn is not called: {reason}")
     if run.trainer["params"].get("privacy") is not None:
         yield Issue.at("trainer.params.privacy", "Poisson sampling replaces the order of the DataLoader")
 
@@ -306,7 +304,7 @@ def _warn_learning_rate(algorithm: Algorithm, optimizer: Mapping[str, Any], curv
     if optimizer["class"] != "torch.optim.SGD":
         return
     params = optimizer.get("params", {})
-    if "lr" not in params and curvature != 0:
+    if "lr" not in params and curvature != 0 and not isinstance(optimizer["class"], OptimizerPath):
         yield "torch.optim.SGD has no lr and takes PyTorch's 0.001, which is small for most models: set it"
     characteristic = algorithm.claims.characteristic
     if curvature is None or characteristic is None or params.get("momentum") or "schedule" in optimizer:

@@ -95,6 +95,10 @@ class PathWithDefaults(AnnotatedPath):
         return marked
 
 
+class OptimizerPath(AnnotatedPath):
+    """The class path of an optimizer object. Its params omit the values that equal a default, even if they were set."""
+
+
 class BuiltPath(AnnotatedPath):
     """The class path of an unchanged object. It does not keep the object alive."""
 
