@@ -10,7 +10,9 @@ from gossipsim.config import RunSpec
 from gossipsim.data.assigned import ByColumn, FromFile
 from gossipsim.data.owner_files import peek_partition
 from gossipsim.data.problem import Problem
+from gossipsim.introspection.identity import have_same_identity
 from gossipsim.spec.build import iter_specs
+from gossipsim.tasks.functions import FunctionTask
 from gossipsim.tasks.least_squares import LeastSquares
 from gossipsim.tasks.markov_text import MarkovTextTask
 from gossipsim.tasks.matrix_completion import MatrixCompletionTask
@@ -41,9 +43,23 @@ def list_client_names(task: Any, partition: Any) -> list[str]:
 
 def has_data_per_node(task: Any, partition: Any) -> bool:
     """Whether the user has decided which node gets which data. `partition` is None if the task has its own shards."""
+    if isinstance(task, FunctionTask) and _has_one_objective(task):
+        return False
     if partition is None:
         return not isinstance(task, LeastSquares | MarkovTextTask | MatrixCompletionTask)  # these make up their shards
     return isinstance(partition, FromFile | ByColumn) or _find_listed_clients(partition) is not None
+
+
+def _has_one_objective(task: FunctionTask) -> bool:
+    """Whether all nodes share one function without data. Each may have its own copy or wrapper of it."""
+    first = task.objectives[0]
+    for objective in task.objectives:
+        if objective.has_data:
+            return False
+        for part, other in zip(objective.parts, first.parts, strict=True):
+            if part is not other and not have_same_identity(part, other):
+                return False
+    return True
 
 
 def explain_renumbering(run: RunSpec, partition: Any) -> str | None:

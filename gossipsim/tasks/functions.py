@@ -134,6 +134,11 @@ class NodeObjective:
         """The function and its gradient."""
         return self._function, self._grad
 
+    @property
+    def has_data(self) -> bool:
+        """Whether the function takes batches of the node's samples."""
+        return self._data is not None
+
     def __call__(self, x: Tensor, positions: Tensor | None = None) -> Tensor:
         """The mean loss on some samples, differentiable in x. Default: all samples."""
         return call_on_device(self, x.device, lambda own: own.evaluate(x, positions))

@@ -55,3 +55,23 @@ def test_surprising_order_is_named(data, topology, order):
         assert "by position" not in text
     else:
         assert f"by position, in the order {order};" in text
+
+
+def distance(x, center=1.0):
+    return ((x - center) ** 2).sum()
+
+
+@pytest.mark.parametrize(
+    ("functions", "options", "is_warned"),
+    [
+        (distance, {}, False),
+        (lambda x: (distance(x), 2 * (x - 1)), {"grad": True}, False),
+        (distance, {"data": list(torch.arange(3.0).view(3, 1, 1))}, True),
+        ([lambda x, center=center: distance(x, center) for center in range(3)], {}, True),
+    ],
+)
+def test_order_matters_only_if_the_objectives_differ(functions, options, is_warned):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        gs.minimize(functions, torch.zeros(1), nodes=3, topology=nx.path_graph([3, 1, 2]), lr=0.1, steps=1, **options)
+    assert any("by position" in str(warning.message) for warning in caught) == is_warned
