@@ -18,6 +18,7 @@ Trials of single settings
     inspection        the modes and the loss of the user's model
     batch_dependence  metrics that depend on the batch size
     tensor_changes    replaced parameters, and tensors outside of the model
+    shared_state      whether training reads the variables that it changes
     buffer_checks     `average_buffers`
     privacy           private runs
     schedules         learning-rate schedules

@@ -10,11 +10,11 @@ Fingerprints are taken in a forked process, so that the trial steps leave no tra
 from __future__ import annotations
 
 import hashlib
-import inspect
 import math
 import platform
 import re
 import sys
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
@@ -43,6 +43,7 @@ from gossipsim.builder.inspection import has_user_code, link_run_objects
 from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.probe import probe
 from gossipsim.builder.run_objects import RunObjects
+from gossipsim.builder.shared_state import find_shared_numbers, list_unread
 from gossipsim.builder.tensor_changes import OutsideTensors, find_replaced_parameters
 from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.data.columns import OnDemand, Values, list_parts
@@ -56,7 +57,7 @@ from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.engines.worker_start import get_torch_start_method
 from gossipsim.given import find_object_paths
 from gossipsim.introspection.identity import Identity, identify_object
-from gossipsim.introspection.references import find_reachable, read_closure, read_globals
+from gossipsim.introspection.references import find_reachable
 from gossipsim.introspection.values import UNKNOWN, describe_object
 from gossipsim.nodes import NodeConfig, Nodes
 from gossipsim.nodes.buffers import has_filled_buffers
@@ -90,7 +91,6 @@ from gossipsim.trainers.outputs import list_tensors
 from gossipsim.trainers.supervised import SupervisedTrainer
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.streams import seeded
-from gossipsim.utils.user_code import is_user_file
 from gossipsim.utils.waiting import explain_wait
 from gossipsim.world import deterministic_mode, single_thread_mode
 from gossipsim.world.isolation import call_isolated
@@ -105,6 +105,9 @@ TEMPLATE = "chat template"
 
 TRIAL_STEPS = 2
 """Trial steps. Momentum has an effect from the second one on."""
+
+MAX_REPEATED_SECONDS = 10
+"""CPU time of the trial steps up to which they are repeated to rule out a warning. Beyond it, that takes minutes."""
 
 MAX_READ_SAMPLES = 100_000
 """Samples of a data set that are read for its digest, evenly spaced. Tensors in memory are covered completely."""
@@ -211,6 +214,13 @@ def warn_about_trials(fingerprints: Collection[Fingerprint]) -> list[str]:
     def list_names(key: str) -> list[str]:
         return sorted({name for fingerprint in fingerprints for name in fingerprint.get(key, ())})
 
+    def list_read_names(key: str) -> list[str]:
+        unread = list_names("unread")  # for stored fingerprints that lack this entry
+        names: set[str] = set()
+        for fingerprint in fingerprints:
+            names |= set(fingerprint.get(key, ())) - set(fingerprint.get("unread", unread))
+        return sorted(names)
+
     warnings = []
     for name in list_names("replaced"):
         warnings.append(
@@ -219,9 +229,9 @@ def warn_about_trials(fingerprints: Collection[Fingerprint]) -> list[str]:
         )
     remedy = "if the result depends on it, make it a buffer of the model"
     shared = "which all nodes of a process share and checkpoints omit"
-    for name in list_names("shared"):
+    for name in list_read_names("shared"):
         warnings.append(f"training changes {name}, {shared}; {remedy}")
-    for name in list_names("shared_tensors"):
+    for name in list_read_names("shared_tensors"):
         warnings.append(f"training changes {name}, {shared}; {remedy}, or a frozen submodule")
     for name in list_names("unsaved"):
         warnings.append(f"training changes {name}, which evaluations and checkpoints omit; {remedy}")
@@ -413,20 +423,23 @@ def _add_first_steps(fingerprint: Fingerprint, objects: RunObjects, facts: Facts
     """Adds the outcome of the trial steps, and the state that they change outside of the nodes."""
     tries_strategy = _tries_strategy(objects, facts)
     count = objects.algorithm.nodes if tries_strategy else 1
-    before = _read_shared_numbers(objects.run)
+    before = find_shared_numbers(objects.run)
     nodes, samples = build_nodes(objects, config, range(count), objects.models.device)
     models = [node.model for node in nodes]
     parameters = dict(models[0].named_parameters())
     problem = Problem(nodes.task)
     outside = OutsideTensors(problem.training_step or problem.own_loss, models)
+    start = time.process_time()
     with seeded(objects.run.seed, None, "fingerprint"):
         if tries_strategy:
             run_first_steps(objects, facts, nodes, rounds=TRIAL_STEPS, steps=TRIAL_STEPS)
         else:
             nodes.repeat(nodes.descend, TRIAL_STEPS)
-    after = _read_shared_numbers(objects.run)
-    if changed := sorted(name for name, value in after.items() if before.get(name, value) != value):
-        fingerprint["shared"] = changed
+    is_quick = time.process_time() - start < MAX_REPEATED_SECONDS
+    after = find_shared_numbers(objects.run)
+    numbers = {name: new for name, new in after.items() if repr(before.get(name, new).value) != repr(new.value)}
+    if numbers:
+        fingerprint["shared"] = sorted(numbers)
     if changed := outside.list_changed():
         fingerprint["shared_tensors"] = changed  # unlike "shared", it has no effect on reuse
     if replaced := find_replaced_parameters(parameters, models[0]):
@@ -442,6 +455,10 @@ def _add_first_steps(fingerprint: Fingerprint, objects: RunObjects, facts: Facts
         requested = objects.trainer.eval_batch_size
         shards = [objects.data.shards[node] for node in objects.data.loaded_nodes]
         fingerprint["eval_batches"] = describe_evaluation_batches(nodes, shards, samples, requested)
+    if (numbers or changed) and is_quick and not objects.run.fork_problem:
+        key = [describe_user_parts(objects.run), sorted(numbers), changed]
+        find_unread = partial(list_unread, nodes, numbers, outside.find_changed())
+        fingerprint["unread"] = cached("unread variables", key, find_unread)
 
 
 def _digest_samples(objects: RunObjects) -> str:
@@ -562,19 +579,6 @@ def _evaluate_trial_samples(nodes: Nodes, shards: list[Tensor], samples: SampleS
         evaluator = Evaluator(nodes, EvaluationPlan(hosted, train, subsets, local_eval=False))
         return evaluator.held_out.measure(nodes.X[0])
     return None
-
-
-def _read_shared_numbers(run: RunSpec) -> dict[str, str]:
-    """The numbers in the variables of the user's functions, and in the attributes of a loss: all nodes share them."""
-    functions = [run.task["params"].get(name) for name in ("loss", "training_step")]
-    values = [path.value for path in find_object_paths([*functions, run.model, run.optimizer])]
-    variables: dict[str, Any] = {}
-    for path in find_object_paths(functions):
-        variables |= getattr(path.value, "__dict__", {})
-    for function in find_reachable(values).values():
-        if inspect.isfunction(function) and is_user_file(function.__code__.co_filename):
-            variables |= read_closure(function) | read_globals(function)
-    return {name: repr(value) for name, value in variables.items() if isinstance(value, int | float)}
 
 
 def _find_changed_tensors(initial: nn.Module, trained: nn.Module) -> list[str]:

@@ -46,15 +46,22 @@ class OutsideTensors:
     def __init__(self, loss: object, models: Sequence[nn.Module]) -> None:
         self._loss = loss
         self._models = models
-        self._before = self._read_states()
+        self._before = {path: _read_state(tensor) for path, tensor in self._find_tensors().items()}
 
     def list_changed(self) -> list[str]:
         """The variables whose tensors have changed since. New tensors, such as the entries of a log, do not count."""
-        states = self._read_states()
-        return sorted({path[0] for path, state in states.items() if self._before.get(path, state) != state})
+        return sorted(self.find_changed())
 
-    def _read_states(self) -> dict[tuple[str, ...], list[object]]:
-        """The state of each tensor by its path, which begins with the name of a variable."""
+    def find_changed(self) -> dict[str, list[Tensor]]:
+        """The tensors that have changed since, by their variable."""
+        changed: dict[str, list[Tensor]] = {}
+        for path, tensor in self._find_tensors().items():
+            if path in self._before and self._before[path] != _read_state(tensor):
+                changed.setdefault(path[0], []).append(tensor)
+        return changed
+
+    def _find_tensors(self) -> dict[tuple[str, ...], Tensor]:
+        """Each tensor by its path, which begins with the name of a variable."""
         classes = dict.fromkeys(type(module) for module in self._models[0].modules())
         methods = [list(vars(cls).values()) for cls in (*classes, type(self._loss)) if is_user_object(cls)]
         reachable = list(find_reachable([self._loss, methods]).values())
@@ -71,7 +78,7 @@ class OutsideTensors:
         for value in reachable:
             variables += _list_variables(value)
         waiting: deque[tuple[tuple[str, ...], Any]] = deque(((name,), value) for name, value in variables)
-        states = {}
+        tensors = {}
         while waiting:
             path, value = waiting.popleft()
             if isinstance(value, ATOMIC_TYPES) or id(value) in visited:
@@ -80,8 +87,8 @@ class OutsideTensors:
             if not isinstance(value, Tensor):
                 waiting.extend(((*path, name), member) for name, member in _list_members(value))
             elif value.grad_fn is None or value.ndim > 0:  # a scalar with a gradient is a loss that is kept for a log
-                states[path] = _read_state(value)
-        return states
+                tensors[path] = value
+        return tensors
 
 
 def _list_variables(value: object) -> list[tuple[str, Any]]:

@@ -1,6 +1,7 @@
 """Changes of tensors that a run cannot follow get a warning."""
 
 import copy
+import re
 from functools import partial
 from types import SimpleNamespace
 
@@ -183,3 +184,43 @@ def test_only_a_teacher_that_the_nodes_share_and_change_gets_a_warning(updater, 
     printed = "".join(capsys.readouterr())
     assert ("training changes teacher, which all nodes" in printed) == (updater == "step")
     assert "training changes metric" not in printed
+
+
+def build_stateful_step(use):
+    """A step that changes `state` and two logs. `use(state, output, calls)` is a term of its loss."""
+    state = torch.ones(3)
+    hits = torch.tensor(0)
+    running_loss = 0.0
+    calls = 0
+
+    def step(model, batch):
+        nonlocal running_loss, calls
+        output = model(batch[0])
+        loss = (output - batch[1]).square().mean() + use(state, output, calls)
+        state.data.lerp_(output.detach().mean(0), 0.1)
+        hits.add_((output > 0).sum())
+        running_loss += loss.item()
+        calls += 1
+        return loss
+
+    return step
+
+
+USES = {
+    "log": lambda state, output, calls: 0,
+    "refilled": lambda state, output, calls: (output - state.fill_(1)).abs().mean(),
+    "center": lambda state, output, calls: (output - state).abs().mean(),
+    "weight 0": lambda state, output, calls: 0 * (output - state).abs().mean(),
+    "threshold": lambda state, output, calls: (output * (state > 100)).mean(),
+    "late bank": lambda state, output, calls: (output - state).abs().mean() if calls > 1000 else 0,
+}
+
+
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(0, slow=1)
+@pytest.mark.parametrize("use", USES)
+def test_changed_state_gets_a_warning_only_if_training_reads_it(use, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    gs.train(nn.Linear(3, 3), (X, Y), training_step=build_stateful_step(USES[use]), nodes=2, steps=2, processes=1)
+    names = set(re.findall(r"training changes (\w+)", "".join(capsys.readouterr())))
+    assert names == ({"calls"} if use in ("log", "refilled") else {"calls", "state"})
