@@ -54,7 +54,7 @@ def test_sweep_of_the_readme_gives_its_table():
     assert len(rows) == len(results.cells)
     assert results.best().labels["optimizer"] == "Frank-Wolfe"
     for optimizer, graph, of_nodes, pruned in rows:
-        runs = results.where(optimizer=optimizer, topology=f"{graph}_graph").runs
+        runs = results.where(optimizer=optimizer, topology=f"{graph}_graph".replace("ring", "cycle")).runs
         # Processors round differently, and SGD's high rate amplifies that, most of all after pruning.
         assert np.mean([run.last[ACCURACY] for run in runs]) == pytest.approx(float(of_nodes), abs=0.015)
         assert np.mean([run.last[PRUNED] for run in runs]) == pytest.approx(float(pruned), abs=0.03)
