@@ -90,6 +90,7 @@ from gossipsim.trainers.metrics import MetricValues
 from gossipsim.trainers.outputs import list_tensors
 from gossipsim.trainers.supervised import SupervisedTrainer
 from gossipsim.utils.containers import group_by
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.waiting import explain_wait
 from gossipsim.world import deterministic_mode, single_thread_mode
@@ -205,7 +206,10 @@ def _describe_template(run: RunSpec) -> Fingerprint:
 def warn_about_failed_trials(fingerprints: Collection[Fingerprint]) -> list[str]:
     """A warning about the first trial steps that have failed."""
     errors = [join_frames(failed["error"], failed.get("frames", "")) for failed in fingerprints if "error" in failed]
-    return [f"a run cannot be reused or resumed, because its trial steps failed: {error}" for error in errors[:1]]
+    return [
+        WarningText("unidentified-code", f"a run cannot be reused or resumed, because its trial steps failed: {error}")
+        for error in errors[:1]
+    ]
 
 
 def warn_about_trials(fingerprints: Collection[Fingerprint]) -> list[str]:
@@ -221,20 +225,27 @@ def warn_about_trials(fingerprints: Collection[Fingerprint]) -> list[str]:
             names |= set(fingerprint.get(key, ())) - set(fingerprint.get("unread", unread))
         return sorted(names)
 
-    warnings = []
+    warnings: list[str] = []
     for name in list_names("replaced"):
         warnings.append(
-            f"training replaces the parameter {name}, so exchanges, evaluations and the returned model miss its new "
-            f"values; change it in place: {name}.data.copy_(value)"
+            WarningText(
+                "untrained-parameters",
+                f"training replaces the parameter {name}, so exchanges, evaluations and the returned model miss its "
+                f"new values; change it in place: {name}.data.copy_(value)",
+            )
         )
     remedy = "if the result depends on it, make it a buffer of the model"
     shared = "which all nodes of a process share and checkpoints omit"
     for name in list_read_names("shared"):
-        warnings.append(f"training changes {name}, {shared}; {remedy}")
+        warnings.append(WarningText("outside-state", f"training changes {name}, {shared}; {remedy}"))
     for name in list_read_names("shared_tensors"):
-        warnings.append(f"training changes {name}, {shared}; {remedy}, or a frozen submodule")
+        warnings.append(
+            WarningText("outside-state", f"training changes {name}, {shared}; {remedy}, or a frozen submodule")
+        )
     for name in list_names("unsaved"):
-        warnings.append(f"training changes {name}, which evaluations and checkpoints omit; {remedy}")
+        warnings.append(
+            WarningText("outside-state", f"training changes {name}, which evaluations and checkpoints omit; {remedy}")
+        )
     return warnings[:5]
 
 

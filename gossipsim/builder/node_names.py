@@ -137,7 +137,7 @@ def _check_graph_names(of_graph: list[str], clients: list[str], *, has_sites: bo
         problem = f"the graph's nodes and the clients cannot be paired, since {cause}"
         raise config_error("network.topology", f"{problem}; give both the same names")
     problem = "the graph's nodes and the clients are paired by position, not by their names"
-    yield Issue.at("network.topology", f"{problem}, since {cause}")
+    yield Issue.at("network.topology", f"{problem}, since {cause}", name="node-order")
 
 
 def _warn_graph_order(network: Network, clients: list[str]) -> Iterator[Issue]:
@@ -149,7 +149,7 @@ def _warn_graph_order(network: Network, clients: list[str]) -> Iterator[Issue]:
         remedy = "relabel the nodes 0 to n - 1 in the order of the data, as with networkx.relabel_nodes"
         if not isinstance(network, ScheduledNetwork):
             remedy = f"name the data after the nodes, as in gs.per_node({{label: data}}), or {remedy}"
-        yield Issue.at("network.topology", f"{problem}; {remedy}")
+        yield Issue.at("network.topology", f"{problem}; {remedy}", name="node-order")
         return
 
 
@@ -202,7 +202,9 @@ def _choose_schedule_order(
     candidates = [clients] if clients in orders else orders
     for order in candidates:
         if all(_is_respelled(names, order) or network.keeps_phase(k, order) for k, names in phases.items()):
-            alignment.warnings.append(Issue.at("network.topology", f"{problem} {abbreviate_names(order)}"))
+            alignment.warnings.append(
+                Issue.at("network.topology", f"{problem} {abbreviate_names(order)}", name="node-order")
+            )
             return order
     raise config_error("network.topology", f"{problem} {abbreviate_names(orders[0])}")
 
@@ -399,4 +401,4 @@ class _LinkAligner:
         self._warn(parameter, f"positions follow the graph's order, not the clients' order: {listed}; {remedy}")
 
     def _warn(self, parameter: str, text: str) -> None:
-        self.alignment.warnings.append(Issue.at(f"network.links.params.{parameter}", text))
+        self.alignment.warnings.append(Issue.at(f"network.links.params.{parameter}", text, name="node-order"))

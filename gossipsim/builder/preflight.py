@@ -110,23 +110,44 @@ def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
             plan = errors.attempt(expand_within, plan) or plan
     if errors:
         raise errors.to_error(sort_issues)
-    return CheckedPlan(plan, warnings + _merge_run_warnings(checked, plan.expected_warnings))
+    warnings += _merge_run_warnings(checked, plan.expected_warnings)
+    # One line stands for all of these, so neither later stages nor stored runs repeat them.
+    covered = _collect_wrong_points(checked, plan.expected_warnings)
+    return CheckedPlan(replace(plan, expected_warnings=plan.expected_warnings.union(covered)), warnings)
+
+
+def _collect_wrong_points(outcomes: Sequence[_CheckedRun], expected: set[str]) -> dict[str, Issue]:
+    """The warning of each pair of optimizer and strategy that converges to the wrong point, by its message."""
+    by_message: dict[str, Issue] = {}
+    for outcome in outcomes:
+        for warning in outcome.warnings:
+            if warning.name == "wrong-fixed-point" and warning.message not in expected:
+                by_message.setdefault(warning.message, warning)
+    return by_message
 
 
 def _merge_run_warnings(outcomes: Sequence[_CheckedRun], expected: set[str]) -> list[Issue]:
     """Each warning once, with the cells that it concerns."""
+    wrong_points = _collect_wrong_points(outcomes, expected)
     issues: dict[str, Issue] = {}
     warned = []
     for outcome in outcomes:
         texts = []
         for warning in outcome.warnings:
             if warning.message not in expected:
-                text = str(replace(warning, origin=None))
-                issues.setdefault(text, warning)
+                shown = next(iter(wrong_points.values())) if warning.message in wrong_points else warning
+                text = str(replace(shown, origin=None))
+                issues.setdefault(text, shown)
                 texts.append(text)
         run = outcome.run
         warned.append((list_settings(Coordinates.of(run.labels, run.cell, run.swept_labels), run.tuned), texts))
-    return [replace(issues[text], remark=remark) for text, remark, _ in merge_warnings(warned)]
+    merged = []
+    for text, remark, _ in merge_warnings(warned):
+        remarks = [remark] if remark else []
+        if issues[text].message in wrong_points and len(wrong_points) > 1:
+            remarks.append(f"the first of {len(wrong_points)} such methods")
+        merged.append(replace(issues[text], remark="; ".join(remarks)))
+    return merged
 
 
 def _complete_plan(plan: Plan, outcomes: Sequence[_CheckedRun], fork_problem: str | None) -> Plan:
@@ -162,15 +183,20 @@ def _list_expected_warnings(outcomes: Sequence[_CheckedRun]) -> Iterator[str]:
 
 def _warn_about_selection(plan: Plan) -> Iterator[Issue]:
     if plan.selection and not any(run.tuned for run in plan.runs):
-        yield Issue.at("selection", "no optimizer has 'tune', so nothing is selected")
+        yield Issue.at("selection", "no optimizer has 'tune', so nothing is selected", name="unused-setting")
     candidates = {(run.method, run.labels["optimizer"]) for run in plan.runs if run.tuned}
     counts = sorted(set(Counter(method for method, _ in candidates).values()))
     if len(counts) > 1:
-        yield Issue((), f"tune: methods have {counts[0]} to {counts[-1]} candidates, which favors those with more")
+        yield Issue(
+            (),
+            f"tune: methods have {counts[0]} to {counts[-1]} candidates, which favors those with more",
+            name="unfair-comparison",
+        )
     if plan.study and (shared := sorted({*plan.study.seeds}.intersection(plan.selection.get("seeds", ())))):
         yield Issue.at(
             "selection.seeds",
             f"they overlap with the seeds of the experiment in {shared}, whose results favor the winners; use others",
+            name="unfair-comparison",
         )
 
 

@@ -25,6 +25,7 @@ from gossipsim.strategies import AllReduce, Claims, PowerSGD, convergence_rate, 
 from gossipsim.tasks.signatures import warn_vocabularies
 from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.trainers.record_schedule import advise_fewer_evaluations, ends_with_slow_evaluation, evaluates_too_often
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import spell_entry
 
 MAX_SPECTRUM_NODES = 500
@@ -38,7 +39,11 @@ def warn_cell(run: RunSpec, algorithm: Algorithm, facts: Facts) -> Iterator[Issu
     for name in facts.config.requested:
         split = name.split("_")[0]
         if split in ("val", "test") and split not in facts.task.splits:
-            yield Issue.at("trainer.params.log", f"{name} is not logged: {facts.task.name} has no {split} set")
+            yield Issue.at(
+                "trainer.params.log",
+                f"{name} is not logged: {facts.task.name} has no {split} set",
+                name="missing-metric",
+            )
     is_swept = any(path.startswith("strategy") for path in run.cell)
     yield from warn_algorithm(
         algorithm,
@@ -49,15 +54,22 @@ def warn_cell(run: RunSpec, algorithm: Algorithm, facts: Facts) -> Iterator[Issu
     )
     # Baselines in a sweep of strategies share the graph of the others.
     if algorithm.claims.over != "graph" and not (is_swept or algorithm.has_default("topology")):
-        yield Issue.at("network.topology", f"has no effect: {algorithm.name} does not exchange over the graph")
+        yield Issue.at(
+            "network.topology",
+            f"has no effect: {algorithm.name} does not exchange over the graph",
+            name="unused-network-setting",
+        )
     if facts.optimizer.personal and algorithm.claims.over == "none" and not is_swept:
-        yield Issue.at("trainer.params.personal", f"has no effect: {algorithm.name} sends no parameters")
+        yield Issue.at(
+            "trainer.params.personal", f"has no effect: {algorithm.name} sends no parameters", name="unused-setting"
+        )
     if isinstance(algorithm.strategy, AllReduce | PowerSGD) and facts.config.init != "same" and algorithm.nodes > 1:
         yield Issue.at(
             "strategy",
             f"{type(algorithm.strategy).__name__} averages only gradients, so nodes with different starts never agree, "
             "and it is not the centralized baseline; start all nodes from one model, or use FedAvg, which starts from "
             "their mean",
+            name="initial-weights",
         )
     if link_run_objects(run).refers_to_model:
         yield Issue.at(
@@ -65,6 +77,7 @@ def warn_cell(run: RunSpec, algorithm: Algorithm, facts: Facts) -> Iterator[Issu
             "a callback refers to the model that was passed, but the nodes train copies of it: it sees the initial "
             "weights, and its changes do not reach them; use run.mean_model(), and keep what the model or the loss "
             "reads in an object without the model",
+            name="callback-effect",
         )
     yield from _warn_data(run, facts)
     yield from _warn_conventions(run, facts)
@@ -95,18 +108,19 @@ def warn_seed(run: RunSpec, trainer: Any, algorithm: Algorithm, facts: Facts) ->
     """The warnings that depend on the shards, and with them on the length of the run."""
     sizes = facts.shards.sizes
     for text in warn_frequent_evaluations(trainer, algorithm.steps, sum(sizes), algorithm.nodes):
-        yield Issue.at("trainer.params", text)
+        yield Issue.at("trainer.params", text, name="slow-evaluation")
     yield from _warn_last_evaluation(trainer, algorithm, facts)
     if algorithm.steps is not None and facts.schedule is not None:
         is_explicit = trainer.steps is None or run.origins.is_written(("optimizer", "schedule", "every"))
         for text in warn_schedule_length(facts.schedule, algorithm.steps, is_explicit=is_explicit):
-            yield Issue.at("optimizer.schedule", text)
+            yield Issue.at("optimizer.schedule", text, name="schedule-length")
     yield from warn_no_exchange(algorithm)
     if algorithm.claims.by_samples and min(sizes) < max(sizes):
         yield Issue.at(
             "strategy",
             f"{algorithm.name} weights nodes by their samples, here {min(sizes)} to {max(sizes)}, and minimizes the "
             "mean over all samples; train_loss, suboptimality and distance refer to the mean over the nodes",
+            name="node-weighting",
         )
 
 
@@ -120,7 +134,7 @@ def _warn_last_evaluation(trainer: Any, algorithm: Algorithm, facts: Facts) -> I
     if trainer.eval_samples is None:
         remedy += f", and the others with {spell_entry('trainer.params.eval_samples', 100)}"
     reason = f"the last evaluation reads all {samples:,} training samples, and takes much longer than the {steps} steps"
-    yield Issue.at("trainer.params", f"{reason}; {remedy}")
+    yield Issue.at("trainer.params", f"{reason}; {remedy}", name="slow-evaluation")
 
 
 def _warn_accumulation(facts: Facts) -> Iterator[Issue]:
@@ -140,6 +154,7 @@ def _warn_accumulation(facts: Facts) -> Iterator[Issue]:
         "trainer.params.accumulate",
         f"accumulate divides a batch, so a step has only {batch_size} samples per node; "
         f"for {parts} micro-batches of that size, set {whole_step}",
+        name="batch-settings",
     )
 
 
@@ -152,6 +167,7 @@ def _warn_conventions(run: RunSpec, facts: Facts) -> Iterator[Issue]:
         yield Issue.at(
             "trainer.params.watch",
             f"{facts.watched} scores the moving average, but the best model has the plain weights of that step",
+            name="deciding-metric",
         )
 
 
@@ -164,18 +180,31 @@ def _warn_data(run: RunSpec, facts: Facts) -> Iterator[Issue]:
             "task",
             "the data set has a state or a random generator of its own, so results depend on the number of "
             "processes and on interruptions; draw from the global generators of torch, numpy.random or random",
+            name="not-reproducible",
         )
     if task.has_data_per_node and run.partition["class"] != "gossipsim.data.IID":
-        yield Issue.at("partition", "has no effect, because each node has its own data")
+        yield Issue.at("partition", "has no effect, because each node has its own data", name="unused-setting")
     yield from _warn_loaders(run, facts)
     has_metrics = task.has_own_metrics or any(metric["class"] for metric in run.metrics.values())
     if has_metrics and not task.splits:
-        yield Issue.at("task.params.metrics", "they are computed on held-out data, but there is none; pass test or val")
+        yield Issue.at(
+            "task.params.metrics",
+            "they are computed on held-out data, but there is none; pass test or val",
+            name="missing-metric",
+        )
     requested = run.trainer["params"].get("watch")
     if facts.watched == "train_loss" and requested is None:
-        yield Issue.at("trainer", "train_loss is watched, because there is no validation set; pass one, or set watch")
+        yield Issue.at(
+            "trainer",
+            "train_loss is watched, because there is no validation set; pass one, or set watch",
+            name="deciding-metric",
+        )
     elif facts.watched is None and requested is not None:
-        yield Issue.at("trainer.params.watch", "has no effect without patience, keep_best or ReduceLROnPlateau")
+        yield Issue.at(
+            "trainer.params.watch",
+            "has no effect without patience, keep_best or ReduceLROnPlateau",
+            name="unused-setting",
+        )
 
 
 def _warn_personal_models(run: RunSpec, facts: Facts) -> Iterator[Issue]:
@@ -189,9 +218,14 @@ def _warn_personal_models(run: RunSpec, facts: Facts) -> Iterator[Issue]:
             "trainer.params.keep_nodes",
             f"{cause} no node has the averaged model, which is all that is stored; "
             "leave keep_nodes on to load their own",
+            name="personal-models",
         )
     if facts.watched and get_node_prefix(facts.watched) and params.get("watch") is None:
-        yield Issue.at("trainer", f"{facts.watched} is watched, because no node has the averaged model; or set watch")
+        yield Issue.at(
+            "trainer",
+            f"{facts.watched} is watched, because no node has the averaged model; or set watch",
+            name="deciding-metric",
+        )
     yield from _warn_mean_metrics("trainer.params.watch", [facts.watched or ""], facts)
 
 
@@ -204,7 +238,11 @@ def warn_targets(path: str, targets: Mapping[str, list[float]], run: RunSpec, fa
         highest = max(values, default=0)
         if get_base_metric(metric) == "accuracy" and highest > 1:
             remedy = f"for {highest:g}%, write {highest / 100:g}"
-            yield Issue.at(path, f"{metric} never reaches {highest:g} if it is a share from 0 to 1; {remedy}")
+            yield Issue.at(
+                path,
+                f"{metric} never reaches {highest:g} if it is a share from 0 to 1; {remedy}",
+                name="missing-metric",
+            )
 
 
 def _warn_mean_metrics(path: str, metrics: Iterable[str], facts: Facts) -> Iterator[Issue]:
@@ -213,7 +251,9 @@ def _warn_mean_metrics(path: str, metrics: Iterable[str], facts: Facts) -> Itera
         if facts.has_personal_models and metric.startswith(("train_", "val_", "test_")):
             of_nodes = "local_val_loss_mean" if metric.startswith("train_") else f"local_{metric}_mean"
             yield Issue.at(
-                path, f"{metric} is that of the averaged model, which no node has; their own have {of_nodes}"
+                path,
+                f"{metric} is that of the averaged model, which no node has; their own have {of_nodes}",
+                name="personal-models",
             )
 
 
@@ -222,15 +262,25 @@ def _warn_loaders(run: RunSpec, facts: Facts) -> Iterator[Issue]:
         return
     size = run.trainer["params"].get("batch_size")
     if size is not None and size not in loaders.batch_sizes:
-        yield Issue.at("trainer.params.batch_size", "has no effect, because the DataLoaders define their batches")
+        yield Issue.at(
+            "trainer.params.batch_size",
+            "has no effect, because the DataLoaders define their batches",
+            name="unused-setting",
+        )
     elif size is not None and loaders.is_shared and size != loaders.own_batch_size:
         replaced = f"the batch size {loaders.own_batch_size} of the DataLoader"
-        yield Issue.at("trainer.params.batch_size", f"{size} replaces {replaced}")
+        yield Issue.at("trainer.params.batch_size", f"{size} replaces {replaced}", name="batch-settings")
     if loaders.is_shared and loaders.has_batch_sampler and run.network["nodes"] > 1:
         remedy = "per_node keeps batches whole"
-        yield Issue.at("task", f"each node takes its own samples of each batch of the batch_sampler; {remedy}")
+        yield Issue.at(
+            "task",
+            f"each node takes its own samples of each batch of the batch_sampler; {remedy}",
+            name="batch-settings",
+        )
     if run.trainer["params"].get("privacy") is not None:
-        yield Issue.at("trainer.params.privacy", "Poisson sampling replaces the order of the DataLoader")
+        yield Issue.at(
+            "trainer.params.privacy", "Poisson sampling replaces the order of the DataLoader", name="batch-settings"
+        )
 
 
 def _warn_model(run: RunSpec, facts: Facts) -> Iterator[Issue]:
@@ -238,23 +288,36 @@ def _warn_model(run: RunSpec, facts: Facts) -> Iterator[Issue]:
     model = facts.model
     dtype = facts.config.dtype
     if model.traits.mode_warning:
-        yield Issue.at("model", model.traits.mode_warning)
+        yield Issue.at("model", model.traits.mode_warning, name="model-mode")
     if other_dtypes := ", ".join(sorted(map(str, model.traits.dtypes - {torch.float32, dtype}))):
-        yield Issue.at("model", f"its {other_dtypes} parameters are trained in {dtype}, the trainer's dtype")
+        yield Issue.at(
+            "model", f"its {other_dtypes} parameters are trained in {dtype}, the trainer's dtype", name="model-dtype"
+        )
     if model.unused_weights:
         names = abbreviate_names(model.unused_weights)
-        yield Issue.at("trainer.params.initial", f"{names} not loaded: the model has no such name and shape")
+        yield Issue.at(
+            "trainer.params.initial",
+            f"{names} not loaded: the model has no such name and shape",
+            name="missing-weights",
+        )
     if unused := ", ".join(facts.task.unused_entries):
         reason = "its forward has no parameter of that name"
-        yield Issue.at("model", f"the samples also have {unused}, which {run.model['class']} does not use: {reason}")
+        yield Issue.at(
+            "model",
+            f"the samples also have {unused}, which {run.model['class']} does not use: {reason}",
+            name="unused-data",
+        )
     if model.ignores_init:
         remedy = "pass a class or a function that draws them, instead of a finished model"
-        yield Issue.at("trainer.params.init", f"has no effect: all nodes get the same weights; {remedy}")
+        yield Issue.at(
+            "trainer.params.init", f"has no effect: all nodes get the same weights; {remedy}", name="unused-setting"
+        )
     if model.differing_tensor is not None:
         yield Issue.at(
             "trainer.params.init",
             f"every node draws its own {model.differing_tensor}, which is not trained and stays with it: "
             'averages of what is trained on top of that fit none of them; set init to "same"',
+            name="initial-weights",
         )
 
 
@@ -266,12 +329,20 @@ def _warn_emulated_types(facts: Facts) -> Iterator[Issue]:
     # Compiled layers compute in float32. Only convolutional networks can have the engine "fast" without them.
     is_compiled = facts.config.engine == "fast" and all(len(shape) < 4 for shape in facts.optimizer.shapes)
     if facts.config.precision == "bf16" and not is_compiled and "bfloat16" in list_emulated_types():
-        yield Issue.at("trainer.params.precision", f'layers multiply in bfloat16, {slow}; set it to "full"')
+        yield Issue.at(
+            "trainer.params.precision", f'layers multiply in bfloat16, {slow}; set it to "full"', name="slow-execution"
+        )
     if dtype := facts.model.emulated_type:
-        yield Issue.at("model", f"it or its loss multiplies in {dtype}, {slow}; leave out the casts or the autocast")
+        yield Issue.at(
+            "model",
+            f"it or its loss multiplies in {dtype}, {slow}; leave out the casts or the autocast",
+            name="slow-execution",
+        )
     if dtype := facts.optimizer.emulated_type:
         remedy = "gossipsim.optim.Muon without ns_dtype uses float32"
-        yield Issue.at("optimizer", f"{facts.optimizer.name} multiplies in {dtype}, {slow}; {remedy}")
+        yield Issue.at(
+            "optimizer", f"{facts.optimizer.name} multiplies in {dtype}, {slow}; {remedy}", name="slow-execution"
+        )
 
 
 def _warn_outputs(name: str, facts: Facts) -> Iterator[Issue]:
@@ -286,16 +357,22 @@ def _warn_outputs(name: str, facts: Facts) -> Iterator[Issue]:
             "model",
             f"{name} has {model.num_outputs} outputs for {classes} classes, and all of them are trained and sent; "
             f'where it takes their number, set it: "params": {{"num_classes": {classes}}}',
+            name="model-outputs",
         )
     yield from model.loss_warnings
     if model.is_normalized:
         remedy = "leave out the softmax"
-        yield Issue.at("model", f"the outputs of {name} are probabilities, and the loss takes logits: {remedy}")
+        yield Issue.at(
+            "model",
+            f"the outputs of {name} are probabilities, and the loss takes logits: {remedy}",
+            name="model-outputs",
+        )
     if (dim := model.class_dim) is not None:
         yield Issue.at(
             "task",
             f"the outputs of {name} have as many positions as classes; dimension {dim} is taken for the classes: "
             f"if that is right, add {spell_entry('class_dim', dim)} to the params of the task, else {-dim}",
+            name="label-reading",
         )
 
 
@@ -305,7 +382,10 @@ def _warn_learning_rate(algorithm: Algorithm, optimizer: Mapping[str, Any], curv
         return
     params = optimizer.get("params", {})
     if "lr" not in params and curvature != 0 and not isinstance(optimizer["class"], OptimizerPath):
-        yield "torch.optim.SGD has no lr and takes PyTorch's 0.001, which is small for most models: set it"
+        yield WarningText(
+            "default-step-size",
+            "torch.optim.SGD has no lr and takes PyTorch's 0.001, which is small for most models: set it",
+        )
     characteristic = algorithm.claims.characteristic
     if curvature is None or characteristic is None or params.get("momentum") or "schedule" in optimizer:
         return
@@ -314,8 +394,11 @@ def _warn_learning_rate(algorithm: Algorithm, optimizer: Mapping[str, Any], curv
     if eigenvalues is not None and convergence_rate(characteristic, eigenvalues, lr * curvature) > 1 + 1e-9:
         limit = find_stability_limit(algorithm, eigenvalues) / curvature
         yield (
-            f"lr = {lr:g} is more than {limit:.4g}, the largest stable step of {algorithm.name} here for quadratics of "
-            "this curvature: expect the run to diverge"
+            WarningText(
+                "unstable-step",
+                f"lr = {lr:g} is more than {limit:.4g}, the largest stable step of {algorithm.name} here for "
+                "quadratics of this curvature: expect the run to diverge",
+            )
         )
 
 

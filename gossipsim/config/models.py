@@ -489,7 +489,7 @@ Seeds = Annotated[list[Annotated[int, Field(ge=0)]], Field(min_length=1), AfterV
 
 
 def explain_unknown_warning(name: str) -> str:
-    return f"no warning has the name {name!r}{did_you_mean(name, WARNINGS, similarity=0)}"
+    return f"expected the name of a warning{did_you_mean(name, WARNINGS, similarity=0)}"
 
 
 def _check_warning_name(name: str) -> str:

@@ -35,6 +35,7 @@ from gossipsim.engines.worker_start import Handover, choose_start_method
 from gossipsim.introspection.identity import have_same_identity, identify_object
 from gossipsim.introspection.reads import ReadWatch, get_watch
 from gossipsim.spec import format_error_line
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.world.forks import prepare_child
 from gossipsim.world.processes import die_with_parent, use_threads
 from gossipsim.world.stopping import block_scheduler_signals, ignore_scheduler_signals
@@ -176,7 +177,7 @@ class ReadAhead:
 
     def _decline(self, reason: str) -> bool:
         """Warns that the workers do not serve, and returns False."""
-        warn_caller([f"num_workers has no effect: {reason}"])
+        warn_caller([WarningText("unused-parallelism", f"num_workers has no effect: {reason}")])
         return False
 
     def _list_upcoming_nodes(self, k: int, *, was_expected: bool) -> list[int]:

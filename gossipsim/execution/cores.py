@@ -50,7 +50,7 @@ def warn_about_threads(
         demand += f" in each of {count} processes"
     remedy = "use fewer" if job_cores is None else f"use fewer, or --cpus {largest.threads * count}"
     text = f"{demand} share {cores} core{'s' * (cores > 1)}, which can be many times slower; {remedy}"
-    return [largest.origins.locate(Issue.at("trainer.params.threads", text))]
+    return [largest.origins.locate(Issue.at("trainer.params.threads", text, name="slow-execution"))]
 
 
 class IdleCores(Observer):

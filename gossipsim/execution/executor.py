@@ -24,6 +24,7 @@ from gossipsim.trainers.checkpoints import keeps_nodes
 from gossipsim.trainers.options import get_threads
 from gossipsim.utils.launchers import is_under_torchrun
 from gossipsim.utils.named_warnings import WarningText
+from gossipsim.utils.warning_names import GENERAL
 from gossipsim.world import Failure, Transport, blocks, deterministic_mode
 from gossipsim.world.gpus import forget_successful_fork
 from gossipsim.world.launcher import Emit
@@ -156,7 +157,7 @@ def forward_message(observer: Observer, entry: RunEntry, message: dict[str, Any]
     elif "note" in message:
         observer.noted(entry, message["note"])
     elif "warning" in message:
-        observer.warned(entry, message["warning"])
+        observer.warned(entry, WarningText(message.get("warning_name", GENERAL), message["warning"]))
     else:
         observer.progressed(entry, message)
 

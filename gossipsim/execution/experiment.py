@@ -58,6 +58,7 @@ from gossipsim.results.existing import (
 from gossipsim.results.files import mark_as_last_used, read_experiment_number, set_aside
 from gossipsim.results.lock import UNFINISHED, HeldLocks, is_locked
 from gossipsim.trainers.checkpoints import keeps_nodes
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import get_spelling, spell_option
 from gossipsim.utils.user_code import is_user_file
 from gossipsim.world import Failure
@@ -200,7 +201,10 @@ class Experiment:
             if stale:
                 remove_derived_files(self.directory)
             moved = {path: set_aside(path) for path in stale}
-        return [f"{path}: {stale[path]}; it is moved to {target}" for path, target in moved.items()][:MAX_LISTED]
+        return [
+            WarningText("repeated-run", f"{path}: {stale[path]}; it is moved to {target}")
+            for path, target in list(moved.items())[:MAX_LISTED]
+        ]
 
     @classmethod
     def choose_directory(
@@ -307,14 +311,22 @@ class Experiment:
 
     def warnings(self) -> list[str]:
         """Warnings about stored runs that are used although they cannot be verified, and about the trials."""
-        lines = []
+        lines: list[str] = []
         results = {entry for entry in self.entries if entry.status() in RESULT_STATES}
         if unsealed := sum(not has_manifest(entry.directory) for entry in results):
-            lines.append(f"{unsealed} of {len(results)} results have no {MANIFEST} and could not be verified")
+            lines.append(
+                WarningText(
+                    "unverified-result",
+                    f"{unsealed} of {len(results)} results have no {MANIFEST} and could not be verified",
+                )
+            )
         if unverified := sum(entry.is_unverified() for entry in self.entries):
             lines.append(
-                f"{unverified} stored runs with your own code come from an earlier version, and have no record of "
-                f"their inputs: they are used unverified; {spell_option('new', True)} trains them again"
+                WarningText(
+                    "unverified-result",
+                    f"{unverified} stored runs with your own code come from an earlier version, and have no record of "
+                    f"their inputs: they are used unverified; {spell_option('new', True)} trains them again",
+                )
             )
         lines += warn_about_trials(self.evidence.fingerprints.values())
         return lines + warn_about_other_seeds(self.plan, self._assignment.others, self.evidence.changes)

@@ -78,7 +78,7 @@ def read_ignored_warnings(argument: object) -> list[str]:
         raise ConfigError([f"ignore_warnings: expected a list of names, got {argument!r}"])
     names = sorted(map(str, argument))
     if unknown := [name for name in names if name not in WARNINGS]:
-        raise ConfigError([f"ignore_warnings: {explain_unknown_warning(name)}" for name in unknown])
+        raise ConfigError([f"ignore_warnings: {explain_unknown_warning(name)}, got {name!r}" for name in unknown])
     return names
 
 

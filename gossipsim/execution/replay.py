@@ -59,6 +59,7 @@ from gossipsim.trainers.recorder import Recorder
 from gossipsim.utils.cache_folder import get_cache_folder
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.launchers import is_under_torchrun
+from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.torch_private import defer_compiler
 from gossipsim.utils.user_code import PACKAGE_FOLDER
@@ -152,8 +153,11 @@ class Replays:
         if not count:
             return []
         return [
-            f"{count} of these runs were stored by another version of gossipsim, and cannot be replayed here; "
-            f"if you have edited gossipsim, {spell_option('new', True)} trains them again"
+            WarningText(
+                "unverified-result",
+                f"{count} of these runs were stored by another version of gossipsim, and cannot be replayed here; "
+                f"if you have edited gossipsim, {spell_option('new', True)} trains them again",
+            )
         ]
 
     def remove_incomplete_states(self, trained: Mapping[RunSpec, Path]) -> None:

@@ -42,7 +42,7 @@ from gossipsim.trainers.recorder import Recorder
 from gossipsim.trainers.round_ends import RoundEnds
 from gossipsim.trainers.run_callbacks import RunCallbacks
 from gossipsim.trainers.timing import RunTimer
-from gossipsim.utils.named_warnings import WarningText
+from gossipsim.utils.named_warnings import WarningText, to_run_message
 from gossipsim.utils.omissions import fill_gaps
 from gossipsim.utils.spelling import spell_entry, spell_option, spell_setting
 from gossipsim.utils.trees import Tree
@@ -73,7 +73,7 @@ class ActiveRun:
         shards = [components.shards[i].to(world.device) for i in world.hosted]
         self.nodes = Nodes(world, components.task, components.node_config, shards, train)
         if world.rank == 0 and self.nodes.recipe.threads > 1 and not self.nodes.uses_threads:
-            emit({"warning": _describe_unused_threads(self.nodes)})
+            emit(to_run_message(_describe_unused_threads(self.nodes)))
         self.nodes.guard.enable(list_trainable_parameters(self.nodes.template), self.nodes.X.dtype)
         self.nodes.step_clock.closing_steps = steps_per_round(algorithm.strategy)  # until a round is observed
         if trainer.shortens_last_round(world.nodes):

@@ -33,7 +33,7 @@ from gossipsim.trainers.polls import Polls
 from gossipsim.trainers.recorder import Recorder
 from gossipsim.trainers.resume_check import Records, ResumeCheck, shows_training, was_compared
 from gossipsim.trainers.timing import RunTimer
-from gossipsim.utils.named_warnings import WarningText
+from gossipsim.utils.named_warnings import WarningText, to_run_message
 from gossipsim.utils.omissions import omit_unsaveable
 from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable
 from gossipsim.world import PeerLost, release_freed_memory
@@ -256,7 +256,8 @@ class Checkpointing:
         if unnamed:
             self._named_omissions.update(unnamed)
             problem = f"checkpoints omit {', '.join(unnamed)}, so an interruption may change the result"
-            self._notify(run, warning=WarningText("incomplete-checkpoint", f"{problem}; {Doubts(unnamed).advise()}"))
+            warning = WarningText("incomplete-checkpoint", f"{problem}; {Doubts(unnamed).advise()}")
+            self._notify(run, **to_run_message(warning))
 
     def _notify(self, run: Resumable, **message: object) -> None:
         """Sends a message from rank 0 only."""

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 from gossipsim.trainers.part_states import Doubts
-from gossipsim.utils.named_warnings import WarningText
+from gossipsim.utils.named_warnings import WarningText, to_run_message
 from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.trees import Tree
 from gossipsim.utils.user_code import PACKAGE_FOLDER
@@ -117,7 +117,8 @@ class ResumeCheck:
         if not self._is_comparing:
             return
         self._is_comparing = False
-        self._emit({"warning": self._describe_doubt()})
+        if doubt := self._describe_doubt():
+            self._emit(to_run_message(doubt))
 
     def judge_error(self, error: Exception, step: int) -> None:
         """Raises ResumeRefuted if an error after this many steps is due to the checkpoint. Otherwise adds a hint."""
@@ -130,7 +131,7 @@ class ResumeCheck:
         if _is_raised_near(error, self._suspects):
             raise ResumeRefuted(f"{problem}, and code that uses such state raises {type(error).__name__}") from error
         remedy = f"if that is the cause, {spell_option('new', True)} starts again"
-        self._emit({"warning": WarningText("incomplete-checkpoint", f"a run has failed, and {problem}; {remedy}")})
+        self._emit(to_run_message(WarningText("incomplete-checkpoint", f"a run has failed, and {problem}; {remedy}")))
 
     @property
     def warnings(self) -> list[str]:

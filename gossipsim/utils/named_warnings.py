@@ -76,6 +76,11 @@ def issue_warning(text: str, category: type[Warning], *, stacklevel: int, is_pri
     warnings.warn(warning, stacklevel=stacklevel + 1)
 
 
+def to_run_message(text: str) -> dict[str, str]:
+    """The message of a run in progress to its launcher, which travels as JSON."""
+    return {"warning": str(text), "warning_name": get_warning_name(text)}
+
+
 def to_summary_fields(texts: Sequence[str]) -> dict[str, list[str]]:
     """The fields of summary.json: the plain texts, and their names in the same order."""
     return {"warnings": list(map(str, texts)), "warning_names": list(map(get_warning_name, texts))}

@@ -54,6 +54,7 @@ def resume(parts, **options):
 def assert_undisturbed(run, parts, stored=()):
     expected = train(parts, name="undisturbed")
     summary = expected.summary | {"warnings": [*expected.summary["warnings"], *stored]}
+    summary["warning_names"] = expected.summary["warning_names"] + ["incomplete-checkpoint"] * len(stored)
     assert (run.summary, run.history, run.steps) == (summary, expected.history, expected.steps)
 
 

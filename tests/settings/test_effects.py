@@ -176,6 +176,7 @@ NEUTRAL = {
     **dict.fromkeys(("on_error", "name", "new", "track"), "it decides what is done with runs"),
     **dict.fromkeys(("input", "target", "tokenizer", "max_length"), "it reads data, before any strategy"),
     "threads": "it changes only the last bits",
+    "ignore_warnings": "it decides what is printed",
     "seeds": "a method without random draws has one result",
     **dict.fromkeys(("targets", "figures", "rank_by", "within"), "they are read from the records afterwards"),
     "selection": "it decides which runs there are",
