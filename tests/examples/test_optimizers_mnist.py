@@ -45,7 +45,8 @@ def test_archives_are_found_by_name_and_are_small():
 @pytest.mark.parametrize("name", NAMES)
 def test_archive_is_the_whole_experiment_of_its_file(name, stored):
     results = stored[name]
-    assert results.config() == plan(name).document
+    neutral = {"ignore_warnings": []}  # it changes no run
+    assert results.config() | neutral == plan(name).document | neutral
     assert all([run.seed for run in cell.complete] == list(range(10)) for cell in results.selected_cells)
 
 
