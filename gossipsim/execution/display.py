@@ -57,7 +57,8 @@ from gossipsim.world import Failure
 HEARTBEAT = 30.0
 """Seconds between lines about the same run, if there are no bars."""
 
-_TYPICAL_NUMBERS = "test accuracy 0.9512 (averaged model)"
+_TYPICAL_NUMBERS = "test accuracy 0.9512 10.0 s"
+_LABELED_SCORE = "test accuracy 0.9512 (averaged model)"
 
 _CLASS_PATH = re.compile(r"""(?<![\w./"'`])(?:gossipsim|torch)\.(?!given\.)(?:[a-z_]+\.)+([A-Z]\w*)(?![\w(])""")
 """A built-in class in a sentence. In quotes or with arguments, it is code to be copied."""
@@ -194,9 +195,9 @@ class Display(Observer):
         widths = [max(map(len, titles)) for titles in zip(*forms, strict=True)] or [0]
         room = sys.maxsize
         if self.console.is_terminal:
-            room = self.console.width - len(f"{self._total}/{self._total} complete  {_TYPICAL_NUMBERS}")
-        self._title_form = next((form for form, width in enumerate(widths) if width <= room), -1)
-        self._title_width = min(widths[self._title_form], max(room, 0))
+            room = self.console.width - len(f"{self._total}/{self._total} complete  ")
+        self._title_form = next((form for form, width in enumerate(widths) if width + len(_LABELED_SCORE) <= room), -1)
+        self._title_width = min(widths[self._title_form], max(room - len(_TYPICAL_NUMBERS), 0))
 
     def remove_bars(self) -> None:
         """Removes the bars. Progress is printed as lines from then on."""
