@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from gossipsim.builder.fingerprints import warn_about_trials
 from gossipsim.builder.inputs import explain_changed_inputs
@@ -231,27 +231,34 @@ class Experiment:
                 names = ", ".join(path.name for path in existing) or "none"
                 raise ConfigError([f"--exp-id {exp_id}: {directory} does not exist (there: {names})"])
             return directory
-        plan_key = _compute_plan_key(plan)
-        newest = True
-        for directory in reversed([] if new else existing):
-            configurations = read_configurations(directory)
-            recorded = use_recorded_keys(plan, directory)
-            key = plan_key if recorded is plan else _compute_plan_key(recorded)
-            if key not in configurations or (debug and is_locked(directory)):
+        if new:
+            return None
+
+        has_newer_finished = False
+        for directory, key, metadata in _iter_same_configuration(plan, existing):
+            if debug and is_locked(directory):
                 continue
             experiment = cls(plan, directory, evidence)
-            if not newest and experiment._is_sealed():  # it cannot be chosen, so it is not worth its replays
+            if has_newer_finished and experiment._is_sealed():  # it cannot be chosen, so it is not worth its replays
                 continue
-            if experiment.explain_mismatch() or experiment.list_replaced():
-                continue
-            if experiment._assignment.outdated:  # only `exp_id` may set results of other code aside
-                continue
-            if (directory / UNFINISHED).exists() or experiment.pending():
+            state = experiment._classify()
+            if state == "unfinished":
                 return directory
-            if newest and not debug and configurations[key] != digest_plan_metadata(experiment.plan, key):
-                return directory
-            newest = False
+            if state == "finished" and not has_newer_finished:
+                if not debug and metadata != digest_plan_metadata(experiment.plan, key):
+                    return directory
+                has_newer_finished = True
         return None
+
+    def _classify(self) -> Literal["unusable", "unfinished", "finished"]:
+        """Whether the plan may continue this experiment without `exp_id`, and whether any work is left."""
+        if self.explain_mismatch() or self.list_replaced():
+            return "unusable"
+        if self._assignment.outdated:  # only `exp_id` may set results of other code aside
+            return "unusable"
+        if (self.directory / UNFINISHED).exists() or self.pending():
+            return "unfinished"
+        return "finished"
 
     @classmethod
     def find_finished(cls, plan: Plan, evidence: Evidence | None = None) -> Path | None:
@@ -429,6 +436,17 @@ def _serialize_listing(listing: Mapping[str, Any]) -> str:
 
 def _has_plan(directory: Path, plan: Plan) -> bool:
     return _compute_plan_key(use_recorded_keys(plan, directory)) in read_configurations(directory)
+
+
+def _iter_same_configuration(plan: Plan, directories: Sequence[Path]) -> Iterator[tuple[Path, str, str | None]]:
+    """Yields the experiments that have run the plan, newest first, with its key and its digest of metadata there."""
+    plan_key = _compute_plan_key(plan)
+    for directory in reversed(directories):
+        configurations = read_configurations(directory)
+        recorded = use_recorded_keys(plan, directory)
+        key = plan_key if recorded is plan else _compute_plan_key(recorded)
+        if key in configurations:
+            yield directory, key, configurations[key]
 
 
 def _compute_plan_key(plan: Plan) -> str:
