@@ -66,42 +66,84 @@ def align_by_names(data: RunData | None, algorithm: Algorithm) -> tuple[Algorith
         ConfigError: If an input lacks the name of a node.
     """
     alignment = Alignment()
-    links = algorithm.links if isinstance(algorithm.links, Links) else Links()
-    named = {node for _, nodes in links.list_node_groups() for node in nodes if isinstance(node, str)}
-    if data is None:  # without the clients, links with names cannot be checked
-        return replace(algorithm, links=None) if named else algorithm, alignment
-    tables = list(_iter_tables(links.link_models.values()))
-    has_site_tables = any(table.site_names or isinstance(table, PerEdge) for table in tables)
-    has_places = has_site_tables or links.given_site is not None
-    has_sites = has_places or bool(named)
-    has_labels = algorithm.uses_graph and any(W.rows or W.columns for W in algorithm.network.list_matrix_labels())
-    if not has_sites and not has_labels and not (algorithm.uses_graph and any(_list_graph_names(algorithm.network))):
+    inputs = _NamedInputs(algorithm)
+    if data is None:
+        if inputs.named_nodes:  # without the clients, links with names cannot be checked
+            algorithm = replace(algorithm, links=None)
+        return algorithm, alignment
+    if not inputs.links_have_names and not inputs.graph_has_names:
         return algorithm, alignment
 
     clients = list_client_names(data.task, data.partition) or describe_data(data).get("node_names", [])
     if len(clients) != algorithm.nodes:  # one node has the data of all clients
         clients = []
-    graph_order = None
-    if algorithm.uses_graph or has_places:  # naming one node must not move the others
-        graph_order = _find_graph_order(algorithm.network.node_names, clients)
-    if algorithm.uses_graph and graph_order:
-        algorithm = replace(algorithm, network=RenumberedNetwork(algorithm.network, graph_order))
-    elif algorithm.uses_graph:
-        alignment.warnings.extend(_check_graph_names(algorithm.network.node_names, clients, has_sites=has_sites))
-
-    if has_sites:
-        alignment.names = _choose_names(to_names(clients), algorithm, tables, named, alignment)
-    is_by_position = algorithm.uses_graph and not graph_order
-    if is_by_position and not alignment.warnings and (clients or has_data_per_node(data.task, data.partition)):
-        alignment.warnings.extend(_warn_graph_order(algorithm.network, clients))
-    if is_by_position and has_labels:
-        algorithm = replace(algorithm, network=_align_weights(algorithm.network, clients or alignment.names))
-        if clients and isinstance(algorithm.network, RenumberedNetwork):
-            graph_order = algorithm.network.order
-    if links is algorithm.links:
-        aligner = _LinkAligner(links, algorithm, clients, graph_order, alignment)
+    algorithm, graph_order = _align_graph(inputs, data, clients, alignment)
+    if isinstance(algorithm.links, Links):
+        aligner = _LinkAligner(algorithm.links, algorithm, clients, graph_order, alignment)
         algorithm = replace(algorithm, links=aligner.align())
     return algorithm, alignment
+
+
+class _NamedInputs:
+    """The places where an algorithm names nodes: its links, its graph and its weights."""
+
+    def __init__(self, algorithm: Algorithm) -> None:
+        self.algorithm = algorithm
+        self._links = algorithm.links if isinstance(algorithm.links, Links) else Links()
+        groups = self._links.list_node_groups()
+        self.named_nodes = {node for _, nodes in groups for node in nodes if isinstance(node, str)}
+
+    @cached_property
+    def tables(self) -> list[Table]:
+        return list(_iter_tables(self._links.link_models.values()))
+
+    @property
+    def links_place_all_nodes(self) -> bool:
+        if self._links.given_site is not None:
+            return True
+        return any(table.site_names or isinstance(table, PerEdge) for table in self.tables)
+
+    @property
+    def links_have_names(self) -> bool:
+        return self.links_place_all_nodes or bool(self.named_nodes)
+
+    @cached_property
+    def weights_have_labels(self) -> bool:
+        return any(labels.rows or labels.columns for labels in self.algorithm.network.list_matrix_labels())
+
+    @property
+    def graph_has_names(self) -> bool:
+        if not self.algorithm.uses_graph:
+            return False
+        return self.weights_have_labels or any(_list_graph_names(self.algorithm.network))
+
+
+def _align_graph(
+    inputs: _NamedInputs, data: RunData, clients: list[str], alignment: Alignment
+) -> tuple[Algorithm, list[int] | None]:
+    """The algorithm with its graph in the order of the nodes, and that order. Fills in `alignment`."""
+    algorithm = inputs.algorithm
+    network = algorithm.network
+    order = None
+    if algorithm.uses_graph or inputs.links_place_all_nodes:  # naming one node must not move the others
+        order = _find_graph_order(network.node_names, clients)
+    if algorithm.uses_graph and order:
+        algorithm = replace(algorithm, network=RenumberedNetwork(network, order))
+    elif algorithm.uses_graph:
+        alignment.warnings.extend(_check_graph_names(network.node_names, clients, has_sites=inputs.links_have_names))
+    if inputs.links_have_names:
+        alignment.names = _choose_names(to_names(clients), algorithm, inputs.tables, inputs.named_nodes, alignment)
+    if order or not algorithm.uses_graph:
+        return algorithm, order
+
+    # The graph is matched by position, unless the labels of its weights give an order.
+    if not alignment.warnings and (clients or has_data_per_node(data.task, data.partition)):
+        alignment.warnings.extend(_warn_graph_order(network, clients))
+    if inputs.weights_have_labels:
+        algorithm = replace(algorithm, network=_align_weights(network, clients or alignment.names))
+        if clients and isinstance(algorithm.network, RenumberedNetwork):
+            order = algorithm.network.order
+    return algorithm, order
 
 
 def _align_weights(network: Network, names: Sequence[str]) -> Network:
