@@ -217,18 +217,33 @@ def choose_facets(
     """
     settings = list_settings(cells, styles, parts, without)
     curves = list({tuple(key(cell) for key in settings.values()): cell for cell in cells}.values())
-    crowded = len(curves) > MAX_UNSPLIT_CURVES
-    within = get_within(cells) if follows_within else None
-    if within is not None:
-        conditions = list_conditions(cells)
-        titled = add_dependent(curves, settings, [path for path in settings if _is_within(path, conditions)])
-        panels = count_values(drop_baselines(curves, titled.values()), titled.values())
-        is_comparison = panels < len(curves)  # single lines are easier to read in one panel
-        if titled and is_comparison and panels <= MAX_PANELS and len(curves) <= panels * MAX_LINES:
-            return Facets.split(styles, parts, titled, without)
-    if (only_if_crowded or within is not None) and not crowded:
-        return Facets.split(styles, parts, {}, without)
-    counts = (1, 2) if only_if_crowded else (2, 1)
+    has_within = follows_within and get_within(cells) is not None
+    titled: dict[str, Setting] = {}
+    if has_within:
+        titled = _choose_by_within(curves, settings, list_conditions(cells))
+    prefers_one_panel = only_if_crowded or has_within
+    if not titled and (len(curves) > MAX_UNSPLIT_CURVES or not prefers_one_panel):
+        counts = (1, 2) if only_if_crowded else (2, 1)
+        titled = _find_first_fit(curves, _list_candidates(curves, settings, styles, counts))
+    return Facets.split(styles, parts, titled, without)
+
+
+def _choose_by_within(
+    curves: Sequence[Cell], settings: Mapping[str, Setting], conditions: Collection[str]
+) -> dict[str, Setting]:
+    """The settings that give a panel per condition; none if these panels would be hard to read."""
+    titled = add_dependent(curves, settings, [path for path in settings if _is_within(path, conditions)])
+    panels = count_values(drop_baselines(curves, titled.values()), titled.values())
+    is_comparison = panels < len(curves)  # single lines are easier to read in one panel
+    if is_comparison and panels <= MAX_PANELS and len(curves) <= panels * MAX_LINES:
+        return titled
+    return {}
+
+
+def _list_candidates(
+    curves: Sequence[Cell], settings: Mapping[str, Setting], styles: Styles, counts: Sequence[int]
+) -> list[dict[str, Setting]]:
+    """The combinations of settings that could define the panels. `counts` has their sizes, in order of preference."""
     swept = select_varying(drop_baselines(curves, settings.values()), settings)
     choices = [
         add_dependent(curves, settings, paths) for count in counts for paths in itertools.combinations(swept, count)
@@ -236,11 +251,16 @@ def choose_facets(
     if styles.compares_topologies:
         choices = [titled for titled in choices if TOPOLOGY not in titled]
     candidates = [titled for titled in choices if is_crossed(curves, settings, titled)]
-    if crowded and not candidates:  # panels then only separate the curves
-        candidates = choices
+    if len(curves) > MAX_UNSPLIT_CURVES and not candidates:  # panels then only separate the curves
+        return choices
+    return candidates
+
+
+def _find_first_fit(curves: Sequence[Cell], candidates: Sequence[dict[str, Setting]]) -> dict[str, Setting]:
+    """The first candidate that meets the lowest possible limit of curves per panel; no settings if none fits."""
     for max_curves in (MAX_UNSPLIT_CURVES, MAX_PANEL_CURVES, 2 * MAX_PANEL_CURVES, MAX_LINES):
         for titled in candidates:
             sizes = Counter(tuple(key(cell) for key in titled.values()) for cell in curves)
             if len(sizes) <= MAX_PANELS and 1 < max(sizes.values()) <= max_curves:
-                return Facets.split(styles, parts, titled, without)
-    return Facets.split(styles, parts, {}, without)
+                return titled
+    return {}
