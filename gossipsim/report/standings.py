@@ -461,27 +461,39 @@ def _list_rankings(opening: Opening, contest: Contest, settings: Mapping[str, Se
     `within` takes precedence.
     """
     if get_within(opening.cells) is not None:
-        named = [pair for pair in _name_rankings_within(contest) if len(pair[1].cells) > 1]
-        return named or [("", contest.overall)]
-    paths = list_conditions(opening.cells)
-    rankings = list(contest.rankings.values())
-    figure = opening.figure
-    if figure is not None and (figure.lines or figure.panels):
-        paths = [path for path in paths if not figure.lines or path == figure.over]
-        paths.append(figure.panels or "")
-        keys = [settings[path] for path in paths if path in settings]
-        groups = group_with_baselines(opening.cells, keys)
-        requested = Contest(opening.cells, opening.metric, {(name,): cells for name, cells in groups.items()})
-        rankings = list(requested.rankings.values())
+        named = _name_rankings_within(contest)
+    else:
+        rankings, conditions = _group_for_figure(opening, contest, settings)
+        named = _name_rankings(rankings, conditions)
+    compared = [(name, ranking) for name, ranking in named if len(ranking.cells) > 1]
+    return compared or [("", contest.overall)]
 
-    named = []
+
+def _group_for_figure(
+    opening: Opening, contest: Contest, settings: Mapping[str, Setting]
+) -> tuple[list[Ranking], list[Setting]]:
+    """The rankings that the figure asks for, or else the contest's rankings, and the settings that separate them."""
+    conditions = {path: settings[path] for path in list_conditions(opening.cells) if path in settings}
+    figure = opening.figure
+    if figure is None or not (figure.lines or figure.panels):
+        return list(contest.rankings.values()), list(conditions.values())
+
+    if figure.lines:
+        conditions = {path: setting for path, setting in conditions.items() if path == figure.over}
+    if figure.panels and figure.panels in settings:
+        conditions[figure.panels] = settings[figure.panels]
+    groups = group_with_baselines(opening.cells, conditions.values())
+    requested = Contest(opening.cells, opening.metric, {(name,): cells for name, cells in groups.items()})
+    return list(requested.rankings.values()), list(conditions.values())
+
+
+def _name_rankings(rankings: Sequence[Ranking], conditions: Sequence[Setting]) -> Iterator[tuple[str, Ranking]]:
+    """Names each ranking by its values of the conditions."""
     for ranking in rankings:
-        values = [max(map(settings[path], ranking.cells)) for path in dict.fromkeys(paths) if path in settings]
+        values = [max(map(setting, ranking.cells)) for setting in conditions]
         if len(rankings) > 1 and all(has_one_node(cell.runs[0]) for cell in ranking.cells):
             values = [ONE_NODE, *(value for value in values if value != ONE_NODE)]
-        if len(ranking.cells) > 1:
-            named.append((", ".join(filter(None, values)), ranking))
-    return named or [("", contest.overall)]
+        yield ", ".join(filter(None, values)), ranking
 
 
 def _name_rankings_within(contest: Contest) -> Iterator[tuple[str, Ranking]]:
