@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -70,33 +70,61 @@ def format_table(
     if form == "text" and is_terminal(sys.stdout):
         results = shorten_labels(results)
     cells = _select_cells(results, where)
-    names = split_names(metrics)
     lead = choose_lead(cells, figures=results.figures)
-    if columns or baseline:
-        names = names or _choose_scores(cells, lead, for_programs=form == "csv")
-    if form == "csv" and baseline and not metrics:
-        names = names[:1]
-
-    if columns:
-        _require_single_metric(results, split_names(metrics))
-        axes = split_names(rows) or ["optimizer"], ",".join(split_names(columns))
-        tables = [build_pivot_table(cells, *axes, name, with_units=form != "csv") for name in names]
-        if not metrics:
-            tables = [replace(table, explanation=lead.note) for table in tables]
-    elif names:
-        tables = [_build_named_table(results, cells, names)]
-    else:
-        tables = [_build_default_table(cells, lead, form, spread)]
-    if percent:
-        tables = _convert_to_percent(tables)
-
+    request = _Request(results, cells, lead, metrics, rows, columns, percent, spread)
     if form == "csv":
-        return _format_csv(results, tables, baseline)
+        return _format_csv(results, _build_csv_tables(request, baseline), baseline)
+
+    names = split_names(metrics)
+    if not names and (columns or baseline):
+        names = _choose_scores(cells, lead, for_programs=False)
+    tables = request.build_tables(names, form, with_units=True)
     if baseline is not None:
         tests = [test for table in tables for test in _tabulate_tests(results, table, baseline)]
         tables = [*tables, *tests] if columns else tests
     typeset = {"latex": format_latex, "text": format_text}.get(form, format_markdown)
     return "\n".join(typeset(table, spread=spread) for table in tables)
+
+
+@dataclass(frozen=True)
+class _Request:
+    """The selected cells, and the arguments of :func:`format_table` that shape their tables."""
+
+    results: Results
+    cells: list[Cell]
+    lead: Lead
+    metrics: Names
+    rows: Names
+    columns: Names
+    percent: bool
+    spread: Spread
+
+    def build_tables(self, names: Sequence[str], form: str, *, with_units: bool) -> list[Table]:
+        """With columns, a pivot table for each metric in `names`; otherwise, one table with a row per cell."""
+        if self.columns:
+            _require_single_metric(self.results, split_names(self.metrics))
+            rows = split_names(self.rows) or ["optimizer"]
+            columns = ",".join(split_names(self.columns))
+            tables = [build_pivot_table(self.cells, rows, columns, name, with_units=with_units) for name in names]
+            if not self.metrics:
+                tables = [replace(table, explanation=self.lead.note) for table in tables]
+        elif names:
+            tables = [_build_named_table(self.results, self.cells, names)]
+        else:
+            tables = [_build_default_table(self.cells, self.lead, form, self.spread)]
+        if self.percent:
+            return _convert_to_percent(tables)
+        return tables
+
+
+def _build_csv_tables(request: _Request, baseline: Baseline | None) -> list[Table]:
+    """The tables for programs: without units, and by default with one metric to compare with a baseline."""
+    names = split_names(request.metrics)
+    if not names and (request.columns or baseline):
+        names = _choose_scores(request.cells, request.lead, for_programs=True)
+    if baseline and not request.metrics:
+        names = names[:1]
+    return request.build_tables(names, "csv", with_units=False)
 
 
 def _select_cells(results: Results, where: Sequence[str]) -> list[Cell]:
