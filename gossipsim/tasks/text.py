@@ -137,15 +137,13 @@ class TextTask(LanguageModeling):
             self.assumptions = notes
         if test is None:
             test = 0.0 if is_per_node else 0.1
-        held_out = {"val": val, "test": test}  # each is a share of the training text, or a file
+        held_out = {"val": val, "test": test}
         check_held_out(path, held_out, hosting)
-        val, test = (0.0 if isinstance(value, str | Sequence) else value for value in held_out.values())
-        if test + val >= 1:
-            raise ValueError(f"test and val must be fractions with a sum below 1, got {test} and {val}")
+        shares, files = _parse_held_out(held_out)
+
         paths: list[Any] = [path]
         if isinstance(path, str) and is_per_node:
             paths = list_node_paths(path, hosting, _hash_source)
-        files = {role: value for role, value in held_out.items() if isinstance(value, str | Sequence)}
         corpora, self.num_classes, self.bytes_per_token = _load_tokens(
             paths, list(files.values()), tokens, None if isinstance(groups, int) else groups, num_tokens, hosting
         )
@@ -160,14 +158,17 @@ class TextTask(LanguageModeling):
         training_texts = corpora[: len(paths)]
         held_out_texts = dict(zip(files, corpora[len(paths) :], strict=True))
         kind = _ShardPieces if any(map(names_shards, [*paths, *files.values()])) else _Pieces
-        pieces = _split_texts(training_texts, held_out_texts, context, test, val, kind)
+        pieces = _split_texts(training_texts, held_out_texts, context, shares["test"], shares["val"], kind)
         self.train, self.val, self.test = (_build_dataset(texts, context) for texts in pieces.values())
-        self.groups = None if is_per_node else pieces["train"][0].groups
-        self.test_groups = None if is_per_node else pieces["test"][0].groups
+        self.groups = None
+        self.test_groups = None
         if is_per_node:
             self.train, self.shards = join_node_datasets(self.train, list(map(len, pieces["train"])), hosting)
-        if is_per_node and test:
-            self.test_shards = number_shards(list(map(len, pieces["test"])))
+            if shares["test"]:
+                self.test_shards = number_shards(list(map(len, pieces["test"])))
+        else:
+            self.groups = pieces["train"][0].groups
+            self.test_groups = pieces["test"][0].groups
 
     def __key_state__(self) -> dict[str, Any]:
         """The attributes in stored keys."""
@@ -186,6 +187,20 @@ class TextTask(LanguageModeling):
             elif (source is None or Path(resolve_spelling(source)).is_dir()) and (digest := hash_texts(source)):
                 digests[source or HELP_TOPICS] = digest
         return digests if tokens in ("bytes", "characters") else digests | hash_tokenizer_files(tokens)
+
+
+def _parse_held_out(held_out: Mapping[str, Any]) -> tuple[dict[str, float], dict[str, CorpusPaths]]:
+    """The shares of the training text that "val" and "test" take, and the files of the sets that have their own."""
+    shares = dict.fromkeys(held_out, 0.0)
+    files: dict[str, CorpusPaths] = {}
+    for role, value in held_out.items():
+        if isinstance(value, str | Sequence):
+            files[role] = value
+        else:
+            shares[role] = value
+    if shares["test"] + shares["val"] >= 1:
+        raise ValueError(f"test and val must be fractions with a sum below 1, got {shares['test']} and {shares['val']}")
+    return shares, files
 
 
 def _spell_path(value: Any) -> Any:
