@@ -17,7 +17,8 @@ import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import cache, partial
+from dataclasses import dataclass
+from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -61,6 +62,7 @@ from gossipsim.introspection.references import find_reachable
 from gossipsim.introspection.values import UNKNOWN, describe_object
 from gossipsim.nodes import NodeConfig, Nodes
 from gossipsim.nodes.buffers import has_filled_buffers
+from gossipsim.objects.groups import Group
 from gossipsim.optim.roles import record_assignments
 from gossipsim.results.existing import is_own_seed, read_run_directories, read_stored_run
 from gossipsim.results.files import INPUTS, find_experiments
@@ -292,35 +294,47 @@ def _are_close(current: Sequence[float], stored: Sequence[float]) -> bool:
     return len(current) == len(stored) and math.dist(current, stored) <= ROUNDING_TOLERANCE * math.hypot(*stored) + 1e-6
 
 
+@dataclass
+class _Trial:
+    """The objects of a run, and what its trial steps have shown."""
+
+    objects: RunObjects
+    facts: Facts
+    fills_buffers: bool = False
+    needs_call_order: bool = False
+
+    @cached_property
+    def linked(self) -> Group:
+        return link_run_objects(self.objects.run)
+
+
+_CORRECTIONS: dict[str, Callable[[_Trial], bool]] = {
+    "filled_buffers": lambda trial: trial.fills_buffers,
+    "compiled_roles": lambda trial: trial.needs_call_order,
+    "inherited_rounding": lambda trial: builds_on_exact_method(trial.objects),
+    "inherited_mean_rounding": lambda trial: builds_on_rounded_mean(trial.objects, trial.facts),
+    "given_frank_wolfe": lambda trial: gossips_given_frank_wolfe(trial.objects, trial.facts),
+    "given_svd_noise": lambda trial: trial.facts.optimizer.takes_exact_polar_factors,
+    "given_momentum_decay": lambda trial: decays_within_momentum(trial.objects, trial.facts),
+    "problem_noise": lambda trial: any(generator.needs_correction() for generator in trial.linked.generators),
+    "linked_problem": lambda trial: trial.linked.steers_problem,
+    "worker_state": lambda trial: has_unforked_loader(trial.objects),
+}
+"""The corrections that a fingerprint lists, since no setting shows them to `gs.load`, and when each one applies."""
+
+
 def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> Fingerprint:
     try:
         with single_thread_mode():
             objects, facts = probe(run)
             fingerprint = _describe_start(objects, facts, build_node_config(objects, facts))
+            trial = _Trial(objects, facts)
             if isinstance(objects.trainer, SupervisedTrainer):
                 with deterministic_mode(objects.models.device), record_assignments() as assignments:
-                    _add_first_steps(fingerprint, objects, choose_start(facts), build_dry_run_config(objects, facts))
-                if any(assignment.needs_compiled_call_order() for assignment in assignments):
-                    fingerprint.setdefault("corrections", []).append(
-                        "compiled_roles"
-                    )  # no setting shows it to `gs.load`
-            if builds_on_exact_method(objects):
-                fingerprint.setdefault("corrections", []).append("inherited_rounding")
-            if builds_on_rounded_mean(objects, facts):
-                fingerprint.setdefault("corrections", []).append("inherited_mean_rounding")
-            if gossips_given_frank_wolfe(objects, facts):
-                fingerprint.setdefault("corrections", []).append("given_frank_wolfe")
-            if facts.optimizer.takes_exact_polar_factors:
-                fingerprint.setdefault("corrections", []).append("given_svd_noise")
-            if decays_within_momentum(objects, facts):
-                fingerprint.setdefault("corrections", []).append("given_momentum_decay")
-            group = link_run_objects(run)
-            if any(generator.needs_correction() for generator in group.generators):
-                fingerprint.setdefault("corrections", []).append("problem_noise")
-            if group.steers_problem:
-                fingerprint.setdefault("corrections", []).append("linked_problem")
-            if has_unforked_loader(objects):
-                fingerprint.setdefault("corrections", []).append("worker_state")
+                    _add_first_steps(fingerprint, trial, choose_start(facts), build_dry_run_config(objects, facts))
+                trial.needs_call_order = any(assignment.needs_compiled_call_order() for assignment in assignments)
+            if corrections := [name for name, applies in _CORRECTIONS.items() if applies(trial)]:
+                fingerprint["corrections"] = corrections
         return fingerprint
     except (Exception, SystemExit) as error:
         return {"error": f"{type(error).__name__}: {format_error_line(error)}", "frames": format_user_frames(error)}
@@ -430,8 +444,9 @@ def _list_sets(data: object) -> list[object]:
     return [data.dataset if isinstance(data, DataLoader) else data]
 
 
-def _add_first_steps(fingerprint: Fingerprint, objects: RunObjects, facts: Facts, config: NodeConfig) -> None:
+def _add_first_steps(fingerprint: Fingerprint, trial: _Trial, facts: Facts, config: NodeConfig) -> None:
     """Adds the outcome of the trial steps, and the state that they change outside of the nodes."""
+    objects = trial.objects
     tries_strategy = _tries_strategy(objects, facts)
     count = objects.algorithm.nodes if tries_strategy else 1
     before = find_shared_numbers(objects.run)
@@ -457,8 +472,7 @@ def _add_first_steps(fingerprint: Fingerprint, objects: RunObjects, facts: Facts
         fingerprint["replaced"] = replaced
     if unsaved := _find_changed_tensors(nodes.template, models[0]):
         fingerprint["unsaved"] = unsaved
-    if has_filled_buffers(nodes.template, models[0]):
-        fingerprint.setdefault("corrections", []).append("filled_buffers")
+    trial.fills_buffers = has_filled_buffers(nodes.template, models[0])
     metrics = _evaluate_trial_samples(nodes, objects.data.shards, samples)
     fingerprint["digests"] |= {"first updates": _compute_digest(nodes.X), "first metrics": _compute_digest(metrics)}
     fingerprint["loss"] = [loss for loss in nodes.losses()[:1, 0].tolist() if math.isfinite(loss)]
