@@ -26,8 +26,10 @@ Trials of single settings
     emulation         types that the processor emulates
 
 Data
-    data              loads the task, and splits its samples
+    tasks             loads and checks the task
     task_loading      the same on the ranks of a torchrun job
+    partitioning      splits its samples among the nodes
+    data              the shards, and the tensors that the nodes read
     trimming          keeps the shards of one rank
     clients           the names of the nodes
     node_names        aligns data, graph and links by them
@@ -61,8 +63,8 @@ Reuse
 
 from gossipsim.builder.build import build_components
 from gossipsim.builder.cache import clear_caches
-from gossipsim.builder.data import load_task, task_key, tasks_in_memory
 from gossipsim.builder.parts import Parts
+from gossipsim.builder.tasks import load_task, task_key, tasks_in_memory
 from gossipsim.data.columns import Pair
 
 Tensors = Pair

@@ -1,130 +1,27 @@
-"""The data of a run: loads its task, splits the samples among the nodes, and prepares the tensors that they read."""
+"""The data of a run: the shards of its nodes, and the tensors that they read."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Any
 
-import numpy as np
 import torch
-from torch.overrides import TorchFunctionMode
 
-from gossipsim.algorithm.building import seeded_build
-from gossipsim.builder.cache import MIB, cache_key, cached, list_cached, select_specs
-from gossipsim.builder.clients import explain_renumbering
-from gossipsim.config import RunSpec
 from gossipsim.config.build_errors import config_errors_at
 from gossipsim.data.feature_shift import FeatureShift
 from gossipsim.data.groups import Groups, split_like_train_set
-from gossipsim.data.in_memory import to_tensor_dataset
-from gossipsim.data.partition import run_partition, targets_to_classes, transform_inputs
+from gossipsim.data.partition import targets_to_classes, transform_inputs
 from gossipsim.data.problem import Problem
 from gossipsim.data.sources import LoaderOrder
 from gossipsim.data.stand_ins import pad_rows
-from gossipsim.data.untouched import forget_unopened_datasets
 from gossipsim.network import Byzantine
-from gossipsim.spec import build, build_callable
 from gossipsim.tasks.dataset import DatasetTask
-from gossipsim.tasks.loaders import adapt_loader_task
-from gossipsim.tasks.task import Optimum, Task
+from gossipsim.tasks.task import Task
 from gossipsim.trainers.components import SampleSets
+from gossipsim.utils.aliases import forward_names
 from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import generator
 from gossipsim.world.hosting import Hosting
-
-# The task
-
-
-def task_key(run: RunSpec) -> str:
-    """A text that is equal for runs on the same data."""
-    return cache_key(select_specs(run))
-
-
-def tasks_in_memory() -> frozenset[str]:
-    """The :func:`task_key` of all loaded tasks, which newly forked ranks inherit."""
-    return list_cached("task")
-
-
-def get_hosting(run: RunSpec) -> Hosting:
-    """The nodes of this rank, and what the ranks have exchanged about the task."""
-    if isinstance(run.hosting, Hosting):
-        return run.hosting
-    # Loading the task fills it, so it must stay in the cache for at least as long.
-    return cached("hosting", select_specs(run), lambda: Hosting(run.network["nodes"]), nbytes=lambda _: 0)
-
-
-def load_task(run: RunSpec) -> Task:
-    """The task as its spec builds it, which is the same for all models."""
-
-    def build_task() -> Task:
-        forget_unopened_datasets()  # those of tasks that have left the cache
-        with seeded_build("task"), get_hosting(run).activate():
-            task: Task = build(run.task, nodes=run.network["nodes"])
-            if Problem(task).loaders:
-                task = adapt_loader_task(task, run.network["nodes"])
-            check_task(task)
-            return task
-
-    return cached("task", select_specs(run), build_task, estimate_task_bytes)
-
-
-def estimate_task_bytes(task: Task) -> int:
-    tensors: list[torch.Tensor] = [tensor for data in Problem(task).datasets.values() for tensor in data.tensors]
-    return MIB // 16 + sum(tensor.nbytes for tensor in tensors)
-
-
-def get_loader_order(task: Task) -> LoaderOrder | None:
-    """The data order if DataLoaders define it."""
-    return task.order if isinstance(task, DatasetTask) else None
-
-
-def to_optimum(result: Any) -> Optimum | None:
-    """The result of a task's `optimum`. A minimizer alone has the value NaN, which the evaluation computes.
-
-    Raises:
-        ValueError: It is neither an Optimum, an array nor None.
-    """
-    if result is None or (hasattr(result, "x") and hasattr(result, "value")):
-        optimum: Optimum | None = result
-        return optimum
-    if isinstance(result, torch.Tensor | np.ndarray):
-        return Optimum(torch.as_tensor(result).detach().double().reshape(-1), float("nan"))
-    raise ValueError(f"optimum must return a gossipsim.tasks.Optimum(x, value), the minimizer or None, got {result!r}")
-
-
-def check_task(task: Any) -> None:
-    """Checks that a task has all its parts, and loads its data sets into memory.
-
-    Raises:
-        ValueError: if a part is missing or invalid.
-    """
-    if missing := Problem(task).missing_members:
-        raise ValueError(f"{type(task).__name__} is not a task: it lacks {', '.join(missing)}")
-    for name, data in ({"train": None} | Problem(task).datasets).items():
-        _hold_in_memory(task, name, data)
-    if not len(task.train.tensors[0]):
-        raise ValueError(f"{type(task).__name__}.train must be a TensorDataset with at least one sample")
-
-
-def _hold_in_memory(task: Any, name: str, data: Any) -> None:
-    """Converts another kind of data set to a TensorDataset."""
-    try:
-        loaded = to_tensor_dataset(data)
-        if loaded is not data and (classes := getattr(loaded, "classes", ())):  # each set would number its own
-            raise ValueError(f"has texts as targets, such as {classes[0]!r}: number them, or use DatasetTask")
-    except ValueError as error:
-        raise ValueError(f"{type(task).__name__}.{name} {error}") from error
-    if loaded is not data:
-        try:
-            setattr(task, name, loaded)
-        except AttributeError as error:  # a property, or a frozen dataclass
-            raise ValueError(
-                f"{type(task).__name__}.{name} is a {type(data).__name__} that nothing can replace by its tensors: "
-                "make it a plain attribute, or a TensorDataset"
-            ) from error
-
-
-# Its split among the nodes
 
 
 @dataclass(frozen=True)
@@ -273,52 +170,6 @@ class RunData:
         return flipped
 
 
-def split_task(run: RunSpec, task: Task) -> RunData:
-    """Gives each node its shard."""
-    nodes = run.network["nodes"]
-
-    def apply_partition() -> tuple[list[torch.Tensor], bool]:
-        with seeded_build("partition", run.seed, run.partition):
-            try:
-                shards, reads_labels = partition_train_set(
-                    partition, task, nodes, generator(run.seed, None, "partition")
-                )
-            except ValueError as error:
-                if cause := explain_renumbering(run, partition):
-                    raise ValueError(f"{error}; {cause}") from error
-                raise
-            return check_shards(shards, nodes, run.partition["class"]), reads_labels
-
-    if (own_shards := Problem(task).shards) is not None:
-        partition = None
-        reads_labels = False
-        with config_errors_at("task"):
-            if nodes == 1 and len(own_shards) > 1:
-                own_shards = [_pool_shards(task, own_shards)]
-            shards = check_shards(own_shards, nodes, "the task's shards")
-    else:
-        with seeded_build("partition", run.seed, run.partition):
-            partition = build_callable(run.partition)
-        key = select_specs(run, "partition", "seed")
-        shards, reads_labels = cached("shards", key, apply_partition, lambda split: _estimate_shard_bytes(split[0]))
-    return RunData(task, partition, shards, get_loader_order(task), get_hosting(run), run.seed, reads_labels)
-
-
-def _pool_shards(task: Task, shards: list[Any]) -> torch.Tensor:
-    """The samples of all clients, for a single node."""
-    if Problem(task).loads_batches or get_loader_order(task) is not None:  # a batch would come from several sources
-        raise ValueError(
-            "one node cannot pool data per node that has DataLoaders, a training_step, collate or a tokenizer; "
-            "pass one data set, such as a ConcatDataset"
-        )
-    return torch.cat([torch.as_tensor(shard) for shard in shards])
-
-
-def _estimate_shard_bytes(shards: list[torch.Tensor]) -> int:
-    """Shards get a quarter of the budget of the cache, in at most 1024 entries."""
-    return max(MIB // 4, 4 * sum(shard.nbytes for shard in shards))
-
-
 def get_groups(task: Task) -> Groups | None:
     """The groups of the training samples."""
     values = Problem(task).groups
@@ -338,52 +189,4 @@ def are_homogeneous(partition: Any, task: Task) -> bool:
     return bool(Problem(task).homogeneous if partition is None else getattr(partition, "homogeneous", False))
 
 
-class _ReadWatch(TorchFunctionMode):
-    """A context that notes whether the values of a tensor are read, and not only its size."""
-
-    def __init__(self, tensor: torch.Tensor) -> None:
-        self._tensor = tensor
-        self.was_read = False
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func.__name__ not in ("__len__", "__get__", "size", "numel", "dim"):
-            self.was_read |= any(argument is self._tensor for argument in args)
-        return func(*args, **(kwargs or {}))
-
-
-def partition_train_set(
-    partition: Any, task: Task, nodes: int, generator: torch.Generator
-) -> tuple[list[torch.Tensor], bool]:
-    """The shards that a partition makes of the training set of a task, and whether it has read the labels."""
-    inputs, labels = task.train.tensors
-    groups = get_groups(task)
-    if groups is None and needs_groups(partition):
-        raise ValueError(
-            f"{type(task).__name__} has no groups: give it an attribute `groups` with a number or string for each "
-            "sample"
-        )
-    if Problem(task).loads_batches and "inputs" in get_signature(partition).parameters:
-        raise ValueError("it needs the inputs as one tensor, which training_step and collate rule out; use per_node")
-    selected = task.selected if isinstance(task, DatasetTask) else None
-    if selected is None or len(selected) == len(labels):
-        selected = None
-    else:
-        groups = groups and Groups(groups.index[selected], groups.names)
-        inputs = inputs[selected] if "inputs" in get_signature(partition).parameters else inputs
-        labels = labels[selected]
-    watch = _ReadWatch(labels)
-    with watch:
-        shards = run_partition(partition, labels, inputs, nodes, generator, groups)
-    return shards if selected is None else [selected[shard] for shard in shards], watch.was_read
-
-
-def check_shards(shards: list[torch.Tensor], nodes: int, source: str) -> list[torch.Tensor]:
-    if len(shards) != nodes:
-        raise ValueError(f"{source}: {len(shards)} shards for {nodes} nodes")
-    for node, shard in enumerate(shards):
-        if not len(shard):
-            raise ValueError(
-                f"{source}: node {node} has an empty shard ({sum(map(len, shards))} samples over {nodes} nodes); "
-                "set min_samples to 1 or more where the partition has it, raise alpha, or use fewer nodes"
-            )
-    return [torch.as_tensor(shard, dtype=torch.int64) for shard in shards]
+forward_names(__name__)

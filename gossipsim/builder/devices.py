@@ -17,8 +17,8 @@ from typing import Any, TypeVar
 import torch
 from torch import nn
 
-from gossipsim.builder.data import load_task
 from gossipsim.builder.inspection import has_user_code
+from gossipsim.builder.tasks import load_task
 from gossipsim.config import ConfigError, Issue, RunSpec
 from gossipsim.data.problem import Problem
 from gossipsim.given import find_object_paths, linked_objects

@@ -30,7 +30,6 @@ from torch.utils.data import DataLoader
 from gossipsim.builder.batch_dependence import describe_evaluation_batches
 from gossipsim.builder.cache import cache_key, cached, select_specs
 from gossipsim.builder.clients import list_node_names
-from gossipsim.builder.data import get_loader_order
 from gossipsim.builder.dry_run import (
     DRY_RUN_SAMPLES,
     build_dry_run_config,
@@ -45,6 +44,7 @@ from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.probe import probe
 from gossipsim.builder.run_objects import RunObjects
 from gossipsim.builder.shared_state import find_shared_numbers, list_unread
+from gossipsim.builder.tasks import get_loader_order
 from gossipsim.builder.tensor_changes import OutsideTensors, find_replaced_parameters
 from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.data.columns import OnDemand, Values, list_parts

@@ -14,7 +14,6 @@ from torch import Tensor, nn
 
 from gossipsim.algorithm.feasibility import finish_optimizer
 from gossipsim.builder.cache import FACT_BYTES, cached, select_specs
-from gossipsim.builder.data import estimate_task_bytes
 from gossipsim.builder.devices import fit_on_device, move_loss
 from gossipsim.builder.inspection import (
     adapt_uint8_inputs,
@@ -36,6 +35,7 @@ from gossipsim.builder.models import (
 )
 from gossipsim.builder.optimizer_trials import OptimizerTraits, try_optimizer
 from gossipsim.builder.schedules import build_rule_scheduler, wrap_scheduler
+from gossipsim.builder.tasks import estimate_task_bytes
 from gossipsim.config import RunSpec
 from gossipsim.config.build_errors import config_errors_at
 from gossipsim.config.runs import is_step_rule

@@ -8,9 +8,9 @@ from typing import Any, TypeGuard
 import numpy as np
 
 from gossipsim.builder.cache import cached, select_specs
-from gossipsim.builder.data import to_optimum
 from gossipsim.builder.model_factory import build_node_optimizer
 from gossipsim.builder.run_objects import RunObjects
+from gossipsim.builder.tasks import to_optimum
 from gossipsim.config.build_errors import config_errors_at
 from gossipsim.data.problem import Problem
 from gossipsim.nodes.oracles import Oracles

@@ -11,13 +11,13 @@ import torch
 
 from gossipsim.algorithm.building import network_errors, seeded_build
 from gossipsim.builder.build import assemble_components
-from gossipsim.builder.data import load_task, task_key
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inspection import find_label_unit
 from gossipsim.builder.node_config import build_node_config, choose_training_loss
 from gossipsim.builder.preflight import add_implied_settings, add_node_files
 from gossipsim.builder.probe import count_epoch_steps, depends_on_length, probe
 from gossipsim.builder.run_objects import RunObjects, read_samples
+from gossipsim.builder.tasks import load_task, task_key
 from gossipsim.config import RunSpec
 from gossipsim.config.build_errors import config_errors_at
 from gossipsim.nodes import NodeConfig

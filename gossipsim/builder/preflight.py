@@ -16,7 +16,6 @@ from gossipsim.builder.buffer_checks import check_buffer_averaging, warn_buffer_
 from gossipsim.builder.build import CELL, collect_warnings
 from gossipsim.builder.cache import cached, clear_caches, select_specs
 from gossipsim.builder.checks import find_errors
-from gossipsim.builder.data import get_hosting, get_loader_order, load_task, task_key
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.figure_errors import expand_figures, expand_within, find_figure_errors
 from gossipsim.builder.inspection import find_label_unit, has_user_code, link_run_objects
@@ -29,6 +28,7 @@ from gossipsim.builder.run_objects import RunObjects
 from gossipsim.builder.schedules import check_rule_unit, describe_rule_starts
 from gossipsim.builder.shared_draws import list_shared_draws
 from gossipsim.builder.task_loading import TaskLoader
+from gossipsim.builder.tasks import get_hosting, get_loader_order, load_task, task_key
 from gossipsim.builder.trials import run_seed_trials, run_trials, try_reading_in_fork
 from gossipsim.builder.warnings import warn_seed, warn_targets
 from gossipsim.config import ConfigError, Issue, Plan, RunSpec

@@ -36,15 +36,7 @@ from gossipsim.builder.compatibility import (
     list_task_settings,
     list_trainer_settings,
 )
-from gossipsim.builder.data import (
-    RunData,
-    are_homogeneous,
-    get_hosting,
-    get_loader_order,
-    load_task,
-    split_task,
-    to_optimum,
-)
+from gossipsim.builder.data import RunData, are_homogeneous
 from gossipsim.builder.devices import explain_device_errors, find_other_device
 from gossipsim.builder.emulation import find_emulated_step_type, watch_products
 from gossipsim.builder.facts import Facts, LoaderFacts, ModelFacts, ShardFacts, TaskFacts
@@ -52,8 +44,10 @@ from gossipsim.builder.inspection import check_loss, has_user_code
 from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer, follow_optimizer
 from gossipsim.builder.models import CPU, find_loss_path, pick_trial_samples, try_model
 from gossipsim.builder.node_names import Alignment, align_by_names
+from gossipsim.builder.partitioning import split_task
 from gossipsim.builder.run_objects import RunObjects, get_budget
 from gossipsim.builder.schedules import ScheduleTrace, has_replaced_rates, simulate_schedule, warn_replaced_rate
+from gossipsim.builder.tasks import get_hosting, get_loader_order, load_task, to_optimum
 from gossipsim.builder.warnings import MAX_SPECTRUM_NODES
 from gossipsim.config import ConfigError, Issue, RunSpec
 from gossipsim.config.build_errors import BuildErrors, config_error, config_errors_at, locate_errors

@@ -6,9 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossipsim.algorithm import Algorithm
-from gossipsim.builder.data import (
-    RunData,
-)
+from gossipsim.builder.data import RunData
 from gossipsim.builder.model_factory import ModelFactory
 from gossipsim.builder.node_names import Alignment
 from gossipsim.config import RunSpec

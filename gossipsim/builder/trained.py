@@ -17,13 +17,13 @@ import torch
 from torch import nn
 
 from gossipsim.builder.cache import clear_caches
-from gossipsim.builder.data import load_task
 from gossipsim.builder.fingerprints import find_model_change
 from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer
 from gossipsim.builder.model_source import find_model_source
 from gossipsim.builder.models import CPU, list_unexportable
 from gossipsim.builder.optimizer_trials import OptimizerTraits
 from gossipsim.builder.probe import build_trainer
+from gossipsim.builder.tasks import load_task
 from gossipsim.caller import undo_import_effects, warn_caller
 from gossipsim.config import ConfigError, Origins, RunSpec
 from gossipsim.config.build_errors import abbreviate_names, locate_errors

@@ -57,6 +57,7 @@ _MERGED = {
 """Modules and names that are now a part of another one, which keeps its own path in the keys of stored runs."""
 
 _SPLIT = {
+    "builder.tasks": "planning.data",
     "data.samples": "data.in_memory",
     "network.mixing_speed": "network.spectrum",
     "strategies.round_lengths": "strategies.strategy",
@@ -113,6 +114,9 @@ ALIASES = {
     "trackers": "execution.trackers",
     "world.limits": "utils.limits",
     # names
+    "builder.data:load_task": "builder.tasks:load_task",
+    "builder.data:task_key": "builder.tasks:task_key",
+    "builder.data:tasks_in_memory": "builder.tasks:tasks_in_memory",
     "execution:Executor": "execution.executor:Executor",
     "execution:Joined": "execution.torchrun:TorchrunExecutor",
     "execution:Local": "execution.local:LocalExecutor",
