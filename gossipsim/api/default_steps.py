@@ -14,7 +14,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from gossipsim.api.problems import Problem
+from gossipsim.api.problems import FunctionProblem
 from gossipsim.config import ConfigError
 from gossipsim.utils.streams import generator, seeded
 
@@ -47,7 +47,7 @@ class Curvature(NamedTuple):
     direction: Tensor
 
 
-def choose_learning_rate(problem: Problem) -> tuple[float, str]:
+def choose_learning_rate(problem: FunctionProblem) -> tuple[float, str]:
     """The default learning rate, and a line that explains it.
 
     Raises:
@@ -68,7 +68,7 @@ def choose_learning_rate(problem: Problem) -> tuple[float, str]:
     return lr, f"lr={lr:g} is from trial steps, in which {origin} was too {'large' if lr < first else 'small'}"
 
 
-def _try_rates(problem: Problem, first: float, curvature: Curvature) -> float:
+def _try_rates(problem: FunctionProblem, first: float, curvature: Curvature) -> float:
     """`first` if it works, otherwise a better rate; 0 if there is none."""
     losses = _descend(problem, first)
     start = losses[0]
@@ -101,7 +101,7 @@ def _search(
         best = min(best, result)
 
 
-def _descend(problem: Problem, lr: float) -> list[float]:
+def _descend(problem: FunctionProblem, lr: float) -> list[float]:
     """The losses of proximal gradient descent on the mean function, from x0 on. They end with inf if it fails."""
     x = problem.prox(problem.x0, 0.0)
     losses: list[float] = []
@@ -130,12 +130,12 @@ def _choose_radius(x0: Tensor) -> float:
     return float(torch.finfo(x0.dtype).eps ** (1 / 3) * max(1.0, float(x0.norm())))
 
 
-def _compute_gradient(problem: Problem, node: int, x: Tensor) -> Tensor:
+def _compute_gradient(problem: FunctionProblem, node: int, x: Tensor) -> Tensor:
     with seeded(0, node, "trial"):  # the same noise at all points, if the function has any
         return problem.differentiate(node, x)[1]
 
 
-def _estimate_curvature(problem: Problem) -> Curvature:
+def _estimate_curvature(problem: FunctionProblem) -> Curvature:
     """Power iteration on differences of gradients."""
     x0, radius = problem.x0, _choose_radius(problem.x0)
     largest = Curvature(0.0, 0, x0)
@@ -153,7 +153,7 @@ def _estimate_curvature(problem: Problem) -> Curvature:
     return largest
 
 
-def _is_at_kink(problem: Problem, curvature: Curvature) -> bool:
+def _is_at_kink(problem: FunctionProblem, curvature: Curvature) -> bool:
     radius = WIDER * _choose_radius(problem.x0)
     at_start = _compute_gradient(problem, curvature.node, problem.x0)
     farther = _compute_gradient(problem, curvature.node, problem.x0 + radius * curvature.direction)

@@ -46,7 +46,7 @@ from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.signatures import get_signature
 
 if TYPE_CHECKING:
-    from gossipsim.api.problems import Problem
+    from gossipsim.api.problems import FunctionProblem
 
 
 _STEPS = Default(1000)
@@ -92,7 +92,7 @@ def minimize(
         x0: Starting point of all nodes, a vector or a matrix, or :func:`~gossipsim.per_node` with one for each. The run
             uses its dtype, float32 or float64.
 
-    Problem:
+    FunctionProblem:
         grad: The gradients, in the same form as `functions`. True: the functions return (value, gradient). None:
             autograd. Functions without a gradient need a strategy of your own that only calls `nodes.loss`.
         data: A list with the samples of each node: an array, or a tuple or dict of arrays. Functions are then called as
@@ -175,14 +175,16 @@ def minimize(
 def _write_config(arguments: Mapping[str, Any], call: Call) -> tuple[Spec, dict[str, bool]]:
     """The configuration without its name, seeds and grid; and warnings about arguments, with whether they apply."""
     from gossipsim.api.mistakes import find_mistakes, find_repeated_function
-    from gossipsim.api.problems import Problem
+    from gossipsim.api.problems import FunctionProblem
 
     functions = arguments["functions"]
     devices = filter(None, expand_sweep(call.options["device"]))
     parts = {name: arguments[name] for name in _PROBLEM_ARGUMENTS}
     has_batches = arguments["batch_size"] is not None
     needs_gradient = any(map(_is_built_in_strategy, expand_sweep(arguments["strategy"])))
-    problem = Problem(functions, arguments["x0"], arguments["nodes"], devices, has_batches, needs_gradient, **parts)
+    problem = FunctionProblem(
+        functions, arguments["x0"], arguments["nodes"], devices, has_batches, needs_gradient, **parts
+    )
     model = {"class": "gossipsim.models.Variable", "params": {"x0": constant_to_spec(problem.x0)}, "name": "x"}
     if len(problem.starts) > 1:
         model |= {"class": "gossipsim.models.NodeVariable", "params": {"starts": constant_to_spec(problem.starts)}}
@@ -246,7 +248,7 @@ class _Methods:
         task_params: The params of the task. Optimizers share the specs of its set and its regularizer.
     """
 
-    def __init__(self, problem: Problem, model: Spec, lr: Any, step_size: Any) -> None:
+    def __init__(self, problem: FunctionProblem, model: Spec, lr: Any, step_size: Any) -> None:
         self._problem = problem
         self._model = model
         self._given = {"lr": lr, "step_size": step_size}

@@ -14,7 +14,7 @@ from typing import Any, cast
 
 import torch
 
-from gossipsim.api.problems import Problem
+from gossipsim.api.problems import FunctionProblem
 from gossipsim.introspection.references import list_defaults
 from gossipsim.optim.constraints.trials import find_other_sum, seems_outside
 from gossipsim.utils.named_warnings import WarningText, read_summary_warnings, to_summary_fields
@@ -27,13 +27,13 @@ TRIAL_POINTS = 3
 """Random points at which a gradient must be wrong, since one can be near a kink."""
 
 
-def find_mistakes(problem: Problem, first_steps: Collection[float]) -> list[str]:
+def find_mistakes(problem: FunctionProblem, first_steps: Collection[float]) -> list[str]:
     """The warnings about a problem.
 
     Args:
         first_steps: The first step sizes of the runs that take Frank-Wolfe steps.
     """
-    checks: list[Callable[[Problem], Iterator[str]]] = []
+    checks: list[Callable[[FunctionProblem], Iterator[str]]] = []
     feasible_set = problem.params.get("constraint")
     if "grad" in problem.params and problem.has_gradient:
         checks.append(_check_gradients)
@@ -79,7 +79,7 @@ def _list_references(function: FunctionType) -> list[int]:
     return [id(value) for value in (function.__code__, function.__globals__, *cells, *list_defaults(function))]
 
 
-def _check_gradients(problem: Problem) -> Iterator[str]:
+def _check_gradients(problem: FunctionProblem) -> Iterator[str]:
     for node in range(problem.nodes):
         trials = (_compare_slopes(problem, node) for _ in range(TRIAL_POINTS))
         ratios = cast(list[float], list(takewhile(lambda ratio: ratio is not None, trials)))
@@ -96,12 +96,12 @@ def _check_gradients(problem: Problem) -> Iterator[str]:
             return
 
 
-def _is_noisy(problem: Problem, node: int) -> bool:
+def _is_noisy(problem: FunctionProblem, node: int) -> bool:
     first, second = (problem.differentiate(node, problem.x0) for _ in range(2))
     return first[0] != second[0] or not torch.equal(first[1], second[1])
 
 
-def _compare_slopes(problem: Problem, node: int) -> float | None:
+def _compare_slopes(problem: FunctionProblem, node: int) -> float | None:
     """Ratio of the slope from `grad` to the central difference at a random point; None unless they clearly differ."""
     x0, eps = problem.x0, torch.finfo(problem.x0.dtype).eps
     scale = float(x0.abs().max()) or 1.0
@@ -118,7 +118,7 @@ def _compare_slopes(problem: Problem, node: int) -> float | None:
     return None
 
 
-def _check_domain(problem: Problem) -> Iterator[str]:
+def _check_domain(problem: FunctionProblem) -> Iterator[str]:
     """A first Frank-Wolfe step of 1 lands on a vertex."""
     feasible_set = problem.params["constraint"]
     x0 = problem.prox(problem.x0, 0.0)
@@ -142,7 +142,7 @@ def _check_domain(problem: Problem) -> Iterator[str]:
             return
 
 
-def _check_start(problem: Problem) -> Iterator[str]:
+def _check_start(problem: FunctionProblem) -> Iterator[str]:
     feasible_set = problem.params["constraint"]
     positive_costs = problem.has_positive_costs()
     advice = "only a first step of 1 forgets the start; pass a feasible x0, such as a result of the oracle"

@@ -70,7 +70,7 @@ class OneOfPair:
         return pair[self.position]
 
 
-class Problem:
+class FunctionProblem:
     """The arguments that define a problem, as the params of a :class:`~gossipsim.tasks.FunctionTask`.
 
     Args:

@@ -26,14 +26,14 @@ Digests = Mapping[type, Mapping[str, str]]
 
 COMPILED_STEP: Digests = {
     StochasticFrankWolfe: {
-        "step": "af80d7fd",
-        "_prepare": "a24eb91c",
+        "step": "19dc0b78",
+        "_prepare": "e001dcc4",
         "_update": "4812af69",
         "_estimate_gradient": "5a989be9",
         "_find_vertex": "f7910424",
         "_call_oracle": "635dc7de",
     },
-    LmoOptimizer: {"_prepare": "15750059"},
+    LmoOptimizer: {"_prepare": "94df2070"},
     Member: {
         "shape": "ecd1b2b1",
         "height": "f5999850",
@@ -48,7 +48,7 @@ COMPILED_STEP: Digests = {
 COMPILED_STEP_SIZE: Digests = {
     StochasticFrankWolfe: {"_approach_vertices": "ab8f3702", "_choose_gamma": "1a346294"},
     OpenLoop: {"choose": "ad88c046"},
-    Move: {"__init__": "c0591782", "clip": "b9e2c774"},
+    Move: {"__init__": "5d4bbc1b", "clip": "b9e2c774"},
 }
 """The methods that it also replaces if there is a `step_size`."""
 

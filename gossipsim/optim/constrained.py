@@ -25,7 +25,7 @@ from gossipsim.optim.constraints.base import NO_LMO, UnknownScale, as_vectors, b
 from gossipsim.optim.constraints.custom import as_constraint_set
 from gossipsim.optim.constraints.rules import ByShape, report_unused_patterns, suggest_rule
 from gossipsim.optim.constraints.stacks import report_guess
-from gossipsim.optim.step_sizes import Move, Objective, OpenLoop, Rule, StepSize, dot, step_size
+from gossipsim.optim.step_sizes import Move, OpenLoop, Rule, StepClosure, StepSize, dot, step_size
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.streams import seeded
 
@@ -130,7 +130,7 @@ class Block:
     group: dict[str, Any]
     members: list[Member]
     memory: dict[str, Any]
-    objective: Objective | None
+    objective: StepClosure | None
 
     def parts(self) -> Iterator[Block]:
         """Splits the rows into parts that fit into the cache."""
@@ -272,7 +272,7 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
         """Updates all parameters with a gradient; returns the loss of the closure, if given."""
         if closure is None and self.needs_closure:
             raise ValueError(f"{type(self).__name__} evaluates the objective within a step: call step(closure)")
-        objective = None if closure is None else Objective(closure)
+        objective = None if closure is None else StepClosure(closure)
         loss = None if objective is None else objective.evaluate()
         self._prepare(objective)
         for index, (group, sets) in enumerate(zip(self.param_groups, self._sets, strict=True)):
@@ -289,7 +289,7 @@ class ConstrainedOptimizer(torch.optim.Optimizer):
                 memory["t"] += 1
         return loss
 
-    def _prepare(self, objective: Objective | None) -> None:
+    def _prepare(self, objective: StepClosure | None) -> None:
         """Called before the first group is updated."""
 
     @abstractmethod
@@ -403,7 +403,7 @@ class LmoOptimizer(ConstrainedOptimizer):
         """The Frank-Wolfe gap of the last step, see the class."""
         return float(sum(float(gap) for gap in self._gaps)) if self._gaps else float("nan")
 
-    def _prepare(self, objective: Objective | None) -> None:
+    def _prepare(self, objective: StepClosure | None) -> None:
         self._gaps.clear()
 
     def _find_vertex(self, member: Member) -> Tensor | None:

@@ -38,7 +38,7 @@ from gossipsim.spec.formulas import eval_formula
 from gossipsim.spec.ranges import Fraction, Positive, PositiveInt
 
 
-class Objective:
+class StepClosure:
     """The closure of a step: returns the loss at the current parameters and sets their ``grad``.
 
     Attributes:
@@ -73,7 +73,7 @@ class Move:
         directions: Callable[[], list[Tensor]],
         gamma_max: float,
         memory: dict[str, Any],
-        objective: Objective | None,
+        objective: StepClosure | None,
     ) -> None:
         self.t, self.gamma_max, self.memory, self.objective = t, gamma_max, memory, objective
         self._members, self._directions = members, directions  # (x, g) and d per parameter; d is computed on demand

@@ -31,7 +31,7 @@ from torch import Tensor
 from gossipsim.optim.constrained import Block, Gamma, Member, Params, RuledOptimizer, Sets
 from gossipsim.optim.constraints import ConstraintSet, Unconstrained
 from gossipsim.optim.ranges import check_ranges
-from gossipsim.optim.step_sizes import Objective, Rule
+from gossipsim.optim.step_sizes import Rule, StepClosure
 from gossipsim.spec.ranges import Momentum, NonNegative
 from gossipsim.utils.named_warnings import WarningText, issue_warning
 
@@ -110,13 +110,13 @@ class StochasticFrankWolfe(RuledOptimizer):
         """True for "storm", which evaluates the gradient at two points."""
         return self._estimator == "storm"
 
-    def _prepare(self, objective: Objective | None) -> None:
+    def _prepare(self, objective: StepClosure | None) -> None:
         super()._prepare(objective)
         if self._estimator == "storm":
             assert objective is not None
             self._update_storm_momentum(objective)
 
-    def _update_storm_momentum(self, objective: Objective) -> None:
+    def _update_storm_momentum(self, objective: StepClosure) -> None:
         """m <- g(x_t) + beta (m - g(x_{t-1})) for all parameters at once; restores every x exactly."""
         entries = [
             (p, self.state[p], self._get_beta(group))

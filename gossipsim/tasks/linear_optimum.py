@@ -23,7 +23,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from gossipsim.tasks.linear_problem import Problem
+from gossipsim.tasks.linear_problem import EmpiricalRisk
 from gossipsim.tasks.objectives import Objective
 from gossipsim.tasks.task import Optimum, Project, minimize_projected
 from gossipsim.utils.svd import compute_svd
@@ -59,7 +59,7 @@ class _Preconditioner:
     to factorize, the preconditioner is a scalar.
     """
 
-    def __init__(self, problem: Problem) -> None:
+    def __init__(self, problem: EmpiricalRisk) -> None:
         self.scale = 1 / problem.curvature
         self.T: Tensor | None = None  # (width, r): the columns of A T are orthonormal
         self.factors: Tensor | None = None  # of a matrix (r, r) for each output
@@ -84,7 +84,7 @@ class _Preconditioner:
         """The norm of a gradient."""
         return math.sqrt(max(0.0, float((g * self(g)).sum())))
 
-    def adapt(self, problem: Problem, z: Tensor) -> None:
+    def adapt(self, problem: EmpiricalRisk, z: Tensor) -> None:
         """Adapts to the curvature of the losses at the outputs `z`."""
         if self.T is None:
             return
@@ -99,7 +99,7 @@ class _Preconditioner:
         self.factors = torch.linalg.cholesky(torch.stack(matrices))
 
 
-def find_optimum(problem: Problem) -> Optimum | None:
+def find_optimum(problem: EmpiricalRisk) -> Optimum | None:
     """The minimum of f, at the minimizer with the least norm; None if there is none, or it takes too long.
 
     Without l2, f has no minimizer if some samples are linearly separable from the others.
@@ -112,7 +112,7 @@ def find_optimum(problem: Problem) -> Optimum | None:
     return None if x is None else Optimum(problem.flatten_params(x), problem.value(x))
 
 
-def _iter_stages(problem: Problem) -> Iterator[Problem]:
+def _iter_stages(problem: EmpiricalRisk) -> Iterator[EmpiricalRisk]:
     """A sequence of problems, each started at the previous solution: Newton steps for the Huber loss converge only
     locally.
 
@@ -126,7 +126,7 @@ def _iter_stages(problem: Problem) -> Iterator[Problem]:
     yield problem
 
 
-def _run_newton(problem: Problem, preconditioner: _Preconditioner, x: Tensor) -> Tensor | None:
+def _run_newton(problem: EmpiricalRisk, preconditioner: _Preconditioner, x: Tensor) -> Tensor | None:
     """The minimizer, starting from x."""
     budget, last_change, preconditioner.factors = int(_MAX_WORK / problem.size), 0.0, None
     if budget < _MIN_PRODUCTS:
@@ -167,7 +167,7 @@ def _run_newton(problem: Problem, preconditioner: _Preconditioner, x: Tensor) ->
 
 
 def _newton_step(
-    problem: Problem, preconditioner: _Preconditioner, z: Tensor, g: Tensor, budget: int
+    problem: EmpiricalRisk, preconditioner: _Preconditioner, z: Tensor, g: Tensor, budget: int
 ) -> tuple[Tensor, int]:
     """H^-1 g to a relative precision of _STEP_PRECISION, and the remaining number of products with H."""
     hessian, weights = problem.objective.hessian(z, problem.targets), problem.weights.unsqueeze(1)
@@ -188,7 +188,7 @@ def _newton_step(
     return (step if step.any() else p), budget
 
 
-def find_constrained_optimum(problem: Problem, project: Project, unconstrained: Optimum | None) -> Optimum | None:
+def find_constrained_optimum(problem: EmpiricalRisk, project: Project, unconstrained: Optimum | None) -> Optimum | None:
     """The minimum over the set that `project` projects onto. `unconstrained` is the minimum without it."""
     x_free = None if unconstrained is None else unconstrained.x
     if x_free is not None and project(x_free).equal(x_free):
@@ -211,7 +211,7 @@ _GAP_TOLERANCE = 1e-13
 """Relative duality gap at which the method ends."""
 
 
-def find_hinge_optimum(problem: Problem) -> Optimum | None:
+def find_hinge_optimum(problem: EmpiricalRisk) -> Optimum | None:
     """The minimum for the hinge loss; None without l2, if the table is too large, or after too many steps."""
     if problem.l2 == 0 or not problem.has_few_columns or len(problem.weights) * problem.width > _MAX_DENSE_ENTRIES:
         return None

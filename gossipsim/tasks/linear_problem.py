@@ -55,7 +55,7 @@ def detect_readout(model: nn.Module, input_shape: tuple[int, ...]) -> Readout | 
 
 
 @dataclass(frozen=True, eq=False)
-class Problem:
+class EmpiricalRisk:
     """The function f. x has the shape (outputs, columns), with the intercepts as the last column.
 
     Attributes:
@@ -144,7 +144,7 @@ class Problem:
             R = torch.linalg.qr(torch.cat([R, block * self.weights[rows].sqrt().unsqueeze(1)]), mode="r").R
         return R
 
-    def reduce_samples(self) -> Problem:
+    def reduce_samples(self) -> EmpiricalRisk:
         """For least squares, the same function with only as many samples as columns."""
         if self.objective.name != "least_squares" or self.factor is None:
             return self

@@ -36,7 +36,7 @@ from gossipsim.spec.ranges import NonNegative, Positive
 from gossipsim.tasks.classification import accuracy
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.linear_optimum import find_constrained_optimum, find_hinge_optimum, find_optimum
-from gossipsim.tasks.linear_problem import Problem, Readout, detect_readout
+from gossipsim.tasks.linear_problem import EmpiricalRisk, Readout, detect_readout
 from gossipsim.tasks.node_files import (
     check_held_out,
     is_per_node_path,
@@ -294,7 +294,7 @@ class TableTask(InMemory):
         weights = torch.zeros(len(inputs), dtype=torch.float64)
         for shard in shards:
             weights += torch.bincount(shard, minlength=len(inputs)).double() / (len(shards) * len(shard))
-        problem = Problem(self._losses, inputs, targets, weights, self.l2, *structure)
+        problem = EmpiricalRisk(self._losses, inputs, targets, weights, self.l2, *structure)
         key = hashlib.sha256(weights.numpy().tobytes()).hexdigest(), structure
         if key not in self._optima:
             self._optima[key] = find_hinge_optimum(problem) if self.objective == "hinge" else find_optimum(problem)
@@ -308,7 +308,7 @@ class TableTask(InMemory):
             raise AttributeError("curvature")
         inputs, targets = self.train.tensors
         weights = torch.full((len(inputs),), 1 / len(inputs), dtype=torch.float64)
-        problem = Problem(self._losses, inputs, targets, weights, self.l2)
+        problem = EmpiricalRisk(self._losses, inputs, targets, weights, self.l2)
         if self.objective != "least_squares" or not problem.has_few_columns:
             raise AttributeError("curvature")
         return problem.curvature

@@ -20,7 +20,7 @@ from gossipsim.trainers.metrics import (
 
 
 class BatchObjective:
-    """:class:`~gossipsim.trainers.metrics.Objective` for a training set that is (indices, labels)."""
+    """:class:`~gossipsim.trainers.metrics.LocalObjective` for a training set that is (indices, labels)."""
 
     def __init__(self, model: EvaluationModel, task: DatasetTask, batches: EvaluationBatches) -> None:
         self._model = model

@@ -39,7 +39,7 @@ from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.trainers.drift import DriftMeter
 from gossipsim.trainers.evaluation_plan import EvaluationPlan
 from gossipsim.trainers.held_out import HeldOutSets, LocalMetrics
-from gossipsim.trainers.metrics import MetricValues, Objective, SetMetrics, all_gather_json, flatten_metrics
+from gossipsim.trainers.metrics import LocalObjective, MetricValues, SetMetrics, all_gather_json, flatten_metrics
 from gossipsim.trainers.model_metrics import (
     PARAMETER_METRICS,
     compute_radius_share,
@@ -100,7 +100,7 @@ class Evaluator:
         chunk: int | None = self.plan.batch_size or problem.eval_batch_size
         chunk = chunk or choose_eval_batch_size(self.nodes.template, self.nodes.recipe.batch_size)
         metrics = SetMetrics(model, self.task, objects, chunk)
-        return metrics, Objective(model, self.task, train, metrics)
+        return metrics, LocalObjective(model, self.task, train, metrics)
 
     def select_samples(self, *, is_last: bool) -> None:
         """Selects the data of further evaluations: about `plan.last_samples` or `plan.samples` random samples."""

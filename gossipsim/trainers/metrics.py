@@ -1,7 +1,7 @@
 """The loss and the metrics of one model on whole data sets, and the objectives of the nodes.
 
     SetMetrics        loss, `metrics_fn` and metric objects on a held-out set
-    Objective         f_i, the loss on all samples of node i, and its gradient
+    LocalObjective    f_i, the loss on all samples of node i, and its gradient
     EvaluationModel   the model that both of them run, at any row of parameters
 
 A recall, an F1 score or a class-weighted loss of a set is not the mean over its parts. Such metrics are computed from
@@ -280,7 +280,7 @@ def _choose_batch_size(activation_bytes: int) -> int:
     return EVAL_BATCH_SIZE if fitting >= EVAL_BATCH_SIZE else max(MIN_EVAL_BATCH_SIZE, 1 << fitting.bit_length() >> 1)
 
 
-class Objective:
+class LocalObjective:
     """f_i: the loss of the model on all samples of a node, and its gradient, in bounded memory.
 
     The loss is that of the whole shard, so it is also right if it is not a mean over parts, as with class weights. If a

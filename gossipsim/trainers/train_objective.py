@@ -16,7 +16,14 @@ from gossipsim.tasks.task import Optimum
 from gossipsim.trainers.batch_objective import BatchObjective
 from gossipsim.trainers.consensus import ConsensusState
 from gossipsim.trainers.evaluation_plan import draw_subset
-from gossipsim.trainers.metrics import MetricValues, Objective, PartMetrics, SetMetrics, all_gather_json, average_parts
+from gossipsim.trainers.metrics import (
+    LocalObjective,
+    MetricValues,
+    PartMetrics,
+    SetMetrics,
+    all_gather_json,
+    average_parts,
+)
 from gossipsim.trainers.reported_model import ReportedModel, compute_mean
 
 
@@ -123,7 +130,7 @@ class TrainObjective:
             and (objectives := self._nodes.engine.compute_objectives(row, self._shards, self._chunk)) is not None
         ):
             return objectives
-        if isinstance(self._objective, Objective):
+        if isinstance(self._objective, LocalObjective):
             return torch.tensor(self._objective.measure_each(self._shards), dtype=torch.float64)
         return self._measure_shards([None] * len(self._shards))
 

@@ -14,7 +14,7 @@ from scipy import optimize
 import gossipsim as gs
 from gossipsim.api.default_steps import choose_learning_rate
 from gossipsim.api.mistakes import find_mistakes, find_repeated_function
-from gossipsim.api.problems import Problem
+from gossipsim.api.problems import FunctionProblem
 from gossipsim.config import ConfigError
 from gossipsim.optim import constraints, regularizers
 
@@ -39,7 +39,7 @@ def pooled(function):
 
 def make_problem(function=squares, x0=ZEROS, **given):
     arguments = dict.fromkeys(["grad", "constraint", "regularizer", "optimum", "metrics"]) | {"data": DATA}
-    return Problem(function, x0, None, [], False, **arguments | given)
+    return FunctionProblem(function, x0, None, [], False, **arguments | given)
 
 
 def minimize(*arguments, **settings):

@@ -153,12 +153,14 @@ def test_search_for_a_missing_optimum_gives_up_early(monkeypatch):
     categories = (torch.randn(2000, 6, generator=draws).abs() ** 2 * 3).long()
     features = torch.nn.functional.one_hot(categories.clamp(max=39), 40).flatten(1).double()
     targets = (torch.rand(2000, generator=draws) < 0.3).double()
-    problem = linear_problem.Problem(
+    problem = linear_problem.EmpiricalRisk(
         Objective("logistic"), features, targets, torch.full((2000,), 1 / 2000).double(), 0.0
     )
     monkeypatch.setattr(linear_optimum, "_MAX_DOUBTFUL_PRODUCTS", 20)  # without a limit, this search takes over 200
     products = []
-    transpose = linear_problem.Problem.apply_transpose
-    monkeypatch.setattr(linear_problem.Problem, "apply_transpose", lambda *args: products.append(1) or transpose(*args))
+    transpose = linear_problem.EmpiricalRisk.apply_transpose
+    monkeypatch.setattr(
+        linear_problem.EmpiricalRisk, "apply_transpose", lambda *args: products.append(1) or transpose(*args)
+    )
     assert linear_optimum.find_optimum(problem) is None
     assert len(products) < 80
