@@ -1,6 +1,6 @@
 """The rounds of a strategy: its local steps and its exchange, among the nodes that are online.
 
-This is the body of the training loop, shared by all callers: the trainer, `Decentralized` and dry runs. They get a
+This is the body of the training loop, shared by all callers: the trainer, `Decentralized` and trial rounds. They get a
 :class:`RoundRunner` from `Algorithm.start`, and call `run_round` until the step clock has reached their last step.
 """
 

@@ -49,7 +49,7 @@ Building a run
     parts             its components under their released names
 
 Rounds outside of a run
-    dry_run           with real gradients
+    trial_rounds      with real gradients
     rehearsal         without gradients, for traffic and simulated time
     budget            turns a budget into steps
     forecast          the rounds and bytes for `gossipsim plan`

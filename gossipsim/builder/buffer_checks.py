@@ -9,11 +9,11 @@ from functools import partial
 from gossipsim.algorithm.buffer_averaging import CannotAverageBuffers, group_float_buffers
 from gossipsim.algorithm.requirements import PRIVACY
 from gossipsim.builder.cache import cached, select_specs
-from gossipsim.builder.dry_run import build_dry_run_config, build_nodes
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.builder.rehearsal import Rehearsal, RehearsalFailed, RunRefused, rehearse
 from gossipsim.builder.run_objects import RunObjects
+from gossipsim.builder.trial_rounds import build_nodes, build_trial_config
 from gossipsim.config import Issue, Plan
 from gossipsim.config.build_errors import config_error
 from gossipsim.nodes import OutOfSteps
@@ -76,7 +76,7 @@ def warn_buffer_averaging(plan: Plan, objects: RunObjects, facts: Facts) -> Iter
 
 def _has_float_buffers(objects: RunObjects, facts: Facts) -> bool:
     def try_model() -> bool:
-        nodes, _ = build_nodes(objects, build_dry_run_config(objects, facts), [0], objects.models.device)
+        nodes, _ = build_nodes(objects, build_trial_config(objects, facts), [0], objects.models.device)
         names = [name for name in nodes.shared_buffers if name not in facts.optimizer.personal.buffers]
         return bool(group_float_buffers(nodes.template, names))
 

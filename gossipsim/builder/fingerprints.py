@@ -30,13 +30,6 @@ from torch.utils.data import DataLoader
 from gossipsim.builder.batch_dependence import describe_evaluation_batches
 from gossipsim.builder.cache import cache_key, cached, select_specs
 from gossipsim.builder.clients import list_node_names
-from gossipsim.builder.dry_run import (
-    DRY_RUN_SAMPLES,
-    build_dry_run_config,
-    build_nodes,
-    can_try_all_nodes,
-    run_first_steps,
-)
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inputs import explain_changed_inputs
 from gossipsim.builder.inspection import has_user_code, link_run_objects
@@ -46,6 +39,13 @@ from gossipsim.builder.run_objects import RunObjects
 from gossipsim.builder.shared_state import find_shared_numbers, list_unread
 from gossipsim.builder.tasks import get_loader_order
 from gossipsim.builder.tensor_changes import OutsideTensors, find_replaced_parameters
+from gossipsim.builder.trial_rounds import (
+    TRIAL_SAMPLES,
+    build_nodes,
+    build_trial_config,
+    can_try_all_nodes,
+    run_first_steps,
+)
 from gossipsim.config import ConfigError, Plan, RunSpec
 from gossipsim.data.columns import OnDemand, Values, list_parts
 from gossipsim.data.forms import PerNode
@@ -331,7 +331,7 @@ def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> F
             trial = _Trial(objects, facts)
             if isinstance(objects.trainer, SupervisedTrainer):
                 with deterministic_mode(objects.models.device), record_assignments() as assignments:
-                    _add_first_steps(fingerprint, trial, choose_start(facts), build_dry_run_config(objects, facts))
+                    _add_first_steps(fingerprint, trial, choose_start(facts), build_trial_config(objects, facts))
                 trial.needs_call_order = any(assignment.needs_compiled_call_order() for assignment in assignments)
             if corrections := [name for name, applies in _CORRECTIONS.items() if applies(trial)]:
                 fingerprint["corrections"] = corrections
@@ -596,9 +596,7 @@ def _tries_strategy(objects: RunObjects, facts: Facts) -> bool:
 def _evaluate_trial_samples(nodes: Nodes, shards: list[Tensor], samples: SampleSets) -> MetricValues | None:
     """The task's metrics of node 0 on a few held-out samples; None if they need more."""
     train, held_out = samples
-    subsets = {
-        name: (inputs[:DRY_RUN_SAMPLES], targets[:DRY_RUN_SAMPLES]) for name, (inputs, targets) in held_out.items()
-    }
+    subsets = {name: (inputs[:TRIAL_SAMPLES], targets[:TRIAL_SAMPLES]) for name, (inputs, targets) in held_out.items()}
     hosted = [shard.to(nodes.world.device) for shard in shards[: len(nodes)]]
     with suppress(Exception):
         evaluator = Evaluator(nodes, EvaluationPlan(hosted, train, subsets, local_eval=False))

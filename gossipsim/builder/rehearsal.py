@@ -25,11 +25,11 @@ from gossipsim.algorithm.buffer_averaging import CannotAverageBuffers
 from gossipsim.algorithm.building import build_strategy
 from gossipsim.algorithm.rounds import RoundRunner
 from gossipsim.builder.cache import FACT_BYTES, cache_key, cached, select_specs
-from gossipsim.builder.dry_run import MAX_DRY_RUN_ENTRIES, build_nodes
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.run_objects import RunObjects, read_samples
+from gossipsim.builder.trial_rounds import MAX_TRIAL_ENTRIES, build_nodes
 from gossipsim.config import RunSpec
 from gossipsim.config.runs import strip_names
 from gossipsim.engines.rehearsal import OptimizersRehearsal
@@ -116,7 +116,7 @@ def rehearse(objects: RunObjects, facts: Facts, purpose: str, direct: Director) 
             return outcome.findings
         problem = outcome.error
     name = type(objects.algorithm.strategy).__name__
-    if entries > MAX_DRY_RUN_ENTRIES:
+    if entries > MAX_TRIAL_ENTRIES:
         raise RehearsalFailed(
             f"{name} cannot be rehearsed without the models of all nodes, whose {entries:,} parameters are too many "
             f"for that ({problem})"
@@ -165,7 +165,7 @@ def _list_details(objects: RunObjects, facts: Facts, entries: int) -> list[Detai
     """The levels of detail to try, in order."""
     pays_for_closures = facts.optimizer.needs_closure and objects.algorithm.links is not None
     needs_optimizers = pays_for_closures or facts.config.mixes_state
-    if entries > MAX_DRY_RUN_ENTRIES:
+    if entries > MAX_TRIAL_ENTRIES:
         return [] if needs_optimizers else ["shapes"]
     if needs_optimizers:
         return ["optimizers"]
@@ -211,7 +211,7 @@ def _build_rehearsal_nodes(objects: RunObjects, facts: Facts, detail: Detail) ->
     train = read_samples(objects).train  # only the sizes of the shards are read, which every rank knows
     if detail == "optimizers":
         nodes = Nodes(world, data.task, config, data.shards, train, engine=OptimizersRehearsal)
-    elif has_user_code(objects.run.strategy) and world.nodes * facts.optimizer.parameters <= MAX_DRY_RUN_ENTRIES:
+    elif has_user_code(objects.run.strategy) and world.nodes * facts.optimizer.parameters <= MAX_TRIAL_ENTRIES:
         nodes = NodesWithoutRates(world, data.task, config, data.shards, train)
     else:  # no built-in strategy has costs that depend on its rates, and a large run has no memory for optimizers
         nodes = RehearsalNodes(world, data.task, config, data.shards, train)

@@ -22,7 +22,6 @@ from gossipsim.algorithm.building import build_network
 from gossipsim.algorithm.feasibility import finish_optimizer
 from gossipsim.algorithm.link_checks import may_have_server
 from gossipsim.builder.data import needs_groups
-from gossipsim.builder.dry_run import build_dry_run_config, build_nodes, can_try_all_nodes, run_first_steps
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.fingerprints import (
     Fingerprint,
@@ -38,6 +37,7 @@ from gossipsim.builder.model_factory import build_node_optimizer
 from gossipsim.builder.models import build_model_optimizer
 from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.probe import probe
+from gossipsim.builder.trial_rounds import build_nodes, build_trial_config, can_try_all_nodes, run_first_steps
 from gossipsim.compat.corrections import list_graph_files, list_link_files
 from gossipsim.config import ConfigError, RunSpec
 from gossipsim.data.columns import Entries
@@ -797,7 +797,7 @@ def _subtracts_gradients(run: RunSpec) -> bool:
 def _build_trial_nodes(run: RunSpec, *, needs_all: bool = True) -> Nodes:
     objects, facts = probe(run)
     count = objects.algorithm.nodes if needs_all and can_try_all_nodes(objects, facts) else 1
-    return build_nodes(objects, build_dry_run_config(objects, facts), range(count), objects.models.device)[0]
+    return build_nodes(objects, build_trial_config(objects, facts), range(count), objects.models.device)[0]
 
 
 def _has_effects(nodes: Nodes) -> bool:

@@ -23,7 +23,6 @@ from functools import partial
 from gossipsim.algorithm import Algorithm
 from gossipsim.algorithm.rounds import RoundRunner
 from gossipsim.builder.devices import choose_probe_device
-from gossipsim.builder.dry_run import build_nodes, start_dry_run
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.forecast import Forecast, find_steps, forecast_from_claims, forecast_run
 from gossipsim.builder.node_config import build_node_config
@@ -31,6 +30,7 @@ from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.probe import probe
 from gossipsim.builder.rehearsal import RehearsalFailed
 from gossipsim.builder.run_objects import RunObjects
+from gossipsim.builder.trial_rounds import build_nodes, start_trial_rounds
 from gossipsim.config import RunSpec
 from gossipsim.config.runs import finalize_spec
 from gossipsim.data.columns import Pair
@@ -133,7 +133,9 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
     if trainer.device != "cpu" and (gpu := choose_probe_device(run, select_gpu(trainer.device))) is not None:
         objects, facts = probe(run, gpu)
     with single_thread_mode():
-        return _measure_dry_run(replace(objects, algorithm=algorithm), facts, seconds, _choose_clock(trainer.device))
+        return _measure_trial_rounds(
+            replace(objects, algorithm=algorithm), facts, seconds, _choose_clock(trainer.device)
+        )
 
 
 def _shrink_network(run: RunSpec, trainer: SupervisedTrainer, nodes: int) -> RunSpec:
@@ -158,12 +160,12 @@ def _choose_clock(device: str) -> Clock:
     return partial(read_synced_clock, select_gpu(device))
 
 
-def _measure_dry_run(objects: RunObjects, facts: Facts, seconds: float | None, clock: Clock) -> Measurement:
+def _measure_trial_rounds(objects: RunObjects, facts: Facts, seconds: float | None, clock: Clock) -> Measurement:
     """Builds all nodes in this process, and measures their memory. With `seconds`, it also measures their times."""
     started = clock()
     config = build_node_config(objects, facts)
     nodes, (train, held_out) = build_nodes(objects, config, range(objects.algorithm.nodes), facts.config.device)
-    runner = start_dry_run(objects, facts, nodes)
+    runner = start_trial_rounds(objects, facts, nodes)
     setup = clock() - started
     runner.run_round()  # the first round is slower and not timed
     data_sets = [train, *held_out.values()]

@@ -14,11 +14,11 @@ from functools import partial
 from typing import NamedTuple
 
 from gossipsim.builder.cache import cache_key, select_specs
-from gossipsim.builder.dry_run import build_nodes
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.probe import probe
 from gossipsim.builder.run_objects import RunObjects
+from gossipsim.builder.trial_rounds import build_nodes
 from gossipsim.config import RunSpec
 from gossipsim.execution.local import find_fork_problem
 from gossipsim.execution.options import Options

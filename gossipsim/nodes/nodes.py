@@ -640,7 +640,7 @@ class Nodes:
         warn_deprecated("gossipsim.nodes.Nodes.grad_on_shards", 'grad(data="shard")')
         return self.grad(data="shard")
 
-    # The rest is for the loop that drives a strategy: the trainer, `Decentralized` or a dry run. See the members.
+    # The rest is for the loop that drives a strategy: the trainer, `Decentralized` or trial rounds. See the members.
 
     PARAMETERS = ""  # the name of X among the rows of state
 

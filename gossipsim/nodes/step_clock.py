@@ -1,4 +1,4 @@
-"""Counts the steps and rounds of a run. The trainer, `Decentralized` and dry runs all follow this clock.
+"""Counts the steps and rounds of a run. The trainer, `Decentralized` and trial rounds all follow this clock.
 
 A strategy does not announce its steps, so the clock infers them from its calls. A *gradient* is `grad` on the batch. A
 *query* is `loss`, `hvp`, or `grad` on other data. `descend` is a gradient and `apply`.

@@ -12,7 +12,7 @@ from threadpoolctl import ThreadpoolController
 
 from gossipsim.algorithm import Algorithm
 from gossipsim.builder import Parts
-from gossipsim.builder.dry_run import build_nodes, start_dry_run
+from gossipsim.builder.trial_rounds import build_nodes, start_trial_rounds
 from gossipsim.mixing import Mix
 from gossipsim.network import Delivery, Links, Mask, Matrix, Network, as_matrix
 from gossipsim.nodes import Nodes
@@ -60,7 +60,7 @@ def states(
         nodes, _ = build_nodes(objects, parts.recipe(), order, "cpu")
         if change is not None:
             nodes.X[change] += 1.0
-        runner = start_dry_run(replace(objects, algorithm=algorithm), parts.facts, nodes)
+        runner = start_trial_rounds(replace(objects, algorithm=algorithm), parts.facts, nodes)
     for _ in range(rounds):
         with limit_threads(pools):  # not across the yield: the caller may never resume the generator
             runner.run_round()

@@ -27,6 +27,7 @@ _PREFIX = "gossipsim."
 _MERGED = {
     "algorithm.attacks": "algorithm.attack_checks",
     "algorithm.constraints": "algorithm.checks",
+    "builder.dry_run": "builder.trial_rounds",
     "builder.exporting": "builder.trained",
     "builder.figure_checks": "builder.figure_errors",
     "builder.memory": "world.memory",
@@ -101,6 +102,7 @@ ALIASES = {
     "nodes.stacked_engine": "engines.stacked.engine",
     "options": "execution.options",
     "planning": "builder",
+    "planning.dry_run": "builder.trial_rounds",
     "planning.preview": "execution.preview",
     "progress": "execution.progress",
     "record": "trainers.recorder",

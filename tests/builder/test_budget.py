@@ -9,10 +9,10 @@ import torch
 
 import gossipsim as gs
 from gossipsim.builder import clear_caches, rehearsal
-from gossipsim.builder.dry_run import build_nodes, start_dry_run
 from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.preflight import preflight
 from gossipsim.builder.probe import probe
+from gossipsim.builder.trial_rounds import build_nodes, start_trial_rounds
 from gossipsim.config import plan
 from gossipsim.report.curves import build_curve
 from tests import subjects
@@ -63,7 +63,7 @@ def check_against_training(document):
     document["network"].setdefault("links", JITTER)
     objects, facts = probe(plan(document).runs[0])
     nodes, _ = build_nodes(objects, build_node_config(objects, facts), range(objects.algorithm.nodes), "cpu")
-    runner = start_dry_run(objects, facts, nodes)
+    runner = start_trial_rounds(objects, facts, nodes)
     ends = []
     for _ in range(5):
         runner.run_round()
@@ -248,7 +248,7 @@ def test_subclass_of_choco_gets_its_steps_in_float32(detail):
 
 
 def test_large_run_that_reads_its_rows_is_refused(monkeypatch):
-    monkeypatch.setattr(rehearsal, "MAX_DRY_RUN_ENTRIES", 19)
+    monkeypatch.setattr(rehearsal, "MAX_TRIAL_ENTRIES", 19)
     with pytest.raises(gs.ConfigError, match=r"without the models of all nodes.*set steps instead"):
         count_steps(small(SECOND, strategy=f"{__name__}.Triggered"))
 

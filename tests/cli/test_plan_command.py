@@ -279,7 +279,7 @@ def test_strategy_sees_the_real_rates_with_their_schedule(place: Workplace) -> N
 
 @pytest.mark.slow
 def test_run_without_a_rehearsal_gets_marked_totals(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossipsim.builder.rehearsal.MAX_DRY_RUN_ENTRIES", 1)
+    monkeypatch.setattr("gossipsim.builder.rehearsal.MAX_TRIAL_ENTRIES", 1)
     content = config(strategy=f"{__name__}.StepsFromRate", trainer=FULL_BATCHES | {"steps": 21, "engine": "loop"})
     assert _plan(place, content, "--no-time")["bytes_sent"] == 10 * ROUND_BYTES
     output = place.call("plan", "c.json", "--no-time").out

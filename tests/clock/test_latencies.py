@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from gossipsim import strategies
-from gossipsim.builder.dry_run import build_dry_run_config
 from gossipsim.builder.forecast import forecast_run
 from gossipsim.builder.probe import probe
 from gossipsim.builder.run_objects import read_samples
+from gossipsim.builder.trial_rounds import build_trial_config
 from gossipsim.compat.corrections import list_corrections
 from gossipsim.config import plan
 from gossipsim.nodes import Nodes
@@ -59,7 +59,7 @@ def plan_run(name, params, links, compression=None, **sections):
 def measure_rounds(run, waited):
     """The latencies on the transport, the simulated seconds and those of the plan, each per round."""
     objects, facts = probe(run)
-    recipe = build_dry_run_config(objects, facts)
+    recipe = build_trial_config(objects, facts)
     samples = read_samples(objects).to(torch.device("cpu"), recipe.dtype)
 
     def run_rank(world):

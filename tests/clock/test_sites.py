@@ -14,9 +14,9 @@ import torch
 import gossipsim as gs
 from gossipsim.algorithm.link_checks import warn_server_links
 from gossipsim.algorithm.unused import warn_unused_settings
-from gossipsim.builder.dry_run import build_dry_run_config, build_nodes, start_dry_run
 from gossipsim.builder.link_notes import list_link_notes
 from gossipsim.builder.probe import probe
+from gossipsim.builder.trial_rounds import build_nodes, build_trial_config, start_trial_rounds
 from gossipsim.compat.corrections import list_corrections
 from gossipsim.config import plan
 from gossipsim.network import Clock, Constant, Links, PerEdge, PerNode, Stragglers, Trace, as_matrix
@@ -55,8 +55,8 @@ def run_rounds(run):
 
 
 def run_probed(objects, facts):
-    nodes, _ = build_nodes(objects, build_dry_run_config(objects, facts), range(N), "cpu")
-    runner = start_dry_run(objects, facts, nodes)
+    nodes, _ = build_nodes(objects, build_trial_config(objects, facts), range(N), "cpu")
+    runner = start_trial_rounds(objects, facts, nodes)
     for _ in range(ROUNDS):
         runner.run_round()
     return runner

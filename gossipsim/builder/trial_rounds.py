@@ -20,26 +20,26 @@ from gossipsim.nodes import NodeConfig, Nodes, OutOfSteps
 from gossipsim.trainers.components import SampleSets
 from gossipsim.world import SingleProcessTransport, World
 
-DRY_RUN_SAMPLES = 8
-"""Samples per batch in a dry run, which only has to show what the code does."""
+TRIAL_SAMPLES = 8
+"""Samples per batch in trial rounds, which only have to show what the code does."""
 
-MAX_DRY_RUN_NODES = 256
-MAX_DRY_RUN_ENTRIES = 1 << 24
-"""A dry run has all nodes up to this number of nodes, and of parameters on all nodes. It then takes about a second."""
+MAX_TRIAL_NODES = 256
+MAX_TRIAL_ENTRIES = 1 << 24
+"""Trial rounds have all nodes up to this number of nodes, and of parameters on all nodes. They take about a second."""
 
 
 def can_try_all_nodes(objects: RunObjects, facts: Facts) -> bool:
-    """Whether a run is small enough for a dry run of its strategy."""
+    """Whether a run is small enough for trial rounds of its strategy."""
     nodes = objects.algorithm.nodes
-    return nodes <= MAX_DRY_RUN_NODES and nodes * facts.optimizer.parameters <= MAX_DRY_RUN_ENTRIES
+    return nodes <= MAX_TRIAL_NODES and nodes * facts.optimizer.parameters <= MAX_TRIAL_ENTRIES
 
 
-def build_dry_run_config(objects: RunObjects, facts: Facts) -> NodeConfig:
+def build_trial_config(objects: RunObjects, facts: Facts) -> NodeConfig:
     """The configuration of nodes that start fast: no engine is selected or compiled, and batches are small."""
     config = replace(build_node_config(objects, facts), engine="loop")
     if config.plain_loop or config.has_loaders:  # the user's code may rely on the batch size of these
         return config
-    return replace(config, batch_size=min(config.batch_size or DRY_RUN_SAMPLES, DRY_RUN_SAMPLES))
+    return replace(config, batch_size=min(config.batch_size or TRIAL_SAMPLES, TRIAL_SAMPLES))
 
 
 def build_nodes(
@@ -54,7 +54,7 @@ def build_nodes(
     return Nodes(world, task, config, shards, samples.train, streams=ids), samples
 
 
-def start_dry_run(objects: RunObjects, facts: Facts, nodes: Nodes) -> RoundRunner:
+def start_trial_rounds(objects: RunObjects, facts: Facts, nodes: Nodes) -> RoundRunner:
     """Starts the run's strategy on these nodes, with the settings of the run."""
     return objects.algorithm.start(nodes, facts.optimizer.personal, mixes_state=facts.config.mixes_state)
 
@@ -63,6 +63,6 @@ def run_first_steps(objects: RunObjects, facts: Facts, nodes: Nodes, *, rounds: 
     """Starts the run's strategy, and runs at most this number of rounds and of local steps."""
     nodes.step_clock.total = steps
     with suppress(OutOfSteps):
-        runner = start_dry_run(objects, facts, nodes)
+        runner = start_trial_rounds(objects, facts, nodes)
         for _ in range(rounds):
             runner.run_round()
