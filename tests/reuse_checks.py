@@ -16,9 +16,9 @@ from tests.sampling import MAIN_JOB
 REUSE_AND_RESUME = (
     "tests/api/test_reuse.py",
     "tests/checkpoints/",
-    "tests/cli/test_experiments_grow.py",
-    "tests/cli/test_results_kept.py",
-    "tests/cli/test_resume.py",
+    "tests/execution/test_experiments_grow.py",
+    "tests/execution/test_results_kept.py",
+    "tests/execution/test_resume.py",
     "tests/faults/",
     "tests/laws/test_resume.py",
     "tests/lifecycle/",

@@ -33,7 +33,7 @@ GOLDEN_RATIO = 0.618034
 
 MAIN_JOB = (
     "tests/architecture/test_released_names.py",
-    "tests/cli/test_torchrun.py",
+    "tests/execution/test_torchrun.py",
     "tests/docs/test_main_job.py",
     "tests/laws/test_over_gloo.py",
     "tests/stored/test_format_1.py",

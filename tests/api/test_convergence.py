@@ -14,7 +14,7 @@ import gossipsim as gs
 from gossipsim.execution.convergence import warn_not_converged
 from gossipsim.optim import regularizers
 from gossipsim.report import build
-from tests.progress.summary import print_summary
+from tests.execution.summary import print_summary
 
 CENTERS = np.array([[1.0, -2.0, 0.1], [3.0, 0.0, 0.1]])
 MEAN = CENTERS.mean(0)

@@ -1,6 +1,5 @@
 """Data sets, DataLoaders, batches of any structure and data per node."""
 
-import random
 from functools import partial
 from pathlib import Path
 
@@ -14,22 +13,11 @@ from torch.utils import data
 from torch.utils.data import DataLoader, TensorDataset
 
 import gossipsim as gs
+from tests.api.noisy_data import NOISE, Noisy
 from tests.api.small import X, Y, assert_equals_loop, cross_entropy, net, train, warnings_of
 
 DATA = TensorDataset(X, Y)
 TABLE = pd.DataFrame(X.numpy(), columns=list("abcde")).assign(label=np.array(["ant", "bee", "cow"])[Y])
-NOISE = {"torch": lambda: torch.rand(()).item(), "numpy": lambda: np.random.rand(), "random": lambda: random.random()}  # noqa: PLW0108
-
-
-class Noisy(data.Dataset):
-    def __init__(self, noise=lambda: sum(draw() for draw in NOISE.values())):
-        self.noise = noise
-
-    def __len__(self):
-        return len(X)
-
-    def __getitem__(self, index):
-        return X[index] + self.noise(), Y[index]
 
 
 def training_inputs(dataset, **arguments):

@@ -1,17 +1,14 @@
 """The scripts in examples/scripts give the results of their own loops, on the CPU and on a GPU."""
 
 import runpy
-import struct
 import sys
-from pathlib import Path
 
 import pytest
 import torch
 
 import gossipsim as gs
 from tests import warm
-
-SCRIPTS = Path(__file__).parents[2] / "examples" / "scripts"
+from tests.api.example_scripts import SCRIPTS, shorten_mnist
 
 pytestmark = pytest.mark.slow
 
@@ -20,18 +17,6 @@ def load_script(name, *, has_gpu=False):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(torch.cuda, "is_available", lambda: has_gpu)
         return runpy.run_path(str(SCRIPTS / f"{name}.py"))
-
-
-def shorten_mnist(source, count, monkeypatch):
-    """Lets `mnist.py` find the first samples of each set."""
-    folder = Path("data", "MNIST", "raw").absolute()
-    folder.mkdir(parents=True)
-    for path in (source / "MNIST" / "raw").glob("*-ubyte"):
-        content = path.read_bytes()
-        header, sample = (16, 784) if "images" in path.name else (8, 1)
-        size = min(count, (len(content) - header) // sample)
-        (folder / path.name).write_bytes(content[:4] + struct.pack(">I", size) + content[8 : header + size * sample])
-    monkeypatch.setenv("GOSSIPSIM_DATA", str(folder.parents[1]))
 
 
 @pytest.mark.sampled(0, slow=1)

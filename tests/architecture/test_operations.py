@@ -3,23 +3,14 @@
 from __future__ import annotations
 
 import ast
-import inspect
-import re
 from pathlib import Path
 
 from gossipsim.mixing import Inbox, Mix
 from gossipsim.nodes import Nodes
+from tests.architecture.public_names import list_documented_members
 
 ROOT = Path(__file__).parents[2]
 OBJECTS = {"Nodes": "nodes", "Mix": "mix", "Inbox": "inbox"}
-
-
-def list_documented_members(cls):
-    """The attributes in the docstring of a class, and its own public methods. The site's tests look for them, too."""
-    attributes = re.findall(r"^ {4}(\w+): ", inspect.getdoc(cls).partition("Attributes:")[2], re.MULTILINE)
-    texts = {name: member.__doc__ for name, member in vars(cls).items() if inspect.isfunction(member)}
-    methods = [name for name, text in texts.items() if text and not text.startswith("Deprecated")]
-    return [name for name in (*attributes, *methods) if not name.startswith("_")]
 
 
 def list_used_members(file):

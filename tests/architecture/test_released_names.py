@@ -22,10 +22,9 @@ import pytest
 from griffe import ParameterKind
 
 from gossipsim.utils.aliases import ALIASES
+from tests.architecture.public_names import RELEASE
 
 ROOT = Path(__file__).parents[2]
-RELEASE = "ede48e6"
-"""The commit of the last release. Its aliases have the names of the earlier ones."""
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 

@@ -172,3 +172,15 @@ def test_readme_shows_the_shipped_sweep() -> None:
     shown = re.search(r"```json\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
     assert shown is not None
     assert shown[1] == (ROOT / "configs/experiments/pruning.json").read_text()
+
+
+def test_no_module_imports_from_a_test_module() -> None:
+    """pytest loads test modules in its own way, so an import can run one twice. Shared code belongs in helpers."""
+    imports_tests = re.compile(r"^ *(from|import) tests\b.*\btest_", re.MULTILINE)
+    assert [file for file in (ROOT / "tests").rglob("*.py") if imports_tests.search(file.read_text())] == []
+
+
+def test_manual_describes_the_test_folders_that_mirror_no_package() -> None:
+    manual = (ROOT / "docs" / "development.md").read_text()
+    folders = {file.parent.name for file in ROOT.glob("tests/*/test_*.py")}
+    assert [name for name in folders if not (ROOT / "gossipsim" / name).is_dir() and f"`{name}`" not in manual] == []

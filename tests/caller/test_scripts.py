@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_torchrun import free_port
+from tests.world.ranks import free_port
 
 pytestmark = pytest.mark.slow
 

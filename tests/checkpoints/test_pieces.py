@@ -17,7 +17,7 @@ from gossipsim.utils.trees import PackedTrees
 from gossipsim.world import World, pieces
 from gossipsim.world.memory import _read_usage
 from gossipsim.world.pieces import exhausting
-from tests.world.test_world import on_ranks
+from tests.world.ranks import on_ranks
 
 NODES = 3
 

@@ -16,7 +16,7 @@ from gossipsim.trainers.checkpoints import Checkpoint, CheckpointFolder, broadca
 from gossipsim.utils.trees import PackedTrees, Tree, Unsaveable
 from gossipsim.world import World, pieces
 from gossipsim.world.transport import Transport
-from tests.world.test_world import on_ranks
+from tests.world.ranks import on_ranks
 
 NODES = 5
 

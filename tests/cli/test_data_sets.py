@@ -9,7 +9,7 @@ import gossipsim
 from gossipsim.compat.keys import hash_named_files
 from gossipsim.config.plan import _Planner
 from tests.cli.conftest import Workplace
-from tests.files.test_idx import SIZES, save
+from tests.files.idx_files import SIZES, save
 from tests.helpers import SGD, Config, config
 
 

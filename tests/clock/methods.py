@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from tests import subjects
-from tests.examples.test_papers import METHODS as PAPERS
+from tests.examples.papers import METHODS as PAPERS
 from tests.helpers import Config, config, spec
 
 HERE = "tests.clock.methods"

@@ -1,7 +1,6 @@
 """The latencies that each built-in strategy waits for, with one node per rank: on the transport, and in its clock."""
 
 import copy
-import inspect
 from dataclasses import replace
 
 import pytest
@@ -15,8 +14,8 @@ from gossipsim.builder.trial_rounds import build_trial_config
 from gossipsim.compat.corrections import list_corrections
 from gossipsim.config import plan
 from gossipsim.nodes import Nodes
-from gossipsim.verification.theory import list_builtin_strategies
 from gossipsim.world.in_memory import Wires
+from tests.clock.cases import list_cases
 from tests.helpers import DIGITS, FULL_BATCHES, SGD, config, spec
 from tests.mixing.threads import on_threads
 
@@ -88,22 +87,6 @@ def plan_later_rounds(objects, facts):
         forecast = forecast_run(replace(objects, algorithm=replace(objects.algorithm, steps=steps)), facts, seconds=1)
         totals.append(forecast.rounds * forecast.sim_seconds_per_round)
     return (totals[1] - totals[0]) / ROUNDS
-
-
-def list_cases():
-    others = [spec("CECA"), spec("StaleGossip", max_delay=4), spec("FedAvg", participation=0.5)]
-    for strategy in [*list_builtin_strategies(), *others]:
-        given = spec(strategy) if isinstance(strategy, str) else strategy
-        name = given["class"].rpartition(".")[2]
-        arguments = inspect.signature(getattr(strategies, name)).parameters
-        params = dict(given["params"])
-        if "local_steps" in arguments:
-            params["local_steps"] = 1
-        if "delay" in arguments:
-            params["delay"] = 0
-        if "collective" in arguments and params.get("over") != "graph" and name != "Scaffnew":
-            params["collective"] = "direct"
-        yield pytest.param(name, params, id=name)
 
 
 LAYERS = {"task": DIGITS, "model": spec("MLP", hidden=[4])}

@@ -20,7 +20,7 @@ from gossipsim.builder.trial_rounds import build_nodes, build_trial_config, star
 from gossipsim.compat.corrections import list_corrections
 from gossipsim.config import plan
 from gossipsim.network import Clock, Constant, Links, PerEdge, PerNode, Stragglers, Trace, as_matrix
-from tests.clock.test_latencies import list_cases
+from tests.clock.cases import list_cases
 from tests.helpers import SGD, config, spec
 
 SITES = ["Oslo", "Bern", "Rome", "Gozo", "Kiel"]

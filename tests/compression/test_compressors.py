@@ -11,26 +11,11 @@ import torch
 
 from gossipsim.compression import QSGD, Compressor, Identity, LowRank, RandK, Sign, TopK, compress
 from gossipsim.utils.streams import generator
-from tests.compression import references
-from tests.compression.references import Reference
+from tests.compression.subjects import SUBJECTS
 
 SHAPES = [torch.Size(shape) for shape in [(7, 5), (7,), (4, 3, 2, 2), (), (6, 1)]]
 D = sum(shape.numel() for shape in SHAPES)
 
-SUBJECTS: dict[str, tuple[Compressor, Reference]] = {
-    "identity": (Identity(), references.identity),
-    "top 11": (TopK(k=11), references.top_k(11)),
-    "top 10 %": (TopK(0.1), references.top_k(10)),
-    "random 11": (RandK(k=11), references.rand_k(11)),
-    "random 60 %, unbiased": (RandK(0.6, unbiased=True), references.rand_k(58, unbiased=True)),
-    "sign": (Sign(), references.sign),
-    "QSGD(1)": (QSGD(1), references.qsgd(1)),
-    "QSGD(7), blocks": (QSGD(7, 16), references.qsgd(7, 16)),
-    "QSGD(3), scaled": (QSGD(3, unbiased=False), references.qsgd(3, unbiased=False)),
-    "QSGD(200)": (QSGD(200), references.qsgd(200)),
-    "rank 1": (LowRank(1), references.low_rank(1)),
-    "rank 2, 3 iterations": (LowRank(2, iterations=3), references.low_rank(2, 3)),
-}
 RANDOM = [name for name in SUBJECTS if not name.startswith(("identity", "top", "sign"))]
 
 compressors = pytest.mark.parametrize("name", SUBJECTS)

@@ -15,6 +15,7 @@ _FENCE = re.compile(
     re.MULTILINE | re.DOTALL,
 )
 _SNIPPET = "--8<--"
+MODULES = {"torchrun": "torch.distributed.run", "gossipsim": "gossipsim"}
 
 
 @dataclass(frozen=True)

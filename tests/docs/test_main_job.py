@@ -13,8 +13,7 @@ import gossipsim as gs
 from gossipsim.testing.laws import parts_of
 from gossipsim.testing.rounds import states
 from tests import warm
-from tests.docs.blocks import ROOT, blocks
-from tests.docs.test_tutorials import MODULES
+from tests.docs.blocks import MODULES, ROOT, blocks
 from tests.helpers import config
 
 TUTORIAL = blocks(ROOT / "docs" / "tutorials" / "frank_wolfe.md")

@@ -20,7 +20,7 @@ from gossipsim.config import experiment_schema
 from gossipsim.config.schema import list_builtin_parts
 from gossipsim.mixing import Inbox, Mix
 from gossipsim.nodes import Nodes
-from tests.architecture.test_operations import list_documented_members
+from tests.architecture.public_names import list_documented_members
 from tests.docs.conftest import ROOT
 
 

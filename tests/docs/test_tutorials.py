@@ -21,12 +21,11 @@ from typer.testing import CliRunner
 import gossipsim as gs
 from gossipsim.cli import app
 from tests import warm
-from tests.docs.blocks import blocks
+from tests.docs.blocks import MODULES, blocks
 from tests.docs.conftest import ROOT
 
 DDP_PAGE = ROOT / "docs" / "tutorials" / "ddp_to_gossip.md"
 SCRIPTS = {block.title: block.text for block in blocks(DDP_PAGE) if block.language == "python"}
-MODULES = {"torchrun": "torch.distributed.run", "gossipsim": "gossipsim"}
 
 
 @pytest.fixture

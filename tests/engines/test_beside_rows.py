@@ -14,6 +14,7 @@ from gossipsim.config import plan
 from gossipsim.nodes import Nodes
 from gossipsim.world import World
 from tests import helpers
+from tests.engines.small import Frozen  # noqa: F401  # `_config` finds models by their names
 
 NODES = 5
 
@@ -71,11 +72,6 @@ class Signed(Counted):
     def __init__(self, num_classes: int) -> None:
         super().__init__(num_classes)
         self.register_buffer("signs", torch.randint(0, 2, (num_classes,)) * 2 - 1)
-
-
-class Frozen(nn.Sequential):
-    def __init__(self, num_classes: int) -> None:
-        super().__init__(nn.Flatten(), nn.Linear(64, 16).requires_grad_(False), nn.ReLU(), nn.Linear(16, num_classes))
 
 
 def _config(model: str, nodes: int = NODES, **trainer: Any) -> dict[str, Any]:

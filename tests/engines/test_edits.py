@@ -18,7 +18,7 @@ from gossipsim.optim import StochasticFrankWolfe, stochastic_frank_wolfe
 from gossipsim.optim.constraints import L2, Box, Linf, norms
 from gossipsim.optim.constraints.base import VectorSet
 from tests.engines import renew_digests
-from tests.engines.test_frank_wolfe_steps import OPTIONS, SETS, assert_same_bits, build_nodes, build_plain_nodes
+from tests.engines.frank_wolfe_nodes import OPTIONS, SETS, assert_same_bits, build_nodes, build_plain_nodes
 
 
 def build_optimizer():

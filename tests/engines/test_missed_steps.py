@@ -21,7 +21,7 @@ from gossipsim.config import plan
 from gossipsim.optim import Muon, StochasticFrankWolfe, constraints
 from gossipsim.testing.laws import _Attempt
 from tests import helpers
-from tests.engines.test_support import build_nodes, mlp
+from tests.engines.small import build_nodes, mlp
 
 OPTIMIZERS = {
     "SGD": lambda model: SGD(model.parameters(), lr=0.1, momentum=0.5, weight_decay=0.01),

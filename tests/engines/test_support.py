@@ -22,7 +22,7 @@ from gossipsim.engines.loop import LoopEngine
 from gossipsim.nodes import NodeConfig, Nodes
 from gossipsim.world import World
 from tests import helpers
-from tests.engines.tasks import Softmax
+from tests.engines.small import build_nodes, mlp, sgd
 
 IMAGE = (1, 28, 28)
 RATE = 0.0
@@ -37,37 +37,12 @@ def linear():
     return nn.Sequential(nn.Linear(5, 3))
 
 
-def mlp(*layers):
-    return nn.Sequential(nn.Linear(5, 8), *layers, nn.ReLU(), nn.Linear(8, 3))
-
-
 def stackable(*layers):
     return mlp(*layers, Apply(torch.cos))
 
 
 def convolutional(*layers):
     return nn.Sequential(nn.Conv2d(1, 4, 7, 7), nn.Conv2d(4, 4, 1, groups=2), *layers, nn.Flatten(), nn.Linear(64, 3))
-
-
-def sgd(model):
-    return SGD(model.parameters(), lr=0.1, momentum=0.5)
-
-
-def build_nodes(engine, model=mlp, optimizer=sgd, schedule=None, loss=None, shape=(5,), **settings):
-    """Four nodes, in two blocks with batches of 6 and 8 samples."""
-
-    def build_optimizer(module):
-        built = optimizer(module)
-        return built, schedule and schedule(built)
-
-    stream, task = torch.Generator().manual_seed(0), Softmax()
-    task.input_shape = shape
-    if loss is not None:
-        task.loss_fn = loss()
-    train = torch.randn(52, *shape, generator=stream).double(), torch.randint(3, (52,), generator=stream)
-    settings = {"batch_size": 8, "dtype": torch.float64, "engine": engine} | settings
-    recipe = NodeConfig(lambda: model().double(), build_optimizer, **settings)
-    return Nodes(World(4), task, recipe, list(torch.arange(52).split([6, 6, 20, 20])), train)
 
 
 def compare_with_loop(before_step=None, **options):

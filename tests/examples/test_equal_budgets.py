@@ -10,7 +10,7 @@ import gossipsim as gs
 from docs import graph_study as pages
 from gossipsim.config import plan
 from gossipsim.spec.build import build
-from tests.examples.test_which_graph import EXAMPLE
+from tests.examples.which_graph import EXAMPLE
 
 SHORTER_DELAYS = {
     "overlapped gossip": "one-peer, 1 of 2 steps overlapped",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator
-from dataclasses import dataclass
 from operator import itemgetter
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ import gossipsim as gs
 from gossipsim import testing
 from gossipsim.testing.laws import parts_of
 from tests.examples import recursions
+from tests.examples.papers import CLIENTS, METHODS, Method
 from tests.examples.recursions import N
 from tests.helpers import Config, config, spec
 from tests.laws.grids import fingerprints
@@ -28,68 +28,6 @@ HERE = "tests.examples.test_papers"
 ROUNDS = 6
 
 
-@dataclass(frozen=True)
-class Method:
-    """A strategy, in the file that has the name of its recursion.
-
-    Attributes:
-        draws: The params of :class:`Draws` that give its random numbers.
-        optimizer: Replaces SGD.
-    """
-
-    file: str
-    name: str
-    params: Config
-    draws: Config | None = None
-    optimizer: Config | None = None
-
-    @property
-    def spec(self) -> Config:
-        return spec(f"{self.file}.{self.name}", **self.params)
-
-
-CLIENTS = {"name": "clients", "shape": [], "operation": "uniform"}
-METHODS = [
-    Method("dfedsam", "DFedSAM", {"rho": 0.1, "local_steps": 2, "gossip_steps": 2}),
-    Method("epidemic", "EpidemicLearning", {"fanout": 2}, {"name": "receivers", "shape": [N]}),
-    Method("ngc", "NGC", {"alpha": 0.7}),
-    Method("dac", "DAC", {"peers": 2, "tau": 3.0, "local_steps": 2}, {"name": "peers", "shape": [N]}),
-    Method(
-        "dispfl",
-        "DisPFL",
-        {"density": 0.7, "drop": 0.5, "rounds": 10, "local_steps": 2},
-        {"name": "mask", "shape": [15], "shared": True},
-    ),
-    Method("d_cliques", "DCliques", {"size": 3}),
-    Method(
-        "hdo",
-        "ZerothOrderHDO",
-        {"nu": 0.01, "directions": 3},
-        {"name": "directions", "shape": [3, 15], "operation": "randn"},
-    ),
-    Method("dm_hsgd", "DMHSGD", {"maximize": ["bias"], "ratio": 0.5, "beta": 0.3}),
-    Method(
-        "hypergradient_push",
-        "HyperGradientPush",
-        {"rate": 0.5, "gamma": 0.3, "depth": 3, "pushes": 2, "local_steps": 2},
-    ),
-    Method("feddyn", "FedDyn", {"alpha": 0.3, "clients": 3, "local_steps": 2}, CLIENTS),
-    Method("fednova", "FedNova", {"local_epochs": 2}),
-    Method("ditto", "Ditto", {"lam": 0.5, "local_steps": 2}),
-    Method(
-        "fedmuon",
-        "FedMuon",
-        {"alpha": 0.4, "clients": 3, "local_steps": 2},
-        CLIENTS,
-        spec(f"{HERE}.SignDescent", lr=recursions.LR),
-    ),
-    Method(
-        "desgtfw",
-        "DeSGTFW",
-        {"horizon": 6},
-        optimizer=spec("gossipsim.optim.FrankWolfe", constraint=spec("gossipsim.optim.constraints.Linf", radius=3.0)),
-    ),
-]
 each_method = pytest.mark.parametrize("method", METHODS, ids=lambda method: method.file)
 
 
@@ -123,17 +61,6 @@ class Softmax(torch.nn.Module):
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
         return self.dropout(inputs) @ self.weight.T + self.bias
-
-
-class SignDescent(torch.optim.Optimizer):
-    def __init__(self, params: Any, lr: float) -> None:
-        super().__init__(params, {"lr": lr})
-
-    @torch.no_grad()
-    def step(self) -> None:
-        for group in self.param_groups:
-            for p in group["params"]:
-                p.sub_(p.grad.sign(), alpha=group["lr"])
 
 
 def triangle_with_tail() -> nx.Graph:

@@ -1,6 +1,5 @@
 """The study of graphs with equal steps: its stored results, its page, and the script that times it on other links."""
 
-import runpy
 from pathlib import Path
 
 import numpy as np
@@ -10,9 +9,8 @@ from scipy import stats
 import gossipsim as gs
 from docs import graph_study as page
 from gossipsim.config import plan
+from tests.examples.which_graph import EXAMPLE
 from tests.helpers import config, spec
-
-EXAMPLE = runpy.run_path(str(Path(__file__).parents[2] / "examples/which_graph.py"))
 
 
 @pytest.fixture(scope="module")

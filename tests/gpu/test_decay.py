@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from gossipsim.strategies import DmSGD
-from tests.gpu.test_steps import IMAGES, start
+from tests.gpu.runs import IMAGES, start
 from tests.helpers import spec
 
 

@@ -14,7 +14,7 @@ from gossipsim.world import deterministic_mode
 from tests import warm
 from tests.api import small
 from tests.gpu import pretended
-from tests.gpu.test_scripts import moving_step, no_report  # noqa: F401
+from tests.gpu.runs import moving_step, no_report  # noqa: F401
 
 pytestmark = [pytest.mark.usefixtures("no_report"), pytest.mark.reuse_checks]
 

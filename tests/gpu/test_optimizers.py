@@ -12,8 +12,8 @@ from gossipsim.optim import AdaGradSFW, FrankWolfe, Muon, Scion, StochasticFrank
 from gossipsim.optim.constraints import L1, L2, KSparsePolytope, KSupportBall, NuclearBall, SpectralBall
 from gossipsim.optim.stacking import stack_parameters
 from tests.gpu import pretended
-from tests.optim.constraints.test_lanczos import MATRICES
-from tests.optim.test_stacking import SETS, SQUARES
+from tests.optim.constraints.matrices import MATRICES
+from tests.optim.sets import SETS, SQUARES
 
 # Birkhoff solves its assignments with scipy.
 ORACLES = {name: one for name, one in (SETS | SQUARES).items() if name not in ("unconstrained", "Birkhoff")}

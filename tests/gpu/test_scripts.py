@@ -22,16 +22,11 @@ from gossipsim.utils.streams import generator, global_stream
 from gossipsim.world import deterministic_mode
 from tests import helpers, warm
 from tests.api import small
-from tests.api.test_data import Noisy
+from tests.api.noisy_data import Noisy
 from tests.gpu import pretended
+from tests.gpu.runs import moving_step, no_report  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_report")
-
-
-@pytest.fixture
-def no_report(monkeypatch, tmp_path):
-    monkeypatch.setattr("gossipsim.report.build", lambda results, **_: results.directory)
-    monkeypatch.chdir(tmp_path)
 
 
 @pytest.fixture
@@ -183,10 +178,6 @@ def test_loaders_and_optimizer_objects_follow_the_model_to_the_gpu(gpu, step):
     run = small.train(model, loader, val=loader, training_step=step, optimizer=optimizer, device="cuda", patience=5)
     assert run.timing[0]["device"] == "cuda:0"
     small.assert_equals_loop(run, model, optimizer, batches=loader)
-
-
-def moving_step(model, batch):
-    return small.cross_entropy(model, [values.to("cuda") for values in batch])
 
 
 def test_draws_on_the_cpu_follow_the_stream_of_a_gpu(gpu):

@@ -15,7 +15,7 @@ from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.reading import BatchReader
 from gossipsim.engines.stacked.engine import StackedEngine
 from tests.gpu import pretended
-from tests.gpu.test_steps import BATCH_NORM, GPT, IMAGES, TEXT, start
+from tests.gpu.runs import BATCH_NORM, GPT, IMAGES, TEXT, start
 from tests.helpers import spec
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("gpu", "no_report")]

@@ -11,18 +11,14 @@ from torch import nn
 from gossipsim.cli.bench.jobs import build_parts, make_images_spec
 from gossipsim.mixing import Mix
 from gossipsim.network import Network, ring
-from gossipsim.nodes import Nodes
 from gossipsim.optim.orthogonalize import orthogonalize, orthogonalize_all
 from gossipsim.world import SingleProcessTransport, World, columns, deterministic_mode
 from tests.gpu import pretended
+from tests.gpu.runs import BATCH_NORM, GPT, IMAGES, TEXT, start
 from tests.helpers import spec
 
-IMAGES = make_images_spec(64, shape=[3, 8, 8])
-TEXT = spec("gossipsim.tasks.MarkovTextTask", context=8)
 RESNET = spec("gossipsim.models.ResNet20", width=2)
-BATCH_NORM = spec("gossipsim.models.ResNet20", width=2, groups=None)
 CNN = spec("gossipsim.models.CNN", dropout=0.3)
-GPT = spec("gossipsim.models.GPT", width=8, layers=1, heads=2)
 MUON = spec("gossipsim.optim.Muon")
 RECIPE = {
     "augment": [f"gossipsim.data.{name}" for name in ("RandomCrop", "RandomFlip", "Mixup")],
@@ -34,13 +30,6 @@ RECIPE = {
 def driver(gpu):
     with deterministic_mode(torch.device("cuda")):
         yield gpu
-
-
-def start(task, model, count=4, device="cuda", **settings):
-    parts = build_parts(task, model, 9, count, momentum=0.9, device=device, **{"batch_size": 4} | settings)
-    world = World(count, SingleProcessTransport(device))
-    nodes = Nodes(world, parts.task, parts.recipe(), parts.shards, parts.tensors(world.device, parts.dtype)[0])
-    return nodes, Mix(world, parts.network)
 
 
 @pytest.mark.sampled(0, slow=1)

@@ -17,7 +17,7 @@ import gossipsim
 from gossipsim.results import Results
 from tests.helpers import FULL_BATCHES, config
 from tests.hosts.cluster import SlurmCluster, obstacle
-from tests.integrations.test_preemption import finish_job, import_job, read_steps
+from tests.integrations.preemption import finish_job, import_job, read_steps
 
 pytest.importorskip("submitit")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(obstacle() is not None, reason=str(obstacle()))]

@@ -19,7 +19,7 @@ from gossipsim.algorithm.rounds import RoundRunner
 from gossipsim.world import World
 from tests.laws.grids import check_layout, fingerprints
 from tests.subjects import STRATEGIES, experiment
-from tests.world.test_network_waits import on_gloo
+from tests.world.ranks import on_gloo
 
 FRANK_WOLFE = "logistic regression, Frank-Wolfe"
 """Its task has no known optimum. Records of the distance to one would never travel in the background."""

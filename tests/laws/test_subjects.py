@@ -10,7 +10,7 @@ from types import ModuleType
 from gossipsim import compression, strategies
 from gossipsim.optim import constraints
 from gossipsim.spec import normalize_spec
-from tests.compression.test_compressors import SUBJECTS as COMPRESSORS
+from tests.compression.subjects import SUBJECTS as COMPRESSORS
 from tests.optim.constraints.conftest import SUBJECTS as SETS
 from tests.subjects import OWN_STEPS, STRATEGIES
 
@@ -39,7 +39,7 @@ def test_every_set_is_a_subject() -> None:
 def test_every_compressor_is_a_subject() -> None:
     subjects = {type(compressor).__name__ for compressor, _ in COMPRESSORS.values()}
     built_in = find_classes(compression, "encode") - {"Compressor"}
-    assert built_in == subjects, "add a row to SUBJECTS in tests/compression/test_compressors.py"
+    assert built_in == subjects, "add a row to SUBJECTS in tests/compression/subjects.py"
 
 
 def test_every_strategy_is_a_subject() -> None:

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.api.example_scripts import SCRIPTS, shorten_mnist
 from tests.api.short_scripts import MINIMIZE, TRAIN
-from tests.api.test_examples import SCRIPTS, shorten_mnist
 from tests.lifecycle import own_parts
 
 HERE = Path(__file__).parent

@@ -1,37 +1,20 @@
 """`mix.disagreement(X)` is X - W X with the exchange of `mix(X)`, but exactly zero where neighbors agree."""
 
-import networkx as nx
 import numpy as np
 import pytest
 import scipy.sparse as sp
 import torch
 
-from gossipsim.mixing import Compressed, Mix
+from gossipsim.mixing import Compressed
 from gossipsim.mixing.conservation import MeanMoved
 from gossipsim.mixing.disagreement import Disagreement
 from gossipsim.mixing.summed_disagreement import mix_and_add_disagreements
 from gossipsim.native.row_sums import differences
-from gossipsim.network import Byzantine, Links, Network, SignFlip
+from gossipsim.network import Byzantine, Links, SignFlip
 from gossipsim.world import World, columns
 from tests.mixing.definition import bits
+from tests.mixing.graphs import GRAPHS, N, build_mix, draw_rows
 from tests.mixing.threads import on_threads
-
-N = 7
-GRAPHS = {
-    "ring": nx.cycle_graph(N),
-    "star": nx.star_graph(N - 1),
-    "complete": nx.complete_graph(N),
-    "clique beside a path": nx.disjoint_union(nx.path_graph(3), nx.complete_graph(4)),
-    "no edges": nx.empty_graph(N),
-}
-
-
-def build_mix(graph="ring", world=None, **settings):
-    return Mix(world or World(N), Network(N, GRAPHS[graph]), **settings)
-
-
-def draw_rows(dtype=torch.float64, width=45):
-    return (100 + torch.randn(N, width, generator=torch.Generator().manual_seed(0), dtype=torch.float64)).to(dtype)
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16, torch.float16], ids=str)

@@ -13,9 +13,9 @@ from gossipsim.native.row_sums import sums
 from gossipsim.network import Links
 from gossipsim.optim.constraints import L1
 from gossipsim.world import columns
-from tests.helpers import config, spec
+from tests.mixing.constrained import configure
 from tests.mixing.definition import bits
-from tests.mixing.test_disagreement import GRAPHS, N, build_mix, draw_rows
+from tests.mixing.graphs import GRAPHS, N, build_mix, draw_rows
 from tests.mixing.threads import on_threads
 
 OPERATIONS = {
@@ -91,18 +91,6 @@ def test_empty_row_of_weights_gives_zeros(is_compiled, monkeypatch):
     M[-1] = 0
     expected[-1] = 0
     assert torch.equal(mix.by(sp.csr_array(M), X), expected)
-
-
-def configure(strategy, optimizer="FrankWolfe", dtype="float32", **params):
-    ball = spec("gossipsim.optim.constraints.L1", radius=5.0)
-    document = config(
-        spec("gossipsim.tasks.LassoTask", dim=30),
-        "gossipsim.models.Vector",
-        spec(f"gossipsim.optim.{optimizer}", constraint=ball, lr=1.0),
-        trainer={"steps": 12, "batch_size": None, "dtype": dtype},
-        nodes=5,
-    )
-    return document | {"strategy": spec(f"gossipsim.strategies.{strategy}", **params)}
 
 
 @pytest.mark.parametrize(

@@ -10,29 +10,16 @@ import pytest
 import torch
 
 from gossipsim.compression import QSGD, LowRank, Sign, TopK
-from gossipsim.mixing import Mix, Traffic
-from gossipsim.mixing.messages import Compression, Encoder
-from gossipsim.network import ALittleIsEnough, Byzantine, Dissensus, Links, Network, Noise, SignFlip
+from gossipsim.mixing import Traffic
+from gossipsim.network import ALittleIsEnough, Byzantine, Dissensus, Links, Noise, SignFlip
 from gossipsim.world import World
+from tests.mixing.kite import HONEST, KITE, MASK, PEERS, D, X, connect
 from tests.mixing.threads import on_threads
-from tests.world.test_world import on_ranks
+from tests.world.ranks import on_ranks
 
-KITE = nx.Graph([(0, 1), (0, 2), (0, 3), (1, 2), (3, 4)])
 NEIGHBORS = [[1, 2, 3], [0, 2, -1], [0, 1, -1], [0, 4, -1], [3, -1, -1]]
-PEERS = torch.tensor([[4, 1], [-1, 0], [2, 4], [4, 4], [-1, -1]])
-D = 100
-X = torch.randn(5, D, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
-MASK = torch.arange(D).flip(0) < torch.tensor([0, 2, 40, D, 3])[:, None]
 MASK_BYTES = np.array([0, 2 * (8 + 4), 40 * 8 + 13, D * 8 + 13, 3 * (8 + 4)])  # indices, or 13 bytes of bits
 DEGREES = np.array([3, 2, 2, 2, 1])
-HONEST = np.array([True, False, True, True, False])
-
-
-def connect(world=None, graph=KITE, compressor=None, **settings):
-    world = world or World(len(graph))
-    streams = [torch.Generator().manual_seed(node) for node in world.hosted]
-    compress = compressor and Compression(compressor, Encoder(world), [torch.Size([10, 10])], streams.__getitem__)
-    return Mix(world, Network(len(graph), graph), compress=compress, **settings)
 
 
 def average(inbox, own):

@@ -14,7 +14,7 @@ from gossipsim.mixing import Mix, Traffic
 from gossipsim.mixing.messages import Compressed
 from gossipsim.network import Byzantine, Links, Network, Noise, SignFlip
 from gossipsim.world import World
-from tests.mixing.test_gather import HONEST, KITE, MASK, PEERS, D, X, connect
+from tests.mixing.kite import HONEST, KITE, MASK, PEERS, D, X, connect
 from tests.mixing.threads import on_threads
 
 W = torch.from_numpy(Network(5, KITE).matrix(0).toarray())

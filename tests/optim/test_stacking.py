@@ -25,27 +25,8 @@ from gossipsim.optim import (
 from gossipsim.optim.constraints import (
     L1,
     L2,
-    Birkhoff,
-    Box,
-    ColumnNormBall,
     ConstraintSet,
-    Ellipsoid,
-    GroupL1,
-    Hypersimplex,
-    KNormBall,
-    KSparsePolytope,
-    KSupportBall,
-    Linf,
-    Lp,
-    NuclearBall,
-    OrderedWeightedL1,
-    Permutahedron,
-    ProbabilitySimplex,
-    RowNormBall,
-    SpectralBall,
-    Spectraplex,
     Unconstrained,
-    UnitSimplex,
 )
 from gossipsim.optim.constraints.norms import find_largest
 from gossipsim.optim.stacking import (
@@ -56,6 +37,7 @@ from gossipsim.optim.stacking import (
 )
 from gossipsim.optim.step_sizes import ShortStep
 from tests.optim.rows import Layout, Make, Shapes, check, columns_first, gradients, in_rows, stacked, views
+from tests.optim.sets import SETS, SQUARES
 
 optim = torch.optim
 TORCHS: dict[str, Make] = {
@@ -71,35 +53,6 @@ TORCHS: dict[str, Make] = {
     "Adagrad, decaying": lambda params: optim.Adagrad(params, lr=0.05, lr_decay=0.1, initial_accumulator_value=0.1),
     "Muon": Muon,
     "Muon, others": lambda params: Muon(params, nesterov=False, weight_decay=0.1, orthogonalization="exact_fast"),
-}
-SETS: dict[str, ConstraintSet] = {
-    "L1": L1(2.0),
-    "L2": L2(2.0),
-    "Linf": Linf(0.5),
-    "Lp": Lp(2.0, 3.0),
-    "box": Box(-1.0, 1.0),
-    "ellipsoid": Ellipsoid(2.0, 0.1),
-    "groups": GroupL1(2.0, 3),
-    "group columns": GroupL1(2.0, "columns"),
-    "rows": RowNormBall(1.0),
-    "columns": ColumnNormBall(1.0),
-    "k-support": KSupportBall(2.0, 3),
-    "K-norm": KNormBall(2.0, 3),
-    "hypersimplex": Hypersimplex(0.5),
-    "K-sparse": KSparsePolytope(1.0, 0.3),
-    "simplex": ProbabilitySimplex(),
-    "unit simplex": UnitSimplex(),
-    "nuclear": NuclearBall(2.0),
-    "spectral": SpectralBall(1.0),
-    "exact_fast": SpectralBall(1.0, "exact_fast"),
-    "Newton-Schulz": SpectralBall(1.0, "newton_schulz"),
-    "unconstrained": Unconstrained(),
-}
-SQUARES: dict[str, ConstraintSet] = {
-    "Birkhoff": Birkhoff(),
-    "spectraplex": Spectraplex(),
-    "ordered": OrderedWeightedL1(2.0, [36.0 - k for k in range(36)]),
-    "permutahedron": Permutahedron([float(k) for k in range(36)]),
 }
 METHODS: dict[str, Callable[[list[nn.Parameter], ConstraintSet], torch.optim.Optimizer]] = {
     "Frank-Wolfe": FrankWolfe,

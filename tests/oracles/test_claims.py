@@ -17,7 +17,7 @@ from gossipsim.spec import build
 from gossipsim.strategies import claims_of, convergence_rate, stability_limit
 from tests.helpers import spec
 from tests.oracles.quadratics import metropolis_hastings
-from tests.oracles.test_matrix_recursion import ETA, METHODS, N
+from tests.oracles.recursions import ETA, METHODS, N
 
 Array = np.ndarray[Any, Any]
 

@@ -18,7 +18,7 @@ from gossipsim.mixing.robust import RobustRule, compute_geometric_median, comput
 from gossipsim.network import InnerProductManipulation, Neighborhood
 from gossipsim.testing.laws import parts_of
 from tests.helpers import config, spec
-from tests.oracles.test_schedules_and_attacks import BAD, HONEST, LR, STEPS, TOP_2, C, attacked, final, method, small
+from tests.oracles.attacks import BAD, HONEST, LR, STEPS, TOP_2, C, attacked, final, method, small
 
 ROWS = np.array([[1, 2, -1], [2, 0, 0], [0, 1, 1.5], [-1, 3, 2], [3, 1, -2], [9, -7, 8], [-6, 8, 5]])
 

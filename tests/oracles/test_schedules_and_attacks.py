@@ -21,13 +21,10 @@ from gossipsim.network import Schedule
 from gossipsim.testing.laws import parts_of
 from gossipsim.testing.rounds import states
 from gossipsim.utils.streams import draws
-from tests.helpers import FULL_BATCHES, config, spec
+from tests.helpers import spec
+from tests.oracles.attacks import BAD, HONEST, LR, STEPS, TOP_2, C, N, attacked, final, method, small
 
-N, LR, STEPS = 7, 0.05, 6
-C = np.random.default_rng(0).normal(size=(N, 4))
 EYE, ALL = np.eye(N), np.full((N, N), 1 / N)
-BAD, HONEST = [0, 4], [1, 2, 3, 5, 6]
-TOP_2 = spec("gossipsim.compression.TopK", k=2)
 
 
 @pytest.fixture(autouse=True)
@@ -39,25 +36,8 @@ def ring(n: int) -> np.ndarray:
     return sum(np.roll(np.eye(n), shift, 0) for shift in (-1, 0, 1)) / 3
 
 
-def method(name: str, **params: Any) -> dict[str, Any]:
-    return spec(f"gossipsim.strategies.{name.partition(',')[0]}", **params)
-
-
 def schedule(*phases: Any, **params: Any) -> dict[str, Any]:
     return spec("gossipsim.network.Schedule", phases=list(phases), **params)
-
-
-def small(strategy: Any = "gossipsim.strategies.DSGD", trainer: Any = (), **network: Any) -> dict[str, Any]:
-    task = spec("gossipsim.tasks.QuadraticTask", centers=C.tolist())
-    return config(task, strategy=strategy, trainer=FULL_BATCHES | dict(trainer), network={"nodes": N, **network})
-
-
-def attacked(strategy: Any, attack: Any, nodes: Any = BAD) -> dict[str, Any]:
-    return small(strategy, topology="gossipsim.network.complete", byzantine={"nodes": nodes, "attack": attack})
-
-
-def final(experiment: Any) -> np.ndarray:
-    return testing.trajectory(parts_of(experiment), STEPS)[-1]
 
 
 def ran(experiment: Any) -> Any:

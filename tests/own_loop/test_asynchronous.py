@@ -34,7 +34,7 @@ from gossipsim.world.group_transport import GroupTransport
 from tests import warm
 from tests.own_loop.loops import batches, flatten, mlp, read_entries, take_steps
 from tests.own_loop.ranks import run_on_ranks
-from tests.own_loop.test_failures import find_port
+from tests.world.ranks import free_port
 
 S = gs.strategies
 GRAPHS = [nx.cycle_graph(4), nx.path_graph(4), nx.star_graph(3), nx.complete_graph(4)]
@@ -335,7 +335,7 @@ except gs.world.PeerLost as error:
 )
 def test_dead_rank_raises_peer_lost_on_all_others(signal_number: int, steps: int) -> None:
     """With few steps, the others are already waiting at the end of the budget. Rank 0 is not a neighbor."""
-    job = {"WORLD_SIZE": "4", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(find_port()), "GOSSIPSIM_TIMEOUT": "3"}
+    job = {"WORLD_SIZE": "4", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "GOSSIPSIM_TIMEOUT": "3"}
     command = [sys.executable, "-c", FAILING_JOB, str(int(signal_number)), str(steps)]
     ranks = [
         warm.Popen(command, env=os.environ | job | {"RANK": str(rank)}, stdout=subprocess.PIPE, text=True)

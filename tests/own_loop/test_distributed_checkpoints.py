@@ -14,7 +14,7 @@ from torch.distributed.device_mesh import init_device_mesh
 import gossipsim as gs
 from tests.own_loop.loops import batches, flatten, mlp, read_entries, take_steps
 from tests.own_loop.ranks import run_on_ranks
-from tests.own_loop.test_large_nodes import predict, shard
+from tests.own_loop.sharding import predict, shard
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
 

@@ -28,18 +28,13 @@ from gossipsim.config import ConfigError
 from gossipsim.world.elastic_team import PlaceTaken
 from gossipsim.world.group_transport import GroupTransport
 from tests.subjects import STRATEGIES
+from tests.world.ranks import free_port
 
 ROOT = Path(__file__).parents[2]
 TARGETS = np.array([[11.0, 8.0], [9.0, 13.0], [14.0, 10.0], [6.0, 7.0]])
 TIMEOUT = 6.0
 TRACKING = gs.strategies.GradientTracking()
 KILL, STOP = signal.SIGKILL, signal.SIGSTOP
-
-
-def find_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 def wait_until(condition: Callable[[], Any], seconds: float = 25) -> None:
@@ -53,7 +48,7 @@ class Job:
     """Forked ranks with the environment of one job. Each writes its result, warnings and stderr to a folder."""
 
     def __init__(self, folder: Path) -> None:
-        self.folder, self.port, self.processes = folder, find_port(), {}
+        self.folder, self.port, self.processes = folder, free_port(), {}
         self._started: list[Any] = []
 
     def start(self, script: Callable[[int], Any], ranks=range(4), size: int = 4) -> None:
@@ -611,7 +606,7 @@ def test_launch_script_restarts_a_node(tmp_path: Path) -> None:
     """Two calls stand for two machines."""
     (tmp_path / "train.py").write_text(_SCRIPT)
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-    environment = os.environ | {"NODES": "2", "PORT": str(port := find_port()), "PATH": path, "RESTART_DELAY": "0"}
+    environment = os.environ | {"NODES": "2", "PORT": str(port := free_port()), "PATH": path, "RESTART_DELAY": "0"}
     command, launchers = [ROOT / "launch/one_job_per_node.sh", "train.py", "done by"], []
     with ExitStack() as cleanup:
         for ranks in ("store 0", "1"):

@@ -8,24 +8,18 @@ import numpy as np
 import pytest
 import torch
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import gossipsim as gs
 from tests.own_loop.loops import batches, mlp, take_steps
 from tests.own_loop.ranks import run_on_ranks
+from tests.own_loop.sharding import predict, shard
 
 STRATEGIES = [
     gs.strategies.GossipThenLocal(),
     gs.strategies.ExactDiffusion(),
     gs.strategies.DiLoCo(4),
 ]
-
-
-def shard(model, mesh):
-    """The shards are uneven: the layers have 5 and 3 rows."""
-    fully_shard(model[0], mesh=mesh)
-    return fully_shard(model, mesh=mesh)
 
 
 def build(kind, mesh):
@@ -37,11 +31,6 @@ def build(kind, mesh):
 def wrap(model, mesh, strategy, **settings):
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     return optimizer, gs.Decentralized(model, optimizer, strategy, group=mesh["node"], **settings)
-
-
-def predict(model):
-    with torch.no_grad():
-        return model(torch.eye(4))
 
 
 def train_node(kind, mesh, strategy, data):

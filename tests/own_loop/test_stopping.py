@@ -17,7 +17,7 @@ import gossipsim as gs
 from tests import warm
 from tests.own_loop.loops import batches, flatten, mlp, take_steps
 from tests.own_loop.ranks import run_on_ranks
-from tests.own_loop.test_large_nodes import shard
+from tests.own_loop.sharding import shard
 
 STEPS = 30
 

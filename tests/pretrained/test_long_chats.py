@@ -10,7 +10,8 @@ import pytest
 
 from gossipsim.tasks import DatasetTask
 from gossipsim.tasks.chats import encode_chat, find_turn_end
-from tests.pretrained.test_special_tokens import LAST_ANSWER, MARKED, build_byte_tokenizer, build_gpt, fit
+from tests.pretrained.chats import LAST_ANSWER, MARKED, build_byte_tokenizer, fit
+from tests.pretrained.tiny_models import build_gpt
 
 TURNS = {
     "plain": "{{ m.content }}<eot>",

@@ -14,10 +14,10 @@ from torch import Tensor, nn
 import gossipsim as gs
 from gossipsim.compat import corrections, detectors
 from gossipsim.config import plan
-from gossipsim.spec.built import skip_noting
 from gossipsim.tasks import DatasetTask, dataset
 from gossipsim.tasks.chats import encode_chat, find_turn_end
 from tests import helpers
+from tests.pretrained.chats import LAST_ANSWER, MARKED, build_byte_tokenizer, build_template, fit
 from tests.pretrained.hub import SMOLLM2, download_or_skip
 from tests.pretrained.tiny_models import (
     TOPICS,
@@ -35,34 +35,6 @@ CHAT = [
     {"role": role, "content": content}
     for role, content in [("system", "s"), ("user", "a?"), ("assistant", "a"), ("user", "b?"), ("assistant", "bb")]
 ]
-PROMPT = "{% if add_generation_prompt %}[assistant]{% endif %}"
-
-
-def build_template(turn: str) -> str:
-    return "<s>{% for m in messages %}[{{ m.role }}]" + turn + "{% endfor %}" + PROMPT
-
-
-def build_byte_tokenizer(turn: str = "{{ m.content }}<eot>") -> Any:
-    """One token per byte. It adds a start token, and its chats end their turns with another token than texts."""
-    import transformers
-    from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
-
-    special = ["<pad>", "<s>", "</s>", "<eot>", "<last>"]
-    symbols = [*special, *sorted(pre_tokenizers.ByteLevel.alphabet())]
-    backend = Tokenizer(models.BPE({symbol: k for k, symbol in enumerate(symbols)}, []))
-    backend.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
-    backend.post_processor = processors.TemplateProcessing(single="<s> $A", special_tokens=[("<s>", 1)])
-    backend.decoder = decoders.ByteLevel()
-    backend.add_special_tokens(special)
-    names = {"pad_token": "<pad>", "bos_token": "<s>", "eos_token": "</s>"}
-    return transformers.PreTrainedTokenizerFast(tokenizer_object=backend, chat_template=build_template(turn), **names)
-
-
-def fit(model: nn.Module, samples: list[Any], tokenizer: Any, **params: Any) -> DatasetTask:
-    with skip_noting():  # the checksum of a real tokenizer takes seconds
-        task = DatasetTask(samples, tokenizer=tokenizer, **params)
-    task.adapt_model(model)
-    return task.for_model(model, task.train[:2])
 
 
 def list_corrections(task: DatasetTask) -> list[str]:
@@ -76,10 +48,6 @@ def decode_learned(tokenizer: Any, chat: list[Any], **sample: Any) -> str:
     tokens, is_learned = encode_chat(tokenizer, chat, sample, find_turn_end(tokenizer))
     assert tokens == tokenizer.apply_chat_template(chat, return_dict=True)["input_ids"]
     return str(tokenizer.decode([token for token, learns in zip(tokens, is_learned, strict=True) if learns]))
-
-
-MARKED = "{% if m.role == 'assistant' %}{% generation %}TURN{% endgeneration %}{% else %}TURN{% endif %}"
-LAST_ANSWER = "loop.last and m.role == 'assistant'"
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ import gossipsim as gs
 from gossipsim.report.composition import Composition
 from gossipsim.report.page.render import _build_sections
 from gossipsim.report.requested import format_table
+from tests.execution.summary import print_summary
 from tests.helpers import spec
-from tests.progress.summary import print_summary
 from tests.results.in_memory import make_results, make_run
 
 BUDGET = {"budget": {"bytes_sent": 3e6}}

@@ -10,7 +10,7 @@ from gossipsim.given import ObjectPath
 from gossipsim.results import compare
 from gossipsim.results.lead import choose_lead
 from gossipsim.results.selection import format_edge_warnings
-from tests.report.test_lead import read_headline
+from tests.report.headlines import read_headline
 from tests.results.in_memory import make_candidate, make_results, make_run
 
 ERROR = "suboptimality"

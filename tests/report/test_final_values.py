@@ -18,7 +18,8 @@ from gossipsim.report.facets import Facets
 from gossipsim.report.figures.custom import build_custom_figure
 from gossipsim.report.figures.dots import build_strips, merge_sparse_panels
 from gossipsim.report.style import Styles
-from gossipsim.results import Results, Run
+from gossipsim.results import Results
+from tests.report.final_values import build_results, read_dots
 
 VALUES = {
     ("SGD", "gossip"): [0.961, 0.963, 0.958, 0.960],
@@ -28,27 +29,8 @@ VALUES = {
 }
 
 
-def build_results(values: Mapping[tuple[str, str], Sequence[float | None]]) -> Results:
-    """None stands for a diverged seed."""
-    runs = []
-    for (optimizer, strategy), accuracies in values.items():
-        labels = {"task": "T", "model": "M", "optimizer": optimizer, "cell": f"strategy={strategy}"}
-        swept = {"strategy": {"class": "a.B", "name": strategy}}
-        for seed, accuracy in enumerate(accuracies):
-            history = [{"step": 0, "test_accuracy": 0.1}, {"step": 9, "test_accuracy": accuracy or 0.1}]
-            status = "complete" if accuracy else "diverged"
-            runs.append(Run(Path(str(len(runs))), "", seed, labels, swept, status, history=history))
-    return Results(Path(), runs, swept=["strategy"])
-
-
 def plot(values: Mapping[tuple[str, str], Sequence[float | None]], x: str = "strategy") -> Axes:
     return build_results(values).plot("test_accuracy", x=x, ax=Figure().subplots())
-
-
-def read_dots(axes: Axes) -> list[tuple[str, list[float]]]:
-    places = [label.get_text() for label in axes.get_xticklabels()]
-    dots = [line for line in axes.lines if line.get_marker() == "."]
-    return [(places[round(line.get_xdata()[-1])], list(line.get_ydata())) for line in dots]
 
 
 @pytest.mark.parametrize(("x", "index"), [("optimizer", 0), ("strategy", 1)])

@@ -11,25 +11,12 @@ from rich.console import Console
 from gossipsim.config import Figure
 from gossipsim.execution.summary import _list_numbers, print_outcome
 from gossipsim.report.page.headline import list_headlines
-from gossipsim.report.page.render import _build_sections
 from gossipsim.results.lead import choose_lead
+from tests.report.headlines import read_section, score
 from tests.results.in_memory import make_results
-from tests.results.test_arrival import make_decay, read_headline
-from tests.results.test_rank_by import BYTES, STEPS, rank, tune
+from tests.results.rankings import BYTES, STEPS, make_decay, rank, read_headline, tune
 
 GRAPH = "network.topology"
-
-
-def score(name, rate, **fields):
-    """A run whose accuracy is 1 minus its distance. The nodes' own models have half of that."""
-    run = make_decay(name, rate, **fields)
-    scores = [1 - record["distance"] for record in run.history]
-    added = [{"test_accuracy": value, "local_test_accuracy_mean": value / 2} for value in scores]
-    return replace(run, history=[record | more for record, more in zip(run.history, added, strict=True)])
-
-
-def read_section(results, metric=None):
-    return _build_sections(results.winners, [], {}, metric)[0]
 
 
 def read_question(results, metric=None):

@@ -9,8 +9,7 @@ import pytest
 from scipy import stats
 
 from tests.results.in_memory import make_results, make_run
-from tests.results.test_arrival import read_headline
-from tests.results.test_rank_by import rank
+from tests.results.rankings import rank, read_headline
 
 NODES = "network.nodes"
 RADIUS = "optimizer.params.radius"

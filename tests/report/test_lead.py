@@ -9,14 +9,12 @@ import gossipsim as gs
 from gossipsim.execution.progress import format_main_metric
 from gossipsim.report.composition import Composition
 from gossipsim.report.curves import build_curve
-from gossipsim.report.facets import list_settings
 from gossipsim.report.figures.frontier import draw_trade_off
-from gossipsim.report.opening import choose_opening
-from gossipsim.report.page.headline import build_headline
 from gossipsim.report.style import Styles
 from gossipsim.results.lead import Lead, choose_lead
+from tests.execution.summary import print_summary
 from tests.helpers import spec
-from tests.progress.summary import print_summary
+from tests.report.headlines import read_headline
 from tests.results import fake_experiment
 from tests.results.in_memory import make_results, make_run
 
@@ -27,13 +25,6 @@ def make_graph_run(graph, averaged, nodes, sent=1000, strategy="KGT", links="fas
     record = {"test_accuracy": averaged, LOCAL: nodes, "consensus": 1.0, "bytes_sent": sent} | record
     swept = {"network.topology": graph, "network.links": links}
     return make_run(record, cell=str(swept), swept=swept, spec={"strategy": spec(f"gossipsim.strategies.{strategy}")})
-
-
-def read_headline(*runs):
-    results = make_results(*runs)
-    settings = list_settings(results.cells, Styles.from_results(results), Composition.from_results(results))
-    lead = choose_lead(results.cells)
-    return build_headline(results.cells, settings, lead, choose_opening(results.cells, lead, ()))
 
 
 def test_nodes_that_end_apart_come_first_in_every_view():

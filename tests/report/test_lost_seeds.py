@@ -1,8 +1,6 @@
 """A line over a number shows where seeds have diverged."""
 
-from collections.abc import Mapping, Sequence
 from itertools import combinations
-from pathlib import Path
 
 import pytest
 from matplotlib.axes import Axes
@@ -12,23 +10,10 @@ from gossipsim.report.composition import Composition
 from gossipsim.report.figures.chart import render_chart
 from gossipsim.report.figures.final_values import chart_final_values
 from gossipsim.report.style import Styles
-from gossipsim.results import Results, Run
+from gossipsim.results import Results
+from tests.report.final_values import METRIC, build_sweep
 
-METRIC = "test_accuracy"
 RATES = {0.01: [0.6, 0.7, 0.8], 0.1: [0.8, None, 0.9], 1.0: [0.5, 0.6, 0.7], 10.0: [None] * 3}
-
-
-def build_sweep(**methods: Mapping[float, Sequence[float | None]]) -> Results:
-    """The accuracies of each method by rate. None stands for a diverged seed."""
-    runs = []
-    for method, rates in methods.items():
-        for rate, accuracies in rates.items():
-            labels = {"task": "T", "model": "M", "optimizer": method, "cell": f"rate={rate}"}
-            for seed, accuracy in enumerate(accuracies):
-                history = [{"step": 0, METRIC: 0.1}, {"step": 9, METRIC: accuracy or 0.1}]
-                status = "complete" if accuracy else "diverged"
-                runs.append(Run(Path(str(len(runs))), "", seed, labels, {"a.rate": rate}, status, history=history))
-    return Results(Path(), runs, swept=["a.rate"])
 
 
 def draw(results: Results, view: str) -> Axes:

@@ -11,7 +11,7 @@ from gossipsim.report.figures.custom import build_custom_figure
 from gossipsim.report.page.render import _build_sections
 from gossipsim.report.style import Styles
 from gossipsim.report.typesetting import write_paper_tables
-from tests.progress.summary import print_summary
+from tests.execution.summary import print_summary
 from tests.report.planted import plant_sweep
 
 MARKDOWN_MARK = r"\*\*(0\.[3-8]\d*)[^|*]*\*\*(\\\*)?"

@@ -14,8 +14,7 @@ from gossipsim.results.lead import choose_lead
 from gossipsim.results.metrics import format_label
 from tests.helpers import spec
 from tests.results.in_memory import make_results, make_run
-from tests.results.test_arrival import make_decay
-from tests.results.test_rank_by import BYTES, STEPS, rank
+from tests.results.rankings import BYTES, STEPS, make_decay, rank
 
 
 @pytest.fixture(autouse=True)

@@ -8,7 +8,7 @@ from matplotlib import pyplot
 
 import gossipsim as gs
 from tests.helpers import config, spec
-from tests.results.test_arrival import read_headline
+from tests.results.rankings import read_headline
 
 TARGET = 1e-4
 METHODS = {"plain": "DSGD", "tracking": "GradientTracking"}

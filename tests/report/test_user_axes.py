@@ -10,8 +10,7 @@ from matplotlib.colors import to_hex
 from matplotlib.figure import Figure
 
 from gossipsim.report.figures import benchmarks
-from tests.report.test_final_values import build_results, read_dots
-from tests.report.test_lost_seeds import METRIC, build_sweep
+from tests.report.final_values import METRIC, build_results, build_sweep, read_dots
 from tests.results.in_memory import make_results, make_run
 
 FIRST = build_results({("SGD", "gossip"): [0.9, 0.92], ("Muon", "gossip"): [0.8, 0.82]})

@@ -15,9 +15,9 @@ from gossipsim.results.caveats import list_caveats
 from gossipsim.results.columns import format_bytes, format_column
 from gossipsim.results.coordinates import Coordinates
 from gossipsim.results.statistics import summarize
-from tests.report.test_headline import read_section, score
+from tests.report.headlines import read_section, score
 from tests.results.in_memory import make_candidate, make_results, make_run
-from tests.results.test_rank_by import rank
+from tests.results.rankings import rank
 
 
 @pytest.mark.parametrize("mean", [0.0, 3e-8, 1.127e-4, 0.95, 7207.3, 123456.7])

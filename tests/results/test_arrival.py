@@ -9,31 +9,10 @@ import torch
 
 import gossipsim as gs
 from gossipsim.report.curves import build_curve
-from gossipsim.report.page.render import _build_sections
 from gossipsim.results.lead import choose_lead
 from tests.helpers import config, spec
-from tests.results.in_memory import make_results, make_run
-
-FLOAT64 = {"trainer": {"params": {"dtype": "float64"}}}
-
-
-def make_decay(name, rate, *, floor=0.0, spread=None, price=100, seed=0, steps=400, every=10, spec=FLOAT64, **fields):
-    """A run whose distance shrinks by `rate` per step, down to `floor`. Its loss has rounding errors."""
-    records = []
-    for step in range(0, steps + 1, every):
-        distance = rate**step + floor
-        error = distance**2 + (-2e-16 if step % 20 else 1e-16)
-        record = {"step": step, "round": step, "bytes_sent": price * step, "train_loss": 1 + error}
-        consensus = (0.1 * distance if spread is None else spread) ** 2
-        records.append(record | {"suboptimality": error, "distance": distance, "consensus": consensus})
-    fields.setdefault("swept", {"strategy": name})
-    run = make_run(*records, cell=name, seed=seed, spec=spec, **fields)
-    return replace(run, directory=make_results().directory / "runs/T/M" / run.key)
-
-
-def read_headline(results):
-    (section,) = _build_sections(results, [], {}, None)
-    return section.headline
+from tests.results.in_memory import make_results
+from tests.results.rankings import FLOAT64, make_decay, read_headline
 
 
 def test_arrival_needs_rounding_and_agreement():

@@ -11,7 +11,7 @@ from gossipsim.cli import app
 from gossipsim.config import Figure
 from gossipsim.results.targets import parse_cost
 from tests.results.in_memory import make_results, make_run
-from tests.results.test_arrival import make_decay
+from tests.results.rankings import make_decay
 
 
 @pytest.fixture

@@ -2,7 +2,6 @@
 
 import re
 import warnings
-from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -14,12 +13,7 @@ from gossipsim.execution.convergence import warn_about_negative_errors
 from gossipsim.execution.progress import format_main_metric
 from gossipsim.results.contest import Ranking
 from tests.results.in_memory import make_results, make_run
-from tests.results.test_arrival import FLOAT64, make_decay, read_headline
-
-
-def raise_optimum(run, excess):
-    history = [record | {"suboptimality": record["suboptimality"] - excess} for record in run.history]
-    return replace(run, history=history)
+from tests.results.rankings import FLOAT64, make_decay, raise_optimum, read_headline
 
 
 def list_bold_rows(results, metric):

@@ -16,30 +16,17 @@ from gossipsim.results.comparison import compare_experiments
 from gossipsim.results.contest import Contest
 from gossipsim.results.lead import choose_lead
 from gossipsim.results.races import infer_rank_by
-from gossipsim.results.rank_by import RANKS_BY_TARGET, USES_FINEST_TARGET, add_targets
+from gossipsim.results.rank_by import RANKS_BY_TARGET, USES_FINEST_TARGET
 from gossipsim.results.reading import _join_results
 from tests.helpers import DIGITS, config, spec
 from tests.results.in_memory import make_candidate, make_results, make_run
-from tests.results.test_arrival import make_decay, read_headline
-from tests.results.test_negative_errors import raise_optimum
-
-STEPS = "steps_to_suboptimality_1e-06"
-BYTES = "bytes_to_suboptimality_1e-06"
-
-
-def rank(rank_by, *runs):
-    return make_results(*runs, rank_by=rank_by, targets=add_targets({}, [rank_by]))
+from tests.results.rankings import BYTES, STEPS, make_decay, raise_optimum, rank, read_headline, tune
 
 
 def list_rows(results):
     """The label of each row, with a star if its first number is bold."""
     rows = re.findall(r"^\| (\w+) \| (\*?)", results.to_markdown(), re.MULTILINE)[1:]
     return ["".join(row) for row in rows]
-
-
-def tune(lr, rate, name="a", **settings):
-    tuned = {"optimizer": "SGD", "params": {"lr": lr}}
-    return make_decay(name, rate, optimizer=f"SGD(lr={lr})", tuned=tuned, every=1, steps=100, **settings)
 
 
 @pytest.mark.parametrize(("cost", "leaders"), [(STEPS, ["fast*", "cheap"]), (BYTES, ["cheap*", "fast"])])

@@ -14,7 +14,7 @@ from torch import nn
 
 import gossipsim as gs
 from tests.clock.methods import PAPERS_FOLDER
-from tests.examples.test_papers import METHODS as PAPERS
+from tests.examples.papers import METHODS as PAPERS
 
 NODES, STEPS, BATCH, RADIUS = 4, 4, 4, 2.0
 SIZES = [8, 12, 16, 10]

@@ -15,7 +15,7 @@ from torch import nn
 
 import gossipsim as gs
 from gossipsim.verification.theory import list_builtin_strategies
-from tests.examples.test_papers import METHODS as PAPERS
+from tests.examples.papers import METHODS as PAPERS
 from tests.settings.calls import (
     BATCH,
     HELD_OUT,

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -16,16 +14,13 @@ from gossipsim.compat.corrections import list_corrections
 from gossipsim.config import plan
 from gossipsim.execution.decisions import decide
 from gossipsim.execution.experiment import Experiment
-from gossipsim.execution.launch import launch
 from gossipsim.execution.options import Options
 from gossipsim.execution.preview import survey_cells
-from gossipsim.optim import roles
 from gossipsim.strategies import DeFW, GradientTracking
 from tests.clock.methods import build_experiment
 from tests.helpers import spec
 from tests.revisions import remove_revisions
-
-REASON = "stored before a correction"
+from tests.stored.uncorrected import REASON, make_config, run, store_uncorrected
 
 
 class HeadFirst(nn.Module):
@@ -40,38 +35,6 @@ class HeadFirst(nn.Module):
 @pytest.fixture(autouse=True)
 def _work_in_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-
-
-@contextmanager
-def use_uncorrected_code() -> Iterator[None]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(DeFW, "_mixes_first_gradient", False)
-        patch.setattr(roles, "_list_used_weights", lambda model, free: [])
-        yield
-    remove_revisions(Path("workflow"))
-
-
-def make_config(strategy: str = "DeFW", steps: int = 4, seed: int = 0) -> dict[str, Any]:
-    optimizer = spec("gossipsim.optim.FrankWolfe", constraint=spec("gossipsim.optim.constraints.L2", radius=1.0))
-    task = spec("gossipsim.tasks.QuadraticTask", dim=3, heterogeneity=3.0)
-    return {
-        "name": "corrected",
-        "workflow": "workflow",
-        "tasks": [{"task": task, "models": ["gossipsim.models.Vector"], "optimizers": [optimizer]}],
-        "strategy": f"gossipsim.strategies.{strategy}",
-        "network": {"nodes": 4},
-        "trainer": spec("gossipsim.trainers.SupervisedTrainer", steps=steps, checkpoint_every=2, dtype="float64"),
-        "seeds": [seed],
-    }
-
-
-def run(config: dict[str, Any], **options: Any) -> gs.Results:
-    return launch(Options(config, processes=1, report=False, **options))
-
-
-def store_uncorrected(config: dict[str, Any]) -> gs.Results:
-    with use_uncorrected_code():
-        return run(config)
 
 
 def train_after_upgrade(model: nn.Module, data: Any, **options: Any) -> gs.Results:

@@ -11,11 +11,12 @@ import gossipsim as gs
 from gossipsim.compat.corrections import list_corrections
 from gossipsim.config import plan
 from gossipsim.execution import run_entry
-from gossipsim.strategies import D2, EXTRA, ExactDiffusion, LocalThenGossip, Scaffnew
+from gossipsim.strategies import D2, EXTRA, ExactDiffusion, Scaffnew
 from tests.earlier_strategies import use_earlier_strategies
 from tests.helpers import spec
-from tests.stored import test_corrections
-from tests.stored.test_revisions import list_seeds_by_cell, run
+from tests.stored import exact_methods
+from tests.stored.exact_methods import make_config
+from tests.stored.records import list_seeds_by_cell, run
 
 BUILT_IN = ("D2", "EXTRA", "ExactDiffusion", "LTADMM", "NIDS", "OPAPC", "PGEXTRA", "Scaffnew")
 
@@ -28,31 +29,9 @@ class Skipping(Scaffnew):
     pass
 
 
-class Unrelated(LocalThenGossip):
-    pass
-
-
-class Holding:
-    def __init__(self) -> None:
-        self.phases = [EXTRA()]
-
-    def init(self, nodes: Any, mix: Any) -> None:
-        self.phases[0].init(nodes, mix)
-
-    def round(self, nodes: Any, mix: Any) -> None:
-        self.phases[0].round(nodes, mix)
-
-
 @pytest.fixture(autouse=True)
 def _work_in_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-
-
-def make_config(strategy: Any, nodes: int = 3, **settings: Any) -> dict[str, Any]:
-    config = test_corrections.make_config(**settings) | {"strategy": strategy, "network": {"nodes": nodes}}
-    config["tasks"][0]["optimizers"] = [spec("torch.optim.SGD", lr=0.05)]
-    config["trainer"]["params"]["engine"] = "loop"
-    return config
 
 
 def store_revision_8(config: dict[str, Any]) -> gs.Results:
@@ -66,11 +45,12 @@ def store_revision_8(config: dict[str, Any]) -> gs.Results:
     ("strategy", "expected"),
     [
         *[(name, ["exact_rounding"]) for name in BUILT_IN],
-        *[(f"{__name__}.{name}", ["inherited_rounding"]) for name in ("Derived", "Skipping", "Holding")],
+        *[(f"{__name__}.{name}", ["inherited_rounding"]) for name in ("Derived", "Skipping")],
+        (f"{exact_methods.__name__}.Holding", ["inherited_rounding"]),
         (spec("Scaffnew", over="server"), []),
         (spec(f"{__name__}.Skipping", over="server"), []),
         ("GradientTracking", []),
-        (f"{__name__}.Unrelated", []),
+        (f"{exact_methods.__name__}.Unrelated", []),
     ],
 )
 def test_corrections_affect_only_exact_methods_on_a_graph(strategy: Any, expected: list[str]) -> None:
@@ -81,7 +61,7 @@ def test_corrections_affect_only_exact_methods_on_a_graph(strategy: Any, expecte
 @pytest.mark.slow
 @pytest.mark.reuse_checks
 @pytest.mark.sampled(0, slow=1)
-@pytest.mark.parametrize("strategy", ["D2", f"{__name__}.Derived", f"{__name__}.Holding"])
+@pytest.mark.parametrize("strategy", ["D2", f"{__name__}.Derived", f"{exact_methods.__name__}.Holding"])
 def test_affected_run_stays_apart_until_it_is_trained_again(strategy: str) -> None:
     old = store_revision_8(make_config(strategy)).directory
     new = run(make_config(strategy, seed=1) | {"workflow": "elsewhere"}).directory
@@ -94,7 +74,7 @@ def test_affected_run_stays_apart_until_it_is_trained_again(strategy: str) -> No
 @pytest.mark.slow
 @pytest.mark.reuse_checks
 @pytest.mark.sampled(0, slow=1)
-@pytest.mark.parametrize("strategy", [spec("Scaffnew", over="server"), f"{__name__}.Unrelated"])
+@pytest.mark.parametrize("strategy", [spec("Scaffnew", over="server"), f"{exact_methods.__name__}.Unrelated"])
 def test_unaffected_run_is_kept_and_joined(strategy: Any) -> None:
     old = store_revision_8(make_config(strategy)).directory
     new = run(make_config(strategy, seed=1) | {"workflow": "elsewhere"}).directory

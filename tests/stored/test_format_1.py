@@ -19,6 +19,7 @@ import gossipsim
 from gossipsim.cli import app
 from gossipsim.results import Run
 from gossipsim.spec import use_import_path
+from tests.stored.records import read_files
 
 HERE = Path(__file__).parent
 
@@ -51,10 +52,6 @@ def experiment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path
 def run_command() -> None:
     outcome = CliRunner().invoke(app, ["run", "format_1.json", "--processes", "1", "--no-plots"])
     assert outcome.exit_code == 0, outcome.output
-
-
-def read_files(folder: Path) -> dict[Path, bytes]:
-    return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
 
 
 def assert_known_result(run: Run, seed: int) -> None:

@@ -10,7 +10,7 @@ from gossipsim.config import plan
 from gossipsim.optim import FrankWolfe, StochasticFrankWolfe
 from gossipsim.optim.constraints import L1
 from gossipsim.results import read_json, write_json
-from tests.mixing.test_from_differences import configure
+from tests.mixing.constrained import configure
 
 
 @pytest.mark.parametrize(

@@ -10,17 +10,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from typer.testing import CliRunner
 
 import gossipsim as gs
-from gossipsim.caller import preserve_process
-from gossipsim.cli import app
 from gossipsim.results import write_manifest
 from tests.cli.jobs import finish, start
+from tests.stored.commands import X, Y, bits, command, make_config
 from tests.stored.projects import PLACES, Project, forget_modules, take_trained_steps
 
-X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
-Y = (X[:, 0] > 0).long()
 OPTIONS = {"nodes": 2, "steps": 8, "engine": "loop", "name": "t"}
 UNSEEN = "5 - Path('short').exists()"
 
@@ -43,31 +39,8 @@ def minimize(**options):
     return gs.minimize(objectives, torch.zeros(2), steps=8, name="t", **{"lr": 0.1} | options)
 
 
-def make_config(model="gossipsim.models.LogisticRegression", optimizer=None, strategy="LocalThenGossip"):
-    np.savetxt("table.csv", torch.column_stack([X, Y]), "%g", ",", header="a,b,c,d,y", comments="")
-    task = {"class": "gossipsim.tasks.TableTask", "params": {"path": "table.csv"}}
-    optimizer = optimizer or {"class": "torch.optim.SGD", "params": {"lr": 0.1}}
-    return {
-        "name": "t",
-        "tasks": [{"task": task, "models": [model], "optimizers": [optimizer]}],
-        "trainer": {"class": "gossipsim.trainers.SupervisedTrainer", "params": {"steps": 8, "engine": "loop"}},
-        "network": {"nodes": 2},
-        "strategy": strategy,
-    }
-
-
 def run(new=False, **parts):
     return gs.run(make_config(**parts), new=new)
-
-
-def command(*flags, new=False, **parts):
-    Path("t.json").write_text(json.dumps(make_config(**parts)))
-    choice = ["--new"] if new or not Path("workflow").exists() else ["--exp-id", "1"]
-    with preserve_process():
-        done = CliRunner().invoke(app, ["run", "t.json", "--processes", "1", "--no-plots", *choice, *flags])
-    assert done.exit_code == 0, done.output
-    print(done.output)
-    return gs.load("workflow/t")
 
 
 ENTRANCES = {
@@ -99,10 +72,6 @@ def is_possible(_, part, form, entrance):
 CROSSED = itertools.product(
     PLACES, ["strategy", "model", "optimizer"], ["instance", "class", "partial", "path"], ENTRANCES
 )
-
-
-def bits(results):
-    return [run.summary["params_sha256"] for run in results.runs]
 
 
 @pytest.mark.sampled(1, slow=1)

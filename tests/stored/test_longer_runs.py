@@ -11,7 +11,7 @@ from gossipsim.execution.continuation import continue_from
 from gossipsim.execution.launch import launch
 from gossipsim.execution.options import Options
 from tests.helpers import FULL_BATCHES, config
-from tests.trainers.test_late_draws import DATA, PARTS, SGD, Plain
+from tests.trainers.late_draws import DATA, PARTS, SGD, Plain
 
 
 @pytest.fixture(autouse=True)

@@ -8,21 +8,21 @@ from gossipsim.config import plan
 from gossipsim.execution import run_entry
 from gossipsim.strategies import DecentLaM, MoTEF
 from tests.helpers import spec
-from tests.stored import test_exact_methods
-from tests.stored.test_revisions import list_seeds_by_cell, run
+from tests.stored import exact_methods
+from tests.stored.records import list_seeds_by_cell, run
 
 
 class Derived(MoTEF):
     pass
 
 
-class Holding(test_exact_methods.Holding):
+class Holding(exact_methods.Holding):
     def __init__(self):
         self.phases = [DecentLaM()]
 
 
 def make_config(strategy, dtype, **settings):
-    config = test_exact_methods.make_config(strategy, **settings)
+    config = exact_methods.make_config(strategy, **settings)
     config["trainer"]["params"]["dtype"] = dtype
     return config
 
@@ -34,7 +34,7 @@ def make_config(strategy, dtype, **settings):
         (spec("CHOCO", compressor=spec("gossipsim.compression.TopK", fraction=0.5)), ["mean_rounding"]),
         *[(f"{__name__}.{name}", ["inherited_mean_rounding"]) for name in ("Derived", "Holding")],
         ("NIDS", []),
-        (f"{test_exact_methods.__name__}.Unrelated", []),
+        (f"{exact_methods.__name__}.Unrelated", []),
     ],
 )
 def test_corrections_affect_only_exchanges_in_float32(strategy, expected):

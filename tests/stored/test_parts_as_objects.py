@@ -22,7 +22,7 @@ from gossipsim.optim.constraints import L1, L2
 from gossipsim.spec import build, locate
 from gossipsim.spec.kinds import KINDS
 from tests.api.small import X, Y, net
-from tests.stored.test_single_runs import count_reused
+from tests.stored.studies import count_reused
 
 PART_KINDS = [kind for kind in KINDS if kind not in ("model", "optimizer", "schedule", "metric")]
 """The others have weights, or come from other packages."""

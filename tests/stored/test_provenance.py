@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import gossipsim as gs
-from tests.stored.test_single_runs import study
+from tests.stored.studies import study
 
 
 @pytest.fixture(autouse=True)

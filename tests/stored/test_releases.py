@@ -23,8 +23,8 @@ import gossipsim as gs
 from gossipsim.cli import app
 from gossipsim.results import read_json, read_jsonl
 from tests import warm
-from tests.architecture.test_released_names import RELEASE
-from tests.stored.test_format_1 import read_files
+from tests.architecture.public_names import RELEASE
+from tests.stored.records import read_files
 
 ARCHIVES = Path(__file__).with_name("releases")
 COMMITS = sorted(path.name.partition(".")[0] for path in ARCHIVES.iterdir())

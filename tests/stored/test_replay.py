@@ -12,10 +12,10 @@ import torch
 import gossipsim as gs
 from gossipsim.config import plan
 from gossipsim.execution import replay
-from gossipsim.results import read_json, write_json
 from tests.helpers import FULL_BATCHES, config
-from tests.stored.test_inputs import bits, command
-from tests.stored.test_single_runs import read_files
+from tests.stored.commands import bits, command
+from tests.stored.records import edit_record
+from tests.stored.studies import read_files
 
 X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 
@@ -44,11 +44,6 @@ class Damped:
 def train(**options):
     defaults = {"nodes": 2, "steps": 4, "batch_size": 4, "eval_every": 2, "engine": "loop", "strategy": Damped}
     return gs.train(gs.models.LogisticRegression, (X, (X[:, 0] > 0).long()), name="t", **defaults | options)
-
-
-def edit_record(results, **fields):
-    for run in results.runs:
-        write_json(run.directory / "run.json", read_json(run.directory / "run.json") | fields)
 
 
 @pytest.mark.slow

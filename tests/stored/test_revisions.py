@@ -19,8 +19,6 @@ from gossipsim.compat.corrections import CORRECTIONS, Correction
 from gossipsim.config import plan
 from gossipsim.execution import evidence, run_entry, stage
 from gossipsim.execution.experiment import Experiment
-from gossipsim.execution.launch import launch
-from gossipsim.execution.options import Options
 from gossipsim.introspection.identity import identify_object
 from gossipsim.nodes.personal import Personal
 from gossipsim.results import read_json, write_json
@@ -28,6 +26,7 @@ from gossipsim.tasks import DatasetTask
 from tests import helpers
 from tests.api import small
 from tests.revisions import remove_revisions
+from tests.stored.records import list_seeds_by_cell, run
 
 FIRST = Path("workflow/exp_0001")
 OPTIMIZER = helpers.spec(
@@ -52,14 +51,6 @@ def make_config(strategy: str = "DeFW", seeds: tuple[int, ...] = (0,), nodes: in
         "trainer": helpers.spec("gossipsim.trainers.SupervisedTrainer", steps=2, engine="loop", dtype="float64"),
         "seeds": list(seeds),
     }
-
-
-def run(config: dict[str, Any], **options: Any) -> gs.Results:
-    return launch(Options(config, processes=1, report=False, **options))
-
-
-def list_seeds_by_cell(results: gs.Results) -> list[list[int]]:
-    return sorted(sorted(run.seed for run in cell.runs) for cell in results.cells)
 
 
 def test_table_ends_at_the_current_revision_and_names_existing_detectors() -> None:

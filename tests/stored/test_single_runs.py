@@ -14,31 +14,14 @@ import gossipsim as gs
 from gossipsim.execution.launch import launch
 from gossipsim.execution.options import Options
 from gossipsim.execution.terminal import make_console
-from tests.helpers import DIGITS, FULL_BATCHES, config, spec
-from tests.stored.test_corrections import REASON, make_config, store_uncorrected
-
-LOOP = FULL_BATCHES | {"engine": "loop"}
+from tests.helpers import DIGITS, config, spec
+from tests.stored.studies import LOOP, count_reused, read_files, seconds, study
+from tests.stored.uncorrected import REASON, make_config, store_uncorrected
 
 
 @pytest.fixture(autouse=True)
 def _work_in_temporary_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-
-
-def study(seeds=(0,), rates=(0.05,), **changes):
-    return config(trainer=LOOP, seeds=list(seeds), grid={"optimizer.params.lr": list(rates)}, **changes)
-
-
-def seconds(results):
-    return {run.key: run.timing[-1]["train_seconds"] for run in results.runs}
-
-
-def count_reused(results, *earlier):
-    return len({pair for other in earlier for pair in seconds(other).items()} & seconds(results).items())
-
-
-def read_files(folder):
-    return {path.relative_to(folder): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
 def command(document, **options):

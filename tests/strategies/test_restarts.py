@@ -5,7 +5,7 @@ import pytest
 
 from gossipsim.strategies import D2, EXTRA, ExactDiffusion
 from gossipsim.testing.rounds import states
-from tests.strategies.test_rounding import CENTERS, build_parts
+from tests.strategies.quadratic import CENTERS, build_parts
 
 LR = 0.3
 EYE = np.eye(5)

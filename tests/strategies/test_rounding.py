@@ -3,8 +3,6 @@
 The weights are thirds, the nodes' minima are far apart, and the optimum is far from zero.
 """
 
-from functools import cache
-
 import numpy as np
 import pytest
 import torch
@@ -12,11 +10,9 @@ import torch
 from gossipsim import strategies
 from gossipsim.compression import TopK
 from gossipsim.strategies.strategy import claims_of
-from gossipsim.testing.laws import parts_of
 from gossipsim.testing.rounds import states
-from tests.helpers import FULL_BATCHES, config, spec
+from tests.strategies.quadratic import CENTERS, build_parts
 
-CENTERS = 100 + 3 * np.random.default_rng(0).normal(size=(5, 8))
 LAST_DIGIT = float(np.spacing(np.float32(100)))
 
 ARGUMENTS = {
@@ -39,13 +35,6 @@ def build_strategy(name):
 
 NAMES = [name for name in strategies.__all__ if name != "Strategy" and hasattr(getattr(strategies, name), "round")]
 EXACT = [name for name in NAMES if claims_of(build_strategy(name)).exact]
-
-
-@cache
-def build_parts(dtype, topology, lr):
-    task = spec("gossipsim.tasks.QuadraticTask", centers=CENTERS.tolist())
-    trainer = FULL_BATCHES | {"dtype": dtype}
-    return parts_of(config(task, optimizer=spec("torch.optim.SGD", lr=lr), nodes=5, topology=topology, trainer=trainer))
 
 
 def measure_errors(name, dtype, lr, rounds):

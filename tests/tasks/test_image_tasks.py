@@ -1,6 +1,5 @@
 """Image tasks: splits, loaders, normalisation, and what happens without files."""
 
-import gzip
 import os
 import pickle
 import re
@@ -23,13 +22,7 @@ from gossipsim.tasks import (
     images,
 )
 from tests import warm
-
-
-def write_idx(path, array, compress=False):
-    header = bytes([0, 0, 8, array.ndim]) + np.array(array.shape, dtype=">u4").tobytes()
-    content = header + array.tobytes()
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.with_name(path.name + (".gz" if compress else "")).write_bytes(gzip.compress(content) if compress else content)
+from tests.files.idx_files import write_idx
 
 
 def fake_mnist(root, name="MNIST", train=60, held_out=40, compress=False):

@@ -21,7 +21,7 @@ from gossipsim.tasks import (
     MissingDataError,
     SVHNSupervisedTask,
 )
-from tests.tasks.test_image_tasks import write_idx
+from tests.files.idx_files import write_idx
 
 RNG = np.random.default_rng(0)
 

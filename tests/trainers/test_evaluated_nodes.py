@@ -15,7 +15,7 @@ from gossipsim.execution.progress import format_main_metric
 from gossipsim.report.tables import build_cell_table, build_pivot_table
 from gossipsim.report.typesetting import format_latex, format_markdown
 from gossipsim.results.cells import describe_node_sample
-from tests.progress.summary import print_summary
+from tests.execution.summary import print_summary
 from tests.trainers.clients import make_clients, make_model, measure, train
 
 LOCAL = "local_test_accuracy_mean"

@@ -112,7 +112,7 @@ def test_train_accepts_objects_for_initial_and_augment():
     assert results.runs[0].history[0]["train_loss"] == pytest.approx(expected)
 
 
-@pytest.mark.parametrize("model", [LORA, "tests.engines.test_beside_rows.Frozen"])
+@pytest.mark.parametrize("model", [LORA, "tests.engines.small.Frozen"])
 def test_frozen_parameters_stay_shared(model):
     parts, nodes = nodes_of(small(model))
     nodes.descend()

@@ -12,8 +12,8 @@ from gossipsim.mixing import Mix
 from gossipsim.mixing.messages import Encoder
 from gossipsim.network import Network, ring
 from gossipsim.world import World, columns
-from tests.world.test_transports import NAMES, _job
-from tests.world.test_world import on_ranks
+from tests.world.machines import NAMES, run_job
+from tests.world.ranks import on_ranks
 
 D, RANKS = 40_003, 4
 ROW_BYTES = 4 * D
@@ -70,7 +70,7 @@ def test_all_reduce_over_gloo_is_exact_and_sends_the_minimum(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("machines", ["two machines", "ranks by turns", "one machine"])
 def test_all_reduce_is_exact_with_shared_memory_on_each_machine(machines, tmp_path):
-    by_rank = _job(RANKS, compare_means, NAMES[machines], tmp_path)
+    by_rank = run_job(RANKS, compare_means, NAMES[machines], tmp_path)
     assert all(exact for results in by_rank for exact, _ in results.values())
 
 

@@ -5,23 +5,19 @@ import os
 import threading
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
-import torch.distributed as dist
 
 import gossipsim as gs
 from gossipsim.trainers import polls
 from gossipsim.world import PeerLost, World, group_transport, pieces
 from gossipsim.world.collectives import BackgroundExchange
-from gossipsim.world.group_transport import GroupTransport, connect_gloo
-from gossipsim.world.job_store import watch_progress
 from gossipsim.world.receive_ahead import HEAD_BYTES, ReceivesAhead
 from tests.helpers import DIGITS, config, spec
+from tests.world.ranks import on_gloo
 
 
 @pytest.fixture(autouse=True)
@@ -29,23 +25,6 @@ def _use_gloo(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("GOSSIPSIM_TRANSPORT", "gloo")
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-
-
-def on_gloo(size, function, seconds=20):
-    """The results of `function(transport)` on ranks that are threads."""
-    store = dist.HashStore()
-
-    def connect(rank):
-        gloo = connect_gloo(store, rank, size, timedelta(seconds=20))
-        return GroupTransport(gloo, rank, size, torch.device("cpu"), watch_progress(store, seconds, rank, range(size)))
-
-    with ThreadPoolExecutor(size) as pool:
-        transports = list(pool.map(connect, range(size)))
-        try:
-            return list(pool.map(function, transports))
-        finally:
-            for transport in transports:
-                transport.end_threads()
 
 
 def train(processes, trainer=(), overrides=None, model="LogisticRegression", **sections):

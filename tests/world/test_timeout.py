@@ -15,8 +15,7 @@ from gossipsim.utils.torch_private import read_group_timeout
 from gossipsim.world import PeerLost, gloo_waits, group_transport, timeout
 from gossipsim.world.job_store import watch_progress
 from gossipsim.world.team import choose_timeout
-from tests.world.test_network_waits import on_gloo
-from tests.world.test_world import on_ranks
+from tests.world.ranks import on_gloo, on_ranks
 
 
 def set_timeout(transport, seconds):

@@ -15,10 +15,10 @@ import torch
 
 from gossipsim.world import Addresses, IncomingRows, Ranks, World, find_environment_problems, rendezvous, wait_for_ranks
 from gossipsim.world.launcher import Emit
-from gossipsim.world.process_group import ProcessGroup
 from gossipsim.world.shared_memory import MAX_IN_FLIGHT, SharedMemory, SharedMemoryTransport
 from gossipsim.world.transport import Transport, read_requested_transport, read_timeout
-from tests.world.test_world import on_ranks, results_of
+from tests.world.machines import NAMES, run_job
+from tests.world.ranks import on_ranks
 
 DTYPES = [torch.float32, torch.float64, torch.int64, torch.uint8, torch.bool]
 
@@ -195,29 +195,6 @@ def test_a_stopped_rank_is_named_by_those_who_wait_for_it(monkeypatch: pytest.Mo
     assert "rank 1 is gone or stuck" in ranks.failure.message
 
 
-def _job(
-    size: int, work: Callable[[Transport], Any], name: Callable[[int], str], folder: Path, **environment: str
-) -> list[Any]:
-    """Results of ranks as under torchrun: a process group, and machines as `name(rank)` says."""
-
-    def target(transport: Transport, emit: Emit, job: Any) -> None:
-        os.environ |= environment
-        group = ProcessGroup(transport.rank, size, f"file://{folder / 'store'}")
-        boot = folder / name(group.rank)
-        boot.write_text(boot.name)
-        rendezvous.BOOT_ID_FILE = boot
-        emit({"rank": group.rank, "result": work(rendezvous.select_transport(group))})
-
-    return results_of(Ranks(size, target))
-
-
-NAMES: dict[str, Callable[[int], str]] = {
-    "one machine": lambda rank: "a",
-    "two machines": lambda rank: "ab"[rank // 2],
-    "ranks by turns": lambda rank: "ab"[rank % 2],
-}
-
-
 @pytest.mark.sampled(0, slow=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("where", NAMES)
@@ -225,13 +202,13 @@ def test_ranks_of_a_machine_share_memory_and_machines_use_gloo(where: str, tmp_p
     def work(transport: Transport) -> list[Any]:
         return [type(transport).__name__, _everyone_to_everyone(transport)]
 
-    assert _job(4, work, NAMES[where], tmp_path) == [["HybridTransport", True]] * 4
+    assert run_job(4, work, NAMES[where], tmp_path) == [["HybridTransport", True]] * 4
 
 
 @pytest.mark.slow
 def test_only_gloo_is_used_if_requested(tmp_path: Path) -> None:
     work, one = lambda transport: [type(transport).__name__], NAMES["one machine"]
-    found = _job(2, work, one, tmp_path, GOSSIPSIM_TRANSPORT="gloo")
+    found = run_job(2, work, one, tmp_path, GOSSIPSIM_TRANSPORT="gloo")
     assert found == [["ProcessGroup"]] * 2
 
 
@@ -244,7 +221,7 @@ def test_gloo_is_used_if_shared_memory_cannot_be_opened(tmp_path: Path, monkeypa
         return [type(transport).__name__, _everyone_to_everyone(transport)]
 
     monkeypatch.setattr(rendezvous, "_open", cannot)
-    assert _job(3, work, NAMES["one machine"], tmp_path) == [["ProcessGroup", True]] * 3
+    assert run_job(3, work, NAMES["one machine"], tmp_path) == [["ProcessGroup", True]] * 3
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
@@ -15,28 +14,12 @@ from hypothesis import strategies as st
 
 from gossipsim.mixing import Mix
 from gossipsim.network import Network, exponential, ring, star
-from gossipsim.world import IncomingRows, Ranks, World, blocks, wait_for_ranks
+from gossipsim.world import IncomingRows, World, blocks
 from gossipsim.world.transport import Transport
+from tests.world.ranks import on_ranks
 
 NODES, D = 7, 301
 PROCESSES = [1, 2, 3, 8]
-
-
-def on_ranks(size: int, work: Callable[[Transport], Any]) -> list[Any]:
-    """The JSON-able results of `work(transport)` on `size` forked ranks, in rank order."""
-    return results_of(Ranks(size, lambda transport, emit, _: emit({"rank": transport.rank, "result": work(transport)})))
-
-
-def results_of(ranks: Ranks) -> list[Any]:
-    """What ranks that emit a `rank` and a `result` each have found, in rank order."""
-    ranks.begin(None)
-    messages: list[dict[str, Any]] = []
-    while ranks.busy:
-        wait_for_ranks([ranks], 0.1)
-        messages += ranks.poll()
-    ranks.stop()
-    assert ranks.failure is None, ranks.failure
-    return [message["result"] for message in sorted(messages, key=lambda message: message["rank"])]
 
 
 def _rows(dtype: torch.dtype = torch.float32) -> torch.Tensor:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import io
 import json
-import multiprocessing
 import os
 import signal
 import time
@@ -21,10 +20,10 @@ from gossipsim.config import plan
 from gossipsim.results import Results
 from gossipsim.world import stopping
 from tests.cli.conftest import Workplace
+from tests.execution.background import elsewhere
 from tests.helpers import FULL_BATCHES, config
 
 STEPS = 40
-FORK = multiprocessing.get_context("fork")
 
 
 def slow(**trainer: Any) -> dict[str, Any]:
@@ -67,25 +66,6 @@ def expected(place: Workplace) -> dict[str, bytes]:
         "summary.json",
     ]
     return files
-
-
-@contextlib.contextmanager
-def elsewhere(work: Callable[[], None], pause: float = 0.01) -> Iterator[Any]:
-    """A process that does some work, in rounds of so many seconds; it is gone in the end."""
-
-    def begin() -> None:
-        os.environ["PAUSE"] = str(pause)
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-        work()
-
-    process = FORK.Process(target=begin)
-    process.start()
-    try:
-        yield process
-    finally:
-        if process.is_alive():
-            process.kill()
-        process.join()
 
 
 def under_way(processes: int, before: Callable[[], None] = lambda: None) -> contextlib.AbstractContextManager[Any]:

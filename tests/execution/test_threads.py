@@ -23,7 +23,7 @@ from gossipsim.testing import laws
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.options import get_threads
 from gossipsim.world.processes import use_threads
-from tests.cli.test_layout import LOOP, use_machine
+from tests.execution.machines import LOOP, use_machine
 from tests.helpers import config
 
 

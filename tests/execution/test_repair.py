@@ -26,7 +26,7 @@ from gossipsim.world import Failure, PeerLost
 from tests.cli.changed_sweeps import define_hits, interrupt_training
 from tests.cli.jobs import finish, start
 from tests.helpers import DIGITS, config, spec
-from tests.stored.test_replay import edit_record
+from tests.stored.records import edit_record
 
 LAUNCH = Path(__file__).parents[2] / "launch"
 BROKEN = 0.07

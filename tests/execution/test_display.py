@@ -31,8 +31,8 @@ from gossipsim.execution.run_entry import RunEntry
 from gossipsim.results import load, mean_table
 from gossipsim.results.columns import format_column
 from gossipsim.results.coordinates import Coordinates
+from tests.execution.summary import print_summary
 from tests.helpers import config
-from tests.progress.summary import print_summary
 from tests.results import fake_experiment
 from tests.results.in_memory import make_run
 

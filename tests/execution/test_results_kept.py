@@ -22,7 +22,7 @@ import gossipsim
 from gossipsim.config import plan
 from gossipsim.results import MANIFEST, ChangedResult, Process, read_json, write_json
 from tests.cli.conftest import Workplace
-from tests.cli.test_resume import elsewhere
+from tests.execution.background import elsewhere
 from tests.helpers import config
 
 SEEDS = [0, 1]

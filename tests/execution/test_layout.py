@@ -16,17 +16,9 @@ from gossipsim.execution.display import Display
 from gossipsim.execution.options import Options, parse_layout
 from gossipsim.execution.run_entry import RunEntry
 from gossipsim.strategies import LocalThenGossip
-from gossipsim.utils.limits import Limits
 from tests.cli.conftest import Workplace
-from tests.helpers import FULL_BATCHES, config
-
-LOOP = FULL_BATCHES | {"engine": "loop"}
-AMPLE = 1 << 40
-
-
-def use_machine(monkeypatch: pytest.MonkeyPatch, cores: int, memory: int = AMPLE) -> None:
-    monkeypatch.setattr("gossipsim.execution.local.count_cores", lambda: cores)
-    monkeypatch.setattr(layout, "read_limits", lambda: Limits(cores, memory, memory))
+from tests.execution.machines import LOOP, use_machine
+from tests.helpers import config
 
 
 def choose(content: Any, processes: str | None = None, jobs: str | None = None) -> layout.Layout:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-import socket
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -17,6 +16,7 @@ from tests.cli.conftest import Workplace
 from tests.cli.jobs import TIMEOUT, finish, start
 from tests.helpers import DIGITS, config, spec
 from tests.revisions import remove_revisions
+from tests.world.ranks import free_port
 
 pytestmark = pytest.mark.slow
 
@@ -36,13 +36,6 @@ def same_bytes(one: Path, other: Path) -> None:
         assert (one / path).read_bytes() == (other / path).read_bytes(), path
     sums = [[run.summary["params_sha256"] for run in gossipsim.load(root).runs] for root in (one, other)]
     assert sums[0] == sums[1]
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 def test_eight_ranks_give_the_bytes_of_one_process_and_surplus_ranks_wait(place: Workplace) -> None:
