@@ -482,7 +482,7 @@ def _add_first_steps(fingerprint: Fingerprint, trial: _Trial, facts: Facts, conf
         fingerprint["eval_batches"] = describe_evaluation_batches(nodes, shards, samples, requested)
     if (numbers or changed) and is_quick and not objects.run.fork_problem:
         key = [describe_user_parts(objects.run), sorted(numbers), changed]
-        find_unread = partial(list_unread, nodes, numbers, outside.find_changed())
+        find_unread = partial(list_unread, objects.run, nodes, numbers, outside.find_changed())
         fingerprint["unread"] = cached("unread variables", key, find_unread)
 
 

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from gossipsim.builder.inspection import has_user_code
 from gossipsim.config import RunSpec
 from gossipsim.given import find_object_paths
 from gossipsim.introspection.identity import identify_object
@@ -58,7 +59,7 @@ def find_shared_numbers(run: RunSpec) -> dict[str, SharedNumber]:
 
 
 def list_unread(
-    nodes: Nodes, numbers: Mapping[str, SharedNumber], tensors: Mapping[str, Sequence[Tensor]]
+    run: RunSpec, nodes: Nodes, numbers: Mapping[str, SharedNumber], tensors: Mapping[str, Sequence[Tensor]]
 ) -> list[str]:
     """The names of these changed variables whose values have no effect on the next steps of the nodes."""
 
@@ -82,6 +83,9 @@ def list_unread(
     teachers = {name for name in tensors if any(isinstance(tensor, nn.Parameter) for tensor in tensors[name])}
     changed = {*numbers, *tensors}
     candidates = changed - counters - teachers
+    if has_user_code(run.deciding["trainer"]) or _has_counting_model(nodes):
+        # A callback or the model's counter may switch on a bank later. Single numbers are what callbacks log.
+        candidates -= {name for name in tensors if any(tensor.numel() > 1 for tensor in tensors[name])}
     if not candidates or not can_fork():
         return []
     expected = try_fill((), 0)
@@ -95,6 +99,22 @@ def list_unread(
     if expected is None:
         return []
     return [name for name in unread if try_fill(changed - {name}, LARGE_FILL) == expected]
+
+
+def _has_counting_model(nodes: Nodes) -> bool:
+    """Whether training has changed a single number in the model, other than the counter of a BatchNorm."""
+
+    def read_numbers(model: nn.Module) -> dict[tuple[str, str], float]:
+        numbers = {}
+        for path, module in model.named_modules():
+            for name, value in [*vars(module).items(), *module.named_buffers(recurse=False)]:
+                number = value.item() if isinstance(value, Tensor) and value.numel() == 1 else value
+                if isinstance(number, int | float) and name not in ("training", "num_batches_tracked"):
+                    numbers[path, name] = number
+        return numbers
+
+    initial = read_numbers(nodes.template)
+    return any(read_numbers(node.model) != initial for node in nodes)
 
 
 def _digest_next_steps(nodes: Nodes) -> str | None:

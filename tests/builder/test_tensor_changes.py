@@ -224,3 +224,33 @@ def test_changed_state_gets_a_warning_only_if_training_reads_it(use, tmp_path, m
     gs.train(nn.Linear(3, 3), (X, Y), training_step=build_stateful_step(USES[use]), nodes=2, steps=2, processes=1)
     names = set(re.findall(r"training changes (\w+)", "".join(capsys.readouterr())))
     assert names == ({"calls"} if use in ("log", "refilled") else {"calls", "state"})
+
+
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(0, slow=1)
+@pytest.mark.parametrize("switch", ["callback", "buffer", "attribute", None])
+def test_a_bank_that_is_switched_on_later_gets_a_warning(switch, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    bank = torch.ones(3)
+    total_loss = torch.zeros(())
+    phase = SimpleNamespace(is_late=False)
+
+    def end_warm_up(run):
+        phase.is_late = run.step > 100
+
+    def step(model, batch):
+        output = model(batch[0])
+        model.seen += switch == "buffer"
+        model.calls += switch == "attribute"
+        is_late = phase.is_late or model.seen > 100 or model.calls > 100
+        loss = (output - (bank if is_late else batch[1])).square().mean()
+        bank.lerp_(output.detach()[0], 0.1)
+        total_loss.add_(loss.detach())
+        return loss
+
+    model = nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3))
+    model.register_buffer("seen", torch.zeros(()))
+    model.calls = 0
+    callbacks = [end_warm_up] if switch == "callback" else []
+    gs.train(model, (X, Y), training_step=step, callbacks=callbacks, nodes=2, steps=2, processes=1)
+    assert re.findall(r"training changes (\w+)", "".join(capsys.readouterr())) == (["bank"] if switch else [])
