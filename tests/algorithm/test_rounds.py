@@ -254,6 +254,7 @@ def test_draws_of_models_and_callbacks_are_not_the_strategys():
     assert not any("nodes.rand" in text for text in run.summary["warnings"])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("strategy", "count"), [(Shaken, 1), (TwoSteps, 0), (StartsLate, 0)])
 def test_own_loop_warns_of_the_strategys_draws_but_not_of_the_scripts(strategy, count):
     model = nn.Linear(3, 1)

@@ -113,6 +113,7 @@ def build_callbacks(hook, step):
     return run.callbacks, run.nodes
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("followed_at", "end", "warnings"), [(None, 9, 1), (5, 5, 0), (3, 3, 0), (None, 3, 0)])
 def test_stop_that_rank_0_never_follows_warns_even_after_a_resume(monkeypatch, followed_at, end, warnings):
     callbacks, nodes = build_callbacks("on_step", 3)

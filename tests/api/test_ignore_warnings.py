@@ -58,6 +58,7 @@ def test_the_wrong_point_is_one_line_per_experiment(observe):
     assert len(merge_stored_warnings(results.runs)) == 2
 
 
+@pytest.mark.slow
 def test_texts_of_an_older_run_take_the_name_of_the_plan_or_the_general_one(observe, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(
@@ -73,11 +74,13 @@ class AssumingTask(gs.tasks.LassoTask):
     assumptions = ("prices are in euros",)
 
 
+@pytest.mark.slow
 def test_the_sentences_of_a_user_have_the_general_name(observe):
     assert observe(train, task=AssumingTask)[2] == ["general", WRONG_POINT]
     assert gs.ExperimentWarning("text").name == "general"
 
 
+@pytest.mark.slow
 def test_minimize_names_the_warnings_of_trials_and_results(observe):
     minimize = partial(
         gs.minimize, lambda x: x.square().sum(), torch.ones(2), grad=lambda x: x, lr=0.01, steps=2, nodes=2

@@ -33,7 +33,7 @@ def read(form, name, values, position):
     return next(results.model().parameters()).shape[1], re.findall(r"column (\w+)[: \d]* seems to only number", told)
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("position", [0, 3])
 @pytest.mark.parametrize("form", ["file", "file with a loss", "files per node", "frame", "frames per node", "pair"])
 def test_index_is_left_out_or_named(form, position):
@@ -41,7 +41,7 @@ def test_index_is_left_out_or_named(form, position):
     assert read(form, "id", range(100, 100 + ROWS), position) == ((5, []) if is_left_out else (6, ["id"]))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["file", "frame"])
 @pytest.mark.parametrize(
     ("name", "values", "is_index"),

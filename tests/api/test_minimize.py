@@ -283,6 +283,7 @@ def test_optimizers_of_any_form_are_completed(arguments, label: str) -> None:
     assert (run.status, run.labels["optimizer"]) == ("complete", label)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -291,7 +291,7 @@ MODEL, OTHER = net(), net()
 GROUPS = [{"params": list(MODEL[0].parameters()), "lr": 0.3}, {"params": list(MODEL[2].parameters())}]
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -139,6 +139,7 @@ def draw_something_else(model):
     return Ordinary(model.parameters(), lr=float(torch.rand(())))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("build", "traits"),
     [

@@ -94,6 +94,7 @@ def fail_to_build():
     raise AssertionError("nothing may be built")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("call", "arguments", "message"),
     [
@@ -215,6 +216,7 @@ def test_first_failure_can_be_raised(error, options, expected, message):
     assert not read_lock_holders(Path("workflow/t/exp_0001"))
 
 
+@pytest.mark.slow
 def test_failure_in_the_checks_keeps_the_users_traceback():
     def loss(output, target):
         return {}["weight"]

@@ -15,7 +15,7 @@ _train = partial(
 )
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("name", "params"),
     [

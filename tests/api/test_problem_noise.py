@@ -90,6 +90,7 @@ def test_generator_is_rewound_only_if_callbacks_alone_draw(create, draw):
     assert draw(problem.path) == draw(create(1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make_callback",
     [Mover, pytest.param(lambda problem: problem.move, marks=pytest.mark.slow)],

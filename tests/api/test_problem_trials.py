@@ -84,6 +84,7 @@ def test_rate_is_asked_for_if_no_step_lowers_the_loss():
         choose_learning_rate(steep)
 
 
+@pytest.mark.slow
 def test_trials_do_not_advance_the_users_generator():
     noise = np.random.default_rng(0)
     problem = make_problem(grad=lambda x, A, b: gradient(x, A, b) + noise.normal(size=6))
@@ -108,6 +109,7 @@ def ball(g):
     return -g / g.norm()
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("given", "first_step", "expected"),
     [

@@ -68,7 +68,7 @@ MODELS = {
 }
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [

@@ -78,6 +78,7 @@ def test_shared_dict_is_reset_before_each_run():
     assert [run.parameters().item() for run in runs] == [track_time()] * 2
 
 
+@pytest.mark.slow
 def test_callback_that_shares_only_data_lists_no_correction():
     center = np.ones(1)
     callbacks = [Clock(), lambda run: {"center": center.item()}]
@@ -85,6 +86,7 @@ def test_callback_that_shares_only_data_lists_no_correction():
     assert not read_stored_run(run.directory).corrections
 
 
+@pytest.mark.slow
 def test_callback_that_only_reads_lists_no_correction():
     centers = [1.0]
     callbacks = [lambda run: {"center": centers[0]}]
@@ -104,6 +106,7 @@ class NoisyProblem:
         return x + self.generator.normal(size=1)
 
 
+@pytest.mark.slow
 def test_logging_callback_keeps_its_log_and_the_noise_of_the_seeds():
     problem = NoisyProblem()
     callbacks = [lambda run: problem.path.append(run.step)]
@@ -112,6 +115,7 @@ def test_logging_callback_keeps_its_log_and_the_noise_of_the_seeds():
     assert problem.path == list(range(STEPS + 1))
 
 
+@pytest.mark.slow
 def test_object_of_a_bound_method_keeps_its_records():
     class Recorder:
         lowest = np.inf
@@ -126,6 +130,7 @@ def test_object_of_a_bound_method_keeps_its_records():
     assert problem.lowest == 0.25**STEPS / 2
 
 
+@pytest.mark.slow
 def test_oracle_keeps_its_counter():
     class Counting:
         calls = 0

@@ -78,6 +78,7 @@ def assign_traffic(oracle, **settings):
     return results.runs[0].parameters()[0], " ".join(str(warning.message) for warning in caught)
 
 
+@pytest.mark.slow
 def test_shortest_paths_get_no_negative_costs():
     def watched_route(costs):
         if costs.min() < 0:
@@ -109,6 +110,7 @@ def test_start_is_judged_with_positive_costs(start, is_outside):
     assert seems_outside(flows, start, positive_costs=True) == is_outside
 
 
+@pytest.mark.sampled(1, slow=2)
 @pytest.mark.parametrize(
     ("chosen", "sizes", "start", "sums"),
     [
@@ -164,6 +166,7 @@ def mix_batch(samples):
     return [values.lerp(values.roll(1, 0), 0.3) for values in (inputs, functional.one_hot(classes, 3).float())]
 
 
+@pytest.mark.slow
 def test_mixup_in_a_loader_trains_with_both_remedies():
     data = TensorDataset(X, CLASSES)
     mixed = DataLoader(data, 4, collate_fn=mix_batch)

@@ -137,6 +137,7 @@ class KillsOneWorker:
         raise RuntimeError(f"the other worker has ended: {bool(has_ended)}")
 
 
+@pytest.mark.slow
 def test_death_of_a_worker_ends_the_others():
     """From Python 3.12, the pool waits for them while it holds the lock that the next order needs."""
     loader = DataLoader(Samples(), 5, num_workers=2)
@@ -177,6 +178,7 @@ class GlobalNoise(Samples):
         return X[index] + STRENGTH * torch.randn(5), Y[index]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chosen", [None, pytest.param("spawn", marks=pytest.mark.slow)])
 def test_a_changed_global_reaches_the_batches(monkeypatch, recwarn, chosen):
     set_start_methods(monkeypatch, "forkserver", chosen)

@@ -87,6 +87,7 @@ def _two(repeats: int) -> dict[str, Figure]:
     return {"N=4: cost": Figure(2.0, "us"), "speed": Figure(4.0, "x", at_least=8)}
 
 
+@pytest.mark.slow
 def test_results_are_written_and_drawn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SUITES, "scaling", _two)
     told: list[str] = []

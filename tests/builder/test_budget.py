@@ -42,6 +42,7 @@ def count_steps(document):
     return probe(plan(document).runs[0])[0].trainer.steps
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("trainer", "steps"),
     [
@@ -93,7 +94,7 @@ def detail(request, monkeypatch):
     return request.param
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", subjects.STRATEGIES | subjects.OWN_STEPS)
 def test_rehearsal_has_the_costs_of_training(strategy, detail):
     document = classify(strategy)
@@ -166,6 +167,7 @@ def test_seeds_have_their_own_steps_with_the_bits_of_these_and_form_one_curve():
     assert with_steps.summary["params_sha256"] == second.summary["params_sha256"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("links", "rehearsed"), [(EVEN, [0]), (JITTER, [0, 1])])
 def test_candidates_share_a_rehearsal_and_so_do_seeds_without_draws(links, rehearsed, monkeypatch):
     seeds = []
@@ -184,6 +186,7 @@ def test_candidates_share_a_rehearsal_and_so_do_seeds_without_draws(links, rehea
 SECOND = {"budget": {"sim_time": 1}}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("document", "message"),
     [
@@ -241,6 +244,7 @@ class CountsRounds(gs.strategies.CHOCO):
         self.rounds = mix.round + 1
 
 
+@pytest.mark.sampled(1)
 def test_subclass_of_choco_gets_its_steps_in_float32(detail):
     trainer = {"dtype": "float32", "budget": {"bytes_sent": 2 * ROUND_BYTES}}
     strategy = spec(f"{__name__}.CountsRounds", compressor=spec("gossipsim.compression.Identity"))
@@ -275,6 +279,7 @@ def test_own_attributes_of_a_trainer_are_no_budget():
     assert count_steps(small({}) | {"trainer": spec(f"{__name__}.Thrifty", steps=7)}) == 7
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("strategy", "steps", "message"),
     [

@@ -147,7 +147,7 @@ def test_setting_alone_is_accepted(setting):
     assert list_errors(setting) == []
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("row", CONFLICTS, ids=lambda row: f"{NAMES[row.setting]}, {NAMES[row.other]}")
 def test_conflict_is_refused_at_its_setting(row):
     (error,) = list_errors(row.setting, row.other)

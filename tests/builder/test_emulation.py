@@ -63,7 +63,7 @@ if hasattr(torch.optim, "Muon"):
     CASES["torch"] = OF_TORCH, "Muon multiplies in bfloat16"
 
 
-@pytest.mark.sampled(2, expensive=["own optimizer", "float16"])
+@pytest.mark.sampled(1, expensive=["own optimizer", "float16"])
 @pytest.mark.parametrize(("settings", "start"), CASES.values(), ids=CASES)
 def test_only_emulated_products_warn(settings, start, monkeypatch):
     (message,) = list_warnings(monkeypatch, ["bfloat16", "float16"], **settings)
@@ -71,6 +71,7 @@ def test_only_emulated_products_warn(settings, start, monkeypatch):
     assert list_warnings(monkeypatch, [], **settings) == []
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "settings",
     [

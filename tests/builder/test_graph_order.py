@@ -28,6 +28,7 @@ def schedule(labels):
     return gs.network.Schedule(lambda round_: nx.path_graph(labels))
 
 
+@pytest.mark.sampled(1, slow=6)
 @pytest.mark.parametrize(
     ("data", "topology", "order"),
     [
@@ -61,6 +62,7 @@ def distance(x, center=1.0):
     return ((x - center) ** 2).sum()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("functions", "options", "is_warned"),
     [

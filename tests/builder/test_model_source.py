@@ -154,6 +154,7 @@ def aliased_buffer():
     return model
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     "function",
     [

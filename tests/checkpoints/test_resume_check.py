@@ -146,7 +146,7 @@ def test_undecided_check_leaves_a_warning_in_the_result(obstacle):
     assert warning in run.summary["warnings"]
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("name", [*OCCASIONAL, "path", "growing ball"])
 def test_finished_run_with_omitted_state_is_not_extended(name, capsys):
     parts = (HARMLESS | NEEDED | OCCASIONAL)[name]

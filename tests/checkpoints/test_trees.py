@@ -113,6 +113,7 @@ def test_trees_are_readable_by_any_number_of_processes(
     assert on_ranks(read, reads) == [True] * read
 
 
+@pytest.mark.slow
 def test_unsaveable_state_is_reported_on_all_processes() -> None:
     def writes(transport: Transport) -> Any:
         world = World(NODES, transport)

@@ -265,6 +265,7 @@ def test_too_many_processes_are_refused(processes: int, place: Workplace) -> Non
     assert lines == [f"--processes {processes} does not fit 4 nodes; {remedy}"]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [

@@ -48,6 +48,7 @@ def write_job(place: Workplace, line: str) -> dict[str, Any]:
     }
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("line", ["self.layer(x)", "x = ("])
 def test_checks_show_only_the_users_line(line: str, place: Workplace) -> None:
     message, location, source, *_ = lines = place.refused(write_job(place, line))

@@ -296,6 +296,7 @@ def test_foreign_trainer_has_a_total_if_it_has_steps(place: Workplace, steps: in
     assert (survey["bytes_sent"], survey["cells"][0]["sim_seconds_per_round"]) == (total, 0.75)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", ["CHOCO", "MoTEF", "BEER"])
 def test_plan_refuses_a_compressor_without_contraction_and_names_its_cell(strategy: str, place: Workplace) -> None:
     grid = {"strategy.params.compressor.params.levels": [127, 1]}

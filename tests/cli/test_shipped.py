@@ -61,6 +61,7 @@ def test_description_changes_no_key(place: Workplace) -> None:
     assert [run.key for run in plan("described").runs] == [run.key for run in plan("plain").runs]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("command", ["", *(command.name for command in app.registered_commands)])
 def test_help_shows_no_type_for_flags(place: Workplace, command: str) -> None:
     text = place.call(*command.split(), "--help").out

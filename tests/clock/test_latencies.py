@@ -113,6 +113,7 @@ def test_independent_messages_share_a_latency(name, expected, settings, waited):
     assert measure_rounds(run, waited) == (expected,) * 3
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("compute", "overlap", "expected"), [(3, False, 3 + 4), (3, True, 3 + 2), (1, True, 4)])
 def test_messages_of_diging_share_the_uplink(compute, overlap, expected, waited):
     """Y and X need 2 seconds each to leave for both neighbors. With overlap, Y leaves during the gradient."""
@@ -124,6 +125,7 @@ class OwnPushSum(strategies.PushSum):
     pass
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("name", "links", "is_affected"),
     [

@@ -133,7 +133,7 @@ STRATEGIES = [
 ]
 
 
-@pytest.mark.sampled(3, slow=1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(("name", "params"), STRATEGIES)
 def test_order_of_tables_and_graph_changes_no_time(name, params):
     rng = np.random.default_rng(list(f"{name}{params}".encode()))
@@ -154,7 +154,7 @@ def test_order_of_clients_changes_no_time(name):
     assert measure(links, name, clients=sorted(SITES)) == measure(links, name, clients=None)
 
 
-@pytest.mark.sampled(3, slow=1)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(("name", "params"), [case for case in STRATEGIES if case.id != "ADPSGD"])
 @pytest.mark.parametrize("overlap", [False, True])
 def test_slower_link_never_shortens_a_run(name, params, overlap):
@@ -179,6 +179,7 @@ def test_slower_link_never_shortens_a_run(name, params, overlap):
     assert times[0] > 0
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", ["LocalThenGossip", "PushSum", "Median", "RandomParticipation"])
 def test_drops_free_no_uplink(name):
     params = {"probability": 1.0} if name == "RandomParticipation" else {}
@@ -194,6 +195,7 @@ class ByPosition:
         return np.arange(N) / 4
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     "links",
     [
@@ -220,6 +222,7 @@ class Jitter:
 SWAPPED = ["Bern", "Oslo", *SITES[2:]]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("options", "owners"),
     [
@@ -240,7 +243,7 @@ def test_positions_warn_only_if_the_order_changes_the_links(options, owners):
     assert all(owners in text and "names" in text for text in told)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("clients", "graph", "expected"),
     [
@@ -286,7 +289,7 @@ RESPELLED = DISTANCES.rename(index={"Kiel": "KEL"}, columns={"Kiel": "KEL"})
 CLIQUE_FIRST = gs.network.Schedule([[0, nx.complete_graph(sorted(SITES))], [ROUNDS, LINE]])
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("table", "options", "hops", "warning"),
     [
@@ -328,7 +331,7 @@ def test_array_with_an_empty_diagonal_trains():
     assert train(Links(latency=PerEdge(NEIGHBORS.to_numpy())), topology="path").last["sim_time"] == ROUNDS / 8
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("table", "options", "message"),
     [
@@ -352,6 +355,7 @@ def test_unknown_server_site_is_an_error(server):
         probe(plan_run(Links(latency=PerEdge(DISTANCES), server=server), "FedAvg"))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("headings", "warns"), [("V1 V2 V3 V4 V5", False), ("vm3 vm1 vm7 vm2 vm9", True)])
 def test_table_with_other_headings_is_paired_by_position(headings, warns):
     run = plan_run(Links(latency=PerEdge(pd.DataFrame(DISTANCES.to_numpy(), columns=headings.split()))))
@@ -430,6 +434,7 @@ class Unclaimed:
         nodes.X[:] = mix.to_server(nodes.X, np.ones(N, bool)) if self.has_server else mix(nodes.X)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_server", [False, True])
 def test_own_strategy_is_warned_about_the_diagonal_only_with_a_server(has_server):
     run = plan_run(Links(latency=PerEdge(DISTANCES + 1e-3)), f"{__name__}.Unclaimed", {"has_server": has_server})
@@ -445,7 +450,7 @@ def test_header_has_the_speeds_and_the_site_of_the_server():
     assert "at Rome, the most central site" in server
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("name", "options", "warns"),
     [
@@ -463,6 +468,7 @@ def test_default_that_prevents_overlap_warns(name, options, warns):
     assert ["overlap" in text for text in told] == [True] * warns
 
 
+@pytest.mark.sampled(1, slow=5)
 @pytest.mark.parametrize(
     ("links", "options", "expected"),
     [
@@ -506,6 +512,7 @@ def test_estimates_follow_the_claims():
     assert objects.algorithm.count_bytes_sent(facts.optimizer, 3, begun=False) == 3 * 8 * row_bytes
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("heading", "is_affected"), [("destination,source", 1), ("source,destination", 0), ("to,from", 0)]
 )

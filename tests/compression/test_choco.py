@@ -146,6 +146,7 @@ def test_trajectory_with_local_steps(name: str, tau: int, tmp_path: Path) -> Non
     assert np.abs(found - np.stack(_recursion(name, "star", gamma, 100, tau))).max() <= 1e-10
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("dtype", "tolerance"), [("float64", 1e-12), ("float32", 1e-5)])
 def test_mixing_first_changes_the_order_but_not_the_cost(dtype: str, tolerance: float, tmp_path: Path) -> None:
     spec, _, gamma = COMPRESSORS["top 4"]

@@ -40,6 +40,7 @@ def _error(compressor: Compressor, row: torch.Tensor, draws: int = 200) -> np.nd
     return np.array([float((e * e).sum() / (row.double() * row.double()).sum()) for e in differences])
 
 
+@pytest.mark.sampled(8)
 @compressors
 @pytest.mark.parametrize("seed", [0, 1, 2])
 def test_compressors_match_numpy_references(name: str, seed: int) -> None:

@@ -59,6 +59,7 @@ CASES = {
 }
 
 
+@pytest.mark.sampled(2, slow=8)
 @pytest.mark.parametrize("case", CASES)
 def test_stored_overrides_give_the_same_keys_and_labels(case):
     document, overrides = CASES[case]
@@ -67,6 +68,7 @@ def test_stored_overrides_give_the_same_keys_and_labels(case):
     assert [run.labels for run in repeat(planned).runs] == [run.labels for run in planned.runs]
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("document", "overrides"),
     [
@@ -98,6 +100,7 @@ def test_task_directories_are_written_in_place(write):
     assert repeat(planned).document == experiment(tasks=[first, inline])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("name", "text", "changes"),
     [

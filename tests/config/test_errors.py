@@ -15,7 +15,7 @@ from tests.config.conftest import errors_of, experiment, spec
 Write = Callable[[str, Any], Path]
 
 
-@pytest.mark.sampled(6)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [

@@ -67,6 +67,7 @@ def test_locate_explains_invalid_paths(path: str, message: str, workplace: Path)
         locate(path)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("given", "path", "message"),
     [

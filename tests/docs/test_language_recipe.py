@@ -121,6 +121,7 @@ def test_tokens_are_a_cost_of_texts_only():
         other.to_markdown(metrics=["tokens_seen"])
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("model", "options", "warns"),
     [
@@ -139,6 +140,7 @@ def test_scion_names_the_rate_of_a_transformer(model, options, warns):
     assert any("lr=2**-12" in message for message in messages) == warns
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("schedule", "warns"),
     [
@@ -171,6 +173,7 @@ def test_defaults_lower_the_loss_or_warn(name):
             assert run.last["train_loss"] < run.history[0]["train_loss"]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("trainer", "message"),
     [
@@ -191,6 +194,7 @@ def test_conventions_get_a_warning_before_training(trainer, message, monkeypatch
     assert sum(message in text for text in texts) == 1 if message else not texts
 
 
+@pytest.mark.sampled(1, slow=3)
 @pytest.mark.parametrize(
     ("form", "trainer", "remedy"),
     [

@@ -128,7 +128,7 @@ def _table(loss: str, kind: str = "Table") -> dict[str, Any]:
     return {"class": f"{__name__}.{kind}", "params": {"loss": loss}}
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("batch_size", [1, 7, None])
 @pytest.mark.parametrize(
@@ -192,7 +192,7 @@ def _torch_fuses_multiply_add() -> bool:
     return bool(torch.full((64,), -1 - 2**-11).add_(torch.full((64,), factor), alpha=factor).all())
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.skipif(not _torch_fuses_multiply_add(), reason="on this processor, PyTorch rounds a step twice")
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize(("task", "model"), [(LOGISTIC, VECTOR), (DIGITS, LINEAR)])

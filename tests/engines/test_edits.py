@@ -116,6 +116,7 @@ def test_edits_of_other_sets_and_projections_keep_the_kernels(monkeypatch):
     assert edits.find_edited_oracle(build_optimizer()) is None
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("owner", "name"),
     [
@@ -169,6 +170,7 @@ def test_one_warning_names_the_edited_method(tmp_path, monkeypatch):
     assert train(optimizer, engine="loop")[1] == []
 
 
+@pytest.mark.slow
 def test_edited_projection_of_one_row_takes_effect(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(Box, "project", lambda self, x: torch.full_like(x, 0.25))

@@ -62,6 +62,7 @@ def test_spellings_are_compiled_or_name_their_obstacle(name, dtype):
     assert UNCOMPILED.get(name, "fast: compiled layers") in nodes.engine_choice
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("method", "reason"),
     [

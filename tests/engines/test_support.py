@@ -170,6 +170,7 @@ def test_optimizers_that_depend_on_their_node_are_not_shared(model, engine, case
     assert compare_with_loop(model=model, **PER_NODE[case])[0].startswith(engine)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("loop_only", [None, "nodes miss steps"])
 def test_trial_rejects_a_wrong_step_kernel(loop_only, monkeypatch):
     monkeypatch.setattr(CompiledStep, "_prepare_sgd", lambda *_: [-0.1, 0, 0, 0])
@@ -426,6 +427,7 @@ class RareDrop:
         return inputs[start:], targets[start:]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("model", "engine"), [(mlp, "fast"), (stackable, "stacked")])
 def test_an_augmentation_can_drop_samples(model, engine, monkeypatch):
     monkeypatch.setattr("gossipsim.engines.plans.MIN_BATCH_PRODUCTS", 0)

@@ -158,6 +158,7 @@ def test_edited_perplexity_is_kept_on_a_large_set(monkeypatch):
     assert "averaged over parts" in str(run.summary)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("owner", "name"), [(tasks.FunctionTask, "loss_fn"), (NodeObjective, "__call__")])
 def test_minimize_follows_an_edited_loss(owner, name, monkeypatch):
     original = getattr(owner, name)
@@ -183,6 +184,7 @@ def test_added_regularizer_is_an_edit(monkeypatch):
     assert find_edited_loss(tasks.QuadraticTask()) == "QuadraticTask.regularizer"
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("regularizer", [None, lambda model: 0])
 @pytest.mark.parametrize("problem", ["logistic", "table"])
 def test_assigned_regularizer_has_no_closed_form(problem, regularizer):

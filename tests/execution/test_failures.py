@@ -121,6 +121,7 @@ def test_failure_spares_concurrent_runs(place: Workplace) -> None:
     assert "4/4" in outcome.out
 
 
+@pytest.mark.slow
 def test_failure_to_start_ranks_is_reported(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     started = []
 

@@ -12,6 +12,7 @@ from tests.helpers import config
 LOCAL = {"class": "LocalThenGossip", "params": {"local_steps": 2}}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("settings", "ranks", "line"),
     [

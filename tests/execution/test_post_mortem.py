@@ -123,6 +123,7 @@ def test_debugger_opens_once_and_only_on_a_terminal(monkeypatch, terminals, hook
     assert len(errors) == prompts
 
 
+@pytest.mark.slow
 def test_debug_command_without_training_names_new(place):
     document = config(trainer={"steps": 2, "engine": "loop"})
     assert "nothing to debug" not in place.run(document, "--debug").out

@@ -86,7 +86,7 @@ TARGET = {"targets": {"train_loss": 1e3}}
 METRIC = {"metrics": {"nonzeros": "min"}}
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("before", "after", "reason"),
     [
@@ -106,7 +106,7 @@ def test_result_is_taken_over_only_with_the_requested_records(train, before, aft
         assert train.outcome.out.count("--exp-id") == 1
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", ["without a replay", "comment", "of one cell"])
 def test_result_of_other_source_needs_the_replay_of_its_cell(train, monkeypatch, edit):
     monkeypatch.setattr(replay, "MAX_SECONDS", -1 if edit == "without a replay" else 60)

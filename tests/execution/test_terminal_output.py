@@ -37,12 +37,14 @@ def interrupted(tmp_path_factory):
     return read_lines(console), load(folder)
 
 
+@pytest.mark.slow
 def test_table_comes_before_the_figures_and_without_a_warning(interrupted):
     lines, results = interrupted
     assert len([line for line in lines if re.search(r"_graph .* ± ", line)]) == len(results.cells) == 6
     assert not any("warning" in line for line in lines)
 
 
+@pytest.mark.slow
 def test_progress_lines_are_aligned_and_have_one_form(interrupted):
     lines = [line for line in interrupted[0] if "/12 complete" in line]
     assert len(lines) == 12
@@ -50,6 +52,7 @@ def test_progress_lines_are_aligned_and_have_one_form(interrupted):
     assert len({line.index("test accuracy") for line in lines}) == 1
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("width", [72, 250])
 def test_footnote_names_only_the_columns_that_fit(interrupted, width):
     console = Console(file=io.StringIO(), width=width)
@@ -58,6 +61,7 @@ def test_footnote_names_only_the_columns_that_fit(interrupted, width):
     assert ("val accuracy" in note) == ("val accuracy" in table) == (width > 80)
 
 
+@pytest.mark.slow
 def test_metric_has_a_title_in_the_terminal_and_its_key_in_python(interrupted):
     lines, results = interrupted
     assert "Measured on the averaged model: test accuracy, 95% pruned; test accuracy." in lines
@@ -70,6 +74,7 @@ def test_warnings_have_short_class_names_except_in_code():
     assert read_lines(console) == ["warning: FrankWolfe needs gossipsim.tasks.TableTask(path) [general]"]
 
 
+@pytest.mark.slow
 def test_note_on_monitoring_is_printed_once_per_command(place, monkeypatch):
     monkeypatch.setattr("gossipsim.trainers.real_traffic.RealTraffic.advise", lambda *_: "monitoring has caused much")
     outcome = place.run(config(trainer={"steps": 2, "engine": "loop"}, seeds=[0, 1]))

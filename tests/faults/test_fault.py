@@ -46,6 +46,7 @@ def test_invalid_faults_are_reported(fault: dict[str, Any], where: str, expected
     assert error.startswith("c.json:")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
@@ -116,6 +117,7 @@ def test_a_fault_happens_once_in_each_of_its_attempts(tmp_path: Path, untouched:
     assert ledger == [RAISE | {"attempts": 2}] * 2 + [RAISE | {"step": 50}]
 
 
+@pytest.mark.slow
 def test_untriggered_faults_are_reported(place: Workplace, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(FAULTS_VARIABLE, "kill:rank=5,step=2; raise:rank=0,step=999")
     outcome = place.run(experiment())

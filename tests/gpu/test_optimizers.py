@@ -42,6 +42,7 @@ def draw(*shape, seed=0):
     return torch.randn(shape, generator=torch.Generator().manual_seed(seed), dtype=torch.float64)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", ORACLES)
 def test_an_oracle_has_the_values_of_the_cpu_and_the_same_kernels_for_any_number_of_rows(name, gpu):
     one = ORACLES[name]
@@ -54,7 +55,7 @@ def test_an_oracle_has_the_values_of_the_cpu_and_the_same_kernels_for_any_number
     assert count(partial(one.lmo, rows[0]), gpu)[1] == waits
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", MATRICES)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_matrix_oracles_are_feasible_and_optimal_for_difficult_spectra(name, dtype, gpu):
@@ -95,7 +96,7 @@ def stack(name, model, rows, device):
     return optimizer, parameters
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_step_has_the_values_of_the_cpu_and_the_same_kernels_for_any_number_of_nodes(name, gpu):
     model = nn.Sequential(nn.Conv2d(2, 3, 2), nn.Flatten(), nn.Linear(3, 9), nn.Linear(9, 2)).double()
@@ -122,6 +123,7 @@ def test_counts_of_a_step_of_resnet_20_with_16_nodes(name, max_kernels, waits, g
     assert counts[1] == waits
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("k", [1, 3, 12])
 def test_k_support_ball_has_the_values_of_the_cpu(k, gpu):
     ball = KSupportBall(2.0, k)

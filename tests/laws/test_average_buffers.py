@@ -103,6 +103,7 @@ def check_against_plain_loop(run, initial, matrices):
         torch.testing.assert_close(run.model(node).state_dict(), model.state_dict(), rtol=0, atol=1e-13)
 
 
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("strategy", "matrices"),
     [
@@ -117,6 +118,7 @@ def test_run_equals_a_plain_loop(strategy, matrices):
     check_against_plain_loop(run, model, matrices)
 
 
+@pytest.mark.slow
 def test_buffers_are_dropped_with_the_parameters():
     model = build_model().double()
     links = gs.network.Links(drop=0.4)
@@ -126,6 +128,7 @@ def test_buffers_are_dropped_with_the_parameters():
     check_against_plain_loop(run, model, [[torch.from_numpy(W.toarray())] * 2 for W in delivered])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "AllReduce"])
 def test_absent_node_keeps_its_buffers(strategy):
     links = spec("gossipsim.network.Links", absences=[{"nodes": [1], "leave": 0, "back": 9}])
@@ -134,6 +137,7 @@ def test_absent_node_keeps_its_buffers(strategy):
     assert means.any(dim=1).tolist() == [True, False, True, True]
 
 
+@pytest.mark.slow
 def test_buffers_travel_uncompressed_and_take_time():
     links = gs.network.Links(latency=0.5)
     local, averaged = train(average_buffers=gs.sweep(False, True), compression="Sign", links=links, steps=1).runs
@@ -144,6 +148,7 @@ def test_buffers_travel_uncompressed_and_take_time():
     torch.testing.assert_close(averaged.model(0)[2].running_var, RING[0] @ variances, rtol=0, atol=1e-15)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", spec("AllReduce", collective="ring")])
 def test_forecasts_include_the_buffers(strategy):
     content = configure(strategy, links=spec("gossipsim.network.Links", latency=0.5, uplink=1e3))
@@ -154,12 +159,14 @@ def test_forecasts_include_the_buffers(strategy):
         assert 8 * forecast.sim_seconds_per_round == pytest.approx(last["sim_time"])
 
 
+@pytest.mark.slow
 def test_budget_pays_for_the_buffers():
     per_round = 8 * (8 * sum(p.numel() for p in build_model().parameters()) + STATISTICS_BYTES)
     (run,) = train(steps=None, budget={"bytes_sent": 3 * per_round - 1}).runs
     assert run.last["bytes_sent"] == 2 * per_round
 
 
+@pytest.mark.slow
 def test_personal_buffers_stay_local():
     model = build_model().append(nn.BatchNorm1d(10))
     (run,) = train(model, personal=["5.*"], topology="complete").runs
@@ -168,7 +175,7 @@ def test_personal_buffers_stay_local():
     assert not torch.allclose(first[5].running_mean, second[5].running_mean)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -184,12 +191,14 @@ def test_other_runs_are_unchanged(changes):
     assert testing.fingerprint(on) == testing.fingerprint(off)
 
 
+@pytest.mark.slow
 def test_baselines_of_a_sweep_get_no_warning():
     with warnings.catch_warnings(record=True, action="always") as caught:
         train(strategy=gs.sweep("LocalOnly", "FedAvg", "LocalThenGossip"), steps=1)
     assert not [warning for warning in caught if "average_buffers" in str(warning.message)]
 
 
+@pytest.mark.slow
 def test_negative_weights_get_a_warning():
     with pytest.warns(gs.ExperimentWarning, match="running variance negative"):
         train(topology="complete", mixing=(1.4 * MEAN - 0.4 * torch.eye(NODES).double()).numpy(), steps=1)
@@ -202,7 +211,7 @@ def test_false_keeps_the_key():
     assert keys[0] == keys[1] != keys[2]
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
@@ -221,6 +230,7 @@ def test_unsound_runs_are_refused_before_training(changes, reason, tmp_path):
     assert not list(tmp_path.rglob("history.jsonl"))
 
 
+@pytest.mark.slow
 def test_privacy_is_refused():
     privacy = {"noise_multiplier": 1.0}
     with pytest.raises(gs.ConfigError, match="average_buffers: privacy"):

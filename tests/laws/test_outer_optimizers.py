@@ -40,6 +40,7 @@ def test_absent_nodes_keep_their_outer_optimizer() -> None:
     assert testing.resume(config) == 2
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("optimizer", "message"),
     [

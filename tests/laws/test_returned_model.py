@@ -87,7 +87,7 @@ def check_export(results, new_model, test=TEST):
     assert compute_loss(new_model, test) == pytest.approx(run.last["test_loss"], rel=1e-6)
 
 
-@pytest.mark.sampled(2, slow=6)
+@pytest.mark.sampled(1, slow=6)
 @pytest.mark.parametrize("kind", LAYERS)
 @pytest.mark.parametrize("run", [*list(RUNS)[:-1], pytest.param("two processes", marks=pytest.mark.slow)])
 def test_returned_models_have_the_recorded_loss(run, kind):
@@ -97,6 +97,7 @@ def test_returned_models_have_the_recorded_loss(run, kind):
     check_export(results, make_model(kind))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("run", ["one node", "attackers"])
 def test_best_model_keeps_the_buffers_of_its_step(run):
     build = partial(make_model, "BatchNorm", "integers and booleans")
@@ -105,6 +106,7 @@ def test_best_model_keeps_the_buffers_of_its_step(run):
     check_returned_models(results)
 
 
+@pytest.mark.slow
 def test_constants_and_caches_survive_in_one_model():
     kinds = ["mask", "integers and booleans", "expanded buffer", "growing cache", "empty cache", "late cache"]
     check_returned_models(train(partial(make_model, *kinds), nodes=2, steps=2))
@@ -125,6 +127,7 @@ class PlainCache(nn.Linear):
         return super().forward(x * self.positions[: x.shape[1]]).mean(1)
 
 
+@pytest.mark.slow
 def test_a_shorter_test_set_does_not_shrink_a_cache():
     inputs = torch.randn(8, 5, 4, generator=torch.Generator().manual_seed(0))
     labels = torch.arange(8) % 3
@@ -152,7 +155,7 @@ class Memory(nn.Module):
         return self.net(x + self.shift - (0 if self.seen is None else self.seen.mean() / 4))
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("counts", "expected"), [((1, 0, 2), [6, 6]), ((0, 1, 2), None), ((1, 1, 1), [7, 7])])
 def test_buffers_are_averaged_only_if_their_shapes_are_equal(counts, expected, processes):
@@ -264,6 +267,7 @@ def test_own_loop_gets_the_mean_of_its_ranks(strategy, kind):
     run_on_ranks(2, partial(check_own_loop, kind, strategy))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_buffers_that_start_as_one_tensor_keep_their_own_values(nodes):
     results = train(Classifier(Range), nodes=nodes, engine="loop")
@@ -284,6 +288,7 @@ class ResetRange(Range):
         return output
 
 
+@pytest.mark.slow
 def test_buffers_may_become_one_tensor_again():
     results = train(Classifier(ResetRange), nodes=2, steps=2, eval_every=1, engine="loop")
     assert not results.model().layers[0].high.any()

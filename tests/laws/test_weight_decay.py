@@ -100,7 +100,7 @@ def build_parts(strategy, optimizer="torch.optim.SGD", model=None, nodes=3, opti
     )
 
 
-@pytest.mark.sampled(2, expensive=["fast"])
+@pytest.mark.sampled(1, expensive=["fast"])
 @pytest.mark.parametrize(
     ("settings", "options"),
     [
@@ -117,6 +117,7 @@ def test_dmsgd_equals_gossip_with_the_momentum_of_sgd(settings, options):
     np.testing.assert_allclose(trajectory(build_parts("DmSGD", options=options, **settings), 4), expected, atol=1e-13)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", WITH_MOMENTUM)
 def test_one_node_with_personal_parameters_equals_the_plain_loop(strategy):
     parts = build_parts(strategy, nodes=1, engine="loop", personal=["*bias"])
@@ -166,6 +167,7 @@ def test_own_loop_on_two_ranks_with_a_subclass_and_a_parameter_that_one_rank_use
         np.testing.assert_allclose(decayed, penalized, rtol=1e-13)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", ["DmSGD", "DecentLaM"])
 def test_order_is_decay_momentum_clipping(strategy):
     x = 0.0
@@ -195,17 +197,20 @@ class FadingSGD(torch.optim.SGD):
         self.param_groups[0]["weight_decay"] *= 0.9
 
 
+@pytest.mark.slow
 def test_decay_stays_out_of_the_state_of_a_wrapper():
     rows, text = minimize(Smoothed(0.1), 40, weight_decay=1.0)
     np.testing.assert_allclose(rows, 1, atol=1e-4)
     assert "weight_decay" not in text
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("decay", [0.0, 1.0])
 def test_wrapper_without_move_decay_warns(decay):
     assert ("nodes.move_decay" in minimize(Narrow(), 2, weight_decay=decay)[1]) == bool(decay)
 
 
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize("optimizer", [FadingSGD, OwnSGD])
 def test_step_that_sets_the_decay_warns(optimizer):
     _, text = minimize("DmSGD", 2, optimizer=optimizer, weight_decay=1.0)
@@ -236,6 +241,7 @@ def test_nesterov_form_follows_its_recursion_and_its_polynomial():
     np.testing.assert_allclose(residuals, 0, atol=1e-14)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", WITH_MOMENTUM)
 @pytest.mark.parametrize(("own", "of_sgd"), [(0.9, 0.9), (0.9, 0), (0, 0.9)])
 def test_only_two_momenta_warn(name, own, of_sgd, recwarn):
@@ -245,6 +251,7 @@ def test_only_two_momenta_warn(name, own, of_sgd, recwarn):
     assert any('optimizer="SGD"' in str(warning.message) for warning in recwarn) == bool(own and of_sgd)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("strategy", "optimizer", "expected"),
     [

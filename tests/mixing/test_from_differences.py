@@ -37,6 +37,7 @@ def average_in_numpy(W, X):
     return torch.from_numpy(np.stack(averages))
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("links", [None, Links(drop=0.3)], ids=["reliable", "drops"])
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_every_exchange_has_the_bits_of_the_formula(operation, links):
@@ -47,6 +48,7 @@ def test_every_exchange_has_the_bits_of_the_formula(operation, links):
     mix.conservation.check()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_bits_depend_neither_on_processes_nor_on_machine_code(graph, monkeypatch):
     X = draw_rows(torch.float32) - 100
@@ -93,6 +95,7 @@ def test_empty_row_of_weights_gives_zeros(is_compiled, monkeypatch):
     assert torch.equal(mix.by(sp.csr_array(M), X), expected)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("optimizer", "dtype", "expected"),
     [("FrankWolfe", "float32", True), ("FrankWolfe", "float64", False), ("StochasticFrankWolfe", "float32", False)],

@@ -94,6 +94,7 @@ def test_sparse_messages_take_the_time_of_their_size():
     assert np.allclose(mix.clock.seconds, nx.to_numpy_array(KITE, range(5)) @ MASK_BYTES / 100, atol=1e-5)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("attack", [None, SignFlip(), Noise(), ALittleIsEnough(1.0), Dissensus()])
 @pytest.mark.parametrize("symmetric", [True, False])
 def test_losses_attacks_and_time_are_those_of_mix(attack, symmetric):

@@ -8,7 +8,7 @@ from gossipsim.models import CNN, MLP, VGG11, LogisticRegression, ResNet18, ResN
 SHAPES = [(1, 8, 8), (1, 28, 28), (3, 32, 32)]
 
 
-@pytest.mark.sampled(8)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize(
     "build",

@@ -83,6 +83,7 @@ CLOSED = {  # Metropolis-Hastings
 }
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("name", CLOSED)
 def test_pure_gossip_contracts_by_the_closed_form(name):
     """Under X <- W X, late rounds shrink sqrt(consensus) by the slem, the factor of the slowest direction."""

@@ -47,6 +47,7 @@ def test_cells_of_a_call_have_their_own_sizes(options, sizes):
     assert sorted(run.summary["nodes"] for run in list_runs(**options)) == sizes
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("grid", "sizes"),
     [

@@ -99,6 +99,7 @@ def join_with_earlier_seed(model):
     return [len(cell.runs) for cell in gs.load(earlier.directory, later.directory).cells]
 
 
+@pytest.mark.slow
 def test_earlier_seeds_of_a_plain_model_join_new_ones(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert join_with_earlier_seed(HeadFirst) == [2]

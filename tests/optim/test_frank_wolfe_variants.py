@@ -126,6 +126,7 @@ def test_lazy_variants_call_the_oracle_after_the_gradient_changes():
     assert abs(problem.run(500)[-1]) < 1e-7
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("lazy", [False, True])
 @pytest.mark.parametrize("variant", ["vanilla", *ACTIVE])
 def test_the_gap_bounds_the_suboptimality(variant, lazy):

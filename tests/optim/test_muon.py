@@ -37,6 +37,7 @@ def take_steps(optimizer, params, gradients):
         optimizer.step()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("nesterov", [True, False])
 @pytest.mark.parametrize("adjust_lr", ["original", "match_rms_adamw"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
@@ -65,6 +66,7 @@ def reference(start, gradients, lr, momentum, nesterov, weight_decay, factor):
     return W
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("nesterov", [True, False])
 @pytest.mark.parametrize("shape", [(12, 5), (5, 12), (6, 3, 2, 2), (4, 2, 3)], ids=str)
 @pytest.mark.parametrize("method", ["svd", "exact_fast"])

@@ -256,6 +256,7 @@ def test_events_that_do_not_wait_for_each_other_commute(parts: Parts, monkeypatc
     assert mix.exchanges < serial.exchanges or _graph(parts) is GRAPHS["star"]  # there the hub is in all of them
 
 
+@pytest.mark.sampled(1)
 @on_every_graph
 def test_an_event_is_two_messages(parts: Parts) -> None:
     _, mix = _rounds(parts, ADPSGD(), 7)

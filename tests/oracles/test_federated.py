@@ -209,6 +209,7 @@ def test_simulated_time_of_a_server_with_partial_participation(tmp_path: Path) -
     assert last["sim_time"] == pytest.approx(now, abs=1e-12)
 
 
+@pytest.mark.slow
 def test_random_participation_waits_only_for_awake_neighbors(tmp_path: Path) -> None:
     """A node waits for those of its neighbours that are awake, and only where it is."""
     links = {"class": "gossipsim.network.Links", "params": {"compute": 1.0, "latency": 0.5}}

@@ -175,6 +175,7 @@ def test_constant_buffers_are_not_sent():
     assert last["bytes_sent"] == ROUNDS * 2 * len(data) * sum(p.nbytes for p in model.parameters())
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("strategy", "models"), [(Scaffnew(1.0, over="server"), 2), (StreamingDiLoCo(1, 2, delay=0), 1)]
 )

@@ -168,6 +168,7 @@ def _quarter(X: Array) -> Array:
     return gradient(X) / 4
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("strategy", "recursion"), [("PushSum", _push_sum), ("PushDIGing", _push_diging)])
 def test_trajectory_on_a_directed_graph(strategy: str, recursion: Callable[..., Array], tmp_path: Path) -> None:
     expected = recursion(np.full((N, D), 0.7), _column_stochastic(), _quarter, 121)

@@ -63,7 +63,7 @@ def find_remaining(round_):
     return np.isin(range(N), REMAINING) | (round_ < 1)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("name", METHODS)
 def test_reported_model_equals_a_plain_loop(train, name):
     strategy, plain = METHODS[name]
@@ -73,7 +73,7 @@ def test_reported_model_equals_a_plain_loop(train, name):
     assert results.runs[0].last["train_loss"] == compute_loss(x)
 
 
-@pytest.mark.sampled(2, slow=1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("name", TOLERANT)
 def test_every_strategy_reports_its_remaining_nodes(train, name):
     optimizer = subjects.choose_optimizer(name) if name in subjects.OWN_STEPS else None
@@ -83,6 +83,7 @@ def test_every_strategy_reports_its_remaining_nodes(train, name):
     assert results.runs[0].last["train_loss"] == compute_loss(x)
 
 
+@pytest.mark.slow
 def test_records_average_and_best_model_follow_the_server_under_churn(train):
     masks = [gs.network.Links(**CHURN).present(round_, N, 0) for round_ in range(12)]
     active = [mask for mask in masks if mask.any()]
@@ -105,6 +106,7 @@ def test_gossip_under_churn_reports_all_nodes(train):
     assert run.last["train_loss"] == compute_loss(run.parameters().mean(0))
 
 
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize(
     ("strategy", "attackers", "reported"),
     [("LocalThenGossip", [1], [2, 4]), ("LocalThenGossip", REMAINING, [0, 3]), ("FedAvg", REMAINING, REMAINING)],

@@ -72,7 +72,7 @@ def _run(config: dict[str, Any]) -> Any:
     return run
 
 
-@pytest.mark.sampled(2, slow=1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("divide_by", ["nodes", "received"])
 @pytest.mark.parametrize("tree", TREES)
 def test_relay_sgd_matches_its_recursion(tree: str, divide_by: str, tmp_path: Path) -> None:

@@ -47,6 +47,7 @@ def ran(experiment: Any) -> Any:
 PHASES = schedule([0, "ring", "Lazy"], [2, None], ["=rounds-2", "networkx.complete_graph"], gamma="=1-round/rounds")
 
 
+@pytest.mark.slow
 def test_phases_gamma_and_merge_with_their_planned_traffic() -> None:
     X = 0 * C
     for t, W in enumerate(np.repeat([(EYE + ring(N)) / 2, EYE, ALL], 2, axis=0)):
@@ -136,7 +137,7 @@ RULES = {
 }
 
 
-@pytest.mark.sampled(12)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("attack", FORGED)
 @pytest.mark.parametrize("name", RULES)
 def test_robust_rules_match_numpy_under_attacks(name: str, attack: str) -> None:
@@ -192,7 +193,7 @@ def test_schedules_and_attacks_obey_the_layout_and_resume_laws(experiment: dict[
     assert testing.resume(experiment) > 0
 
 
-@pytest.mark.sampled(4)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("experiment", "message"),
     [
@@ -234,6 +235,7 @@ def test_published_names_match_their_explicit_configurations(named: Any, written
     assert np.array_equal(*(final(small(one, {"batch_size": 2})) for one in (named, written_out)))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("name", "wanted"), [("DeMuon", "Muon"), ("DeFW", "FrankWolfe"), ("NoLoCo", "RandomMatching")])
 def test_a_name_without_its_other_part_warns(name: str, wanted: str) -> None:
     assert any(f"{wanted}, but this run has" in str(issue) for issue in preflight(plan(small(method(name)))).warnings)

@@ -117,6 +117,7 @@ def test_targets_and_the_best_model_follow_the_server(keep_nodes):
         np.testing.assert_allclose(to_row(run.model(1, best=True)), states[best][1][1], rtol=0, atol=1e-14)
 
 
+@pytest.mark.slow
 def test_distances_to_the_optimum():
     centers = np.array([[0.0, 1.0], [2.0, 5.0], [7.0, 0.0]])
     curvatures = [1.0, 2.0, 0.5]

@@ -56,6 +56,7 @@ def test_on_bandwidth_alone_a_ring_all_reduce_is_about_even() -> None:
     assert seconds(all_reduce("ring"), NARROW) / seconds(D_PSGD, NARROW) == pytest.approx((N - 1) / N)
 
 
+@pytest.mark.slow
 def test_on_fast_links_all_reduce_is_ahead_and_on_slow_ones_gossip_is() -> None:
     """By the seconds until the mean over the nodes of the distance to the optimum has halved five times."""
 
@@ -111,6 +112,7 @@ def test_gradients_and_messages_overlap() -> None:
     assert seconds("gossipsim.strategies.LocalThenGossip", links) == 3 + 2
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("collective", "rows"), [(None, N * (N - 1)), ("ring", 2 * (N - 1)), ("tree", 2 * (N - 1)), ("server", 2 * N)]
 )

@@ -79,7 +79,7 @@ def play(folder: Path, steps: int, links: dict[str, Any] | None = None, **params
     return run
 
 
-@pytest.mark.sampled(5, expensive=["in turn-62", "delayed-62"])
+@pytest.mark.sampled(1, expensive=["in turn-62", "delayed-62"])
 @pytest.mark.parametrize("steps", [9, 62])
 @pytest.mark.parametrize(
     ("params", "expected"),

@@ -67,6 +67,7 @@ CASES = {
 }
 
 
+@pytest.mark.sampled(1, slow=6)
 @pytest.mark.parametrize("feedback", [False, True], ids=["plain", "error feedback"])
 @pytest.mark.parametrize("case", CASES)
 def test_compressed_trajectory_and_bytes_match_the_recursion(case, feedback, tmp_path):
@@ -98,6 +99,7 @@ def test_error_feedback_without_compression_warns(tmp_path):
         play(tmp_path, spec("FedAvg", error_feedback=True), 2)
 
 
+@pytest.mark.slow
 def test_only_the_errors_of_senders_decay(tmp_path):
     strategy = spec("DiLoCo", **LOCAL, participation=0.6, error_feedback=True, error_decay=0.5)
     run = play(tmp_path, strategy, ROUNDS * LOCAL_STEPS, compression=TOP_K)

@@ -352,7 +352,7 @@ def test_dead_rank_raises_peer_lost_on_all_others(signal_number: int, steps: int
     assert [ranks[rank].returncode for rank in (0, 1, 3)] == [0, 0, 0]
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [

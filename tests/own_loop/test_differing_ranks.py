@@ -255,6 +255,7 @@ class InterruptedSGD(torch.optim.SGD):
         super().step()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("interrupts", [1, 2])
 def test_first_interrupt_waits_for_the_step_and_a_second_keeps_the_weights(interrupts):
     data = list(batches(0, 4))

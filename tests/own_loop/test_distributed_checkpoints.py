@@ -43,6 +43,7 @@ class AppState:
         self.gossip.load_state_dict(state["gossip"])
 
 
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("saved_steps", [0, 3, 5])
 def test_distributed_checkpoint_restores_the_momenta(saved_steps, tmp_path):
     whole, optimizer, gossip = wrap(mlp())
@@ -55,6 +56,7 @@ def test_distributed_checkpoint_restores_the_momenta(saved_steps, tmp_path):
     assert flatten(resumed) == flatten(whole)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("optimizer_class", [torch.optim.SGD, torch.optim.AdamW])
 def test_step_that_initializes_an_optimizer_is_not_a_step_of_the_strategy(optimizer_class):
     plain = mlp()
@@ -77,6 +79,7 @@ def test_first_step_of_a_warmup_is_a_step_of_the_strategy():
     assert gossip.step == 1
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("damage", "missing"),
     [

@@ -21,7 +21,7 @@ def _wrap(**arguments):
     return model, optimizer, gs.Decentralized(model, optimizer, **arguments)
 
 
-@pytest.mark.sampled(10)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("strategy", [gs.strategies.LocalThenGossip(), gs.strategies.DPSGD()], ids=["descend", "apply"])
 @pytest.mark.parametrize("loop", LOOPS)
 def test_loop_equals_plain_pytorch(loop, strategy) -> None:
@@ -153,6 +153,7 @@ def test_second_gradient_needs_a_closure() -> None:
         optimizer.step(closure)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -223,6 +224,7 @@ def test_state_of_other_settings_is_refused() -> None:
         _wrap()[2].load_state_dict(state)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("call", ["mean_model", "join", "wants_gradient", "load_state_dict", "close"])
 def test_calls_within_inference_mode_leave_plain_training(call: str) -> None:
     def train(*, is_wrapped):

@@ -39,6 +39,7 @@ def build_schedulers(optimizers):
     return [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8) for optimizer in optimizers]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("scales", [False, True])
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "DPSGD"])
 def test_list_of_optimizers_equals_plain_pytorch(strategy, scales):

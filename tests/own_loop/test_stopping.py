@@ -28,6 +28,7 @@ def wrap(strategy="DPSGD", model=None, **settings):
     return model, optimizer, gs.Decentralized(model, optimizer, strategy, **settings)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
 def test_signal_stops_after_the_next_step_and_reaches_the_handler_of_the_script(number):
     def check():
@@ -49,6 +50,7 @@ def test_signal_stops_after_the_next_step_and_reaches_the_handler_of_the_script(
     warm.elsewhere(check)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("call", ["mean_model", "join", "state_dict", "should_stop", "close"])
 def test_call_within_a_step_is_refused_and_leaves_the_step_intact(call):
     model, optimizer, gossip = wrap()
@@ -70,6 +72,7 @@ def test_should_stop_is_refused_if_ranks_may_leave():
         wrap(on_failure="continue")[2].should_stop()
 
 
+@pytest.mark.slow
 def test_workers_that_have_started_earlier_get_a_warning():
     def check():
         with mock.patch("gossipsim.world.loader_workers.WORKER_FUNCTION", "not yet protected"):
@@ -169,7 +172,7 @@ class Preempted(Exception):
     pass
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("signals", "seconds", "step"),
     [

@@ -28,7 +28,7 @@ def build_chat(answers: int) -> list[dict[str, str]]:
     return [{"role": role, "content": f"{role} é {k}"} for k in range(answers) for role in ("user", "assistant")]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("max_length", [None, 45, 130])
 @pytest.mark.parametrize("name", TURNS)
 def test_long_chat_has_the_labels_of_its_answers(name: str, max_length: int | None) -> None:

@@ -77,6 +77,7 @@ def test_models_share_the_base_and_draw_their_own_heads() -> None:
     assert weights[1].any()
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

@@ -83,7 +83,7 @@ def test_chat_without_a_template_is_refused() -> None:
         encode_chat(build_tokenizer(), CHAT, {}, None)
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("sample", "max_length", "expected", "is_corrected"),
     [

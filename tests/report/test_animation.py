@@ -127,6 +127,7 @@ def test_an_mp4_without_ffmpeg_is_refused(results: Results, tmp_path: Path, monk
         animate(results, results.runs[0], tmp_path / "out.mp4")
 
 
+@pytest.mark.slow
 def test_a_run_without_frames_is_refused(tmp_path: Path) -> None:
     alone = gossipsim.run(CONFIG, overrides={"network.nodes": 1, "grid": {}}, workflow=tmp_path)
     code, _, err = call(alone.directory)

@@ -92,6 +92,7 @@ def test_best_so_far_is_the_running_minimum(results):
     assert list(compose(results, over="bits", best_so_far=True).axes[0].lines[0].get_ydata()) == best
 
 
+@pytest.mark.slow
 def test_targets_have_all_costs_but_files_have_no_real_seconds(results):
     run, row = results.runs[0], results.table()[0]
     index = next(k for k, record in enumerate(run.history) if record["fw_gap"] <= 0.9 * run.history[0]["fw_gap"])

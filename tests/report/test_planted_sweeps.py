@@ -103,7 +103,7 @@ def check_report(sweep, results, marks):
     return frozenset(means)
 
 
-@pytest.mark.sampled(3, slow=1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("seed", range(210))
 def test_all_views_name_the_planted_winners(seed, tmp_path):
     sweep = plant_sweep(seed)

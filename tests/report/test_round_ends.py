@@ -97,6 +97,7 @@ def test_marks_of_released_runs_are_inferred(tmp_path, method, settings, marked)
     assert "within_round" not in (run.directory / "history.jsonl").read_text()
 
 
+@pytest.mark.slow
 def test_one_node_has_no_marks(tmp_path):
     results = train(tmp_path, strategy("FedAvg", local_steps=4), {"nodes": 1}, steps=6, eval_every=1)
     assert list_marked_steps(load_as_released(results).runs[0]) == []

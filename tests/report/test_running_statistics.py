@@ -23,6 +23,7 @@ def make_seeds(name, statistics, of_nodes, averaged):
         yield replace(run, summary={**run.summary, "running_statistics": statistics})
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("statistics", "averaged", "is_clear"),
     [
@@ -60,6 +61,7 @@ def test_runs_record_whether_their_statistics_differ(norm, expected, tmp_path, m
     assert ("running statistics" in results.to_markdown(NODES)) == ("local" in expected)
 
 
+@pytest.mark.slow
 def test_a_codebook_counts_like_batch_norm(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     methods = gs.sweep("FedAvg", "LocalThenGossip")
@@ -80,6 +82,7 @@ def test_local_statistics_are_named_if_the_nodes_lead():
     assert "BatchNorm" not in results.to_markdown("test_accuracy")
 
 
+@pytest.mark.sampled(1, slow=3)
 @pytest.mark.parametrize(
     ("settings", "has_caveat", "has_remedy"),
     [
@@ -116,6 +119,7 @@ class OwnPushSum:
         nodes.X[:] = sums / w
 
 
+@pytest.mark.slow
 def test_own_push_sum_gets_no_advice_to_average(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     settings = {"nodes": 2, "steps": 2, "strategy": OwnPushSum, "mixing": [[0.5, 0.25], [0.5, 0.75]]}
@@ -140,6 +144,7 @@ class Retying(nn.Linear):
         return super().forward(x) + self.b
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("starts_tied", "first_input", "settings", "warns"),
     [
@@ -160,6 +165,7 @@ def test_tied_buffers_are_averaged_or_get_a_warning(starts_tied, first_input, se
         assert run.model().b == (run.model(0).b + run.model(1).b) / 2
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("sign", "settings"),
     [

@@ -60,6 +60,7 @@ def test_headline_names_a_single_cell_in_full(tmp_path: Path) -> None:
     assert f"<b>{SGD} · nodes=4</b>" in find_headline(page)
 
 
+@pytest.mark.slow
 def test_tuning_table_prints_shared_labels_once(tmp_path: Path) -> None:
     page = build_page(tmp_path, tuned=True, optimizers=("SGD(lr=1)", "SGD(lr=2)"), cells=CELLS)
     (table,) = find_label_tables(page.split('<section id="tuning">')[1].split("</section>")[0])

@@ -139,6 +139,7 @@ def test_averaged_model_yields_only_to_another_metric_of_the_figure():
     assert set(replace(lead, figure="consensus").essential) == {lead.metric, "consensus"}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("spread", "ending"),
     [
@@ -173,6 +174,7 @@ def test_only_a_length_follows_from_a_parameter_of_the_strategy(path, is_conditi
     assert (path in list_conditions(make_results(*runs).cells)) == is_condition
 
 
+@pytest.mark.slow
 def test_within_is_stored_trains_nothing_and_is_checked_first(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     options = {"topology": gs.sweep("ring", "complete"), "nodes": 4, "steps": 2, "engine": "loop", "name": "study"}

@@ -181,6 +181,7 @@ def test_limits_count_members_records_and_folders_together(monkeypatch):
     assert (gs.load("study.zip").directory / "code/a/b.py").read_bytes() == files["code/a/b.py"]
 
 
+@pytest.mark.slow
 def test_archive_leaves_out_bytecode_and_linked_files(study, tmp_path):
     code = shutil.copytree(study.directory, tmp_path / "copy") / "code_1"
     code.mkdir()

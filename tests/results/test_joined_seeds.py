@@ -70,7 +70,7 @@ def test_seeds_with_equal_samples_and_code_join(options):
     assert (list_seeds(results), results.swept) == ([[0, 1]], [])
 
 
-@pytest.mark.sampled(1, slow=1)
+@pytest.mark.sampled(0, slow=1)
 @pytest.mark.parametrize(
     ("first", "second"),
     [({}, {"shift": 1.0}), ({}, {"weight": 1}), ({}, {"scale": 2.0}), ({"shuffle": False}, {"shuffle": True})],

@@ -89,6 +89,7 @@ def test_reports_and_tables_know_the_direction_from_files(experiments: list[Path
     assert "test margin, averaged model ↑" in text
 
 
+@pytest.mark.slow
 def test_worst_node_is_dropped_if_the_direction_changed(experiments: list[Path]) -> None:
     path = experiments[0]
     for file in path.glob("runs/**/summary.json"):

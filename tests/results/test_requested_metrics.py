@@ -49,6 +49,7 @@ def test_size_of_the_model_is_recorded_and_minimized():
     assert gs.run(config(rank_by="nonzeros", metrics={"nonzeros": "max"})).runs[0].mode("nonzeros") == "max"
 
 
+@pytest.mark.slow
 def test_stored_runs_without_the_counterpart_are_reused_with_a_warning():
     study = config(DIGITS, MODEL, spec("torch.optim.SGD") | {"tune": {"lr": [0.01, 0.5]}})
     stored = gs.run(study | {"metrics": {TEST: "max"}})
@@ -94,6 +95,7 @@ def test_negated_error_tunes_instead_of_the_loss_only_if_it_is_declared(modes, l
     assert winner.tuned["params"] == {"lr": lr}
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_task", [False, True])
 def test_advice_on_a_direction_works_in_train(has_task):
     model = torch.nn.Linear(3, 3)

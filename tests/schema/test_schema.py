@@ -122,6 +122,7 @@ def _keys(value: Any, path: str = "") -> Iterator[tuple[str, dict[str, Any]]]:
             yield from _keys(each, path)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("document", DOCUMENTS)
 def test_every_key_is_described(document: str) -> None:
     """Those of the files; a class's own params have what its docstring says."""

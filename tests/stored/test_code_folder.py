@@ -89,6 +89,7 @@ def test_modules_are_stored_however_a_part_is_passed(method, form):
     assert read_code(train(strategy=form(method.Damped)).directory) == FILES
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("old", "new"), [("0.75", "0.5"), ("10", "5"), ("1 / 3", "1 / 4"), ("def", "d e f")])
 def test_edit_after_the_import_is_not_stored(old, new):
     Path("anchor/helper.py").write_text(HELPER.replace(old, new))

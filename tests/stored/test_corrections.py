@@ -77,6 +77,7 @@ def test_corrections_of_methods_affect_only_changed_runs(strategy: str, params: 
     assert list_corrections(plan(config).runs[0]) == expected
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("strategy", "params", "noise", "expected"),
     [
@@ -96,6 +97,7 @@ def test_one_sample_affects_random_differences(strategy: str, params: Any, noise
 SKEWED = {"partition": spec("gossipsim.data.Dirichlet", alpha=0.5, min_samples=1)}
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("settings", "trainer", "expected"),
     [
@@ -132,7 +134,7 @@ UNTIL = {"until": {"train_loss": 0.0}}
 TIMED = {"compute": 1.0}
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("strategy", "trainer", "links", "expected"),
     [
@@ -171,6 +173,7 @@ class AveragesAtServer:
         nodes.X[:] = mix.through_server(nodes.X, mix.present)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("strategy", "params", "expected"),
     [

@@ -41,6 +41,7 @@ def store_revision_8(config: dict[str, Any]) -> gs.Results:
         return run(config)
 
 
+@pytest.mark.sampled(1, slow=7)
 @pytest.mark.parametrize(
     ("strategy", "expected"),
     [

@@ -13,6 +13,7 @@ from gossipsim.results import read_json, write_json
 from tests.mixing.constrained import configure
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("strategy", "settings", "is_affected"),
     [

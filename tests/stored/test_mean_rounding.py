@@ -27,6 +27,7 @@ def make_config(strategy, dtype, **settings):
     return config
 
 
+@pytest.mark.sampled(1, slow=4)
 @pytest.mark.parametrize(
     ("strategy", "expected"),
     [

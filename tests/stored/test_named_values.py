@@ -32,6 +32,7 @@ def define(tmp_path, monkeypatch):
     return execute
 
 
+@pytest.mark.sampled(6)
 @pytest.mark.parametrize(
     ("source", "edit"),
     [

@@ -80,7 +80,7 @@ def vary_arguments(path):
             yield arguments | {parameter.name: parameter.default / 2 or 0.25}
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", PART_KINDS)
 def test_every_part_is_built_again_from_json(kind):
     paths = [part.path for part in list_builtin_parts(kind) if part.path.startswith("gossipsim.")]

@@ -174,6 +174,7 @@ def test_replays_defer_the_import_of_the_compiler(monkeypatch):
     assert events[:3] == ["defer", "replay", "restore"]
 
 
+@pytest.mark.slow
 def test_replays_after_an_edit_share_one_fork(monkeypatch):
     document = config(trainer={"steps": 2, "engine": "loop"}, grid={"optimizer.params.lr": [0.01, 0.02]})
     edit_record(gs.run(document), source="before the edit")
@@ -190,6 +191,7 @@ def test_replays_after_an_edit_share_one_fork(monkeypatch):
     assert pids == [pids[0]] * 4
 
 
+@pytest.mark.sampled(1, slow=2)
 @pytest.mark.parametrize("change", [None, "digest_source", "digest_platform", "unwritable cache", "failure"])
 def test_passed_replay_is_remembered_for_its_source_and_platform(change, monkeypatch):
     document = config(trainer={"steps": 2, "engine": "loop"})
@@ -213,6 +215,7 @@ def test_passed_replay_is_remembered_for_its_source_and_platform(change, monkeyp
     assert read_files(first.directory) == files
 
 
+@pytest.mark.slow
 def test_run_that_was_trained_again_after_an_edit_needs_no_replay(monkeypatch):
     document = config(trainer={"steps": 2, "engine": "loop"})
     edit_record(gs.run(document), source="before the edit")

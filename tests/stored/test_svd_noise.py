@@ -14,6 +14,7 @@ from gossipsim.results import read_json, write_json
 from tests.helpers import config, spec
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("optimizer", "is_affected"),
     [

@@ -70,6 +70,7 @@ def test_only_versions_of_libraries_make_studies_incomparable(tmp_path, package,
     assert any(describe_version_differences([(name, tmp_path / name) for name in "ab"])) == is_warned
 
 
+@pytest.mark.slow
 def test_run_of_another_python_is_trained_again_for_that_reason(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
 

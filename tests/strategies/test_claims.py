@@ -70,6 +70,7 @@ def name_strategy(value):
     return value.func.__name__ if isinstance(value, partial) else None
 
 
+@pytest.mark.sampled(2, slow=10)
 @pytest.mark.parametrize(
     "make",
     [

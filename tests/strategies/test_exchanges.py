@@ -59,6 +59,7 @@ def run_plain_loop(method, W):
     return X
 
 
+@pytest.mark.sampled(1, slow=2)
 @pytest.mark.parametrize(("method", "averagings"), [("local", 2), ("atc", 7), ("semi", 7), ("diging", 7), ("defw", 8)])
 def test_three_exchanges_apply_the_cube_and_are_paid_for(method, averagings):
     run = train(METHODS[method](exchanges=3))
@@ -68,6 +69,7 @@ def test_three_exchanges_apply_the_cube_and_are_paid_for(method, averagings):
     assert run.spec["strategy"]["params"]["exchanges"] == 3
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("base", "method"), [(GradientTracking, "atc"), (LocalThenGossip, "local")])
 def test_attribute_of_a_subclass_keeps_its_meaning(base, method):
     class Counting(base):

@@ -296,6 +296,7 @@ class Positions(nn.Module):
         return logits.transpose(1, 2) if self.second else logits
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("params", "class_dim", "message"),
     [

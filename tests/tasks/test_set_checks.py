@@ -101,6 +101,7 @@ class Noisy(Dataset):
         return torch.randn(2), self.targets[index]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("has_classes", [False, True])
 def test_random_inputs_are_called_augmented_only_with_classes(has_classes):
     targets = torch.arange(20) % 2 if has_classes else torch.eye(2).repeat(10, 1) / 3

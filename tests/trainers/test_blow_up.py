@@ -101,7 +101,7 @@ def train(value, model=nn.Linear, local_steps=4, queries=False, **options):
     return run
 
 
-@pytest.mark.sampled(3, expensive=["shared memory-*", "gloo-*"])
+@pytest.mark.sampled(1, expensive=["shared memory-*", "gloo-*"])
 @pytest.mark.parametrize("value", ["nan", "1e12"])
 @pytest.mark.parametrize("part", PARTS)
 def test_exception_on_a_blown_up_model_is_divergence(part, value, processes):

@@ -210,6 +210,7 @@ def train_with_table(write):
     return train(WithTable(write), data, val=data, test=data, nodes=1, steps=1, batch_size=8)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("write", ["torch", "numpy"])
 def test_a_held_out_set_does_not_see_what_another_wrote_to_a_large_buffer(write):
     run = train_with_table(write)

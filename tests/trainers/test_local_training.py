@@ -98,6 +98,7 @@ def test_batches_are_reshuffled_in_every_pass() -> None:
     assert torch.equal(first.sort().values, second.sort().values)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("every", "expected"),
     [("step", [0.1 * 0.5**k for k in range(8)]), ("epoch", [0.1 * 0.5 ** (k // 3) for k in range(8)])],

@@ -70,6 +70,7 @@ def test_every_engine_frees_its_rows(engine, strategy, tmp_path, monkeypatch):
     check_rows_are_freed(config, tmp_path, monkeypatch)
 
 
+@pytest.mark.slow
 def test_checkpoint_is_read_into_the_rows(tmp_path, monkeypatch):
     is_in_place = []
     load = Nodes.load_state_dict

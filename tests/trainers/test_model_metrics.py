@@ -55,6 +55,7 @@ def test_metrics_of_the_nodes_match_numpy(processes: int, tmp_path: Path) -> Non
     assert run.last["radius_share"] == pytest.approx(np.mean([np.abs(weight).sum() / 3 for weight, _ in models]))
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("weights", "share", "corrections"),
     [

@@ -60,6 +60,7 @@ def test_light_monitoring_detects_divergence_between_evaluations(tmp_path: Path)
     assert run.summary["diverged"]["step"] <= run.history[-1]["step"] == run.frames()[-1]["step"] < 20
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("settings", "expected"),
     [

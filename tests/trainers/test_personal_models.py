@@ -67,6 +67,7 @@ def test_the_best_models_are_those_that_the_nodes_had(options, processes):
             run.model(best=is_best)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(("options", "cause"), [({"personal": ["2.*"]}, "personal"), (ALONE, "never communicate")])
 def test_storing_only_the_mean_says_what_is_lost(options, cause):
     results, warned = train(3, keep_nodes=False, **options)

@@ -72,7 +72,7 @@ def test_epsilon_is_that_of_the_smallest_shard_on_any_layout() -> None:
     assert testing.resume(experiment) > 0
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("experiment", "message"),
     [

@@ -184,6 +184,7 @@ def test_log_sets_the_frequency_per_field(tmp_path: Path) -> None:
     assert all(r["train_loss"] == by_step[r["step"]] for r in run.steps if "train_loss" in r)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("params", "message"),
     [
@@ -217,6 +218,7 @@ def test_every_evaluation_has_cumulative_timings(tmp_path: Path) -> None:
     assert run.timing[0]["train_seconds"] == 0
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_parameters_are_stored_with_their_digest(dtype: str, tmp_path: Path) -> None:
     run = _only(_quadratic(steps=3, dtype=dtype), tmp_path)

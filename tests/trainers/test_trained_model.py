@@ -115,6 +115,7 @@ class WithOtherState(nn.Linear):
         pass
 
 
+@pytest.mark.slow
 def test_export_names_its_omissions_and_follows_the_umask(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     data = torch.eye(2), torch.arange(2)

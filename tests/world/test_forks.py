@@ -72,6 +72,7 @@ def test_one_failed_trial_ends_the_forks_of_a_call(forks: list[int], monkeypatch
     assert can_fork()  # the next call tries again
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("options", [{"processes": 2}, {"processes": "nodes"}, {"jobs": 2}])
 def test_macos_refuses_several_processes(options: dict, forks: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpus, "sys", SimpleNamespace(platform="darwin"))
@@ -101,6 +102,7 @@ def test_torchrun_command_names_the_program(program: str, expected: str, monkeyp
     assert format_torchrun_command("c.json", 2) == f"{TORCHRUN} {expected}"
 
 
+@pytest.mark.slow
 def test_fork_does_not_wait_for_the_threads_of_its_parent() -> None:
     def add_here_and_in_a_fork() -> None:
         torch.set_num_threads(2)

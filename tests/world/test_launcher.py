@@ -102,7 +102,7 @@ def test_an_exception_names_the_culprit_and_the_node(then: str) -> None:
     assert "in _raise" in (failure.traceback or "")
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.slow
 @pytest.mark.usefixtures("way")
 @pytest.mark.parametrize("then", OTHERS)
 def test_a_killed_rank_is_the_culprit(then: str) -> None:

@@ -48,6 +48,7 @@ def test_loader_workers_survive_signals_to_their_group_but_not_terminate(method:
     warm.elsewhere(check, 120)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["fork", pytest.param("forkserver", marks=pytest.mark.slow)])
 def test_loader_workers_survive_signals_without_an_inherited_mask(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """As the children of a fork server that was already running, with a thread that an import has started."""
@@ -89,6 +90,7 @@ def test_loader_worker_ends_with_its_parent_but_other_processes_keep_their_signa
         time.sleep(0.01)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("number", STOP_SIGNALS)
 def test_repeated_signal_is_one_request_and_ends_the_program_afterwards(number: int) -> None:
     def check() -> None:

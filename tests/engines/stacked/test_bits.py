@@ -157,7 +157,7 @@ class _Bench:
         return at_once, alone
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("case", CASES)
 def test_stacked_gradients_equal_single_node_gradients_bitwise(case: str, dtype: torch.dtype) -> None:

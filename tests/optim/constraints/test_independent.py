@@ -170,7 +170,7 @@ def hull_point(vertices: np.ndarray, x: np.ndarray) -> np.ndarray:
     return vertices.T @ (combination / combination.sum())
 
 
-@pytest.mark.sampled(3, expensive=["simplex", "hypersimplex", "Birkhoff"])
+@pytest.mark.sampled(1, expensive=["simplex", "hypersimplex", "Birkhoff"])
 @pytest.mark.parametrize("case", POLYTOPES.values(), ids=POLYTOPES)
 def test_polytope_violation_matches_the_inequalities(case):
     rng = np.random.default_rng(0)

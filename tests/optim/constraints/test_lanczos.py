@@ -13,7 +13,7 @@ from tests.optim.constraints.matrices import (
 )
 
 
-@pytest.mark.sampled(20)
+@pytest.mark.sampled(5)
 @pytest.mark.parametrize("name", MATRICES)
 @pytest.mark.parametrize("scale", [1.0, 1e30, 1e-30])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
@@ -31,6 +31,7 @@ def test_top_singular_finds_the_largest_pair(name, scale, dtype):
     assert value == pytest.approx(float(sigma), rel=16 * eps)
 
 
+@pytest.mark.slow
 def test_top_singular_is_accurate_on_a_large_gaussian_matrix():
     a = torch.randn(1024, 1024, generator=torch.Generator().manual_seed(0))
     left, _, right = top_singular(a)
