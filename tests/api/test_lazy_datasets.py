@@ -67,7 +67,7 @@ def count_readers(prefix):
     return len(list(Path("readers").glob(f"{prefix}*")))
 
 
-@pytest.mark.sampled(0, slow=1)
+@pytest.mark.sampled(1, slow=1)
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("kind", [lazy.HTTP, lazy.SQLite, lazy.HDF5, lazy.ThreadPool, lazy.Session])
 def test_each_process_opens_its_own(kind, layout, port):
