@@ -92,7 +92,7 @@ def minimize(
         x0: Starting point of all nodes, a vector or a matrix, or :func:`~gossipsim.per_node` with one for each. The run
             uses its dtype, float32 or float64.
 
-    FunctionProblem:
+    Problem:
         grad: The gradients, in the same form as `functions`. True: the functions return (value, gradient). None:
             autograd. Functions without a gradient need a strategy of your own that only calls `nodes.loss`.
         data: A list with the samples of each node: an array, or a tuple or dict of arrays. Functions are then called as
