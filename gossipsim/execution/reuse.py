@@ -141,7 +141,7 @@ def list_metric_problems(run: RunSpec, record: RunRecord, history: Sequence[dict
         if name in record.metrics:
             if record.metrics[name] != definition:
                 problems.append(f"{name!r} has another definition")
-            elif name not in record.changed_metrics and _starts_late(name, history):  # resumed by an earlier release
+            elif record.revision <= 10 and _starts_late(name, history):  # later resumes store `changed_metrics`
                 problems.append(f"{name!r} is missing at the start")
             continue
         if definition["class"] is None:  # `log` or another spelling may have requested it

@@ -94,3 +94,27 @@ def test_unknown_cost_is_left_out_of_a_ranking(tmp_path):
     slow = Cell(labels, {}, [build_run(0, 4), build_run(1, 4)])
     assert fast.values(COST) == {0: 2}
     assert Ranking([slow, Cell(labels, {}, [resumed]), fast], COST).ranked == [fast, slow]
+
+
+class Confidence:
+    """Has no value until a prediction is confident."""
+
+    def reset(self):
+        self.largest = 0.0
+
+    def update(self, output, targets):
+        self.largest = max(self.largest, output.softmax(1).max().item())
+
+    def compute(self):
+        return {"largest": self.largest} if self.largest > 0.5 else {}
+
+
+@pytest.mark.slow
+def test_unchanged_metric_may_have_no_value_at_the_start(place):
+    settings = {"metrics": {"confident": {"class": f"{__name__}.Confidence", "mode": "max"}}}
+    first = place.run(build_experiment() | settings, "--set", "optimizer.params.lr=3")
+    history = gs.load("wf").runs[0].history
+    assert "test_confident_largest" in history[-1].keys() - history[0].keys()
+    assert "missing" not in first.out + first.err
+    longer = place.run(build_experiment(12) | settings, "--set", "optimizer.params.lr=3", "--exp-id", 1)
+    assert "from step 6" in longer.out
