@@ -11,6 +11,7 @@ import math
 import operator
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
@@ -88,6 +89,8 @@ def list_unread(
         candidates -= {name for name in tensors if any(tensor.numel() > 1 for tensor in tensors[name])}
     if not candidates or not can_fork():
         return []
+    if _may_share_memory([tensor for name in tensors for tensor in tensors[name]]):
+        return []
     expected = try_fill((), 0)
     if expected is None:
         return []
@@ -99,6 +102,21 @@ def list_unread(
     if expected is None:
         return []
     return [name for name in unread if try_fill(changed - {name}, LARGE_FILL) == expected]
+
+
+def _may_share_memory(tensors: Sequence[Tensor]) -> bool:
+    """Whether a fork's writes may reach the user, through shared memory or a mapped file. torch cannot tell."""
+    try:
+        addresses = [tensor.data_ptr() for tensor in tensors]
+        mappings = Path("/proc/self/maps").read_bytes().splitlines()
+    except (OSError, RuntimeError):  # a sparse tensor has no address
+        return True
+    for mapping in mappings:
+        span, permissions, *_ = mapping.split()
+        start, end = (int(bound, 16) for bound in span.split(b"-"))
+        if permissions.endswith(b"s") and any(start <= address < end for address in addresses):
+            return True
+    return False
 
 
 def _has_counting_model(nodes: Nodes) -> bool:

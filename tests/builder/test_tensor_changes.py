@@ -254,3 +254,23 @@ def test_a_bank_that_is_switched_on_later_gets_a_warning(switch, tmp_path, monke
     callbacks = [end_warm_up] if switch == "callback" else []
     gs.train(model, (X, Y), training_step=step, callbacks=callbacks, nodes=2, steps=2, processes=1)
     assert re.findall(r"training changes (\w+)", "".join(capsys.readouterr())) == (["bank"] if switch else [])
+
+
+@pytest.mark.reuse_checks
+@pytest.mark.parametrize("memory", ["shared", "file"])
+def test_trials_do_not_overwrite_memory_that_forks_share(memory, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    if memory == "shared":
+        log = torch.zeros(2).share_memory_()
+    else:
+        log = torch.from_file("log.bin", shared=True, size=2)
+    log[1] = 7
+
+    def loss(output, target):
+        value = (output - target).square().mean()
+        log[0] += value.item()
+        return value
+
+    gs.train(nn.Linear(3, 3), (X, Y), loss=loss, nodes=2, steps=2, processes=1)
+    assert log[0] > 0
+    assert log[1] == 7
