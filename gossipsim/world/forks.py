@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import ctypes
 import fcntl
+import multiprocessing
 import os
 import stat
 from collections.abc import Callable
 from contextlib import suppress
-from multiprocessing.context import ForkProcess
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
@@ -40,17 +40,12 @@ def fork(function: Callable[[], object]) -> int:
 
 
 def create_process(function: Callable[[], object], *, name: str | None = None, daemon: bool = False) -> BaseProcess:
-    """A process of `multiprocessing`, which is forked when it is started.
+    """A process of `multiprocessing`, which is forked when it is started. Start it before any parallel operation.
 
     Unlike after :func:`fork`, queues and managers connect again in the child. A daemon cannot start such a process.
     """
-    return _Process(target=_run_safely, args=(function,), name=name, daemon=daemon)
-
-
-class _Process(ForkProcess):
-    def start(self) -> None:
-        _end_openmp_threads()
-        super().start()
+    _end_openmp_threads()
+    return multiprocessing.get_context("fork").Process(target=_run_safely, args=(function,), name=name, daemon=daemon)
 
 
 def expect_threads(count: int) -> None:
