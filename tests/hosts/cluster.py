@@ -17,6 +17,7 @@ SlurmctldHost={host}(127.0.0.1)
 NodeName={host} NodeAddr=127.0.0.1 CPUs=2 State=UNKNOWN
 PartitionName=cpu Nodes=ALL Default=YES MaxTime=10
 PartitionName=hidden Nodes=ALL Hidden=YES MaxTime=10
+SlurmdSpoolDir={folder}/spool
 CommunicationParameters=NoInAddrAny,NoCtldInAddrAny
 """
 
@@ -27,7 +28,6 @@ CredType=cred/none
 AuthInfo=cred_expire=5
 SlurmUser=root
 StateSaveLocation={folder}/state
-SlurmdSpoolDir={folder}/spool/%n
 SlurmctldPidFile={folder}/slurmctld.pid
 SlurmdPidFile={folder}/slurmd-%n.pid
 ProctrackType=proctrack/linuxproc
@@ -50,12 +50,12 @@ def obstacle() -> str | None:
 def start_daemons(machines: list[Machine]) -> Path:
     """Makes a cluster of machines that claim four CPUs each, and returns its slurm.conf. The first one controls it."""
     head = machines[0]
-    for name in ("state", "spool"):
-        (head.folder / name).mkdir()
+    (head.folder / "state").mkdir()
     lines = [
         f"SlurmctldHost={head.name}({head.address})",
         *(f"NodeName={machine.name} NodeAddr={machine.address} CPUs=4" for machine in machines),
         "PartitionName=cpu Nodes=ALL Default=YES",
+        "SlurmdSpoolDir=/var/spool",  # the test's folder is too long for the path of a socket
         "SlurmdParameters=config_overrides",
         CONFIGURATION.format(folder=head.folder),
     ]

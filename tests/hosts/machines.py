@@ -20,6 +20,7 @@ hostname "$1"
 mount --bind etc/hosts /etc/hosts
 mount --bind /dev/null /etc/resolv.conf
 mount --bind etc/boot_id /proc/sys/kernel/random/boot_id
+mount -t tmpfs spool /var/spool
 bash -c "$2"
 exit
 """
