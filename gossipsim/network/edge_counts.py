@@ -6,6 +6,7 @@ import math
 import resource
 from collections.abc import Mapping
 
+from gossipsim.spec.text import format_error_line
 from gossipsim.spec.topologies import PACKAGE
 from gossipsim.utils.limits import read_limits
 
@@ -27,6 +28,7 @@ def check_edge_count(path: str, params: Mapping[str, object], nodes: int) -> Non
     needed = edges * _BYTES_PER_EDGE
     if needed > memory:
         raise ValueError(
+            f"MemoryError: {format_error_line(MemoryError())}; "  # as for a graph that is built until it fails
             f"{path} with {n:,} nodes has about {edges:,.0f} edges, which need at least {needed / 1e9:,.1f} GB of "
             f"memory, but the limit is {memory / 1e9:,.1f} GB; use fewer nodes, or a sparse topology such as "
             f"{PACKAGE}exponential. For the exact mean, use the strategy AllReduce with the default topology"
