@@ -121,19 +121,15 @@ def _warn_weak_defense(algorithm: Algorithm, tolerance: Tolerance, senders: Coun
     if (rows := min(kind.rows for kind in senders)) < tolerance.min_rows:
         assumed = "" if tolerance.attackers is None else f" with tolerated = {tolerance.attackers}"
         remedy = "use more clients per round" if at_server else "use a denser graph"
-        yield (
-            WarningText(
-                "weak-defense",
-                f"{name}{assumed} needs at least {tolerance.min_rows} rows, but {receiver} combines only {rows}"
-                f"{'' if at_server else ', including its own'}; {remedy}",
-            )
+        yield WarningText(
+            "weak-defense",
+            f"{name}{assumed} needs at least {tolerance.min_rows} rows, but {receiver} combines only {rows}"
+            f"{'' if at_server else ', including its own'}; {remedy}",
         )
     worst = max(senders, key=lambda kind: kind.forged - tolerance.count_tolerated(kind.rows))
     if worst.forged > (tolerated := tolerance.count_tolerated(worst.rows)):
-        yield (
-            WarningText(
-                "weak-defense",
-                f"{name} tolerates {tolerated} Byzantine rows of {worst.rows}, but {receiver} can receive "
-                f"{worst.forged}{'' if tolerance.attackers is None else '; raise tolerated'}",
-            )
+        yield WarningText(
+            "weak-defense",
+            f"{name} tolerates {tolerated} Byzantine rows of {worst.rows}, but {receiver} can receive "
+            f"{worst.forged}{'' if tolerance.attackers is None else '; raise tolerated'}",
         )

@@ -43,13 +43,10 @@ def _warn_clock(algorithm: Algorithm, runner: RoundRunner) -> Iterator[str]:
     links = algorithm.links
     could_overlap = algorithm.nodes > 1 and getattr(runner.mix.clock, "could_overlap", False)
     if could_overlap and getattr(links, "prevents_overlap", False):
-        yield (
-            WarningText(
-                "time-model",
-                f"{spell_setting('network.links')}: {name} computes while its messages travel, but without `uplink` "
-                f"the two times are added; set `overlap` to {spell_value(True)}, or to {spell_value(False)} to keep "
-                "that",
-            )
+        yield WarningText(
+            "time-model",
+            f"{spell_setting('network.links')}: {name} computes while its messages travel, but without `uplink` "
+            f"the two times are added; set `overlap` to {spell_value(True)}, or to {spell_value(False)} to keep that",
         )
     has_used_server = algorithm.nodes > 1 and getattr(runner.mix.clock, "server", 0) > 0
     if has_used_server and isinstance(links, Links) and not claims_server(algorithm):  # a claim warns before the run
@@ -68,24 +65,20 @@ def _warn_network(algorithm: Algorithm, runner: RoundRunner, used: Set[str]) -> 
 
     spelled = {key: spell_setting(f"network.{key}") for key in NetworkConfig.model_fields}
     if algorithm.byzantine is not None and not algorithm.flips_labels and not (uses_edges or "attack" in used):
-        yield (
-            WarningText(
-                "unused-network-setting",
-                f"{spelled['byzantine']} has no effect, because {name} sends no message that can be forged; "
-                "for a server, call mix.to_server(X, clients, combine=mix.combine_at_server(x))",
-            )
+        yield WarningText(
+            "unused-network-setting",
+            f"{spelled['byzantine']} has no effect, because {name} sends no message that can be forged; "
+            "for a server, call mix.to_server(X, clients, combine=mix.combine_at_server(x))",
         )
     if algorithm.compressor is not None and algorithm.nodes == 1:
         yield WarningText(
             "unused-network-setting", f"{spelled['compression']} has no effect, because a single node sends nothing"
         )
     elif algorithm.compressor is not None and "compression" not in used:
-        yield (
-            WarningText(
-                "unused-network-setting",
-                f"{spelled['compression']} has no effect, because {name} only calls operations that do not compress; "
-                "use mix(X) or mix.gather, or send mix.compress(X)",
-            )
+        yield WarningText(
+            "unused-network-setting",
+            f"{spelled['compression']} has no effect, because {name} only calls operations that do not compress; "
+            "use mix(X) or mix.gather, or send mix.compress(X)",
         )
     if algorithm.uses_graph and "weights" not in used:
         if "edges" not in used:
@@ -164,10 +157,8 @@ def _warn_problem(name: str, optimizer: OptimizerFacts, used: Set[str]) -> Itera
             f"regularizer has no effect, because {name} ignores it; call nodes.prox, or step with ProximalSGD",
         )
     elif optimizer.oracles.has_sets:
-        yield (
-            WarningText(
-                "ignored-constraint",
-                f"constraint has no effect, because {name} ignores it; call nodes.lmo or nodes.prox, or step with "
-                "FrankWolfe or ProjectedSGD",
-            )
+        yield WarningText(
+            "ignored-constraint",
+            f"constraint has no effect, because {name} ignores it; call nodes.lmo or nodes.prox, or step with "
+            "FrankWolfe or ProjectedSGD",
         )

@@ -86,12 +86,10 @@ def _check_gradients(problem: FunctionProblem) -> Iterator[str]:
         if len(ratios) == TRIAL_POINTS and not _is_noisy(problem, node):
             is_factor = max(ratios) - min(ratios) <= TOLERANCE * abs(ratios[0])
             finding = f"is {ratios[0]:.3g} times" if is_factor else "differs from"
-            yield (
-                WarningText(
-                    "suspect-function",
-                    f"grad: the gradient of node {node} {finding} the finite differences of its function; unless that "
-                    "is intended, check signs, factors, and sums against means",
-                )
+            yield WarningText(
+                "suspect-function",
+                f"grad: the gradient of node {node} {finding} the finite differences of its function; unless that "
+                "is intended, check signs, factors, and sums against means",
             )
             return
 
@@ -131,13 +129,10 @@ def _check_domain(problem: FunctionProblem) -> Iterator[str]:
         except Exception:  # as from a Cholesky factorization
             is_inside = False
         if not is_inside:
-            yield (
-                WarningText(
-                    "unstable-step",
-                    f"step_size: the first Frank-Wolfe step of 1 goes to a vertex, where the function of node {node} "
-                    "is "
-                    'not finite; start with a smaller step, such as step_size="2/(t+10)"',
-                )
+            yield WarningText(
+                "unstable-step",
+                f"step_size: the first Frank-Wolfe step of 1 goes to a vertex, where the function of node {node} "
+                'is not finite; start with a smaller step, such as step_size="2/(t+10)"',
             )
             return
 
@@ -156,11 +151,9 @@ def _check_start(problem: FunctionProblem) -> Iterator[str]:
     for x0 in problem.starts:
         total = find_other_sum(feasible_set, x0)
         if total is not None:
-            yield (
-                WarningText(
-                    "infeasible-iterates",
-                    f"x0 sums to {float(x0.sum()):.6g}, but each vertex that was tried sums to {total:.6g}: x0 is "
-                    f"outside the feasible set if all feasible points have that sum. In that case, {advice}",
-                )
+            yield WarningText(
+                "infeasible-iterates",
+                f"x0 sums to {float(x0.sum()):.6g}, but each vertex that was tried sums to {total:.6g}: x0 is "
+                f"outside the feasible set if all feasible points have that sum. In that case, {advice}",
             )
             return

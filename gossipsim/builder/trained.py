@@ -353,14 +353,8 @@ def export_model(run: Run, folder: str | PathLike[str], node: int | None, merged
     _apply_umask(path)
     if omitted:
         reason = f"the export leaves out {abbreviate_names(omitted)}, because safetensors holds only dense tensors"
-        warn_caller(
-            [
-                WarningText(
-                    "missing-weights",
-                    f"{reason}; load it with strict=False, or use torch.save(run.model().state_dict(), ...)",
-                )
-            ]
-        )
+        text = f"{reason}; load it with strict=False, or use torch.save(run.model().state_dict(), ...)"
+        warn_caller([WarningText("missing-weights", text)])
     return path
 
 
@@ -484,14 +478,8 @@ def _export_standardization(run: Run, path: Path) -> None:
     try:
         values = table.standardization if isinstance(table, TableTask) else _recompute_standardization(run, table)
     except (BuildError, ConfigError, ValueError) as error:
-        warn_caller(
-            [
-                WarningText(
-                    "standardized-inputs",
-                    f"the model takes standardized rows, but {path.name} is not exported: {error}",
-                )
-            ]
-        )
+        text = f"the model takes standardized rows, but {path.name} is not exported: {error}"
+        warn_caller([WarningText("standardized-inputs", text)])
         return
     if values is not None:
         write_json(path, {"columns": values.columns, "shift": values.shift.tolist(), "scale": values.scale.tolist()})

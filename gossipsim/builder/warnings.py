@@ -393,12 +393,10 @@ def _warn_learning_rate(algorithm: Algorithm, optimizer: Mapping[str, Any], curv
     lr = params.get("lr", 0.001)
     if eigenvalues is not None and convergence_rate(characteristic, eigenvalues, lr * curvature) > 1 + 1e-9:
         limit = find_stability_limit(algorithm, eigenvalues) / curvature
-        yield (
-            WarningText(
-                "unstable-step",
-                f"lr = {lr:g} is more than {limit:.4g}, the largest stable step of {algorithm.name} here for "
-                "quadratics of this curvature: expect the run to diverge",
-            )
+        yield WarningText(
+            "unstable-step",
+            f"lr = {lr:g} is more than {limit:.4g}, the largest stable step of {algorithm.name} here for "
+            "quadratics of this curvature: expect the run to diverge",
         )
 
 

@@ -134,10 +134,5 @@ def _write_texts(experiment: Path, texts: Mapping[Path, bytes | None]) -> None:
             write_bytes(target, content)
             if target.suffix == _UNKNOWN_SUFFIX:
                 remedy = "to store it, restart Python and repeat the call"
-                warn_caller(
-                    [
-                        WarningText(
-                            "unidentified-code", f"{target.with_suffix('')} is not stored: {_UNKNOWN_REASON}; {remedy}"
-                        )
-                    ]
-                )
+                problem = f"{target.with_suffix('')} is not stored: {_UNKNOWN_REASON}"
+                warn_caller([WarningText("unidentified-code", f"{problem}; {remedy}")])

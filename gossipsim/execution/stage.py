@@ -111,13 +111,8 @@ class Stage:
         try:
             mark_as_last_used(directory)
         except CannotWrite as error:
-            self.warnings.add(
-                [
-                    WarningText(
-                        "incomplete-output", f"gs.load of {directory.parent} may not return {directory.name}: {error}"
-                    )
-                ]
-            )
+            text = f"gs.load of {directory.parent} may not return {directory.name}: {error}"
+            self.warnings.add([WarningText("incomplete-output", text)])
 
         results = load(directory)
         if any(map(self._may_be_unverified, results.runs)):

@@ -61,15 +61,8 @@ class WarningReporter:
         )
         self.add(warn_about_setbacks(results) + warn_about_negative_errors(results))
         if "radius_share" in plan.metrics and results.metrics and "radius_share" not in results.metrics:
-            self.add(
-                [
-                    WarningText(
-                        "missing-metric",
-                        "metrics: no run has recorded radius_share, which needs a norm ball for each constrained "
-                        "weight",
-                    )
-                ]
-            )
+            text = "metrics: no run has recorded radius_share, which needs a norm ball for each constrained weight"
+            self.add([WarningText("missing-metric", text)])
         self.add(warn_about_missing_winners(results.selections) + warn_about_sparse_evaluations(results.selections))
         if plan.rank_by and not plan.selection.get("metric"):
             self.add(warn_about_other_metric(results.selections, plan.rank_by))
@@ -80,14 +73,8 @@ class WarningReporter:
             )
         if not all(path.exists() for path in self._outputs):
             remedy = f"`gossipsim report {results.directory}` makes them again"
-            self.add(
-                [
-                    WarningText(
-                        "incomplete-output",
-                        f"runs or names have changed, so outdated tables, plots and reports were removed; {remedy}",
-                    )
-                ]
-            )
+            text = f"runs or names have changed, so outdated tables, plots and reports were removed; {remedy}"
+            self.add([WarningText("incomplete-output", text)])
         if self._to_python and results.failed:
             reason = (results.failed[0].error or {}).get("message", "see run.json")
             count = f"{len(results.failed)} of {len(results.runs)}"

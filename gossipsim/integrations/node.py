@@ -40,14 +40,8 @@ def require_package(package: str) -> Iterator[None]:
 
 def warn_synchronization(setting: str, remedy: str) -> None:
     """Warns about a setting that leaves the results correct, but takes away the speed of gossip."""
-    warn_caller(
-        [
-            WarningText(
-                "global-synchronization",
-                f"{setting}: all ranks wait for each other in every step, which defeats gossip; {remedy}",
-            )
-        ]
-    )
+    text = f"{setting}: all ranks wait for each other in every step, which defeats gossip; {remedy}"
+    warn_caller([WarningText("global-synchronization", text)])
 
 
 class FrameworkNode:
@@ -150,14 +144,8 @@ class FrameworkNode:
         self._averages.owners |= owners
         if late := [name for name in self._averages.state_dict() if name not in known]:
             problem = f"{late[0]} looks like a moving average, but is that of one node, since mean_model() has begun"
-            warn_caller(
-                [
-                    WarningText(
-                        "single-node-weights",
-                        f"{problem}; save outside of mean_model(), or pass the average to gossip.track()",
-                    )
-                ]
-            )
+            text = f"{problem}; save outside of mean_model(), or pass the average to gossip.track()"
+            warn_caller([WarningText("single-node-weights", text)])
 
     def begin_step(self) -> None:
         """Runs the strategy up to the next gradient. Frameworks often compute it without calling `model(...)`."""

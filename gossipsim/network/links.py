@@ -298,12 +298,10 @@ class Links:
                     "unused-network-setting", "drop has no effect: this strategy does not use the edges of the graph"
                 )
             if over == "complete" and self._has_absences:
-                yield (
-                    WarningText(
-                        "poor-mixing",
-                        "a node that rejoins keeps its old parameters; strategies that average only gradients never "
-                        "re-synchronize it",
-                    )
+                yield WarningText(
+                    "poor-mixing",
+                    "a node that rejoins keeps its old parameters; strategies that average only gradients never "
+                    "re-synchronize it",
                 )
         elif self.loses and not (certificate["symmetric"] and (self.symmetric or not self.drops)):
             broken_sums = {"column_stochastic" if self.renormalise == "receiver" else "row_stochastic"}
@@ -317,13 +315,10 @@ class Links:
                     f"missing messages change the column sums of W, so the mean of the nodes drifts; {remedy}",
                 )
             if "row_stochastic" in broken_sums and certificate["row_stochastic"]:
-                yield (
-                    WarningText(
-                        "poor-mixing",
-                        "missing messages change the row sums of W, so parameters change even if all nodes agree; use "
-                        "a "
-                        'push-sum method, or set renormalise to "receiver"',
-                    )
+                yield WarningText(
+                    "poor-mixing",
+                    "missing messages change the row sums of W, so parameters change even if all nodes agree; use "
+                    'a push-sum method, or set renormalise to "receiver"',
                 )
 
     def _warn_about_clock(self, over: str, max_degree: int) -> Iterator[str]:
@@ -360,12 +355,10 @@ class Links:
             return
         for parameter, table in self.pair_tables.items():
             if table.matrix.diagonal().any() and is_diagonal_a_shortcut(parameter, table):
-                yield (
-                    WarningText(
-                        "time-model",
-                        f"the diagonal of {parameter} counts as the link to the server, so the way through the server "
-                        "is far faster than the direct one; if it holds values within a site, set `server` to a site",
-                    )
+                yield WarningText(
+                    "time-model",
+                    f"the diagonal of {parameter} counts as the link to the server, so the way through the server "
+                    "is far faster than the direct one; if it holds values within a site, set `server` to a site",
                 )
 
     def find_server_site(self) -> int | None:

@@ -66,14 +66,8 @@ class AsynchronousMember(Member):
         if has_scheduler and step is not self._idle_step and not self._knows_common_step:
             self._knows_common_step = True
             problem = "max_age: a scheduler counts its rank's own steps, so fast ranks run past its end"
-            warn_caller(
-                [
-                    WarningText(
-                        "schedule-length",
-                        f"{problem}; use `while scheduler.last_epoch < gossip.common_step: scheduler.step()`",
-                    )
-                ]
-            )
+            text = f"{problem}; use `while scheduler.last_epoch < gossip.common_step: scheduler.step()`"
+            warn_caller([WarningText("schedule-length", text)])
         super().answer(step)
 
     def reach_gradient(self) -> bool:
@@ -154,13 +148,8 @@ class AsynchronousMember(Member):
             fastest = f"rank {np.argmax(steps)} has taken {max(steps)} steps"
             slowest = f"rank {np.argmin(steps)} only {min(steps)}"
             remedy = "if the ranks' data differ, use the strategy GradientTracking"
-            warn_caller(
-                [
-                    WarningText(
-                        "node-weighting", f"{fastest}, and {slowest}, so the data of fast ranks count more; {remedy}"
-                    )
-                ]
-            )
+            text = f"{fastest}, and {slowest}, so the data of fast ranks count more; {remedy}"
+            warn_caller([WarningText("node-weighting", text)])
 
     # Checkpoints
 

@@ -344,14 +344,8 @@ class Decentralized:
             self._finish(waits=False)  # so that the other ranks do not wait for this one
             raise
         if self._member.has_rejoined:
-            warn_caller(
-                [
-                    WarningText(
-                        "missing-rank",
-                        f"rank {self.rank} has joined a running job, so it keeps its neighbor's newer state",
-                    )
-                ]
-            )
+            text = f"rank {self.rank} has joined a running job, so it keeps its neighbor's newer state"
+            warn_caller([WarningText("missing-rank", text)])
             if self._setup.personal and state["rank"] == self.rank:  # which no neighbor has
                 self._member.load_personal(state)
             return

@@ -126,14 +126,8 @@ class Driver:
             self.hooks.enter_context(note_signals(STOP_SIGNALS, self._member.note_signal))
             if count := count_unprotected_workers():
                 problem = f"a signal to the whole job would end {count} worker processes of this rank"
-                warn_caller(
-                    [
-                        WarningText(
-                            "launch-setup",
-                            f"{problem}; if they are a DataLoader's, create Decentralized before you iterate over it",
-                        )
-                    ]
-                )
+                text = f"{problem}; if they are a DataLoader's, create Decentralized before you iterate over it"
+                warn_caller([WarningText("launch-setup", text)])
         with defer_handlers():
             self._has_stopped = self._member.vote_to_stop()
         return self._has_stopped
@@ -234,14 +228,8 @@ class Driver:
         if self.is_running:
             return
         if self.holds_mean:
-            warn_caller(
-                [
-                    WarningText(
-                        "loop-order",
-                        "weights that are loaded within mean_model() are dropped at its end; load them outside",
-                    )
-                ]
-            )
+            text = "weights that are loaded within mean_model() are dropped at its end; load them outside"
+            warn_caller([WarningText("loop-order", text)])
             return
         parameters = self._parameters
         untrained = set(parameters.apart)
@@ -266,14 +254,8 @@ class Driver:
         self.require_training("optimizer.step()")
         if not (self._is_prepared or self._prepare_late(has_closure=step.closure is not None)):
             if not self._has_overrun:
-                warn_caller(
-                    [
-                        WarningText(
-                            "loop-order",
-                            f"the run has ended with steps={self._run_steps}, so further steps change nothing",
-                        )
-                    ]
-                )
+                text = f"the run has ended with steps={self._run_steps}, so further steps change nothing"
+                warn_caller([WarningText("loop-order", text)])
             self._has_overrun = True
             return None
         self._forget_request()
@@ -401,14 +383,8 @@ class CollectiveWatch:
         self._has_seen_round |= ends_round
         if recurring:
             remedy = "call it rarely, or within a node, unless the loss needs it"
-            warn_caller(
-                [
-                    WarningText(
-                        "global-synchronization",
-                        f"{recurring}: all ranks wait for each other in every step, which defeats gossip; {remedy}",
-                    )
-                ]
-            )
+            text = f"{recurring}: all ranks wait for each other in every step, which defeats gossip; {remedy}"
+            warn_caller([WarningText("global-synchronization", text)])
         return not recurring and not (self._has_seen_round and self._steps >= MIN_WATCHED_STEPS)
 
     def close(self) -> None:

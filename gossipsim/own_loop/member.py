@@ -533,14 +533,8 @@ class Member:
         if is_own and not self._has_idled:
             self._has_idled = True
             call = f"rank {self.team.rank} calls {self._call.name.lower()}() at step {self.rounds.nodes.step}"
-            warn_caller(
-                [
-                    WarningText(
-                        "missing-rank",
-                        f"{call}, while others still train; it takes part without gradients until they call it too",
-                    )
-                ]
-            )
+            text = f"{call}, while others still train; it takes part without gradients until they call it too"
+            warn_caller([WarningText("missing-rank", text)])
         self._advance(self._idle_step)
 
     def _average(self) -> MeanModel:

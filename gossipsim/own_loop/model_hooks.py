@@ -60,13 +60,8 @@ def install_model_hooks(model: nn.Module, before_forward: Callback, before_load:
 def warn_own_weights() -> None:
     """Warns that one node's weights are being saved as the model."""
     remedy = "save within `with gossip.mean_model():` on every rank, or after gossip.close(mean=True)"
-    warn_caller(
-        [
-            WarningText(
-                "single-node-weights", f"the saved weights are those of one node, not the mean of all nodes; {remedy}"
-            )
-        ]
-    )
+    text = f"the saved weights are those of one node, not the mean of all nodes; {remedy}"
+    warn_caller([WarningText("single-node-weights", text)])
 
 
 def watch_savers(model: nn.Module, has_own_weights: Callable[[], bool], hooks: ExitStack) -> None:

@@ -142,12 +142,6 @@ class Placement:
         if len(self._own_node) > 1:
             raise ConfigError(['on_failure: nodes of several ranks cannot continue after a failure; use "raise"'])
         if int(os.environ.get("LOCAL_WORLD_SIZE", "1")) > 1 and os.environ.get("LOCAL_RANK") == "0":
-            warn_caller(
-                [
-                    WarningText(
-                        "launch-setup",
-                        "on_failure: torchrun ends all of its ranks if one fails; start one job per node instead",
-                    )
-                ]
-            )
+            text = "on_failure: torchrun ends all of its ranks if one fails; start one job per node instead"
+            warn_caller([WarningText("launch-setup", text)])
         return ElasticTeam(self._group, device)

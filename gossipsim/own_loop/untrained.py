@@ -138,14 +138,8 @@ class UntrainedState:
         """Restores a saved result of :meth:`read`, whose weights then stay part of this state."""
         known = self.read(values) | self._read_held(with_numbers=True)
         if missing := [name for name in values if name.startswith(TRACKED) and name not in known]:
-            warn_caller(
-                [
-                    WarningText(
-                        "incomplete-checkpoint",
-                        f"the state's {missing[0]} is not restored; track() the same objects before you load it",
-                    )
-                ]
-            )
+            text = f"the state's {missing[0]} is not restored; track() the same objects before you load it"
+            warn_caller([WarningText("incomplete-checkpoint", text)])
         weights = self._list_weights()
         saved = {id(p) for name, p in weights.items() if name in values}
         self._parameters.exclude_from_gossip({k for k, p in enumerate(self._parameters.trainable) if id(p) in saved})

@@ -564,15 +564,11 @@ def join_cells(
     parts = [_read_part(cell) for cell in cells]
     joined = _merge_parts(parts, assume_equal=assume_equal)
     if not assume_equal and len(_merge_parts(parts, assume_equal=True)) < len(joined):
-        warn_caller(
-            [
-                WarningText(
-                    "unfair-comparison",
-                    "seeds with equal settings stay in separate cells, marked #2, because their objects, code or "
-                    "files may differ; if they are equal, pass assume_equal=True to gs.load, or --assume-equal",
-                )
-            ]
+        text = (
+            "seeds with equal settings stay in separate cells, marked #2, because their objects, code or "
+            "files may differ; if they are equal, pass assume_equal=True to gs.load, or --assume-equal"
         )
+        warn_caller([WarningText("unfair-comparison", text)])
     named, paths = name_cells([cell for cell, _ in joined], swept)
     runs = [
         replace(run, labels=dict(cell.labels), swept=dict(cell.swept), tuned=cell.tuned)

@@ -487,13 +487,8 @@ class Results:
             return ranked
         best = self._find_best_by(None)
         if best.metric != self.rank_by and len(select_shown(self).runs) > 1:
-            warn_caller(
-                [
-                    WarningText(
-                        "deciding-metric", f"the best run is chosen {explain_other_metric(self.rank_by, best.metric)}"
-                    )
-                ]
-            )
+            text = f"the best run is chosen {explain_other_metric(self.rank_by, best.metric)}"
+            warn_caller([WarningText("deciding-metric", text)])
         return best
 
     def _find_best_by(self, metric: str | None) -> BestRun:
@@ -509,14 +504,8 @@ class Results:
             raise ValueError(f"no complete run has {name!r}; there are {', '.join(self.metrics)}")
         if metric is None and len(values) > 1 and "test" in name.split("_"):
             remedy = "add a validation set, or take each run's own model, as in results.runs[0].model()"
-            warn_caller(
-                [
-                    WarningText(
-                        "deciding-metric",
-                        f"the best of {len(values)} runs is chosen by {name}, which biases all later tests; {remedy}",
-                    )
-                ]
-            )
+            text = f"the best of {len(values)} runs is chosen by {name}, which biases all later tests; {remedy}"
+            warn_caller([WarningText("deciding-metric", text)])
         return _select_best(find_metric(name, runs), values)
 
     def _find_best_ranked(self) -> BestRun | None:
@@ -859,14 +848,8 @@ def _keep_selection_rules(runs: list[Run], parts: Sequence[Results]) -> list[Run
             )
         marked[index] = replace(run, tuned={**run.tuned, "selection": next(iter(rules))._asdict()})
     listed = format_selection_rules(all_rules)
-    warn_caller(
-        [
-            WarningText(
-                "unfair-comparison",
-                f"these experiments select by different rules ({listed}); each method keeps its own winner",
-            )
-        ]
-    )
+    text = f"these experiments select by different rules ({listed}); each method keeps its own winner"
+    warn_caller([WarningText("unfair-comparison", text)])
     return marked
 
 

@@ -176,13 +176,8 @@ def _collect_code(experiment: Path) -> dict[str, bytes]:
             continue
         public = hide_paths_in_code(source)
         if public != source:
-            warn_caller(
-                [
-                    WarningText(
-                        "unidentified-code", f"{name} has absolute paths; in the archive, digests replace their folders"
-                    )
-                ]
-            )
+            text = f"{name} has absolute paths; in the archive, digests replace their folders"
+            warn_caller([WarningText("unidentified-code", text)])
         files[name] = public.encode(errors="surrogateescape")
     return files
 

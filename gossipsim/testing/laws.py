@@ -544,14 +544,8 @@ def list_laws(config: Config) -> dict[str, Callable[[Config], object]]:
         or find_infeasibility(parts.objects.algorithm),
     }
     if not system_allows_forks():
-        warn_caller(
-            [
-                WarningText(
-                    "platform-limit",
-                    f"these laws need forked processes, and are not checked on macOS: {', '.join(_FORKING_LAWS)}",
-                )
-            ]
-        )
+        text = f"these laws need forked processes, and are not checked on macOS: {', '.join(_FORKING_LAWS)}"
+        warn_caller([WarningText("platform-limit", text)])
         exceptions |= dict.fromkeys(_FORKING_LAWS, True)
     return {name: law for name, law in LAWS.items() if not exceptions.get(name)}
 

@@ -55,13 +55,10 @@ def warn_edited_step(optimizer: Optimizer) -> Iterator[str]:
     if not _has_compiled_settings(optimizer):
         return
     if method := find_edited_step(optimizer) or find_edited_oracle(optimizer):
-        yield (
-            WarningText(
-                "edited-code",
-                f"{method} or a function that it calls was edited, so the step runs in PyTorch, without the compiled "
-                "copy "
-                'in the engine "fast"',
-            )
+        yield WarningText(
+            "edited-code",
+            f"{method} or a function that it calls was edited, so the step runs in PyTorch, without the compiled "
+            'copy in the engine "fast"',
         )
 
 
