@@ -258,11 +258,11 @@ class Call:
             if self.options[name] is not None:
                 section[path.rpartition(".")[2]] = self.grid.register(path, self.options[name], convert)
 
-    def launch(self, config: dict[str, Any], warnings: Mapping[str, bool]) -> Results:
-        """Prints the warnings that apply to the arguments, then runs the experiment."""
+    def launch(self, config: dict[str, Any], warnings: Sequence[str]) -> Results:
+        """Prints the warnings about the arguments, then runs the experiment."""
         given = self.options
-        for message, applies in warnings.items():
-            if applies and is_main_process():
+        if is_main_process():
+            for message in warnings:
                 for line in list_warning_lines([message]):
                     print_error(line, "yellow")
                 warn_caller([message], show=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Unpack
 
@@ -172,8 +172,8 @@ def minimize(
         return call.launch(config, warnings)
 
 
-def _write_config(arguments: Mapping[str, Any], call: Call) -> tuple[Spec, dict[str, bool]]:
-    """The configuration without its name, seeds and grid; and warnings about arguments, with whether they apply."""
+def _write_config(arguments: Mapping[str, Any], call: Call) -> tuple[Spec, list[str]]:
+    """The configuration without its name, seeds and grid; and the warnings about the arguments."""
     from gossipsim.api.mistakes import find_mistakes, find_repeated_function
     from gossipsim.api.problems import FunctionProblem
 
@@ -210,18 +210,17 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> tuple[Spec, dict[
     config |= collect_view_options(arguments)
     call.add_shared_options(config)
     _add_methods(config, call.grid, pairs)
-    mistakes = [
+    warnings = [
         *find_repeated_function("functions", functions),
         *find_repeated_function("grad", arguments["grad"]),
         *find_mistakes(problem, {step for pair in pairs if (step := _find_first_step(*pair)) is not None}),
+        *methods.warn_unused(),
     ]
-    unused = {
-        WarningText("unused-setting", "batch_size has no effect without data"): has_batches
-        and arguments["data"] is None,
-        WarningText("unused-setting", "tol has no effect without a gradient; use until"): arguments["tol"] is not None
-        and not problem.has_gradient,
-    }
-    return config, dict.fromkeys(mistakes, True) | methods.list_unused() | unused
+    if has_batches and arguments["data"] is None:
+        warnings.append(WarningText("unused-setting", "batch_size has no effect without data"))
+    if arguments["tol"] is not None and not problem.has_gradient:
+        warnings.append(WarningText("unused-setting", "tol has no effect without a gradient; use until"))
+    return config, warnings
 
 
 def _choose_default_steps(call: Call) -> int | None:
@@ -276,17 +275,15 @@ class _Methods:
                 pairs += [(strategy_spec, spec) for spec in specs[key]]
         return pairs
 
-    def list_unused(self) -> dict[str, bool]:
-        """Warnings about step sizes that no optimizer takes, and whether they apply."""
+    def warn_unused(self) -> Iterator[str]:
+        """Warnings about step sizes that no optimizer takes."""
         remedies = {
             "lr": "no optimizer takes it; FrankWolfe takes step_size",
             "step_size": f"only FrankWolfe takes it; {advise_step_rule()}",
         }
-        return {
-            WarningText("unused-optimizer-setting", f"{name} has no effect: {remedy}"): self._given[name] is not None
-            and name not in self._used
-            for name, remedy in remedies.items()
-        }
+        for name, remedy in remedies.items():
+            if self._given[name] is not None and name not in self._used:
+                yield WarningText("unused-optimizer-setting", f"{name} has no effect: {remedy}")
 
     @property
     def _only_projects(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from os import PathLike, fspath
 from pathlib import Path
 from typing import Any, Literal, Unpack
@@ -224,25 +224,24 @@ def train(
         call.check_counts(nodes, arguments.values())
         arguments |= _convert_clients(arguments | _create_data(train=train, test=test, val=val))
         config = _write_config(arguments, call)
-        has_module = any(is_instance(split_name(value)[0], "torch.nn", "Module") for value in expand_sweep(model))
-        has_seeds = len(call.options["seeds"]) > 1
-        is_function = _is_per_node(arguments["train"]) and callable(arguments["train"].data)
-        has_default_nodes = is_function and nodes is None and _count_nodes(arguments, call) is _NODES
-        has_one_node = is_function and 1 in (split_name(count)[0] for count in expand_sweep(nodes))
-        warnings: dict[str, bool] = {
-            WarningText(
-                "node-data", f"train is a function of the node, and is called for {_NODES} nodes; set nodes"
-            ): has_default_nodes,
-            WarningText(
-                "node-data", "nodes=1 trains only on the data of node 0; to pool all data, pass per_node a list"
-            ): has_one_node,
-            WarningText(
-                "initial-weights", "all seeds start from the weights of this model; a class or function varies them"
-            ): has_module and has_seeds,
-            WarningText("unused-setting", "epochs has no effect, because steps is set"): epochs is not None
-            and steps is not None,
-        }
-        return call.launch(config, warnings)
+        return call.launch(config, list(_warn_about_arguments(arguments, call)))
+
+
+def _warn_about_arguments(arguments: Mapping[str, Any], call: Call) -> Iterator[str]:
+    nodes = arguments["nodes"]
+    if _is_per_node(arguments["train"]) and callable(arguments["train"].data):
+        if nodes is None and _count_nodes(arguments, call) is _NODES:
+            text = f"train is a function of the node, and is called for {_NODES} nodes; set nodes"
+            yield WarningText("node-data", text)
+        if 1 in (split_name(count)[0] for count in expand_sweep(nodes)):
+            text = "nodes=1 trains only on the data of node 0; to pool all data, pass per_node a list"
+            yield WarningText("node-data", text)
+    models = [split_name(value)[0] for value in expand_sweep(arguments["model"])]
+    if len(call.options["seeds"]) > 1 and any(is_instance(model, "torch.nn", "Module") for model in models):
+        text = "all seeds start from the weights of this model; a class or function varies them"
+        yield WarningText("initial-weights", text)
+    if arguments["epochs"] is not None and arguments["steps"] is not None:
+        yield WarningText("unused-setting", "epochs has no effect, because steps is set")
 
 
 def _convert_clients(arguments: Mapping[str, Any]) -> dict[str, Any]:
