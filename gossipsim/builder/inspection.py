@@ -124,18 +124,15 @@ def adapt_uint8_inputs(
     task = copy.copy(task)
     datasets = Problem(task).datasets
     data = datasets[roles[0]]
+    notes = []
     try:
         with torch.no_grad():
             build(task).eval()(cast_samples(tuple(values[:2].clone() for values in data.tensors), device, dtype)[0])
-        notes = (
-            [WarningText("data-reading", "the model gets the inputs as uint8, not divided by 255")]
-            if isinstance(data, Held)
-            else []
-        )
+        if isinstance(data, Held):
+            notes.append(WarningText("data-reading", "the model gets the inputs as uint8, not divided by 255"))
     except Exception:
-        notes = [
-            WarningText("data-reading", "the model does not take inputs of the type uint8, so they are divided by 255")
-        ]
+        text = "the model does not take inputs of the type uint8, so they are divided by 255"
+        notes.append(WarningText("data-reading", text))
         vars(task).update({role: convert_tensors(datasets[role], scale_bytes) for role in roles})
     vars(task)["assumptions"] = (*Problem(task).assumptions, *notes)
     return task

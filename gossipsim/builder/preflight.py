@@ -134,11 +134,14 @@ def _merge_run_warnings(outcomes: Sequence[_CheckedRun], expected: set[str]) -> 
     for outcome in outcomes:
         texts = []
         for warning in outcome.warnings:
-            if warning.message not in expected:
-                shown = next(iter(wrong_points.values())) if warning.message in wrong_points else warning
-                text = str(replace(shown, origin=None))
-                issues.setdefault(text, shown)
-                texts.append(text)
+            if warning.message in expected:
+                continue
+            representative = warning
+            if warning.message in wrong_points:
+                representative = next(iter(wrong_points.values()))
+            text = str(replace(representative, origin=None))
+            issues.setdefault(text, representative)
+            texts.append(text)
         run = outcome.run
         warned.append((list_settings(Coordinates.of(run.labels, run.cell, run.swept_labels), run.tuned), texts))
     merged = []

@@ -311,10 +311,8 @@ def require_same_runs(world: World, runs: Sequence[RunSpec]) -> None:
     rank = differing[0]
     texts = world.all_gather_text(to_canonical_json(descriptions) if world.rank in (0, rank) else "")
     by_rank = world.all_gather_json(_describe_node_functions(descriptions) if world.rank in (0, rank) else {})
-    differences = list_differences(json.loads(texts[0]), json.loads(texts[rank]), by_rank[0] | by_rank[rank])[
-        :MAX_LISTED
-    ]
-    lines = [f"rank {rank} differs from rank 0 in {difference}" for difference in differences]
+    differences = list_differences(json.loads(texts[0]), json.loads(texts[rank]), by_rank[0] | by_rank[rank])
+    lines = [f"rank {rank} differs from rank 0 in {difference}" for difference in differences[:MAX_LISTED]]
     if differing[1:]:
         lines.append(f"further ranks that differ from rank 0: {', '.join(map(str, differing[1:]))}")
     raise ConfigError(lines)

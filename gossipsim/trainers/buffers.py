@@ -85,7 +85,8 @@ def find_broken_ties(nodes: Nodes, ties: dict[str, str]) -> dict[str, str]:
         return {}
     persistent = ties.keys() & nodes.template.state_dict().keys()
     changed: set[str] = set()
-    for buffers in nodes.engine.buffers() if len(nodes) else []:
+    hosted = nodes.engine.buffers() if len(nodes) else []
+    for buffers in hosted:
         separate = persistent & buffers.keys()  # a node lists a tensor only under its first name
         evaluated = {name: nodes.template.get_buffer(name) for name in separate}
         changed |= find_unequal(evaluated, [buffers])

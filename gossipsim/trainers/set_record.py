@@ -100,12 +100,13 @@ def _measure_support(
     sets: Sequence[ConstraintSet | None], parameters: Sequence[torch.Tensor], *, takes_any_sign: bool
 ) -> list[list[float]] | None:
     """The values of each set. Those for positive costs come first."""
+    directions = 2 * _DIRECTIONS if takes_any_sign else _DIRECTIONS
     supports = []
     with seeded(0, None, "trial"):  # an oracle may draw its start
         for feasible_set, p in zip(sets, parameters, strict=True):
             generator = torch.Generator().manual_seed(0)
             values = []
-            for index in range(2 * _DIRECTIONS if takes_any_sign else _DIRECTIONS):
+            for index in range(directions):
                 costs = torch.randn(p.shape, generator=generator, dtype=torch.float32, device="cpu").to(p)
                 if index < _DIRECTIONS:
                     costs = costs.exp()
