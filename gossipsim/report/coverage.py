@@ -55,12 +55,12 @@ def _list_absent_models(cells: Sequence[Cell], opening: Opening, standings: Sequ
         return ", ".join(f"{grid.shorten(path)}={label}" for path, label in labels if label) or cell.labels["model"]
 
     ranked = {name_model(cell) for standing in standings for cell in standing.ranking.ranked}
-    shown = group_by(opening.cells, name_model)
+    plotted = group_by(opening.cells, name_model)
 
     def explain_absence(name: str) -> str:
-        if name not in shown:
+        if name not in plotted:
             return "not in the first figure"
-        if not Contest(shown[name], opening.metric).overall.ranked:
+        if not Contest(plotted[name], opening.metric).overall.ranked:
             return "no result to rank"
         return "no rival has the same model. `gossipsim table --baseline` compares models"
 

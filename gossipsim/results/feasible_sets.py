@@ -49,12 +49,12 @@ def _are_equal(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
         return bool(first["names"] == second["names"])
     if "source" in first and first["source"] == second.get("source"):  # an oracle with a warm start varies by run
         return True
-    ours = first.get("support", ())
-    theirs = second.get("support", ())
-    if len(ours) != len(theirs):
+    first_support = first.get("support", ())
+    second_support = second.get("support", ())
+    if len(first_support) != len(second_support):
         return False
     # An oracle that has got only positive costs has fewer values.
-    pairs = (pair for values in zip(ours, theirs, strict=True) for pair in zip(*values, strict=False))
+    pairs = (pair for values in zip(first_support, second_support, strict=True) for pair in zip(*values, strict=False))
     return all(math.isclose(a, b, rel_tol=_SUPPORT_TOLERANCE) for a, b in pairs)
 
 
