@@ -18,7 +18,7 @@ from gossipsim.results.existing import StoredRun, read_run_directories, read_sto
 from gossipsim.results.files import read_experiment_number
 from gossipsim.results.run_record import RunRecord
 from gossipsim.trainers.model_metrics import parse_pruned_metric, select_model_metrics
-from gossipsim.trainers.partial_metrics import is_field_of
+from gossipsim.trainers.partial_metrics import is_field_of, list_pruned_fields
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.spelling import spell_option
 from gossipsim.utils.waiting import explain_wait
@@ -166,9 +166,8 @@ def list_other_metrics(run: RunSpec, record: RunRecord, history: Sequence[dict[s
     splits = [split for split in ("val", "test") if f"{split}_loss" in fields]
     logged = run.trainer["params"].get("log") or ()
     expected = select_model_metrics([*logged, *run.metrics], splits)
-    # `rank_by` adds a pruned metric of the validation set, which has no stored definition.
     stored = [name for name in record.metrics if not parse_pruned_metric(name)]
-    stored += select_model_metrics(filter(parse_pruned_metric, sorted(fields)), ())
+    stored += sorted(fields & list_pruned_fields(record.metrics))
     dropped = [name for name in stored if name not in expected and name not in define_metrics(run)]
     added = [name for name in expected if name.partition("_")[0] in splits and name not in fields]
     return [f"{name!r} is recorded only" for name in dropped] + [f"{name!r} is missing" for name in added]

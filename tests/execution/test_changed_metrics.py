@@ -82,6 +82,30 @@ def test_field_belongs_to_the_metric_with_the_longest_name():
     assert find_partial_fields([record] * 2, ["f1", "rank"], ["f1_macro"]) == ["test_f1_0"]
 
 
+def test_pruned_field_of_a_callback_is_not_a_changed_metric():
+    history = [{}, dict.fromkeys(["acc_pruned_0.5", "val_loss_pruned_0.5"], 1)]
+    assert find_partial_fields(history, [], []) == []
+    assert find_partial_fields(history, [], ["test_loss_pruned_0.5"]) == ["val_loss_pruned_0.5"]
+
+
+def record_own_pruning(run):
+    return {"test_accuracy_pruned_0.5": 1 / run.step} if run.step else {}
+
+
+@pytest.mark.slow
+@pytest.mark.reuse_checks
+def test_run_with_a_pruned_field_of_a_callback_is_extended(place):
+    documents = [build_experiment(steps) for steps in (9, 12)]
+    for document in documents:
+        document["trainer"]["params"]["callbacks"] = [f"{__name__}.record_own_pruning"]
+    place.run(documents[0])
+    outcome = place.run(documents[1], "--exp-id", 1)
+    assert "from step 6" in outcome.out
+    (longer,) = (run for run in gs.load("wf").runs if run.last["step"] == 12)
+    assert longer.value("best_test_accuracy_pruned_0.5") == 1 / 4
+    assert longer.summary["warnings"] == []
+
+
 def test_unknown_cost_is_left_out_of_a_ranking(tmp_path):
     def build_run(seed, cost):
         history = [{"step": step, "test_hits": float(step >= cost)} for step in range(10)]
