@@ -154,9 +154,10 @@ def list_metric_problems(run: RunSpec, record: RunRecord, history: Sequence[dict
 
 
 def _starts_late(metric: str, history: Sequence[dict[str, Any]]) -> bool:
-    if not history:
+    """Whether a metric may have been added in a resume. Step 0 does not count: an untrained model may have no value."""
+    if len(history) < 2:
         return False
-    at_start, at_end = (any(is_field_of(field, metric) for field in history[index]) for index in (0, -1))
+    at_start, at_end = (any(is_field_of(field, metric) for field in history[index]) for index in (1, -1))
     return at_end and not at_start
 
 

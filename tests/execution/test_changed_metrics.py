@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 import gossipsim as gs
+from gossipsim.execution.reuse import list_metric_problems
 from gossipsim.report.page.headline import list_headlines
 from gossipsim.results import Cell, Run
 from gossipsim.results.contest import Ranking
+from gossipsim.results.run_record import RunRecord
 from gossipsim.trainers.partial_metrics import find_partial_fields
 from tests.cli.changed_sweeps import define_hits, interrupt_training
 from tests.helpers import DIGITS, config, spec
@@ -80,6 +83,14 @@ def test_resume_with_other_metrics_leaves_their_costs_unknown(place, before, aft
 def test_field_belongs_to_the_metric_with_the_longest_name():
     record = dict.fromkeys(["test_f1_0", "test_f1_macro", "test_loss", "rank"], 1)
     assert find_partial_fields([record] * 2, ["f1", "rank"], ["f1_macro"]) == ["test_f1_0"]
+
+
+@pytest.mark.parametrize(("first_record", "problems"), [(0, []), (1, []), (2, ["'hits' is missing at the start"])])
+def test_run_of_an_earlier_release_may_lack_a_value_only_at_step_0(first_record, problems):
+    definitions = {"hits": {"class": "my.Hits", "params": {}}}
+    record = RunRecord({"revision": 10, "metrics": definitions})
+    history = [{"test_hits": 1} if index >= first_record else {} for index in range(4)]
+    assert list_metric_problems(SimpleNamespace(metrics=definitions), record, history) == problems
 
 
 def test_pruned_field_of_a_callback_is_not_a_changed_metric():
