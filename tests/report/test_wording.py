@@ -60,6 +60,25 @@ def test_one_line_names_the_metric_and_the_model(metric, owner):
     assert read_section(results).headline.details == [f"Metric: test accuracy of the {owner}."]
 
 
+@pytest.mark.parametrize(("servers", "owner"), [(2, "server's model"), (1, "averaged model or the server's model")])
+def test_the_metric_names_the_model_of_a_server(servers, owner):
+    runs = [score("a", 0.5, floor=0.1), score("b", 0.5, floor=0.2)]
+    for run in runs[:servers]:
+        run.summary["server_model"] = "w"
+    assert read_section(rank("test_accuracy", *runs)).headline.details == [f"Metric: test accuracy of the {owner}."]
+
+
+@pytest.mark.parametrize(
+    ("callbacks", "line"), [([], "Metric: test auc of the averaged model."), (["my.score"], "Metric: test auc.")]
+)
+def test_a_field_that_a_callback_may_have_added_names_no_model(callbacks, line):
+    runs = []
+    for run in (score("a", 0.5, floor=0.1), score("b", 0.5, floor=0.2)):
+        history = [record | {"test_auc": record["test_accuracy"]} for record in run.history]
+        runs.append(replace(run, history=history, spec=run.spec | {"trainer": {"params": {"callbacks": callbacks}}}))
+    assert read_section(rank("test_auc", *runs)).headline.details == [line]
+
+
 def test_a_caption_is_a_sentence():
     figure = Figure(name="mine", metric="test_accuracy", over="network.topology")
     results = replace(make_results(score("a", 0.5)), figures=[figure])

@@ -12,7 +12,7 @@ from gossipsim.report.labels import join_labels, join_names, split_shared_labels
 from gossipsim.report.opening import Opening, choose_opening
 from gossipsim.report.provenance import format_count
 from gossipsim.report.standings import Standing, describe_reaching, list_standings
-from gossipsim.results import Cell, Results
+from gossipsim.results import Cell, Results, Run
 from gossipsim.results.caveats import explain_missing_metric, lacks_metric
 from gossipsim.results.cells import (
     build_grid,
@@ -26,13 +26,21 @@ from gossipsim.results.cells import (
 from gossipsim.results.contest import Contest
 from gossipsim.results.coordinates import TOPOLOGY
 from gossipsim.results.lead import Lead, choose_lead
-from gossipsim.results.metrics import AVERAGED_MODEL, NODE_MODELS, format_label, is_error
+from gossipsim.results.metrics import (
+    AVERAGED_MODEL,
+    KNOWN_METRICS,
+    NODE_MODELS,
+    format_label,
+    get_base_metric,
+    is_error,
+)
 from gossipsim.results.races import choose_race, find_cost_race, get_task_and_model
 from gossipsim.results.recorded_run import has_one_node
 from gossipsim.results.rivals import name_conditions
 from gossipsim.results.targets import find_target
-from gossipsim.utils.containers import group_by
+from gossipsim.utils.containers import get_nested, group_by
 
+_SERVER_MODEL = "server's model"
 _MAX_CONDITIONS = 4  # more would push the figure off the first screen
 
 
@@ -170,19 +178,39 @@ def _name_score(metric: str, cells: Sequence[Cell], lead: Lead) -> str:
     if lead.averaged is not None and metric == lead.metric:
         return f"{format_label(lead.averaged)} of {sample or f'the {NODE_MODELS}'}"
     label = label_metric(metric, cells)
-    resolved = get_metric(cells, metric)
-    field = resolved.measured_field
-    scores_average = field.startswith(("val_", "test_", "train_loss", "train_accuracy")) or is_error(field)
-    if sample or resolved.source == "held" or all(run.own_loop or has_one_node(run) for run in runs):
-        scores_average = False
     if label.endswith(f", {NODE_MODELS}"):
+        label = label.removesuffix(f", {NODE_MODELS}")
         owner = NODE_MODELS
-    elif scores_average or (lead.note and metric == lead.metric and not sample):
-        owner = AVERAGED_MODEL
+    elif not sample and _scores_reported_model(metric, cells, lead):
+        label = label.removesuffix(f", {AVERAGED_MODEL}")
+        owner = _name_reported_model(runs)
     else:
         return label
-    name, comma, rest = label.removesuffix(f", {owner}").partition(", ")
+    name, comma, rest = label.partition(", ")
     return f"{name} of the {owner}{comma}{rest}"
+
+
+def _scores_reported_model(metric: str, cells: Sequence[Cell], lead: Lead) -> bool:
+    """Whether a metric is known to evaluate the one model that stands for several nodes."""
+    runs = [run for cell in cells for run in cell.complete]
+    resolved = get_metric(cells, metric)
+    field = resolved.measured_field
+    is_of_held_out_set = field.startswith(("val_", "test_"))
+    has_callbacks = any(get_nested(run.spec, "trainer.params.callbacks") for run in runs)
+    is_built_in = get_base_metric(field).partition("_pruned_")[0] in KNOWN_METRICS
+    if is_of_held_out_set and has_callbacks and not is_built_in:  # a callback's field may score any model
+        return False
+    if lead.note and metric == lead.metric:
+        return True
+    if resolved.source == "held" or all(run.own_loop or has_one_node(run) for run in runs):
+        return False
+    return is_of_held_out_set or is_error(field) or field.startswith(("train_loss", "train_accuracy"))
+
+
+def _name_reported_model(runs: Sequence[Run]) -> str:
+    """A strategy can report the server's model instead of the nodes' mean."""
+    owners = {_SERVER_MODEL if "server_model" in run.summary else AVERAGED_MODEL for run in runs}
+    return " or the ".join(sorted(owners)) or AVERAGED_MODEL
 
 
 def _describe_best(cells: Sequence[Cell], lead: Lead) -> Headline:
