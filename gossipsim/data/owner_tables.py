@@ -7,6 +7,7 @@ import re
 import numpy as np
 
 from gossipsim.data.partition import Ints
+from gossipsim.data.samples import TARGET_NAMES
 from gossipsim.files.cells import parse_number, split_numbers
 from gossipsim.files.columns import Column, Columns, find_count_start, is_text, mask_present, to_text_column
 from gossipsim.files.paths import FileError, read_input_file
@@ -51,6 +52,8 @@ def _find_columns(table: Columns) -> tuple[int, int] | None:
     columns = list(range(len(table.values)))
     if len(columns) < 2 or len(table.values[0]) < 2:
         return None
+    if _ends_in_owners(table):
+        return None
     # Beside two other columns, an index only counts the rows, which may have been sorted before.
     if len(columns) > 2 and table.has_header and table.names[0].lower() in _INDEX_HEADINGS:
         del columns[0]
@@ -66,6 +69,15 @@ def _find_columns(table: Columns) -> tuple[int, int] | None:
     if len(samples) != 1 or len(clients) != 1:
         return None
     return samples[0], clients[0]
+
+
+def _ends_in_owners(table: Columns) -> bool:
+    """Whether names and a count of the rows precede the numbers of nodes, as in site, sample, partition."""
+    if len(table.values) != 3 or table.names[2].lower() in TARGET_NAMES:
+        return False
+    names, samples, owners = table.values
+    counts_rows = _lists_each_sample(samples) and bool((np.diff(samples) > 0).all())
+    return counts_rows and is_text(names) and not is_text(owners)
 
 
 def _lists_each_sample(column: Column) -> bool:

@@ -52,6 +52,12 @@ def test_owners_of_one_sample_each_are_not_taken_for_samples(rows, tmp_path):
     assert read(tmp_path / "a.csv", 3) == [[1], [2], [0]]
 
 
+@pytest.mark.parametrize(("heading", "shards"), [("partition", [[2], [0, 3], [1]]), ("label", [[0, 3], [1], [2]])])
+def test_last_column_has_the_owners_unless_it_has_the_labels(heading, shards, tmp_path):
+    (tmp_path / "a.csv").write_text(f"site,sample,{heading}\na,0,1\nb,1,2\nc,2,0\na,3,1")
+    assert read(tmp_path / "a.csv", 4) == shards
+
+
 @pytest.mark.parametrize(
     ("content", "message"),
     [
