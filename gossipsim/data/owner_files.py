@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 from collections.abc import Callable, Collection
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -37,9 +39,15 @@ def peek_partition(path: str) -> SavedPartition:
     """The partition in a file, before the data are known. It is empty after an error, which the run reports."""
     try:
         file = require_file(path)
-        return READERS[file.suffix.lower()](file, None)
+        return _peek_once(file, hashlib.sha256(file.read_bytes()).digest())
     except (KeyError, *READ_ERRORS):
         return SavedPartition([])
+
+
+@lru_cache(maxsize=4)
+def _peek_once(file: Path, digest: bytes) -> SavedPartition:
+    """Each run asks for the clients' names, and parsing a large table takes far longer than hashing it."""
+    return READERS[file.suffix.lower()](file, None)
 
 
 def order_clients(clients: Collection[Any]) -> list[Any]:

@@ -46,6 +46,13 @@ def test_json_object_has_the_order_and_names_of_a_dict(keys, order, tmp_path):
     assert list_client_names(object(), FromFile(str(path))) == [keys[k] for k in order]
 
 
+def test_names_follow_an_edit_of_the_file(tmp_path):
+    path = tmp_path / "a.json"
+    for names in ("abc", "xyz"):
+        path.write_text(json.dumps(dict(zip(names, SHARDS, strict=True))))
+        assert list_client_names(object(), FromFile(str(path))) == list(names)
+
+
 @pytest.mark.parametrize("rows", ["0,2\n1,0\n2,1", "x.png,2\ny.png,0\nz.png,1"])
 def test_owners_of_one_sample_each_are_not_taken_for_samples(rows, tmp_path):
     (tmp_path / "a.csv").write_text(f"a,b\n{rows}")
