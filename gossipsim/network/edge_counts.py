@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import resource
 from collections.abc import Mapping
 
 from gossipsim.spec.text import format_error_line
@@ -19,10 +18,14 @@ def check_edge_count(path: str, params: Mapping[str, object], nodes: int) -> Non
     if not path.startswith((PACKAGE, "networkx.")):
         return
     numbers = {name: value for name, value in params.items() if isinstance(value, int | float)}
+    if "n" in params and "n" not in numbers:  # networkx also takes the names of the nodes
+        return
     n = numbers.get("n", nodes)
     edges = estimate_edges(path.rpartition(".")[2], numbers, n)
     if not 0 < edges <= n * (n - 1) / 2:  # the generator reports invalid params
         return
+    import resource  # Windows lacks it, but can import this package
+
     ulimits = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
     memory = min([read_limits().memory, *(limit for limit in ulimits if limit != resource.RLIM_INFINITY)])
     needed = edges * _BYTES_PER_EDGE

@@ -4,6 +4,7 @@ import pytest
 
 from gossipsim import network
 from gossipsim.network.edge_counts import estimate_edges
+from gossipsim.network.forms import count_fixed_nodes
 from gossipsim.network.network import check_growth
 
 
@@ -31,3 +32,8 @@ def test_only_dense_graphs_of_many_nodes_are_refused():
     check_growth("networkx.complete_graph", {"n": 1000}, 900_000)
     with pytest.raises(ValueError, match="404,999,550,000 edges"):
         check_growth("gossipsim.network.complete", {}, 900_000)
+
+
+@pytest.mark.parametrize("names", [["oslo", "bern", "rome"], range(3)])
+def test_graph_of_named_nodes_keeps_its_size(names):
+    assert count_fixed_nodes({"class": "networkx.complete_graph", "params": {"n": names}}, 1_000_000) == 3
