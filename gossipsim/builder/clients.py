@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -57,9 +58,15 @@ def _has_one_objective(task: FunctionTask) -> bool:
         if objective.has_data:
             return False
         for part, other in zip(objective.parts, first.parts, strict=True):
-            if part is not other and not have_same_identity(part, other):
+            # Comparing identities reads all arrays that the function holds, so it comes last.
+            if _unwrap_function(part) is not _unwrap_function(other) and not have_same_identity(part, other):
                 return False
     return True
+
+
+def _unwrap_function(function: Any) -> object:
+    """The user's function inside our adapters. The user's own wrappers stay, since they may differ by node."""
+    return inspect.unwrap(function, stop=lambda wrapper: not type(wrapper).__module__.startswith("gossipsim."))
 
 
 def explain_renumbering(run: RunSpec, partition: Any) -> str | None:

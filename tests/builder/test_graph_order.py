@@ -3,6 +3,7 @@
 import warnings
 
 import networkx as nx
+import numpy as np
 import pytest
 import torch
 
@@ -77,3 +78,11 @@ def test_order_matters_only_if_the_objectives_differ(functions, options, is_warn
         warnings.simplefilter("always")
         gs.minimize(functions, torch.zeros(1), nodes=3, topology=nx.path_graph([3, 1, 2]), lr=0.1, steps=1, **options)
     assert any("by position" in str(warning.message) for warning in caught) == is_warned
+
+
+def test_one_function_is_recognized_without_reading_its_arrays(monkeypatch):
+    compared = []
+    monkeypatch.setattr("gossipsim.builder.clients.have_same_identity", lambda *pair: compared.append(pair))
+    graph = nx.path_graph([3, 1, 2])
+    gs.minimize(lambda x: (distance(x), 2 * (x - 1)), np.zeros(1), grad=True, topology=graph, lr=0.1, steps=1)
+    assert not compared
