@@ -7,11 +7,15 @@ all start from one state, and none affects the user's objects or a later fingerp
 from __future__ import annotations
 
 import inspect
+import io
 import math
 import operator
+import os
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import redirect_stderr, redirect_stdout, suppress
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Any, NamedTuple
 
 import torch
@@ -91,7 +95,7 @@ def list_unread(
         return []
     if _may_share_memory([tensor for name in tensors for tensor in tensors[name]]):
         return []
-    expected = try_fill((), 0)
+    (expected,) = call_isolated([partial(_digest_unless_steps_write, nodes)])
     if expected is None:
         return []
     unread = [name for name in sorted(candidates) if all(try_fill([name], fill) == expected for fill in FILLS)]
@@ -133,6 +137,28 @@ def _has_counting_model(nodes: Nodes) -> bool:
 
     initial = read_numbers(nodes.template)
     return any(read_numbers(node.model) != initial for node in nodes)
+
+
+def _digest_unless_steps_write(nodes: Nodes) -> str | None:
+    """The digest of the next steps; None if they write to a file or a pipe, which overwritten values would reach.
+
+    Call it in a fork: it redirects the terminal, whose output does no harm.
+    """
+    with TemporaryFile() as terminal, redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
+        for descriptor in (1, 2):  # a logger keeps its stream
+            os.dup2(terminal.fileno(), descriptor)
+        before = _count_written_bytes()
+        digest = _digest_next_steps(nodes)
+        written = _count_written_bytes() - before - terminal.tell()
+    return None if written > 0 else digest
+
+
+def _count_written_bytes() -> int:
+    """The bytes that this process has written; 0 if the kernel does not count them."""
+    with suppress(OSError):
+        counters = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())
+        return int(counters["wchar"])
+    return 0
 
 
 def _digest_next_steps(nodes: Nodes) -> str | None:

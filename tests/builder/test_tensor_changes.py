@@ -1,6 +1,7 @@
 """Changes of tensors that a run cannot follow get a warning."""
 
 import copy
+import os
 import re
 from functools import partial
 from types import SimpleNamespace
@@ -274,3 +275,27 @@ def test_trials_do_not_overwrite_memory_that_forks_share(memory, tmp_path, monke
     gs.train(nn.Linear(3, 3), (X, Y), loss=loss, nodes=2, steps=2, processes=1)
     assert log[0] > 0
     assert log[1] == 7
+
+
+@pytest.mark.reuse_checks
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("destination", ["file", "terminal"])
+def test_trial_values_do_not_reach_a_log_file(destination, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    last = torch.zeros(())
+
+    def loss(output, target):
+        value = (output - target).square().mean()
+        if destination == "file":
+            with open("loss.log", "a") as log:
+                print(last.item(), file=log)
+        else:
+            os.write(2, f"{last}\n".encode())
+            print(last, flush=True)
+        last.copy_(value.detach())
+        return value
+
+    gs.train(nn.Linear(3, 3), (X, Y), loss=loss, nodes=2, steps=2, processes=1)
+    assert ("training changes last" in "".join(capsys.readouterr())) == (destination == "file")
+    if destination == "file":
+        assert all(0 <= float(line) < 100 for line in (tmp_path / "loss.log").read_text().split())
