@@ -154,11 +154,9 @@ def list_metric_problems(run: RunSpec, record: RunRecord, history: Sequence[dict
 
 
 def _starts_late(metric: str, history: Sequence[dict[str, Any]]) -> bool:
-    """Whether a metric may have been added in a resume. Step 0 does not count: an untrained model may have no value."""
-    if len(history) < 2:
-        return False
-    at_start, at_end = (any(is_field_of(field, metric) for field in history[index]) for index in (1, -1))
-    return at_end and not at_start
+    """Whether a metric may have been added in a resume. Step 0 alone may lack it, since the model is untrained."""
+    has_value = [any(is_field_of(field, metric) for field in record) for record in [*history[:2], *history[-1:]]]
+    return any(has_value) and not any(has_value[:2])
 
 
 def list_other_metrics(run: RunSpec, record: RunRecord, history: Sequence[dict[str, Any]]) -> list[str]:

@@ -85,11 +85,13 @@ def test_field_belongs_to_the_metric_with_the_longest_name():
     assert find_partial_fields([record] * 2, ["f1", "rank"], ["f1_macro"]) == ["test_f1_0"]
 
 
-@pytest.mark.parametrize(("first_record", "problems"), [(0, []), (1, []), (2, ["'hits' is missing at the start"])])
-def test_run_of_an_earlier_release_may_lack_a_value_only_at_step_0(first_record, problems):
+@pytest.mark.parametrize(
+    ("gaps", "problems"), [([], []), ([0], []), ([1], []), ([0, 1], ["'hits' is missing at the start"])]
+)
+def test_run_of_an_earlier_release_needs_a_value_in_one_of_its_first_two_records(gaps, problems):
     definitions = {"hits": {"class": "my.Hits", "params": {}}}
     record = RunRecord({"revision": 10, "metrics": definitions})
-    history = [{"test_hits": 1} if index >= first_record else {} for index in range(4)]
+    history = [{} if index in gaps else {"test_hits": 1} for index in range(4)]
     assert list_metric_problems(SimpleNamespace(metrics=definitions), record, history) == problems
 
 
