@@ -75,9 +75,11 @@ def _ends_in_owners(table: Columns) -> bool:
     """Whether names and a count of the rows precede the numbers of nodes, as in site, sample, partition."""
     if len(table.values) != 3 or table.names[2].lower() in TARGET_NAMES:
         return False
+    if _CLIENT_HEADING.fullmatch(table.names[2]):  # clients may also count from 1
+        return False
     names, samples, owners = table.values
     counts_rows = _lists_each_sample(samples) and bool((np.diff(samples) > 0).all())
-    return counts_rows and is_text(names) and not is_text(owners)
+    return counts_rows and is_text(names) and not is_text(owners) and bool((owners % 1 == 0).all())
 
 
 def _lists_each_sample(column: Column) -> bool:

@@ -46,6 +46,14 @@ def test_json_object_has_the_order_and_names_of_a_dict(keys, order, tmp_path):
     assert list_client_names(object(), FromFile(str(path))) == [keys[k] for k in order]
 
 
+@pytest.mark.parametrize(
+    "content", ["file,sample,client\nx,0,3\ny,1,1\nz,2,2\nw,3,3", "client,sample,weight\nc,0,0.5\na,1,1\nb,2,1\nc,3,1"]
+)
+def test_third_column_may_count_from_one_or_hold_other_numbers(content, tmp_path):
+    (tmp_path / "a.csv").write_text(content)
+    assert read(tmp_path / "a.csv", 4) == [[1], [2], [0, 3]]
+
+
 def test_names_follow_an_edit_of_the_file(tmp_path):
     path = tmp_path / "a.json"
     for names in ("abc", "xyz"):
