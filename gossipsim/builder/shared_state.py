@@ -32,8 +32,8 @@ from gossipsim.utils.user_code import is_user_file
 from gossipsim.world import can_fork
 from gossipsim.world.isolation import call_isolated
 
-LARGE_FILL = 1e6
-"""A counter with this value is past any warm-up."""
+LARGE_FILL = 1e6 + 1
+"""A counter with this value is past any warm-up, and starts no log that is written every 10 or 100 steps."""
 
 FILLS = (-1.0, LARGE_FILL, math.nan)
 """NaN shows even in a term with the weight 0. A comparison hides it, so a threshold needs a low and a high value."""
@@ -78,7 +78,7 @@ def list_unread(
                 value = torch.tensor(fill)
                 with torch.inference_mode():  # it permits writing to any tensor
                     tensor.data.copy_(value if has_nan else value.nan_to_num())
-        return _digest_next_steps(nodes)
+        return _digest_unless_steps_write(nodes)
 
     def try_fill(names: Collection[str], fill: float) -> str | None:
         return call_isolated([partial(overwrite_and_step, names, fill)])[0]
@@ -95,7 +95,7 @@ def list_unread(
         return []
     if _may_share_memory([tensor for name in tensors for tensor in tensors[name]]):
         return []
-    (expected,) = call_isolated([partial(_digest_unless_steps_write, nodes)])
+    expected = try_fill((), 0)
     if expected is None:
         return []
     unread = [name for name in sorted(candidates) if all(try_fill([name], fill) == expected for fill in FILLS)]

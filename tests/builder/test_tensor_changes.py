@@ -279,23 +279,26 @@ def test_trials_do_not_overwrite_memory_that_forks_share(memory, tmp_path, monke
 
 @pytest.mark.reuse_checks
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("destination", ["file", "terminal"])
+@pytest.mark.parametrize("destination", ["file", "terminal", "every 100 steps"])
 def test_trial_values_do_not_reach_a_log_file(destination, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     last = torch.zeros(())
+    calls = 0
 
     def loss(output, target):
+        nonlocal calls
         value = (output - target).square().mean()
-        if destination == "file":
-            with open("loss.log", "a") as log:
-                print(last.item(), file=log)
-        else:
+        if destination == "terminal":
             os.write(2, f"{last}\n".encode())
             print(last, flush=True)
+        elif destination == "file" or calls % 100 == 0:
+            with open("loss.log", "a") as log:
+                print(calls, last.item(), file=log)
+        calls += 1
         last.copy_(value.detach())
         return value
 
     gs.train(nn.Linear(3, 3), (X, Y), loss=loss, nodes=2, steps=2, processes=1)
     assert ("training changes last" in "".join(capsys.readouterr())) == (destination == "file")
-    if destination == "file":
+    if destination != "terminal":
         assert all(0 <= float(line) < 100 for line in (tmp_path / "loss.log").read_text().split())
