@@ -69,14 +69,20 @@ def test_the_metric_names_the_model_of_a_server(servers, owner):
 
 
 @pytest.mark.parametrize(
-    ("callbacks", "line"), [([], "Metric: test auc of the averaged model."), (["my.score"], "Metric: test auc.")]
+    ("field", "callbacks", "label"),
+    [
+        ("test_auc", [], "test auc of the averaged model"),
+        ("test_auc", ["my.score"], "test auc"),
+        ("test_accuracy", ["my.score"], "test accuracy of the averaged model"),
+        ("val_accuracy", ["my.score"], "val accuracy"),  # there is no validation set
+    ],
 )
-def test_a_field_that_a_callback_may_have_added_names_no_model(callbacks, line):
+def test_a_field_that_a_callback_may_have_added_names_no_model(field, callbacks, label):
     runs = []
     for run in (score("a", 0.5, floor=0.1), score("b", 0.5, floor=0.2)):
-        history = [record | {"test_auc": record["test_accuracy"]} for record in run.history]
+        history = [record | {field: record["test_accuracy"], "test_loss": 1.0} for record in run.history]
         runs.append(replace(run, history=history, spec=run.spec | {"trainer": {"params": {"callbacks": callbacks}}}))
-    assert read_section(rank("test_auc", *runs)).headline.details == [line]
+    assert read_section(rank(field, *runs)).headline.details == [f"Metric: {label}."]
 
 
 def test_a_caption_is_a_sentence():

@@ -196,15 +196,20 @@ def _scores_reported_model(metric: str, cells: Sequence[Cell], lead: Lead) -> bo
     resolved = get_metric(cells, metric)
     field = resolved.measured_field
     is_of_held_out_set = field.startswith(("val_", "test_"))
-    has_callbacks = any(get_nested(run.spec, "trainer.params.callbacks") for run in runs)
-    is_built_in = get_base_metric(field).partition("_pruned_")[0] in KNOWN_METRICS
-    if is_of_held_out_set and has_callbacks and not is_built_in:  # a callback's field may score any model
+    if is_of_held_out_set and any(_may_come_from_callback(field, run) for run in runs):  # it may score any model
         return False
     if lead.note and metric == lead.metric:
         return True
     if resolved.source == "held" or all(run.own_loop or has_one_node(run) for run in runs):
         return False
     return is_of_held_out_set or is_error(field) or field.startswith(("train_loss", "train_accuracy"))
+
+
+def _may_come_from_callback(field: str, run: Run) -> bool:
+    if not get_nested(run.spec, "trainer.params.callbacks"):
+        return False
+    has_set = f"{field.partition('_')[0]}_loss" in run.last
+    return not has_set or get_base_metric(field).partition("_pruned_")[0] not in KNOWN_METRICS
 
 
 def _name_reported_model(runs: Sequence[Run]) -> str:
