@@ -94,7 +94,7 @@ def detail(request, monkeypatch):
     return request.param
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=37)
 @pytest.mark.parametrize("strategy", subjects.STRATEGIES | subjects.OWN_STEPS)
 def test_rehearsal_has_the_costs_of_training(strategy, detail):
     document = classify(strategy)

@@ -92,7 +92,7 @@ def plan_later_rounds(objects, facts):
 LAYERS = {"task": DIGITS, "model": spec("MLP", hidden=[4])}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=17)
 @pytest.mark.parametrize(("name", "params"), list(list_cases()))
 def test_transport_clock_and_plan_count_the_same_latencies(name, params, waited):
     sections = LAYERS if name == "PowerSGD" else {}  # only matrices have a second all-reduce

@@ -128,7 +128,7 @@ def _table(loss: str, kind: str = "Table") -> dict[str, Any]:
     return {"class": f"{__name__}.{kind}", "params": {"loss": loss}}
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=26)
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("batch_size", [1, 7, None])
 @pytest.mark.parametrize(

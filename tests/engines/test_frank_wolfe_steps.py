@@ -55,7 +55,7 @@ def test_given_gradients_move_a_row_like_an_optimizer_of_its_own(constraint, opt
         assert_same_bits(nodes.X[2], nn.utils.parameters_to_vector(parameters).detach())
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=17)
 @each_set
 @each_option
 @pytest.mark.parametrize("dtype", [torch.float32, pytest.param(torch.float64, marks=pytest.mark.slow)], ids=str)

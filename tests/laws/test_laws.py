@@ -213,6 +213,7 @@ def test_one_node_is_a_plain_loop(learner: str, strategy: str) -> None:
     testing.degenerate(config)
 
 
+@pytest.mark.sampled(0, slow=9)
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["LocalThenGossip", "GT-atc"])
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
@@ -244,19 +245,20 @@ def test_gossip_contracts_as_the_spectrum_predicts(topology: str) -> None:
     testing.contraction(experiment(QUADRATIC, topology=topology, engine="loop"))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=16)
 @pytest.mark.parametrize(("topology", "strategy"), _in_turn("ring", "star", "one-peer exponential"))
 def test_changes_stay_within_the_light_cone(topology: str, strategy: str) -> None:
     testing.light_cone(experiment(QUADRATIC, strategy, topology, nodes=16, engine="loop"), node=3, rounds=2)
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=22)
 @pytest.mark.parametrize(("learner", "strategy"), _with_learners(QUADRATIC, [CNN]))
 def test_relabelling_nodes_permutes_the_result(learner: str, strategy: str) -> None:
     topology = "star" if strategy in TREES else "Erdos-Renyi"
     testing.relabelling(experiment(learner, strategy, topology, nodes=6, init="independent", engine="loop"))
 
 
+@pytest.mark.sampled(0, slow=17)
 @pytest.mark.slow
 @pytest.mark.parametrize(("topology", "strategy"), _in_turn("star", "one-peer exponential"))
 def test_traffic_matches_the_claims(topology: str, strategy: str) -> None:

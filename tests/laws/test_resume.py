@@ -63,6 +63,7 @@ def test_optimizers_resume_with_strategies(learner: str, strategy: str) -> None:
     assert testing.resume(experiment(learner, strategy, "star", nodes=3)) in (2, 3)
 
 
+@pytest.mark.sampled(0, slow=6)
 @pytest.mark.slow
 @pytest.mark.parametrize("hosted", [(LOOP, STACKED, LOOP), (STACKED, LOOP, STACKED)], ids=["loop", "stacked"])
 @pytest.mark.parametrize("learner", STACKABLE)

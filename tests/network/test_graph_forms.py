@@ -100,7 +100,7 @@ def draw_network(seed, form, directed, folder):
     return {"topology": topology, "weights": "gossipsim.network.EdgeWeights"}, W
 
 
-@pytest.mark.sampled(2)
+@pytest.mark.sampled(2, slow=31)
 @pytest.mark.parametrize("seeds", [[0], pytest.param(range(1, 11), marks=pytest.mark.slow)])
 @pytest.mark.parametrize(("form", "directed"), CASES)
 def test_every_form_gives_the_same_matrix(form, directed, seeds, tmp_path):

@@ -69,7 +69,7 @@ LAYOUTS: tuple[tuple[int, Layout], ...] = ((1, in_rows), (2, torch.Tensor.contig
 CASES = list(zip(LAYOUTS, (torch.float32, torch.float64, torch.float32), strict=True))
 
 
-@pytest.mark.sampled(1)
+@pytest.mark.sampled(1, slow=37)
 @pytest.mark.parametrize("shapes", SHAPES, ids=str)
 @pytest.mark.parametrize("make", TORCHS.values(), ids=TORCHS)
 def test_stacked_optimizers_match_separate_ones(make, shapes):
