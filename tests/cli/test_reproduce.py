@@ -199,9 +199,9 @@ def test_page_and_readme_agree_with_the_stored_findings() -> None:
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:variant=.away. does not converge linearly")  # a setting of FrankWolfe.jl
 @pytest.mark.sampled(0, slow=1)
-@pytest.mark.parametrize(("first", "stride"), [(0, 1), (0, 4), (1, 4), (2, 4), (3, 4)])
+@pytest.mark.parametrize(("first", "stride"), [(0, 1), *((first, 8) for first in range(8))])
 def test_papers_reproduce_within_three_minutes(place: Workplace, first: int, stride: int) -> None:
-    """With the verdicts that the documentation has, for all papers or for every fourth.
+    """With the verdicts that the documentation has, for all papers or for every eighth.
 
     Three minutes on two cores are 360 s of processor time, the command's and that of the processes it starts. This is
     what counts here, since other tests share the cores; that the command keeps both of them busy is not tested.
