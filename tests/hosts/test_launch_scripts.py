@@ -127,12 +127,6 @@ def move_the_head(machines):
     assert_bits_of_one_process(second)
 
 
-@pytest.mark.sampled(0, slow=1)
-@pytest.mark.parametrize("check", [name_the_head, add_second_interfaces, restart_with_new_names, move_the_head])
-def test_multihost_on_other_networks(machines, check):
-    check(machines)
-
-
 def submit_to_slurm(machines):
     head = machines[0]
     command = read_command("docs/clusters.md", "sbatch ")
@@ -162,7 +156,11 @@ def fail_under_plain_torchrun(machines):
         assert re.search(r"loopback address 127\.0\.1\.1.*GLOO_SOCKET_IFNAME", machine.output), machine.output
 
 
+OTHER_NETWORKS = [name_the_head, add_second_interfaces, restart_with_new_names, move_the_head]
+OTHER_LAUNCHERS = [submit_to_slurm, start_one_job_per_node, fail_under_plain_torchrun]
+
+
 @pytest.mark.sampled(0, slow=1)
-@pytest.mark.parametrize("check", [submit_to_slurm, start_one_job_per_node, fail_under_plain_torchrun])
-def test_other_launchers_on_debian_machines(machines, check):
+@pytest.mark.parametrize("check", [*OTHER_NETWORKS, *OTHER_LAUNCHERS])
+def test_other_networks_and_launchers(machines, check):
     check(machines)
