@@ -23,6 +23,7 @@ from torch import Tensor, nn
 
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.config import RunSpec
+from gossipsim.data.problem import Problem
 from gossipsim.given import find_object_paths
 from gossipsim.introspection.identity import identify_object
 from gossipsim.introspection.references import find_reachable, read_closure, read_globals
@@ -95,6 +96,9 @@ def list_unread(
         return []
     if _may_share_memory([tensor for name in tensors for tensor in tensors[name]]):
         return []
+    problem = Problem(nodes.task)
+    if identify_object(problem.training_step or problem.own_loss).unknown:
+        return []  # such as the queue of a SummaryWriter, which no thread of a fork would empty
     expected = try_fill((), 0)
     if expected is None:
         return []

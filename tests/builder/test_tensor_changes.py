@@ -2,6 +2,7 @@
 
 import copy
 import os
+import queue
 import re
 from functools import partial
 from types import SimpleNamespace
@@ -302,3 +303,21 @@ def test_trial_values_do_not_reach_a_log_file(destination, tmp_path, monkeypatch
     assert ("training changes last" in "".join(capsys.readouterr())) == (destination == "file")
     if destination != "terminal":
         assert all(0 <= float(line) < 100 for line in (tmp_path / "loss.log").read_text().split())
+
+
+@pytest.mark.slow
+@pytest.mark.reuse_checks
+@pytest.mark.filterwarnings("ignore:.*cannot be identified")
+def test_a_step_that_feeds_a_thread_gets_no_further_trial(tmp_path, monkeypatch, capsys):
+    """A fork lacks the thread, so further steps would fill its queue and wait."""
+    monkeypatch.chdir(tmp_path)
+    events = queue.Queue()
+    last = torch.zeros(())
+
+    def loss(output, target):
+        value = (output - target).square().mean()
+        events.put(last.copy_(value.detach()).item())
+        return value
+
+    gs.train(nn.Linear(3, 3), (X, Y), loss=loss, nodes=2, steps=2, processes=1)
+    assert "training changes last" in "".join(capsys.readouterr())
