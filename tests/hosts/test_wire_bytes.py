@@ -139,7 +139,7 @@ def list_cases() -> dict[str, Case]:
 
 
 CASES = list_cases()
-PARTS = 10
+PARTS = 5
 
 
 def make_config(case: Case, steps: int) -> dict[str, Any]:
