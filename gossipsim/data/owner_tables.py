@@ -79,7 +79,9 @@ def _ends_in_owners(table: Columns) -> bool:
         return False
     names, samples, owners = table.values
     counts_rows = _lists_each_sample(samples) and bool((np.diff(samples) > 0).all())
-    return counts_rows and is_text(names) and not is_text(owners) and bool((owners % 1 == 0).all())
+    if not counts_rows or not is_text(names) or is_text(owners):
+        return False
+    return bool((owners[np.isfinite(owners)] % 1 == 0).all())  # a missing owner is reported later
 
 
 def _lists_each_sample(column: Column) -> bool:

@@ -79,6 +79,7 @@ def test_last_column_has_the_owners_unless_it_has_the_labels(heading, shards, tm
         ("sample,client\n2,0\n2,1\n0,1", "lists each training sample once"),
         ("client,sample\na,0\na,2\nb,2", "missing or repeated"),
         ("sample,client\n2,0\n1,\n0,1", "a.csv:3: expected the number of a node"),
+        ("site,sample,partition\na,0,1\nb,1,\nc,2,0", "a.csv:3: cell 3 is missing"),
         ("{0: [0], 1: [1], 2: [2]}", "json.dump"),
     ],
 )
