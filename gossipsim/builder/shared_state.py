@@ -94,11 +94,8 @@ def list_unread(
         candidates -= {name for name in tensors if any(tensor.numel() > 1 for tensor in tensors[name])}
     if not candidates or not can_fork():
         return []
-    if _may_share_memory([tensor for name in tensors for tensor in tensors[name]]):
+    if _may_share_memory([tensor for name in tensors for tensor in tensors[name]]) or _uses_unknown_object(nodes):
         return []
-    problem = Problem(nodes.task)
-    if identify_object(problem.training_step or problem.own_loss).unknown:
-        return []  # such as the queue of a SummaryWriter, which no thread of a fork would empty
     expected = try_fill((), 0)
     if expected is None:
         return []
@@ -125,6 +122,18 @@ def _may_share_memory(tensors: Sequence[Tensor]) -> bool:
         if permissions.endswith(b"s") and any(start <= address < end for address in addresses):
             return True
     return False
+
+
+def _uses_unknown_object(nodes: Nodes) -> bool:
+    """Whether a step can reach an object such as a SummaryWriter, whose queue no thread of a fork would empty."""
+    problem = Problem(nodes.task)
+    step = problem.training_step or problem.own_loss
+    forwards = {type(module).forward for module in nodes.template.modules()}
+    values = [step]
+    for function in find_reachable([step, *forwards]).values():
+        if inspect.isfunction(function) and is_user_file(function.__code__.co_filename):
+            values += read_globals(function).values()  # the identity of an imported function omits them
+    return bool(identify_object(values).unknown)
 
 
 def _has_counting_model(nodes: Nodes) -> bool:
