@@ -14,7 +14,6 @@ import math
 import platform
 import re
 import sys
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -36,7 +35,7 @@ from gossipsim.builder.inspection import has_user_code, link_run_objects
 from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.probe import probe
 from gossipsim.builder.run_objects import RunObjects
-from gossipsim.builder.shared_state import find_shared_numbers, list_unread
+from gossipsim.builder.shared_state import Variable, find_shared_numbers, list_logs, list_training_code
 from gossipsim.builder.tasks import get_loader_order
 from gossipsim.builder.tensor_changes import OutsideTensors, find_replaced_parameters
 from gossipsim.builder.trial_rounds import (
@@ -95,7 +94,7 @@ from gossipsim.utils.containers import group_by
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.waiting import explain_wait
-from gossipsim.world import deterministic_mode, single_thread_mode
+from gossipsim.world import can_fork, deterministic_mode, single_thread_mode
 from gossipsim.world.isolation import call_isolated
 
 Fingerprint = dict[str, Any]
@@ -108,9 +107,6 @@ TEMPLATE = "chat template"
 
 TRIAL_STEPS = 2
 """Trial steps. Momentum has an effect from the second one on."""
-
-MAX_REPEATED_SECONDS = 10
-"""CPU time of the trial steps up to which they are repeated to rule out a warning. Beyond it, that takes minutes."""
 
 MAX_READ_SAMPLES = 100_000
 """Samples of a data set that are read for its digest, evenly spaced. Tensors in memory are covered completely."""
@@ -189,7 +185,8 @@ def try_runs(
         choose_start: Gives the facts with which the strategy is started.
     """
     may_fork = not any(run.fork_problem for run in runs)
-    outcomes = call_isolated([partial(_take_fingerprint, run, choose_start) for run in runs], may_fork=may_fork)
+    take = partial(_take_fingerprint, choose_start=choose_start, is_forked=may_fork and can_fork())
+    outcomes = call_isolated([partial(take, run) for run in runs], may_fork=may_fork)
     crashed = {"error": "the trial steps crashed or did not end"}
     return {run: outcome or crashed for run, outcome in zip(runs, outcomes, strict=True)}
 
@@ -300,6 +297,7 @@ class _Trial:
 
     objects: RunObjects
     facts: Facts
+    is_forked: bool
     fills_buffers: bool = False
     needs_call_order: bool = False
 
@@ -323,12 +321,12 @@ _CORRECTIONS: dict[str, Callable[[_Trial], bool]] = {
 """The corrections that a fingerprint lists, since no setting shows them to `gs.load`, and when each one applies."""
 
 
-def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> Fingerprint:
+def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts], is_forked: bool) -> Fingerprint:
     try:
         with single_thread_mode():
             objects, facts = probe(run)
             fingerprint = _describe_start(objects, facts, build_node_config(objects, facts))
-            trial = _Trial(objects, facts)
+            trial = _Trial(objects, facts, is_forked)
             if isinstance(objects.trainer, SupervisedTrainer):
                 with deterministic_mode(objects.models.device), record_assignments() as assignments:
                     _add_first_steps(fingerprint, trial, choose_start(facts), build_trial_config(objects, facts))
@@ -449,25 +447,18 @@ def _add_first_steps(fingerprint: Fingerprint, trial: _Trial, facts: Facts, conf
     objects = trial.objects
     tries_strategy = _tries_strategy(objects, facts)
     count = objects.algorithm.nodes if tries_strategy else 1
-    before = find_shared_numbers(objects.run)
+    numbers = find_shared_numbers(objects.run)
     nodes, samples = build_nodes(objects, config, range(count), objects.models.device)
     models = [node.model for node in nodes]
     parameters = dict(models[0].named_parameters())
     problem = Problem(nodes.task)
     outside = OutsideTensors(problem.training_step or problem.own_loss, models)
-    start = time.process_time()
     with seeded(objects.run.seed, None, "fingerprint"):
         if tries_strategy:
             run_first_steps(objects, facts, nodes, rounds=TRIAL_STEPS, steps=TRIAL_STEPS)
         else:
             nodes.repeat(nodes.descend, TRIAL_STEPS)
-    is_quick = time.process_time() - start < MAX_REPEATED_SECONDS
-    after = find_shared_numbers(objects.run)
-    numbers = {name: new for name, new in after.items() if repr(before.get(name, new).value) != repr(new.value)}
-    if numbers:
-        fingerprint["shared"] = sorted(numbers)
-    if changed := outside.list_changed():
-        fingerprint["shared_tensors"] = changed  # unlike "shared", it has no effect on reuse
+    changes = _find_changes(objects.run, numbers, outside)
     if replaced := find_replaced_parameters(parameters, models[0]):
         fingerprint["replaced"] = replaced
     if unsaved := _find_changed_tensors(nodes.template, models[0]):
@@ -480,10 +471,76 @@ def _add_first_steps(fingerprint: Fingerprint, trial: _Trial, facts: Facts, conf
         requested = objects.trainer.eval_batch_size
         shards = [objects.data.shards[node] for node in objects.data.loaded_nodes]
         fingerprint["eval_batches"] = describe_evaluation_batches(nodes, shards, samples, requested)
-    if (numbers or changed) and is_quick and not objects.run.fork_problem:
-        key = [describe_user_parts(objects.run), sorted(numbers), changed]
-        find_unread = partial(list_unread, objects.run, nodes, numbers, outside.find_changed())
-        fingerprint["unread"] = cached("unread variables", key, find_unread)
+    if changes.numbers or changes.tensors or changes.new:
+        # Seeds and cells with the same parts share the answer, which saves a fork for each.
+        key = [describe_user_parts(objects.run), sorted(changes.numbers), sorted(changes.tensors), changes.new]
+        fingerprint |= cached("lasting changes", key, partial(_describe_lasting_changes, trial, nodes, changes))
+
+
+@dataclass
+class _Changes:
+    """What some steps have changed outside of the nodes.
+
+    Attributes:
+        numbers: For the name of each changed number, the variables that hold it.
+        tensors: The same for tensors.
+        new: The names that have gained a number or a tensor, as when they start with None.
+    """
+
+    numbers: dict[str, set[Variable]]
+    tensors: dict[str, set[Variable]]
+    new: list[str]
+
+
+def _find_changes(run: RunSpec, numbers: Mapping[Variable, float], outside: OutsideTensors) -> _Changes:
+    changes = _Changes({}, outside.find_changed(), outside.list_new())
+    for variable, value in find_shared_numbers(run).items():
+        name = variable.name.removeprefix(".")
+        if variable not in numbers:
+            changes.new.append(name)
+        elif repr(numbers[variable]) != repr(value):
+            changes.numbers.setdefault(name, set()).add(variable)
+    return changes
+
+
+def _describe_lasting_changes(trial: _Trial, nodes: Nodes, first: _Changes) -> Fingerprint:
+    """The entries about variables that change again in further steps. A flag that only the first call sets does not.
+
+    The steps have their own fork, since the fingerprints of later runs start from the state of this process.
+    """
+    run = trial.objects.run
+
+    def describe(changes: _Changes) -> Fingerprint:
+        names = {*first.numbers, *first.tensors, *first.new}
+        changed: dict[str, set[Variable]] = {}
+        for name, variables in (*changes.numbers.items(), *changes.tensors.items()):
+            if name in names:
+                changed.setdefault(name, set()).update(variables)
+        if not changed:
+            return {}
+        entries: Fingerprint = {"unread": list_logs([*list_training_code(run), nodes.template], changed)}
+        if numbers := sorted(names.intersection(changes.numbers)):
+            entries["shared"] = numbers
+        if tensors := sorted(names.intersection(changes.tensors)):
+            entries["shared_tensors"] = tensors  # unlike "shared", it has no effect on reuse
+        return entries
+
+    def describe_further_steps() -> Fingerprint | None:
+        problem = Problem(nodes.task)
+        with suppress(Exception, SystemExit):  # the user's code can raise anything
+            numbers = find_shared_numbers(run)
+            outside = OutsideTensors(problem.training_step or problem.own_loss, [node.model for node in nodes])
+            nodes.step_clock.total = math.inf
+            with seeded(run.seed, None, "trial"):
+                for _ in range(TRIAL_STEPS):
+                    nodes.descend()
+            return describe(_find_changes(run, numbers, outside))
+        return None
+
+    if not trial.is_forked:  # the checks have made the first call, and steps would change the user's objects
+        return describe(first)
+    (entries,) = call_isolated([describe_further_steps])
+    return describe(first) if entries is None else entries
 
 
 def _digest_samples(objects: RunObjects) -> str:

@@ -1,186 +1,238 @@
-"""Finds out whether training reads the variables that it changes outside of the model, or only keeps them for a log.
+"""The variables that training changes outside of the model, and whether it reads them or only keeps them for a log.
 
-A variable is unread if further steps give the same bits after it has been overwritten. Each trial has its own fork, so
-all start from one state, and none affects the user's objects or a later fingerprint. In doubt, a variable is read.
+The user's source decides. A variable is a log if the source writes to it, and reads it only to update it or another
+log, as in `average = 0.9 * average + 0.1 * loss`. Any other read is a use, even in a `print`. So is any mention in a
+lambda, or in a function without source.
 """
 
 from __future__ import annotations
 
+import ast
 import inspect
-import io
-import math
-import operator
-import os
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import redirect_stderr, redirect_stdout, suppress
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
-from pathlib import Path
-from tempfile import TemporaryFile
+from tokenize import TokenError
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-import torch
-from torch import Tensor, nn
-
-from gossipsim.builder.inspection import has_user_code
 from gossipsim.config import RunSpec
-from gossipsim.data.problem import Problem
 from gossipsim.given import find_object_paths
-from gossipsim.introspection.identity import identify_object
+from gossipsim.introspection.bytecode import walk_code
 from gossipsim.introspection.references import find_reachable, read_closure, read_globals
-from gossipsim.nodes import Nodes
-from gossipsim.utils.streams import seeded
-from gossipsim.utils.user_code import is_user_file
-from gossipsim.world import can_fork
-from gossipsim.world.isolation import call_isolated
+from gossipsim.utils.signatures import get_signature
+from gossipsim.utils.user_code import is_user_file, is_user_object
 
-LARGE_FILL = 1e6 + 1
-"""A counter with this value is past any warm-up, and starts no log that is written every 10 or 100 steps."""
-
-FILLS = (-1.0, LARGE_FILL, math.nan)
-"""NaN shows even in a term with the weight 0. A comparison hides it, so a threshold needs a low and a high value."""
+ENTRY_METHODS = ("__call__", "__getitem__", "forward", "backward", "step")
+"""The methods that training calls although the user's source does not name them."""
 
 
-class SharedNumber(NamedTuple):
-    """The value of a variable, and a function that assigns another one."""
+class Variable(NamedTuple):
+    """A variable as the source spells it: `name`, or `.name` for an attribute, with the key of `stats["loss"]`."""
 
-    value: Any
-    assign: Callable[[Any], None]
+    name: str
+    key: str | None = None
+
+    def overlaps(self, other: Variable) -> bool:
+        """Whether both are the same, or one is an entry of the other."""
+        return self.name == other.name and (self.key == other.key or None in (self.key, other.key))
 
 
-def find_shared_numbers(run: RunSpec) -> dict[str, SharedNumber]:
+UNTRACKED = Variable("")
+"""A place whose reads are not followed, such as a local variable or a buffer of a library. It is never a log."""
+
+
+def find_shared_numbers(run: RunSpec) -> dict[Variable, float]:
     """The numbers in the variables of the user's functions, and in the attributes of a loss: all nodes share them."""
-    functions = [run.task["params"].get(name) for name in ("loss", "training_step")]
-    values = [path.value for path in find_object_paths([*functions, run.model, run.optimizer])]
     variables = {}
-    for path in find_object_paths(functions):
+    for path in find_object_paths([run.task["params"].get(name) for name in ("loss", "training_step")]):
         for name, value in getattr(path.value, "__dict__", {}).items():
-            variables[name] = SharedNumber(value, partial(setattr, path.value, name))
-    for function in find_reachable(values).values():
-        if inspect.isfunction(function) and is_user_file(function.__code__.co_filename):
-            for (name, value), cell in zip(read_closure(function).items(), function.__closure__ or (), strict=True):
-                variables[name] = SharedNumber(value, partial(setattr, cell, "cell_contents"))
-            for name, value in read_globals(function).items():
-                variables[name] = SharedNumber(value, partial(operator.setitem, function.__globals__, name))
-    return {name: variable for name, variable in variables.items() if isinstance(variable.value, int | float)}
+            variables[Variable(f".{name}")] = value
+    for function in filter(_is_user_function, find_reachable(list_training_code(run)).values()):
+        for name, value in (read_closure(function) | read_globals(function)).items():
+            variables[Variable(name)] = value
+    return {variable: value for variable, value in variables.items() if isinstance(value, int | float)}
 
 
-def list_unread(
-    run: RunSpec, nodes: Nodes, numbers: Mapping[str, SharedNumber], tensors: Mapping[str, Sequence[Tensor]]
-) -> list[str]:
-    """The names of these changed variables whose values have no effect on the next steps of the nodes."""
+def list_logs(code: Sequence[object], changed: Mapping[str, Collection[Variable]]) -> list[str]:
+    """The changed names that training only keeps for a log.
 
-    def overwrite_and_step(names: Collection[str], fill: float) -> str | None:
-        for name in names:
-            if name in numbers:
-                number = numbers[name]
-                number.assign(type(number.value)(fill))
-            for tensor in tensors.get(name, ()):
-                has_nan = tensor.is_floating_point() or tensor.is_complex()
-                value = torch.tensor(fill)
-                with torch.inference_mode():  # it permits writing to any tensor
-                    tensor.data.copy_(value if has_nan else value.nan_to_num())
-        return _digest_unless_steps_write(nodes)
-
-    def try_fill(names: Collection[str], fill: float) -> str | None:
-        return call_isolated([partial(overwrite_and_step, names, fill)])[0]
-
-    # A counter or a teacher may take effect at any later step, which no short trial can rule out.
-    counters = {name for name, number in numbers.items() if isinstance(number.value, int)}
-    teachers = {name for name in tensors if any(isinstance(tensor, nn.Parameter) for tensor in tensors[name])}
-    changed = {*numbers, *tensors}
-    candidates = changed - counters - teachers
-    if has_user_code(run.deciding["trainer"]) or _has_counting_model(nodes):
-        # A callback or the model's counter may switch on a bank later. Single numbers are what callbacks log.
-        candidates -= {name for name in tensors if any(tensor.numel() > 1 for tensor in tensors[name])}
-    if not candidates or not can_fork():
-        return []
-    if _may_share_memory([tensor for name in tensors for tensor in tensors[name]]) or _uses_unknown_object(nodes):
-        return []
-    expected = try_fill((), 0)
-    if expected is None:
-        return []
-    unread = [name for name in sorted(candidates) if all(try_fill([name], fill) == expected for fill in FILLS)]
-    if not unread or len(changed) == 1:
-        return unread
-    # One variable may switch on the use of another, as with a memory bank that is read once it is full.
-    expected = try_fill(changed, LARGE_FILL)
-    if expected is None:
-        return []
-    return [name for name in unread if try_fill(changed - {name}, LARGE_FILL) == expected]
-
-
-def _may_share_memory(tensors: Sequence[Tensor]) -> bool:
-    """Whether a fork's writes may reach the user, through shared memory or a mapped file. torch cannot tell."""
-    try:
-        addresses = [tensor.data_ptr() for tensor in tensors]
-        mappings = Path("/proc/self/maps").read_bytes().splitlines()
-    except (OSError, RuntimeError):  # a sparse tensor has no address
-        return True
-    for mapping in mappings:
-        span, permissions, *_ = mapping.split()
-        start, end = (int(bound, 16) for bound in span.split(b"-"))
-        if permissions.endswith(b"s") and any(start <= address < end for address in addresses):
-            return True
-    return False
-
-
-def _uses_unknown_object(nodes: Nodes) -> bool:
-    """Whether a step can reach an object such as a SummaryWriter, whose queue no thread of a fork would empty."""
-    problem = Problem(nodes.task)
-    step = problem.training_step or problem.own_loss
-    forwards = {type(module).forward for module in nodes.template.modules()}
-    values = [step]
-    for function in find_reachable([step, *forwards]).values():
-        if inspect.isfunction(function) and is_user_file(function.__code__.co_filename):
-            values += read_globals(function).values()  # the identity of an imported function omits them
-    return bool(identify_object(values).unknown)
-
-
-def _has_counting_model(nodes: Nodes) -> bool:
-    """Whether training has changed a single number in the model, other than the counter of a BatchNorm."""
-
-    def read_numbers(model: nn.Module) -> dict[tuple[str, str], float]:
-        numbers = {}
-        for path, module in model.named_modules():
-            for name, value in [*vars(module).items(), *module.named_buffers(recurse=False)]:
-                number = value.item() if isinstance(value, Tensor) and value.numel() == 1 else value
-                if isinstance(number, int | float) and name not in ("training", "num_batches_tracked"):
-                    numbers[path, name] = number
-        return numbers
-
-    initial = read_numbers(nodes.template)
-    return any(read_numbers(node.model) != initial for node in nodes)
-
-
-def _digest_unless_steps_write(nodes: Nodes) -> str | None:
-    """The digest of the next steps; None if they write to a file or a pipe, which overwritten values would reach.
-
-    Call it in a fork: it redirects the terminal, whose output does no harm.
+    Args:
+        code: The functions and objects that training calls.
+        changed: For each name, the variables that hold its changed values.
     """
-    with TemporaryFile() as terminal, redirect_stdout(io.StringIO()), redirect_stderr(io.StringIO()):
-        for descriptor in (1, 2):  # a logger keeps its stream
-            os.dup2(terminal.fileno(), descriptor)
-        before = _count_written_bytes()
-        digest = _digest_next_steps(nodes)
-        written = _count_written_bytes() - before - terminal.tell()
-    return None if written > 0 else digest
+    accesses = _Accesses(code)
+    logs = {variable for variables in changed.values() for variable in variables} | accesses.appended
+    logs = {variable for variable in logs - {UNTRACKED} if any(map(variable.overlaps, accesses.written))}
+    while used := {variable for variable in logs if accesses.is_used(variable, logs)}:
+        logs -= used  # whatever flows into them is used, too
+    return sorted(name for name, variables in changed.items() if logs.issuperset(variables))
 
 
-def _count_written_bytes() -> int:
-    """The bytes that this process has written; 0 if the kernel does not count them."""
-    with suppress(OSError):
-        counters = dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())
-        return int(counters["wchar"])
-    return 0
+def list_training_code(run: RunSpec) -> list[Any]:
+    """The Python objects in the loss, the step, the model and the optimizer of a run."""
+    functions = [run.task["params"].get(name) for name in ("loss", "training_step")]
+    return [path.value for path in find_object_paths([*functions, run.model, run.optimizer])]
 
 
-def _digest_next_steps(nodes: Nodes) -> str | None:
-    """A digest of the nodes after two more steps; None if they have diverged."""
-    nodes.step_clock.total = math.inf
-    with seeded(0, None, "trial"):
-        nodes.descend()
-        nodes.descend()
-    if not nodes.X.isfinite().all():
+class _Accesses:
+    """The reads and writes in the user's functions that some code can reach.
+
+    Attributes:
+        written: The variables that are assigned or changed in place.
+        appended: The lists that grow.
+    """
+
+    def __init__(self, code: Sequence[object]) -> None:
+        self.written: set[Variable] = set()
+        self.appended: set[Variable] = set()
+        self._destinations: dict[Variable, set[Variable]] = defaultdict(set)  # where the reads of a variable go
+        functions, keywords = _find_functions(code)
+        for function in functions:
+            definition = _parse_definition(function.__code__)
+            if definition is None:
+                for name in _list_names(function.__code__):
+                    self._destinations[Variable(name)].add(UNTRACKED)
+                continue
+            self._locals = _list_locals(function) - keywords
+            self._visit(definition, {UNTRACKED})
+
+    def is_used(self, variable: Variable, logs: Collection[Variable]) -> bool:
+        """Whether a value of the variable goes anywhere but into these logs."""
+        for source in filter(variable.overlaps, self._destinations):
+            for destination in self._destinations[source]:
+                if not any(map(destination.overlaps, logs)):
+                    return True
+                is_whole = destination.key is None and destination not in logs
+                if is_whole and destination.name != variable.name:  # `stats[key] = x` may write to any entry
+                    return True
+        return False
+
+    def _visit(self, node: ast.AST, destinations: set[Variable]) -> None:
+        if isinstance(node, ast.stmt):
+            destinations = self._note_writes(node)
+        children = list(ast.iter_child_nodes(node))
+        if isinstance(node, ast.Name | ast.Attribute | ast.Subscript):
+            variable = self._spell(node)
+            if isinstance(node.ctx, ast.Load):
+                self._destinations[variable] |= destinations
+            if isinstance(node, ast.Subscript) and variable.key is not None:  # the other entries are not read
+                children = list(ast.iter_child_nodes(node.value))
+        elif isinstance(node, ast.NamedExpr):
+            destinations = {UNTRACKED}
+        for child in children:
+            self._visit(child, destinations)
+
+    def _note_writes(self, statement: ast.stmt) -> set[Variable]:
+        """The variables that a statement writes to; UNTRACKED if it does anything else."""
+        match statement:
+            case ast.If(body=body, orelse=orelse):  # as in `if loss < best: best = loss`
+                return {variable for inner in (*body, *orelse) for variable in self._note_writes(inner)}
+            case ast.Assign(targets=targets):
+                variables = self._spell_targets(targets)
+            case ast.AugAssign(target=target) | ast.AnnAssign(target=target):
+                variables = self._spell_targets([target])
+            case ast.Expr(value=ast.Call(func=ast.Attribute(attr="append", value=target))):
+                variables = self._spell_targets([target])
+                self.appended |= variables
+            case ast.Expr(value=ast.Call(func=ast.Attribute(attr=method, value=target))) if method.endswith("_"):
+                variables = self._spell_targets([target])
+            case _:
+                return {UNTRACKED}
+        self.written |= variables
+        return variables
+
+    def _spell_targets(self, targets: Iterable[ast.expr]) -> set[Variable]:
+        variables = set()
+        for target in targets:
+            if isinstance(target, ast.Tuple | ast.List):
+                variables |= self._spell_targets(target.elts)
+            else:
+                variables.add(self._spell(target))
+        return variables
+
+    def _spell(self, node: ast.expr) -> Variable:
+        """The variable that an expression refers to, or of which it is a view."""
+        match node:
+            case ast.Name(id=name) if name not in self._locals:
+                return Variable(name)
+            case ast.Subscript(value=ast.Name() | ast.Attribute() as holder, slice=ast.Constant(value=str(key))):
+                return Variable(self._spell(holder).name, key)
+            case ast.Subscript(value=holder) | ast.Attribute(value=holder, attr="data"):
+                return self._spell(holder)
+            case ast.Call(func=ast.Attribute(value=holder, attr=method)) if method.endswith("_") or method == "detach":
+                return self._spell(holder)
+            case ast.Attribute(attr=name):
+                return Variable(f".{name}")
+        return UNTRACKED
+
+
+def _find_functions(code: Sequence[object]) -> tuple[list[FunctionType], set[str]]:
+    """The user's functions that some code may call, and the names of the arguments that partials bind.
+
+    A member of a class or a module counts once a function names it. So a method that only reports a log does not.
+    """
+    objects: dict[int, Any] = {}
+    functions: list[FunctionType] = []
+    namespaces: set[type | ModuleType] = set()
+    names = {f".{name}" for name in ENTRY_METHODS}
+    waiting = list(code)
+    while waiting:
+        for value in [*waiting, *find_reachable(waiting).values()]:
+            if id(value) in objects:
+                continue
+            objects[id(value)] = value
+            namespaces |= _find_namespaces([value, type(value)])
+            if _is_user_function(value):
+                functions.append(value)
+                names |= _list_names(value.__code__)
+                namespaces |= _find_namespaces([*read_closure(value).values(), *read_globals(value).values()])
+        members = [value for space in namespaces for name, value in vars(space).items() if f".{name}" in names]
+        waiting = [value for value in members if id(value) not in objects]
+    partials = [value for value in objects.values() if isinstance(value, partial)]
+    return functions, {name for value in partials for name in value.keywords}
+
+
+def _find_namespaces(values: Sequence[object]) -> set[type | ModuleType]:
+    """The user's modules and classes among the values, with their base classes."""
+    namespaces: list[type | ModuleType] = []
+    for value in values:
+        if isinstance(value, type):
+            namespaces += value.__mro__
+        elif isinstance(value, ModuleType):
+            namespaces.append(value)
+    return set(filter(is_user_object, namespaces))
+
+
+def _is_user_function(value: object) -> bool:
+    return inspect.isfunction(value) and is_user_file(value.__code__.co_filename)
+
+
+def _list_names(code: CodeType) -> set[str]:
+    """All that the code may refer to, spelled both as variables and as attributes."""
+    names = {*code.co_varnames, *code.co_cellvars, *code.co_freevars}
+    for part in walk_code(code):
+        names |= {*part.co_names, *(f".{name}" for name in part.co_names)}
+    return names
+
+
+def _list_locals(function: FunctionType) -> set[str]:
+    """The variables that last for one call. An argument with a default can keep a tensor for longer."""
+    parameters = get_signature(function, follow_wrapped=False).parameters
+    defaults = {name for name, parameter in parameters.items() if parameter.default is not parameter.empty}
+    return {*function.__code__.co_varnames, *function.__code__.co_cellvars} - defaults
+
+
+def _parse_definition(code: CodeType) -> ast.FunctionDef | None:
+    """The syntax tree of a function; None without source, and for a lambda, whose lines have other code, too."""
+    try:
+        source = inspect.getsource(code)
+        if source[:1].isspace():  # dedenting would fail on a multiline string
+            source = f"if True:\n{source}"
+        tree = ast.parse(source)
+    except (OSError, SyntaxError, TokenError):
         return None
-    buffers = [list(node.model.buffers()) for node in nodes]
-    return identify_object([nodes.X, nodes.losses(), buffers]).digest
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef) and node.name == code.co_name:
+            return node
+    return None

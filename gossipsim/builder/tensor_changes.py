@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import inspect
 import zlib
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
+from gossipsim.builder.shared_state import UNTRACKED, Variable
 from gossipsim.introspection.references import (
     ATOMIC_TYPES,
     MAX_ENTRIES,
@@ -40,27 +41,37 @@ def find_replaced_parameters(before: Mapping[str, nn.Parameter], model: nn.Modul
     return replaced
 
 
+class _Found(NamedTuple):
+    """A tensor, and all variables that hold it."""
+
+    tensor: Tensor
+    variables: set[Variable]
+
+
 class OutsideTensors:
     """Notes the tensors that a loss or a training step and the nodes' models can reach, except the models' own."""
 
     def __init__(self, loss: object, models: Sequence[nn.Module]) -> None:
         self._loss = loss
         self._models = models
-        self._before = {path: _read_state(tensor) for path, tensor in self._find_tensors().items()}
+        self._before = {path: _read_state(found.tensor) for path, found in self._find_tensors().items()}
 
-    def list_changed(self) -> list[str]:
-        """The variables whose tensors have changed since. New tensors, such as the entries of a log, do not count."""
-        return sorted(self.find_changed())
+    def find_changed(self) -> dict[str, set[Variable]]:
+        """The names whose tensors have changed since, each with the variables that hold these tensors.
 
-    def find_changed(self) -> dict[str, list[Tensor]]:
-        """The tensors that have changed since, by their variable."""
-        changed: dict[str, list[Tensor]] = {}
-        for path, tensor in self._find_tensors().items():
+        New tensors, such as the entries of a log, do not count.
+        """
+        changed: dict[str, set[Variable]] = {}
+        for path, (tensor, variables) in self._find_tensors().items():
             if path in self._before and self._before[path] != _read_state(tensor):
-                changed.setdefault(path[0], []).append(tensor)
+                changed.setdefault(path[0], set()).update(variables)
         return changed
 
-    def _find_tensors(self) -> dict[tuple[str, ...], Tensor]:
+    def list_new(self) -> list[str]:
+        """The names that have gained a tensor since."""
+        return sorted({path[0] for path in self._find_tensors() if path not in self._before})
+
+    def _find_tensors(self) -> dict[tuple[str, ...], _Found]:
         """Each tensor by its path, which begins with the name of a variable."""
         classes = dict.fromkeys(type(module) for module in self._models[0].modules())
         methods = [list(vars(cls).values()) for cls in (*classes, type(self._loss)) if is_user_object(cls)]
@@ -72,23 +83,40 @@ class OutsideTensors:
             skipped += [*model.parameters(), *model.buffers()]
         visited = set(map(id, skipped))
 
-        variables = _list_members(getattr(self._loss, "__self__", self._loss))
+        owner = getattr(self._loss, "__self__", self._loss)
+        members = _list_members(owner)
         if isinstance(self._loss, nn.Module):  # in other modules, plain attributes are mostly outputs and caches
-            variables += [(name, value) for name, value in vars(self._loss).items() if isinstance(value, Tensor)]
-        for value in reachable:
-            variables += _list_variables(value)
-        waiting: deque[tuple[tuple[str, ...], Any]] = deque(((name,), value) for name, value in variables)
+            members += [(name, value) for name, value in vars(self._loss).items() if isinstance(value, Tensor)]
+        waiting: deque[tuple[tuple[str, ...], Variable, Any]] = deque()
+        waiting.extend(((name,), _spell_member(owner, UNTRACKED, name), value) for name, value in members)
+        for holder in reachable:
+            waiting.extend(((name,), Variable(name), value) for name, value in _list_variables(holder))
         tensors = {}
+        aliases: dict[int, set[Variable]] = defaultdict(set)
         while waiting:
-            path, value = waiting.popleft()
+            path, variable, value = waiting.popleft()
+            if isinstance(value, Tensor):  # a teacher reads its parameters without naming them
+                aliases[id(value)].add(UNTRACKED if isinstance(value, nn.Parameter) else variable)
             if isinstance(value, ATOMIC_TYPES) or id(value) in visited:
                 continue
             visited.add(id(value))
             if not isinstance(value, Tensor):
-                waiting.extend(((*path, name), member) for name, member in _list_members(value))
+                for name, member in _list_members(value):
+                    waiting.append(((*path, name), _spell_member(value, variable, name), member))
             elif value.grad_fn is None or value.ndim > 0:  # a scalar with a gradient is a loss that is kept for a log
-                tensors[path] = value
+                tensors[path] = _Found(value, aliases[id(value)])
         return tensors
+
+
+def _spell_member(holder: object, variable: Variable, name: str) -> Variable:
+    """How the source refers to an entry or an attribute of the object in a variable."""
+    if isinstance(holder, dict) and variable.key is None and name in holder:
+        return Variable(variable.name, name)
+    if isinstance(holder, dict | list | tuple):
+        return variable
+    if isinstance(holder, nn.Module) and not is_user_object(type(holder)):
+        return UNTRACKED
+    return Variable(f".{name}")
 
 
 def _list_variables(value: object) -> list[tuple[str, Any]]:

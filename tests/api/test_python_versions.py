@@ -82,4 +82,4 @@ def test_trial_steps_accept_a_loss_with_names_for_type_checkers(tmp_path):
     file = tmp_path / "losses.py"
     file.write_text(HEADER + ANNOTATED)
     loss = runpy.run_path(str(file))["cost"]
-    assert OutsideTensors(loss, [torch.nn.Identity()]).list_changed() == []
+    assert OutsideTensors(loss, [torch.nn.Identity()]).find_changed() == {}
