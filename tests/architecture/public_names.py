@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 
-RELEASE = "ede48e6"
+RELEASE = "ee5af8e"
 """The commit of the last release. Its aliases have the names of the earlier ones."""
 
 
