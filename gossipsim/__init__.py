@@ -83,6 +83,7 @@ from typing import TYPE_CHECKING, Any
 from gossipsim.utils.aliases import DeprecatedModules
 from gossipsim.utils.hooks import register_hook
 from gossipsim.utils.imported_texts import keep_imported_texts
+from gossipsim.utils.trials import is_trial
 
 if TYPE_CHECKING:
     from gossipsim import compression as compression
@@ -109,6 +110,7 @@ __all__ = [
     "Decentralized",
     "ExperimentWarning",
     "Results",
+    "is_trial",
     "load",
     "minimize",
     "per_node",

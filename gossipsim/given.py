@@ -53,10 +53,12 @@ class ObjectPath(AnnotatedPath):
         value: The object.
         factory: The class or function that the path names.
         earlier: Its path in each of the `EARLIER_VERSIONS`, if any differs; see :mod:`gossipsim.compat.keys`.
+        is_identified: False if the object cannot be compared, so that its path is new each time.
     """
 
     value: Any
     factory: Any
+    is_identified = True
     earlier: tuple[ObjectPath, ...] = ()
 
 
@@ -319,6 +321,7 @@ def _register_object(value: Any, name: str, factory: Any) -> dict[str, Any]:
         job = [os.environ.get(variable) for variable in ("TORCHELASTIC_RUN_ID", "MASTER_PORT")]  # the same on all ranks
         digest = identify_object([digest, job if any(job) else secrets.token_hex()]).digest
     path = _register_path(value, name, factory, digest)
+    path.is_identified = not unknown
     if not unknown and set(earlier_digests) != {digest}:
         path.earlier = tuple(_register_path(value, name, factory, earlier) for earlier in earlier_digests)
     return {"class": path, "params": {}, "name": name}

@@ -18,6 +18,8 @@ from gossipsim.optim.constrained import ConstrainedOptimizer, project_parameters
 from gossipsim.optim.constraints import ConstraintSet
 from gossipsim.optim.constraints.trials import has_positive_costs, has_user_oracle, is_outside, minimizes
 from gossipsim.utils.streams import seeded
+from gossipsim.utils.trials import TRIAL_ERRORS, trial_mode
+from gossipsim.world.forked_checks import check_in_fork
 from gossipsim.world.isolation import call_isolated
 
 WRONG_ORACLE = (
@@ -68,26 +70,34 @@ def has_coarse_parameters(optimizer: torch.optim.Optimizer, oracles: Oracles, mo
     return any(p.dtype in (torch.float16, torch.bfloat16) for p, _ in pairs)
 
 
-def has_wrong_oracle(oracles: Oracles, model: nn.Module, objectives: Sequence[Callable[[Tensor], Tensor]] = ()) -> bool:
+def has_wrong_oracle(
+    oracles: Oracles,
+    model: nn.Module,
+    objectives: Sequence[Callable[[Tensor], Tensor]] = (),
+    check_key: str | None = None,
+) -> bool:
     """Whether an oracle of the user fails to minimize. It is tried in a fork, since it may count or draw.
 
     Args:
         objectives: The nodes' functions of the only parameter, if the task has such functions.
+        check_key: The key under which runs share the answer.
     """
     pairs = _pair_with_sets(list_trainable_parameters(model), oracles)
     pairs = [(p, feasible_set) for p, feasible_set in pairs if has_user_oracle(feasible_set)]
 
     def try_oracles() -> bool:
-        with suppress(Exception), seeded(0, None, "trial"):  # the user's code may refuse a random direction
+        with suppress(*TRIAL_ERRORS), seeded(0, None, "trial"):  # the user's code may refuse a random direction
             for p, feasible_set in pairs:
                 positive_costs = has_positive_costs(objectives, p, feasible_set)
                 if not minimizes(feasible_set, p, positive_costs=positive_costs):
                     return True
         return False
 
-    return bool(pairs and call_isolated([try_oracles])[0])
+    # Even if the other checks have to run in this process, a warning is not worth its made-up directions.
+    return bool(pairs and check_in_fork(check_key, lambda: call_isolated([try_oracles])[0]))
 
 
+@trial_mode()
 def has_infeasible_node(nodes: Nodes) -> bool:
     """Whether a node of this process is outside its set by more than rounding. An oracle alone cannot show that."""
     if not nodes.oracles.is_constrained or not nodes.X.isfinite().all():

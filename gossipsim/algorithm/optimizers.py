@@ -109,9 +109,17 @@ class OptimizerFacts:
 
 
 def inspect_optimizer(
-    optimizer: torch.optim.Optimizer, model: nn.Module, task: object = None, path: str | None = None
+    optimizer: torch.optim.Optimizer,
+    model: nn.Module,
+    task: object = None,
+    path: str | None = None,
+    check_key: str | None = None,
 ) -> OptimizerFacts:
-    """The facts about the optimizer of a model. A task can have a feasible set or a regularizer of its own."""
+    """The facts about the optimizer of a model. A task can have a feasible set or a regularizer of its own.
+
+    Args:
+        check_key: The key under which runs share the check of the user's oracle.
+    """
     groups = optimizer.param_groups
     optimized = set(map(id, list_parameters(optimizer)))
     parameters = list_trainable_parameters(model)
@@ -130,7 +138,7 @@ def inspect_optimizer(
         shapes=tuple(p.shape for p in parameters),
         itemsize=parameters[0].itemsize,
         oracles=oracles,
-        has_wrong_oracle=has_wrong_oracle(oracles, model, getattr(task, "objectives", ())),
+        has_wrong_oracle=has_wrong_oracle(oracles, model, getattr(task, "objectives", ()), check_key),
         has_coarse_parameters=has_coarse_parameters(optimizer, oracles, model),
         orthogonalizes_exactly=any(is_exact_method(group.get("orthogonalization")) for group in groups),
         needs_differences=needs_differences(optimizer, parameters[0].dtype),

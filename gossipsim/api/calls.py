@@ -8,6 +8,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, Literal, ParamSpec, TypedDict, get_type_hints
 
 from gossipsim.api.arguments import (
@@ -258,14 +259,19 @@ class Call:
             if self.options[name] is not None:
                 section[path.rpartition(".")[2]] = self.grid.register(path, self.options[name], convert)
 
-    def launch(self, config: dict[str, Any], warnings: Sequence[str]) -> Results:
-        """Prints the warnings about the arguments, then runs the experiment."""
-        given = self.options
+    def launch(self, config: dict[str, Any], warnings: Sequence[str], answers: dict[str, Any] | None = None) -> Results:
+        """Prints the warnings about the arguments, then runs the experiment. For `answers`, see :class:`Options`."""
         if is_main_process():
             for message in warnings:
                 for line in list_warning_lines([message]):
                     print_error(line, "yellow")
                 warn_caller([message], show=False)
+        options = replace(self.make_options(config), answers=answers or {})
+        return launch(options, make_console(quiet=not is_main_process()))
+
+    def make_options(self, config: dict[str, Any]) -> Options:
+        """The options of the launch, with the complete configuration."""
+        given = self.options
         config = {"name": given["name"] or get_script_name(), **config, "seeds": given["seeds"]}
         if self.grid:
             config["grid"] = dict(self.grid)
@@ -277,7 +283,7 @@ class Call:
         for kind in ("grid", "zip"):  # entry by entry, so that they join the sweeps of the arguments
             if isinstance(overrides.get(kind), Mapping):
                 overrides |= {f"{kind}.{path}": values for path, values in overrides.pop(kind).items()}
-        options = Options(
+        return Options(
             config,
             given["processes"],
             overrides,
@@ -289,7 +295,6 @@ class Call:
             raises=given["on_error"] == "raise",
             render=self._render,
         )
-        return launch(options, make_console(quiet=not is_main_process()))
 
 
 @contextmanager

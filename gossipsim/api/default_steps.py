@@ -17,6 +17,7 @@ from torch import Tensor
 from gossipsim.api.problems import FunctionProblem
 from gossipsim.config import ConfigError
 from gossipsim.utils.streams import generator, seeded
+from gossipsim.utils.trials import TRIAL_ERRORS
 
 STEP_FACTOR = 0.5
 """The default learning rate times L. PG-EXTRA on a ring is stable up to 2/3, NIDS up to 2."""
@@ -60,7 +61,7 @@ def choose_learning_rate(problem: FunctionProblem) -> tuple[float, str]:
         raise ConfigError([f"lr: the curvature of the functions at x0 is {curvature.size:g}, so pass a learning rate"])
     first = _round_rate(STEP_FACTOR / curvature.size)
     origin = f"{STEP_FACTOR}/L for the curvature L = {curvature.size:.3g} at x0"
-    lr = problem.try_aside(partial(_try_rates, problem, first, curvature), first)
+    lr = problem.try_aside(partial(_try_rates, problem, first, curvature), first, decides=True)
     if lr == 0:
         raise ConfigError([f"lr: trial steps with {origin} or less do not lower the loss; pass a learning rate"])
     if lr == first:
@@ -112,7 +113,7 @@ def _descend(problem: FunctionProblem, lr: float) -> list[float]:
                 return [*losses, math.inf]
             losses.append(value + problem.compute_penalty(x))
             x = problem.prox(x - lr * gradient, lr)
-        except Exception:  # the user's function may raise outside of its domain
+        except TRIAL_ERRORS:  # the user's function may raise outside of its domain
             return [*losses, math.inf]
     return losses
 
@@ -132,7 +133,10 @@ def _choose_radius(x0: Tensor) -> float:
 
 def _compute_gradient(problem: FunctionProblem, node: int, x: Tensor) -> Tensor:
     with seeded(0, node, "trial"):  # the same noise at all points, if the function has any
-        return problem.differentiate(node, x)[1]
+        try:
+            return problem.differentiate(node, x)[1]
+        except SystemExit:  # a guard against the NaN that it would have returned
+            return torch.full_like(x, math.nan)
 
 
 def _estimate_curvature(problem: FunctionProblem) -> Curvature:

@@ -168,23 +168,55 @@ def minimize(
         rates = max(lr, step_size, key=lambda value: len(value.values) if isinstance(value, Sweep) else 0)
         crossed = [strategy, optimizer, rates, schedule, steps, tol, batch_size, eval_every]
         call.check_counts((len(lists[0]) or None) if lists else nodes, crossed)
-        config, warnings = _write_config(arguments | {"nodes": nodes}, call)
-        return call.launch(config, warnings)
+        return _check_and_launch(arguments | {"nodes": nodes}, call)
 
 
-def _write_config(arguments: Mapping[str, Any], call: Call) -> tuple[Spec, list[str]]:
-    """The configuration without its name, seeds and grid; and the warnings about the arguments."""
-    from gossipsim.api.mistakes import find_mistakes, find_repeated_function
+def _check_and_launch(arguments: Mapping[str, Any], call: Call) -> Results:
+    """One fork answers both the checks that decide the configuration, and the checks of its runs."""
+    from gossipsim.builder.preflight import answer_checks
+    from gossipsim.execution.planning import read_plan
+    from gossipsim.world.forked_checks import check_in_fork, get_answers, merge_checks, reset_answers, run_with_answers
+
+    problem = _read_problem(arguments, call)
+    write_config = functools.partial(run_with_answers, "problem", lambda: _write_config(arguments, problem, call))
+
+    def list_objects(config: Spec) -> list[str]:
+        return [str(path) for path in find_object_paths([config, call.grid])]
+
+    def check_ahead() -> None:
+        config, _ = write_config()
+        check_in_fork("objects", lambda: list_objects(config))
+        answer_checks(read_plan(call.make_options(config)))
+
+    reset_answers()
+    merge_checks(check_ahead)
+    config, warnings = write_config()
+    answers = get_answers()
+    if "objects" in answers:
+        # The path of an object has its digest, which the calls in the fork may have changed.
+        for in_fork, here in zip(answers["objects"][0]["value"], list_objects(config), strict=True):
+            answers = {key.replace(in_fork, here): log for key, log in answers.items()}
+    return call.launch(config, warnings, answers)
+
+
+def _read_problem(arguments: Mapping[str, Any], call: Call) -> FunctionProblem:
     from gossipsim.api.problems import FunctionProblem
 
-    functions = arguments["functions"]
     devices = filter(None, expand_sweep(call.options["device"]))
     parts = {name: arguments[name] for name in _PROBLEM_ARGUMENTS}
     has_batches = arguments["batch_size"] is not None
     needs_gradient = any(map(_is_built_in_strategy, expand_sweep(arguments["strategy"])))
-    problem = FunctionProblem(
-        functions, arguments["x0"], arguments["nodes"], devices, has_batches, needs_gradient, **parts
+    return FunctionProblem(
+        arguments["functions"], arguments["x0"], arguments["nodes"], devices, has_batches, needs_gradient, **parts
     )
+
+
+def _write_config(arguments: Mapping[str, Any], problem: FunctionProblem, call: Call) -> tuple[Spec, list[str]]:
+    """The configuration without its name, seeds and grid; and the warnings about the arguments."""
+    from gossipsim.api.mistakes import find_mistakes, find_repeated_function
+
+    functions = arguments["functions"]
+    problem.add_functions()
     model = {"class": "gossipsim.models.Variable", "params": {"x0": constant_to_spec(problem.x0)}, "name": "x"}
     if len(problem.starts) > 1:
         model |= {"class": "gossipsim.models.NodeVariable", "params": {"starts": constant_to_spec(problem.starts)}}
@@ -216,7 +248,7 @@ def _write_config(arguments: Mapping[str, Any], call: Call) -> tuple[Spec, list[
         *find_mistakes(problem, {step for pair in pairs if (step := _find_first_step(*pair)) is not None}),
         *methods.warn_unused(),
     ]
-    if has_batches and arguments["data"] is None:
+    if arguments["batch_size"] is not None and arguments["data"] is None:
         warnings.append(WarningText("unused-setting", "batch_size has no effect without data"))
     if arguments["tol"] is not None and not problem.has_gradient:
         warnings.append(WarningText("unused-setting", "tol has no effect without a gradient; use until"))
@@ -338,8 +370,9 @@ class _Methods:
     @functools.cached_property
     def _default_lr(self) -> float:
         from gossipsim.api.default_steps import choose_learning_rate
+        from gossipsim.world.forked_checks import ask
 
-        lr, explanation = choose_learning_rate(self._problem)
+        lr, explanation = ask(functools.partial(choose_learning_rate, self._problem))
         if is_main_process():
             print_error(f"{explanation}; pass lr to change it")
         return lr

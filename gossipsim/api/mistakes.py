@@ -19,6 +19,7 @@ from gossipsim.introspection.references import list_defaults
 from gossipsim.optim.constraints.trials import find_other_sum, seems_outside
 from gossipsim.utils.named_warnings import WarningText, read_summary_warnings, to_summary_fields
 from gossipsim.utils.streams import seeded
+from gossipsim.utils.trials import TRIAL_ERRORS
 
 TOLERANCE = 0.02
 """Relative error of a gradient that counts as a mistake. Wrong signs and factors are far above it."""
@@ -46,11 +47,11 @@ def find_mistakes(problem: FunctionProblem, first_steps: Collection[float]) -> l
     def run_checks() -> dict[str, list[str]]:
         messages: list[str] = []
         for check in checks:
-            with suppress(Exception), seeded(0, None, "trial"):  # the user's code may refuse a random point
+            with suppress(*TRIAL_ERRORS), seeded(0, None, "trial"):  # the user's code may refuse a random point
                 messages += check(problem)
         return to_summary_fields(messages)  # a fork answers in JSON
 
-    return read_summary_warnings(problem.try_aside(run_checks, {})) if checks else []
+    return read_summary_warnings(problem.try_aside(run_checks, {}, decides=False)) if checks else []
 
 
 def find_repeated_function(name: str, functions: Any) -> list[str]:
@@ -126,7 +127,7 @@ def _check_domain(problem: FunctionProblem) -> Iterator[str]:
         try:
             value, gradient = problem.differentiate(node, vertex)
             is_inside = math.isfinite(value) and bool(gradient.isfinite().all())
-        except Exception:  # as from a Cholesky factorization
+        except TRIAL_ERRORS:  # as from a Cholesky factorization
             is_inside = False
         if not is_inside:
             yield WarningText(

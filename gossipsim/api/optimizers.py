@@ -21,6 +21,7 @@ from gossipsim.spec.built import OptimizerPath, PathWithDefaults
 from gossipsim.spec.kinds import is_rule_class
 from gossipsim.spec.short_names import expand_short_name
 from gossipsim.utils.signatures import get_signature
+from gossipsim.utils.trials import TRIAL_ERRORS
 
 DEFAULT_OPTIMIZER = {"class": "torch.optim.SGD", "params": {"lr": 0.05, "momentum": 0.9}}
 """The default optimizer."""
@@ -133,7 +134,7 @@ def _rule_to_spec(function: Any) -> dict[str, Any] | None:
     if inspect.isclass(target) or _list_parameter_names(function)[:1] in (["optimizer"], ["opt"]):
         return None
     # A function of the optimizer may count its calls or keep its argument, so the trial runs in a fork.
-    if not call_isolated([functools.partial(_maps_steps_to_numbers, function)])[0]:
+    if not call_isolated([functools.partial(_maps_steps_to_numbers, function)], may_repeat=True)[0]:
         return None
     inner = object_to_spec(function, inside=True)
     return {"class": "gossipsim.optim.decay.StepRule", "params": {"function": inner}, "name": format_spec(inner)}
@@ -144,7 +145,7 @@ def _maps_steps_to_numbers(function: Callable[[Any], Any]) -> bool:
 
     # Faulty rules count, too, so that their errors are about the step: 1 / log(k), or torch.sqrt of an integer.
     for step in (0, 2, torch.tensor(2.0)):
-        with suppress(Exception), warnings.catch_warnings(action="ignore"):
+        with suppress(*TRIAL_ERRORS), warnings.catch_warnings(action="ignore"):
             float(function(step))
             return True
     return False

@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, Literal, TypeVar
 
@@ -21,8 +21,6 @@ from torch import Tensor
 
 from gossipsim.config import ConfigError
 from gossipsim.data.forms import PerNode
-from gossipsim.engines.functions import GENERATORS
-from gossipsim.introspection.python_code import read_code
 from gossipsim.objects.devices import FollowsDevice, find_misplaced
 from gossipsim.optim.constraints import ConstraintSet, OracleSet
 from gossipsim.optim.constraints.custom import as_constraint_set, takes_arguments, to_tensor_like
@@ -33,8 +31,9 @@ from gossipsim.tasks.functions import Function, NodeObjective, map_arrays, no_gr
 from gossipsim.trainers.model_metrics import PARAMETER_METRICS
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.torch_private import pytree
+from gossipsim.utils.trials import TRIAL_ERRORS
 from gossipsim.world import single_thread_mode
-from gossipsim.world.gpus import count_gpus
+from gossipsim.world.forked_checks import ask
 from gossipsim.world.isolation import call_isolated
 
 T = TypeVar("T")
@@ -72,6 +71,8 @@ class OneOfPair:
 
 class FunctionProblem:
     """The arguments that define a problem, as the params of a :class:`~gossipsim.tasks.FunctionTask`.
+
+    The constructor reads the data and the start. :meth:`add_functions` tries the rest.
 
     Args:
         devices: The devices that the call names.
@@ -120,11 +121,16 @@ class FunctionProblem:
         _check_optimum(arguments["optimum"], self.x0)
         if data is not None:
             self.params["data"] = [map_arrays(self._to_tensor, own) for own in self._list_by_node("data", data)]
+        self._given = arguments | {"functions": functions, "grad": grad}
+
+    def add_functions(self) -> None:
+        """Adds the objectives, the oracles and the metrics, each in the form that passes its trial."""
+        given = self._given
         with seeded(0, None, "trial"):
-            self._add_objectives(self._list_by_node("functions", functions), grad)
-            self._add_oracles(arguments["constraint"], arguments["regularizer"])
-            if metrics := arguments["metrics"]:
-                self._add_metrics(metrics)
+            self._add_objectives(self._list_by_node("functions", given["functions"]), given["grad"])
+            self._add_oracles(given["constraint"], given["regularizer"])
+            if given["metrics"]:
+                self._add_metrics(given["metrics"])
 
     def differentiate(self, node: int, x: Tensor) -> tuple[float, Tensor]:
         """The value and the gradient of a node's function on all its samples."""
@@ -159,29 +165,23 @@ class FunctionProblem:
         """The value of the regularizer: 0 without one, NaN if it is unknown."""
         return float(self.params["regularizer"].value(x)) if "regularizer" in self.params else 0.0
 
-    def try_aside(self, trial: Callable[[], T], default: T) -> T:
-        """The result of a trial, a JSON value, or the default if it fails.
+    def try_aside(self, trial: Callable[[], T], default: T, *, decides: bool) -> T:
+        """The result of a trial with made-up points, a JSON value, or the default if it fails.
 
-        If the user's code may have state, it runs in a forked process, so that counters and generators do not advance.
+        It runs in a fork even if the other checks cannot, so that counters and generators do not advance.
+
+        Args:
+            decides: Whether the run depends on it, and not only a warning.
         """
 
         def run_quietly() -> T | None:
-            with suppress(Exception), warnings.catch_warnings(action="ignore"), np.errstate(all="ignore"):
+            with suppress(*TRIAL_ERRORS), warnings.catch_warnings(action="ignore"), np.errstate(all="ignore"):
                 return trial()
             return None
 
-        result: T | None
         with single_thread_mode():
-            result = call_isolated([run_quietly])[0] if self._needs_isolation else run_quietly()
+            (result,) = ask(lambda: call_isolated([run_quietly], may_repeat=decides))
         return default if result is None else result
-
-    @cached_property
-    def _needs_isolation(self) -> bool:
-        """Forking is slow relative to a small problem. With a GPU, a backward pass here would prevent later forks."""
-        oracles = [self.params.get("constraint"), self.params.get("regularizer")]
-        code = read_code([[objective.parts for objective in self._objectives], oracles])
-        has_generator = any(isinstance(value, GENERATORS) for value in code.objects.values())
-        return bool(code.state or code.unknown or has_generator or count_gpus())
 
     def _list_starts(self, x0: Any) -> list[Any]:
         if not isinstance(x0, PerNode):
@@ -212,11 +212,10 @@ class FunctionProblem:
         for node, batch in enumerate(data):
             name = f"functions[{node}]"
             if grad is None:
-                try:
-                    _try_function(name, partial(_require_autograd, x=self.x0, batch=batch), [functions[node]])
-                except ConfigError:
-                    if self._needs_gradient:
-                        raise
+                trial = partial(_require_autograd, x=self.x0, batch=batch)
+                if self._needs_gradient:
+                    _try_function(name, trial, [functions[node]])
+                elif not ask(partial(_passes, trial, functions[node])):
                     self._add_black_boxes(functions, data)
                     return
             else:
@@ -254,7 +253,6 @@ class FunctionProblem:
             elif isinstance(regularizer, L1):  # its weights must have the shape of x0
                 _try_function("regularizer", lambda penalty: copy.copy(penalty).value(self.x0), [regularizer])
             self.params["regularizer"] = regularizer
-        vars(self).pop("_needs_isolation", None)  # the oracles may have state, too
 
     def _add_metrics(self, metrics: Any) -> None:
         """Takes a dict or a list of functions of x and names of built-in metrics, or a single one."""
@@ -285,12 +283,15 @@ class FunctionProblem:
             methods["value"] = owner
         point = torch.randn(self.x0.shape).to(self.x0)
         costs = point
-        if "lmo" in methods and self.try_aside(self.has_positive_costs, False):
+        if "lmo" in methods and self.try_aside(self.has_positive_costs, False, decides=True):
             costs = point.abs()
 
         def try_method(name: str, method: Function) -> object:
             values = costs if name == "lmo" else point
-            result = method(values.clone(), 1.0) if name == "prox" else method(values.clone())
+            try:
+                result = method(values.clone(), 1.0) if name == "prox" else method(values.clone())
+            except SystemExit:  # a guard has judged the random point, so the method takes this type of array
+                return None
             return float(result) if name in ("value", "violation") else to_tensor_like(result, point, name)
 
         adapted = {
@@ -317,15 +318,28 @@ _TRAITS = ("polytope", "diameter")
 
 def _try_function(name: str, trial: Callable[..., object], candidates: list[Any]) -> Any:
     """The first candidate that passes, preferably without the deprecation warnings of numpy functions on tensors."""
+    position: int = ask(partial(_find_passing, name, trial, candidates))
+    return candidates[position]
+
+
+def _passes(trial: Callable[..., object], function: Any) -> bool:
+    try:
+        _find_passing("", trial, [function])
+    except ConfigError:
+        return False
+    return True
+
+
+def _find_passing(name: str, trial: Callable[..., object], candidates: list[Any]) -> int:
     errors = []
-    for action, candidate in itertools.product(_DEPRECATION_ACTIONS, candidates):
+    for action, position in itertools.product(_DEPRECATION_ACTIONS, range(len(candidates))):
         try:
             with warnings.catch_warnings(action=action, category=DeprecationWarning):
-                trial(candidate)
+                trial(candidates[position])
         except Exception as error:
             errors.append(error)
         else:
-            return candidate
+            return position
     cause = next((failure for failure in errors if isinstance(failure, ValueError)), errors[0])
     reason = ("" if isinstance(cause, ValueError) else f"{type(cause).__name__}: ") + format_error_line(cause)
     is_numpy = len(candidates) == 1 and ("numpy" in reason or "ndarray" in reason)

@@ -14,11 +14,13 @@ Checking a plan
 
 Trials of single settings
     trials            those that need the model and its samples
+    check_keys        which runs share the checks of the user's functions
+    checks_ahead      answers those checks for many runs in one fork
     optimizer_trials  what the user's optimizer does
     inspection        the modes and the loss of the user's model
     batch_dependence  metrics that depend on the batch size
     tensor_changes    replaced parameters, and tensors outside of the model
-    shared_state      whether training reads the variables that it changes
+    shared_state      the variables that training changes outside of the model
     buffer_checks     `average_buffers`
     privacy           private runs
     schedules         learning-rate schedules

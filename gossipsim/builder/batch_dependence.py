@@ -21,6 +21,7 @@ from gossipsim.results.statistics import compare_values
 from gossipsim.trainers.batch_metrics import BatchMetrics
 from gossipsim.trainers.components import SampleSets
 from gossipsim.trainers.metrics import EvaluationModel
+from gossipsim.utils.trials import TRIAL_ERRORS
 
 MAX_SAMPLES = 64
 MAX_BATCHES = 4
@@ -53,7 +54,7 @@ def describe_evaluation_batches(
     tried = next((name for name, size in sizes.items() if size > 1), None)
     dependent = []
     if tried is not None:
-        with suppress(Exception):  # the user's code may work with only one batch size
+        with suppress(*TRIAL_ERRORS):  # the user's code may work with only one batch size
             dependent = _find_dependent_metrics(nodes, sets[tried], min(sizes[tried], MAX_SAMPLES))
     return {"sizes": sizes, "dependent": dependent}
 

@@ -15,6 +15,7 @@ from torch.overrides import TorchFunctionMode
 from gossipsim.engines.optimizer_state import BUILT_IN_PACKAGES
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.utils.torch_private import has_native_bf16, has_onednn_kernels, run_uncompiled
+from gossipsim.utils.trials import TRIAL_ERRORS
 from gossipsim.world import can_fork
 from gossipsim.world.isolation import call_isolated
 
@@ -84,6 +85,6 @@ def _try_step(optimizer: Optimizer) -> str | None:
     for p in list_parameters(optimizer):
         p.grad = torch.ones_like(p) if p.requires_grad else None
     watch = _ProductWatch(stops=True)  # a whole step of a large model would take minutes
-    with suppress(Exception), run_uncompiled(), watch:  # the run reports an optimizer that fails
+    with suppress(*TRIAL_ERRORS), run_uncompiled(), watch:  # the run reports an optimizer that fails
         optimizer.step()
     return next(iter(watch.types), None)

@@ -100,6 +100,7 @@ class ModelFacts:
         num_outputs: Number of outputs per sample, or per token of a text; None if they are not a vector.
         class_dim: The assumed class dimension of the outputs, if another one is equally likely.
         is_normalized: Whether the outputs are probabilities, although the loss expects logits.
+        has_buffers: Whether it has persistent buffers.
         has_batch_norm: Whether it has BatchNorm layers.
         has_batch_statistics: Whether any layer computes statistics across samples.
         updates_batch_norm: Whether training changes the statistics of a BatchNorm layer.
@@ -126,6 +127,7 @@ class ModelFacts:
     loss_warnings: tuple[Issue, ...]
     emulated_type: str | None = None
     ignores_init: bool = False
+    has_buffers: bool = False
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ A run's key and its record (:mod:`gossipsim.builder.inputs`) cover what Python c
 library opens, or the code of a package. A fingerprint therefore describes the outcome: samples, model, learning rates,
 graph and the first updates.
 
-Fingerprints are taken in a forked process, so that the trial steps leave no trace in the user's objects.
+Fingerprints are taken in a sealed fork, so that the trial steps leave no trace in the user's objects and files.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from gossipsim.builder.batch_dependence import describe_evaluation_batches
 from gossipsim.builder.cache import cache_key, cached, select_specs
 from gossipsim.builder.clients import list_node_names
 from gossipsim.builder.facts import Facts
-from gossipsim.builder.inputs import explain_changed_inputs
+from gossipsim.builder.inputs import explain_changed_inputs, may_be_reused
 from gossipsim.builder.inspection import has_user_code, link_run_objects
 from gossipsim.builder.node_config import build_node_config
 from gossipsim.builder.probe import probe
 from gossipsim.builder.run_objects import RunObjects
-from gossipsim.builder.shared_state import Variable, find_shared_numbers, list_logs, list_training_code
+from gossipsim.builder.shared_state import find_shared_numbers, list_training_code
 from gossipsim.builder.tasks import get_loader_order
 from gossipsim.builder.tensor_changes import OutsideTensors, find_replaced_parameters
 from gossipsim.builder.trial_rounds import (
@@ -57,6 +57,7 @@ from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.engines.worker_start import get_torch_start_method
 from gossipsim.given import find_object_paths
 from gossipsim.introspection.identity import Identity, identify_object
+from gossipsim.introspection.log_variables import Variable, list_logs
 from gossipsim.introspection.references import find_reachable
 from gossipsim.introspection.values import UNKNOWN, describe_object
 from gossipsim.nodes import NodeConfig, Nodes
@@ -93,9 +94,10 @@ from gossipsim.trainers.supervised import SupervisedTrainer
 from gossipsim.utils.containers import group_by
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.streams import seeded
+from gossipsim.utils.trials import TRIAL_ERRORS, trial_mode
 from gossipsim.utils.waiting import explain_wait
-from gossipsim.world import can_fork, deterministic_mode, single_thread_mode
-from gossipsim.world.isolation import call_isolated
+from gossipsim.world import deterministic_mode, single_thread_mode
+from gossipsim.world.isolation import call_isolated, is_in_trial_fork
 
 Fingerprint = dict[str, Any]
 """The "digests", the "objects", "platform" and "witness", and the numbers "loss" and "outputs"; or an "error".
@@ -184,9 +186,13 @@ def try_runs(
     Args:
         choose_start: Gives the facts with which the strategy is started.
     """
-    may_fork = not any(run.fork_problem for run in runs)
-    take = partial(_take_fingerprint, choose_start=choose_start, is_forked=may_fork and can_fork())
-    outcomes = call_isolated([partial(take, run) for run in runs], may_fork=may_fork)
+    outcomes = call_isolated(
+        [partial(_take_fingerprint, run, choose_start) for run in runs],
+        may_fork=not any(run.fork_problem for run in runs),
+        # Without the seal, steps could take the batches of a loader's worker. Such a run is never reused anyway.
+        may_repeat=all(map(may_be_reused, runs)),
+        is_failure=lambda fingerprint: "error" in fingerprint,
+    )
     crashed = {"error": "the trial steps crashed or did not end"}
     return {run: outcome or crashed for run, outcome in zip(runs, outcomes, strict=True)}
 
@@ -297,7 +303,6 @@ class _Trial:
 
     objects: RunObjects
     facts: Facts
-    is_forked: bool
     fills_buffers: bool = False
     needs_call_order: bool = False
 
@@ -321,12 +326,12 @@ _CORRECTIONS: dict[str, Callable[[_Trial], bool]] = {
 """The corrections that a fingerprint lists, since no setting shows them to `gs.load`, and when each one applies."""
 
 
-def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts], is_forked: bool) -> Fingerprint:
+def _take_fingerprint(run: RunSpec, choose_start: Callable[[Facts], Facts]) -> Fingerprint:
     try:
         with single_thread_mode():
             objects, facts = probe(run)
             fingerprint = _describe_start(objects, facts, build_node_config(objects, facts))
-            trial = _Trial(objects, facts, is_forked)
+            trial = _Trial(objects, facts)
             if isinstance(objects.trainer, SupervisedTrainer):
                 with deterministic_mode(objects.models.device), record_assignments() as assignments:
                     _add_first_steps(fingerprint, trial, choose_start(facts), build_trial_config(objects, facts))
@@ -472,7 +477,7 @@ def _add_first_steps(fingerprint: Fingerprint, trial: _Trial, facts: Facts, conf
         shards = [objects.data.shards[node] for node in objects.data.loaded_nodes]
         fingerprint["eval_batches"] = describe_evaluation_batches(nodes, shards, samples, requested)
     if changes.numbers or changes.tensors or changes.new:
-        # Seeds and cells with the same parts share the answer, which saves a fork for each.
+        # Seeds and cells with the same parts share the answer.
         key = [describe_user_parts(objects.run), sorted(changes.numbers), sorted(changes.tensors), changes.new]
         fingerprint |= cached("lasting changes", key, partial(_describe_lasting_changes, trial, nodes, changes))
 
@@ -504,10 +509,7 @@ def _find_changes(run: RunSpec, numbers: Mapping[Variable, float], outside: Outs
 
 
 def _describe_lasting_changes(trial: _Trial, nodes: Nodes, first: _Changes) -> Fingerprint:
-    """The entries about variables that change again in further steps. A flag that only the first call sets does not.
-
-    The steps have their own fork, since the fingerprints of later runs start from the state of this process.
-    """
+    """The entries about variables that change again in further steps. A flag that only the first call sets does not."""
     run = trial.objects.run
 
     def describe(changes: _Changes) -> Fingerprint:
@@ -537,9 +539,9 @@ def _describe_lasting_changes(trial: _Trial, nodes: Nodes, first: _Changes) -> F
             return describe(_find_changes(run, numbers, outside))
         return None
 
-    if not trial.is_forked:  # the checks have made the first call, and steps would change the user's objects
+    if not is_in_trial_fork():  # the checks have made the first call, and steps would change the user's objects
         return describe(first)
-    (entries,) = call_isolated([describe_further_steps])
+    entries = describe_further_steps()
     return describe(first) if entries is None else entries
 
 
@@ -615,6 +617,7 @@ def _describe_model(model: nn.Module) -> dict[str, str]:
 
 
 @torch.no_grad()
+@trial_mode()
 def _compute_trial_outputs(model: nn.Module, input_shape: Any) -> list[float]:
     """Some outputs for random inputs, with random trainable weights; none if the model needs other inputs."""
     buffers = [buffer for buffer in model.buffers() if buffer.is_floating_point() and buffer.layout == torch.strided]
@@ -627,7 +630,7 @@ def _compute_trial_outputs(model: nn.Module, input_shape: Any) -> list[float]:
         for buffer in buffers:
             buffer.data = torch.ones_like(buffer)
         for dtype in (parameters[0].dtype, torch.int64):
-            with suppress(Exception):
+            with suppress(*TRIAL_ERRORS):
                 output = model.eval()((2 * torch.rand(2, *input_shape)).to(dtype))
                 with suppress(ValueError):
                     output = get_logits(output)
@@ -655,7 +658,7 @@ def _evaluate_trial_samples(nodes: Nodes, shards: list[Tensor], samples: SampleS
     train, held_out = samples
     subsets = {name: (inputs[:TRIAL_SAMPLES], targets[:TRIAL_SAMPLES]) for name, (inputs, targets) in held_out.items()}
     hosted = [shard.to(nodes.world.device) for shard in shards[: len(nodes)]]
-    with suppress(Exception):
+    with suppress(*TRIAL_ERRORS):
         evaluator = Evaluator(nodes, EvaluationPlan(hosted, train, subsets, local_eval=False))
         return evaluator.held_out.measure(nodes.X[0])
     return None

@@ -287,6 +287,14 @@ def explain_changed_inputs(run: RunSpec, directory: Path) -> str | None:
     return None
 
 
+def may_be_reused(run: RunSpec) -> bool:
+    """False if the user's parts name an object that cannot be compared, such as an iterator over a DataLoader."""
+    if not all(path.is_identified for path in find_object_paths(run.deciding)):
+        return False
+    snapshot = (_call or _Call()).take_snapshot(run)
+    return snapshot is None or all(value.digest != UNKNOWN for value in snapshot.values.values())
+
+
 def check_other_ranks(world: World, stored: Callable[[], Iterable[Path]]) -> None:
     """Lets each rank of a torchrun job check its own records, for :func:`explain_changed_inputs`. Collective.
 

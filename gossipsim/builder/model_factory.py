@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from gossipsim.algorithm.feasibility import finish_optimizer
 from gossipsim.builder.cache import FACT_BYTES, cached, select_specs
+from gossipsim.builder.check_keys import make_task_key
 from gossipsim.builder.devices import fit_on_device, move_loss
 from gossipsim.builder.inspection import (
     adapt_uint8_inputs,
@@ -55,6 +56,7 @@ from gossipsim.trainers.components import cast_samples
 from gossipsim.trainers.interface import TrainerConfig
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.streams import seeded
+from gossipsim.world.forked_checks import ask, run_with_answers
 
 TRIAL_SAMPLES = 8
 """Samples on which the two losses are compared."""
@@ -195,10 +197,11 @@ def _adapt_to_model(run: RunSpec, factory: ModelFactory) -> Any:
 
     @seeded(0, 0, "init")
     def try_loss(fitted: Any) -> None:
-        check_loss(fitted, build_for(fitted), pick_trial_samples(fitted, dtype, batch_size, device))
+        ask(lambda: check_loss(fitted, build_for(fitted), pick_trial_samples(fitted, dtype, batch_size, device)))
 
     fit = partial(fit_on_device, run, factory.task, device, adapt_task, try_loss)
-    return cached("fitted task", key, fit, estimate_task_bytes)
+    check_key = make_task_key(run, factory.task, "fit", str(dtype), str(device))
+    return cached("fitted task", key, partial(run_with_answers, check_key, fit), estimate_task_bytes)
 
 
 def follow_optimizer(run: RunSpec, factory: ModelFactory) -> ModelFactory:
@@ -299,7 +302,9 @@ def use_model_loss(
         return task
     if needs_labels or use.shifts or (use.is_language and not needs_tensors):
         return loaded
-    return task if not use.has_loss or _has_default_loss(task, loaded, model, samples[0], inputs, targets) else loaded
+    if use.has_loss and not ask(partial(_has_default_loss, task, loaded, model, samples[0], inputs, targets)):
+        return loaded
+    return task
 
 
 @torch.no_grad()

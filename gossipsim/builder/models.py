@@ -7,6 +7,7 @@ import math
 import zipfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, cast
 
 import torch
@@ -33,6 +34,8 @@ from gossipsim.trainers.components import cast_samples
 from gossipsim.utils.sharing import has_adapters
 from gossipsim.utils.spelling import spell_entry
 from gossipsim.utils.torch_private import convert_tensors, strip_compiled
+from gossipsim.utils.trials import TRIAL_ERRORS, trial_mode
+from gossipsim.world.forked_checks import run_with_answers
 
 CPU = torch.device("cpu")
 
@@ -123,10 +126,11 @@ def prepare_model(model: nn.Module, dtype: torch.dtype, task: Any, *, keeps_bflo
         data, modes = Problem(task).datasets.get("train"), [module.training for module in model.modules()]
         device = get_device(model)
         if Problem(task).loads_batches:
-            task.for_model(model, pick_trial_samples(task, dtype, 1, device))
+            # No fork can do this: only a call in this process initializes the layers.
+            run_with_answers(None, partial(task.for_model, model, pick_trial_samples(task, dtype, 1, device)))
         else:
             inputs = torch.zeros(2, *task.input_shape) if data is None else data.tensors[0][:2].clone()
-            with torch.no_grad():
+            with torch.no_grad(), trial_mode():
                 model.eval()(cast_tensor(inputs, device, dtype))
         for module, training in zip(model.modules(), modes, strict=True):
             module.training = training
@@ -205,7 +209,10 @@ def _is_normalized(task: Any, output: object, targets: Tensor, loss: Tensor) -> 
     unit = output.new_ones(())
     if not any(torch.allclose(total, unit.expand_as(total), atol=1e-2) for total in sums):
         return False
-    return torch.allclose(task.loss_fn(output + 1, targets), loss, rtol=1e-3)
+    try:
+        return torch.allclose(task.loss_fn(output + 1, targets), loss, rtol=1e-3)
+    except TRIAL_ERRORS:  # a loss of probabilities may refuse numbers above 1
+        return False
 
 
 def _guess_class_dim(model: nn.Module, task: object, inputs: Tensor, output: Any, targets: Tensor) -> int | None:
@@ -233,7 +240,7 @@ def _detect_class_dim(model: nn.Module, inputs: Tensor, output: Tensor) -> int |
             resized = _resize_dim(inputs, dim, length)
             try:
                 changed = [a != b for a, b in zip(model(resized).shape, output.shape, strict=True)]
-            except Exception:  # most models have dimensions that cannot be changed
+            except TRIAL_ERRORS:  # most models have dimensions that cannot be changed
                 continue
             if changed[1] != changed[-1]:
                 return -1 if changed[1] else 1

@@ -7,6 +7,7 @@ from functools import partial
 
 from gossipsim.algorithm.requirements import LOSSY_LINKS
 from gossipsim.builder.cache import cached, select_specs
+from gossipsim.builder.check_keys import make_task_key
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.inspection import has_user_code, link_run_objects
 from gossipsim.builder.run_objects import RunObjects
@@ -55,6 +56,7 @@ def build_node_config(objects: RunObjects, facts: Facts) -> NodeConfig:
         fork_problem=run.fork_problem,
         drops_messages=LOSSY_LINKS in facts.settings,
         threads=get_threads(objects.trainer) or 1,
+        check_key=make_task_key(run, objects.data.task),
     )
 
 

@@ -20,6 +20,7 @@ from gossipsim.engines.optimizer_state import BUILT_IN_PACKAGES
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import has_drawn, seeded
+from gossipsim.utils.trials import TRIAL_ERRORS, trial_mode
 from gossipsim.world.communication_trial import Communicates, intercept_communication, shows_communication
 from gossipsim.world.isolation import call_isolated
 
@@ -39,6 +40,7 @@ class OptimizerTraits:
     hides_closure: bool = False
 
 
+@trial_mode()
 def try_optimizer(build_model: Callable[[], nn.Module], build: Callable[[nn.Module], Optimizer]) -> OptimizerTraits:
     """The traits of the optimizer that `build` creates. `build_model` returns equal models."""
     model = build_model()
@@ -54,7 +56,7 @@ def try_optimizer(build_model: Callable[[], nn.Module], build: Callable[[nn.Modu
     need = None
     package = type(optimizer).__module__
     if package.partition(".")[0] not in BUILT_IN_PACKAGES or package.startswith("torch.distributed"):
-        (need,) = call_isolated([partial(_find_need, optimizer)])  # in a fork, since the step may log, count or compile
+        (need,) = call_isolated([partial(_find_need, optimizer)], may_repeat=True)  # the step may log, count or compile
     if need == "other ranks":
         raise config_error("optimizer", describe_communicating_optimizer(type(optimizer).__name__, "in its step"))
     takes_closure = "closure" in get_signature(optimizer.step).parameters
@@ -84,7 +86,7 @@ def _find_need(optimizer: Optimizer) -> Literal["closure", "other ranks"] | None
             closure()
             try:
                 optimizer.step(*arguments)
-            except (Communicates, Exception) as error:  # the run reports an optimizer that fails either way
+            except (Communicates, *TRIAL_ERRORS) as error:  # the run reports an optimizer that fails either way
                 if shows_communication(error):
                     return "other ranks"
             else:

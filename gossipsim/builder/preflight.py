@@ -16,6 +16,7 @@ from gossipsim.builder.buffer_checks import check_buffer_averaging, warn_buffer_
 from gossipsim.builder.build import CELL, collect_warnings
 from gossipsim.builder.cache import cached, clear_caches, select_specs
 from gossipsim.builder.checks import find_errors
+from gossipsim.builder.checks_ahead import ChecksAhead
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.figure_errors import expand_figures, expand_within, find_figure_errors
 from gossipsim.builder.inspection import find_label_unit, has_user_code, link_run_objects
@@ -40,7 +41,9 @@ from gossipsim.results.run_warnings import list_settings, merge_warnings
 from gossipsim.spec.formulas import uses_seed
 from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.options import get_threads
+from gossipsim.utils.trials import trial_mode
 from gossipsim.world import single_thread_mode
+from gossipsim.world.forked_checks import Answers, reset_answers
 from gossipsim.world.forks import can_fork_with_threads
 from gossipsim.world.memory import limit_memory
 
@@ -70,11 +73,12 @@ class _CheckedRun:
     monitoring_note: str | None = None
 
 
-def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
+def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = (), answers: Answers | None = None) -> CheckedPlan:
     """Probes and checks every run. The given plan is unchanged.
 
     Args:
         earlier: The runs of the previous check, if this plan adds to them. Their loaded data is then reused.
+        answers: Those that a fork has found with :func:`answer_checks`.
 
     Raises:
         ConfigError: listing the errors of all cells.
@@ -83,6 +87,7 @@ def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
     plan = declare_target(plan)
     if not earlier:
         clear_caches()
+        reset_answers(answers)
         warnings += plan.warnings
         warnings += map(plan.runs[0].origins.locate, _warn_about_selection(plan))
     for run in plan.runs:  # runs share their task, so its objects are copied for all of them at once
@@ -92,9 +97,12 @@ def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
     loader = TaskLoader(plan.runs, earlier)
     with single_thread_mode(), limit_memory():
         checker = _RunChecker(plan)
-        for run in plan.runs:
+        ahead = ChecksAhead(plan.runs, _complete_run, earlier)
+        for position, run in enumerate(plan.runs):
             outcome = None
             if loaded := errors.attempt(loader.load_task, run):
+                if not answers:
+                    ahead.answer(position, loaded)
                 outcome = errors.attempt(checker.check, loaded)
             errors.blame_run(run.title)
             checked.append(outcome or _CheckedRun(loaded or run, ()))
@@ -114,6 +122,20 @@ def preflight(plan: Plan, *, earlier: Sequence[RunSpec] = ()) -> CheckedPlan:
     # One line stands for all of these, so neither later stages nor stored runs repeat them.
     covered = _collect_wrong_points(checked, plan.expected_warnings)
     return CheckedPlan(replace(plan, expected_warnings=plan.expected_warnings.union(covered)), warnings)
+
+
+def answer_checks(plan: Plan) -> None:
+    """Makes only those checks of :func:`preflight` that call the user's functions. For a fork that runs ahead."""
+    runs = declare_target(plan).runs
+    for run in runs:
+        link_run_objects(run)
+    ahead = ChecksAhead(runs, _complete_run)
+    for position, run in enumerate(runs):
+        ahead.answer(position, run)
+
+
+def _complete_run(run: RunSpec) -> RunSpec:
+    return add_implied_settings(add_node_files(run))
 
 
 def _collect_wrong_points(outcomes: Sequence[_CheckedRun], expected: set[str]) -> dict[str, Issue]:
@@ -218,7 +240,7 @@ class _RunChecker:
         self._probed: tuple[RunObjects, Facts] | None = None
 
     def check(self, given: RunSpec) -> _CheckedRun:
-        run = add_implied_settings(add_node_files(given))
+        run = _complete_run(given)
         cell = [given.task, *(getattr(given, name) for name in CELL)]
         is_same_cell = all(map(operator.is_, cell, self._cell))
         if is_same_cell and self._probed and (probed := probe_seed(run, *self._probed)):
@@ -262,6 +284,7 @@ class _RunChecker:
         )
 
 
+@trial_mode()
 def _check_run(plan: Plan, objects: RunObjects, facts: Facts) -> list[Issue]:
     run = objects.run
     errors = BuildErrors()

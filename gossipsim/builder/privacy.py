@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from functools import partial
 
 import torch
 from torch import nn
 
 from gossipsim.algorithm.building import seeded_build
+from gossipsim.builder.check_keys import make_task_key
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.run_objects import RunObjects
 from gossipsim.config import Issue
@@ -24,6 +26,7 @@ from gossipsim.engines.privacy import Privacy, import_accountant
 from gossipsim.engines.private_loop import KeepClassWeights, ModelState, format_state_error
 from gossipsim.trainers.components import cast_samples
 from gossipsim.utils.streams import seeded
+from gossipsim.world.forked_checks import check_in_fork
 
 TRIAL_SAMPLES = 8
 """Samples on which the model and the loss are tried."""
@@ -35,7 +38,7 @@ def try_private_model(objects: RunObjects, facts: Facts) -> None:
         import_accountant()
     if not facts.model.has_batch_statistics:  # a conflict with a message of its own
         with config_errors_at("trainer.params.privacy"):
-            _check_forward_pass(objects)
+            check_in_fork(make_task_key(objects.run, objects.data.task, "state"), partial(_check_forward_pass, objects))
 
 
 def check_budget(objects: RunObjects, facts: Facts) -> None:
@@ -91,10 +94,15 @@ def warn_batch_loss(objects: RunObjects) -> Iterator[Issue]:
     problem = Problem(objects.data.task)
     if problem.loads_batches and problem.randomness:
         return  # a loaded batch would have other random transforms than its samples
-    batch = _read_batch(objects)
-    with config_errors_at("trainer.params.privacy"):
+
+    def compute_together_and_alone() -> list[float]:
+        batch = _read_batch(objects)
         model = objects.models.build_first_model(objects.run.seed).eval()
-        together, *alone = _compute_losses(objects, model, [batch, *_split_batch(batch)])
+        return _compute_losses(objects, model, [batch, *_split_batch(batch)])
+
+    with config_errors_at("trainer.params.privacy"):
+        key = make_task_key(objects.run, objects.data.task, "batch loss")
+        together, *alone = check_in_fork(key, compute_together_and_alone)
     counts = {len(alone), sum(loss != 0 for loss in alone) or 1}  # with and without ignored samples
     if math.isfinite(together) and not any(math.isclose(together, sum(alone) / n, rel_tol=1e-3) for n in counts):
         yield Issue.at(

@@ -29,6 +29,7 @@ from gossipsim.algorithm.optimizers import OptimizerFacts, inspect_optimizer
 from gossipsim.algorithm.requirements import PERSONAL, Setting, list_network_settings, list_optimizer_settings
 from gossipsim.builder.budget import draft_run, fit_to_budget
 from gossipsim.builder.cache import BUDGET, FACT_BYTES, cached, select_specs
+from gossipsim.builder.check_keys import make_oracle_key, make_task_key
 from gossipsim.builder.checks import find_setting_errors
 from gossipsim.builder.compatibility import (
     BATCH_STATISTICS,
@@ -63,6 +64,7 @@ from gossipsim.network import Network
 from gossipsim.network.edge_counts import check_edge_count
 from gossipsim.network.schedule import ScheduledNetwork
 from gossipsim.nodes import RowLayout
+from gossipsim.nodes.buffers import read_persistent_buffers
 from gossipsim.nodes.personal import Personal, select_personal
 from gossipsim.optim.constraints.stacks import collect_guesses
 from gossipsim.optim.scion import DEFAULT_RATE_WARNING
@@ -78,10 +80,12 @@ from gossipsim.trainers import SupervisedTrainer
 from gossipsim.trainers.components import get_schedule_unit
 from gossipsim.trainers.interface import TrainerConfig
 from gossipsim.trainers.merging import list_batch_norms
-from gossipsim.utils.named_warnings import WarningText
+from gossipsim.utils.named_warnings import WarningText, read_summary_warnings, to_summary_fields
 from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import seed_non_torch_rngs, seeded
 from gossipsim.utils.torch_private import is_batch_norm
+from gossipsim.utils.trials import trial_mode
+from gossipsim.world.forked_checks import check_in_fork
 
 
 def probe(run: RunSpec, device: torch.device | None = None) -> tuple[RunObjects, Facts]:
@@ -100,6 +104,12 @@ def probe(run: RunSpec, device: torch.device | None = None) -> tuple[RunObjects,
             if device is not None or (gpu := find_other_device(run, error.issues)) is None:
                 raise
         return _probe_within_budget(run, gpu)
+
+
+def probe_draft(run: RunSpec) -> tuple[RunObjects, Facts]:
+    """Like :func:`probe` on the CPU, but a budget is not converted to a length."""
+    trainer = build_trainer(run)
+    return _probe(run if get_budget(trainer) is None else draft_run(run), trainer, CPU, BuildErrors())
 
 
 def probe_seed(run: RunSpec, objects: RunObjects, facts: Facts) -> tuple[RunObjects, Facts] | None:
@@ -406,29 +416,21 @@ def _probe_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, data
     variant = [models.optimizer_traits.requires_grad, Problem(data.task).loads_batches, str(models.device)]
     key = [select_specs(run, "model"), settings, variant]
 
-    def inspect_and_watch() -> ModelFacts:
-        with watch_products(is_enabled=has_user_code([run.task, run.model])) as emulated_types:
-            facts = _inspect_model(run, config, models, data)
-        return replace(facts, emulated_type=next(iter(emulated_types), None))
-
-    return cached("model facts", key, inspect_and_watch)
+    check_key = make_task_key(run, data.task, "model", variant)
+    return cached("model facts", key, partial(_inspect_model, run, config, models, data, check_key))
 
 
-def _inspect_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, data: RunData) -> ModelFacts:
+@trial_mode()
+def _inspect_model(
+    run: RunSpec, config: TrainerConfig, models: ModelFactory, data: RunData, check_key: str | None
+) -> ModelFacts:
     task = data.task
-    train, held_out = data.read_samples(config.dtype).to(models.device, config.dtype)
-    sets = {} if Problem(task).loads_batches else {"train": train} | held_out
     with seeded(run.seed, 0, "init"):
         model = models.build_new_model()
         unused_weights = models.load_initial_weights(model)
         updates_batch_norm = bool(list_batch_norms(model).updated)  # the trial changes the modes
-        bound_task = Problem(task).bind_task(model)
-        try:
-            with seed_non_torch_rngs(0) as other_rngs:
-                num_outputs, class_dim, is_normalized = try_model(model, bound_task, sets, torch.cat(data.shards))
-                uses_non_torch_rng = other_rngs.drawn()
-        except ValueError as error:
-            raise config_error("model", f"{run.model['class']} does not fit {run.task['class']} {error}") from error
+        has_buffers = bool(read_persistent_buffers(model))
+        findings = check_in_fork(check_key, partial(_try_model_and_loss, run, config, models, data, model))
     _check_model_size(run, task, model)
     has_batch_norm = any(map(is_batch_norm, model.modules()))
     tracks_statistics = any(getattr(module, "track_running_stats", False) for module in model.modules())
@@ -440,19 +442,48 @@ def _inspect_model(run: RunSpec, config: TrainerConfig, models: ModelFactory, da
         ignores_init = have_equal_weights and not has_given_starts
     return ModelFacts(
         traits=models.source.traits,
-        num_outputs=num_outputs,
-        class_dim=class_dim,
-        is_normalized=is_normalized,
+        num_outputs=findings["num_outputs"],
+        class_dim=findings["class_dim"],
+        is_normalized=findings["is_normalized"],
+        has_buffers=has_buffers,
         has_batch_norm=has_batch_norm,
         has_batch_statistics=has_batch_norm or tracks_statistics,
         updates_batch_norm=updates_batch_norm,
         differing_tensor=differing_tensor,
         ignores_init=ignores_init,
-        uses_non_torch_rng=uses_non_torch_rng,
+        uses_non_torch_rng=findings["uses_non_torch_rng"],
         unused_weights=tuple(unused_weights),
-        binds_loss=bound_task is not task,
-        loss_warnings=_try_own_loss(models, run.seed, config.batch_size, held_out),
+        binds_loss=findings["binds_loss"],
+        loss_warnings=tuple(Issue.at(find_loss_path(models.task), text) for text in read_summary_warnings(findings)),
+        emulated_type=findings["emulated_type"],
     )
+
+
+def _try_model_and_loss(
+    run: RunSpec, config: TrainerConfig, models: ModelFactory, data: RunData, model: nn.Module
+) -> dict[str, Any]:
+    """The facts about a model that need calls of the loss, as JSON values."""
+    problem = Problem(data.task)
+    train, held_out = data.read_samples(config.dtype).to(models.device, config.dtype)
+    sets = {} if problem.loads_batches else {"train": train} | held_out
+    task = problem.bind_task(model)
+    with watch_products(is_enabled=has_user_code([run.task, run.model])) as emulated_types:
+        try:
+            with seed_non_torch_rngs(0) as other_rngs:
+                num_outputs, class_dim, is_normalized = try_model(model, task, sets, torch.cat(data.shards))
+                uses_non_torch_rng = other_rngs.drawn()
+        except ValueError as error:
+            raise config_error("model", f"{run.model['class']} does not fit {run.task['class']} {error}") from error
+        warnings = _try_own_loss(models, run.seed, config.batch_size, held_out)
+    return {
+        "num_outputs": num_outputs,
+        "class_dim": class_dim,
+        "is_normalized": is_normalized,
+        "uses_non_torch_rng": uses_non_torch_rng,
+        "binds_loss": task is not data.task,
+        "emulated_type": next(iter(emulated_types), None),
+        **to_summary_fields(warnings),
+    }
 
 
 def _check_model_size(run: RunSpec, task: object, model: nn.Module) -> None:
@@ -482,13 +513,11 @@ def _compare_two_models(models: ModelFactory, seed: int) -> tuple[str | None, bo
     return next(differing, None), all(map(torch.equal, first.parameters(), second.parameters()))
 
 
-def _try_own_loss(
-    models: ModelFactory, seed: int, batch_size: int | None, held_out: Mapping[str, Pair]
-) -> tuple[Issue, ...]:
+def _try_own_loss(models: ModelFactory, seed: int, batch_size: int | None, held_out: Mapping[str, Pair]) -> list[str]:
     """Checks the user's loss in training mode, and on a loaded batch of each held-out set. Returns warnings."""
     task = models.task
     if not isinstance(task, DatasetTask) or (task.own_loss is None and task.batches is None):
-        return ()
+        return []
     with seeded(seed, 0, "init"):
         model = models.build_new_model()
         with config_errors_at(find_loss_path(task)):
@@ -497,17 +526,19 @@ def _try_own_loss(
             if task.batches is not None and isinstance(index, torch.Tensor):
                 with config_errors_at(f"task.params.{name}"), torch.set_grad_enabled(task.needs_grad):
                     task.bound_to(model).batch_loss(model.eval(), task.batches.split(index, None, batch_size)[0], 0)
-    return tuple(Issue.at(find_loss_path(task), text) for text in warnings)
+    return warnings
 
 
 def _probe_optimizer(run: RunSpec, models: ModelFactory, may_compile: bool) -> OptimizerFacts:
+    @trial_mode()
     def build_and_inspect() -> OptimizerFacts:
         with seeded(run.seed, 0, "init"), collect_guesses() as guesses:
             model = models.build_new_model()
             optimizer, _ = models.build_optimizer(run, model)
         path = run.optimizer["class"]
         with config_errors_at("task"):
-            facts = inspect_optimizer(optimizer, model, models.task, path if inspect.isclass(locate(path)) else None)
+            class_path = path if inspect.isclass(locate(path)) else None
+            facts = inspect_optimizer(optimizer, model, models.task, class_path, make_oracle_key(run))
         if DEFAULT_RATE_WARNING in guesses and has_replaced_rates(optimizer):
             guesses = [guess for guess in guesses if guess != DEFAULT_RATE_WARNING]
         warnings = (*dict.fromkeys(guesses), *warn_replaced_rate(run.optimizer, optimizer))
@@ -523,6 +554,7 @@ def _probe_optimizer(run: RunSpec, models: ModelFactory, may_compile: bool) -> O
 def _add_personal(
     run: RunSpec, models: ModelFactory, optimizer: OptimizerFacts, patterns: tuple[str, ...]
 ) -> OptimizerFacts:
+    @trial_mode()
     def select() -> Personal:
         with seeded(run.seed, 0, "init"):
             model = models.build_new_model()
@@ -540,6 +572,7 @@ def _trace_schedule(
         return None
     schedule_steps = steps if get_schedule_unit(run) == "step" else steps // epoch_length
 
+    @trial_mode()
     def step_scheduler() -> ScheduleTrace:
         with seeded(run.seed, 0, "init"):
             optimizer, scheduler = build_node_optimizer(run.optimizer, models.build_model())

@@ -175,8 +175,12 @@ def _list_details(objects: RunObjects, facts: Facts, entries: int) -> list[Detai
 
 
 def _try_in_fork(attempt: Callable[[], _Outcome], *, may_fork: bool) -> _Outcome:
-    (outcome,) = call_isolated([attempt], may_fork=may_fork)
+    (outcome,) = call_isolated([attempt], may_fork=may_fork, may_repeat=True, is_failure=_has_error)
     return _Outcome(error="it crashed or did not end") if outcome is None else _Outcome(*outcome)
+
+
+def _has_error(outcome: Sequence[Any]) -> bool:
+    return _Outcome(*outcome).error is not None
 
 
 def _try_rehearsal(objects: RunObjects, facts: Facts, detail: Detail, direct: Director) -> _Outcome:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from gossipsim.builder.shared_state import UNTRACKED, Variable
+from gossipsim.introspection.log_variables import UNTRACKED, Variable
 from gossipsim.introspection.references import (
     ATOMIC_TYPES,
     MAX_ENTRIES,

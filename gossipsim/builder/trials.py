@@ -14,6 +14,7 @@ from gossipsim.algorithm.link_checks import check_final_merge
 from gossipsim.algorithm.requirements import PRIVACY
 from gossipsim.builder.build import CELL
 from gossipsim.builder.cache import cached, select_specs
+from gossipsim.builder.check_keys import make_task_key
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.node_config import build_node_config, choose_training_loss
 from gossipsim.builder.privacy import check_budget, try_private_model
@@ -39,11 +40,14 @@ from gossipsim.trainers.components import cast_samples
 from gossipsim.trainers.merging import COLLECTIVE
 from gossipsim.trainers.metrics import flatten_metrics
 from gossipsim.utils.streams import seeded
+from gossipsim.utils.trials import trial_mode
 from gossipsim.world import hide_process_group, is_gpu
+from gossipsim.world.forked_checks import check_in_fork
 from gossipsim.world.gpus import system_allows_forks
 from gossipsim.world.isolation import try_fork
 
 
+@trial_mode()
 def run_trials(objects: RunObjects, facts: Facts) -> None:
     """Runs each trial once for all runs that share the specs on which it depends.
 
@@ -90,6 +94,7 @@ def try_reading_in_fork(objects: RunObjects) -> str | None:
     )
 
 
+@trial_mode()
 def run_seed_trials(objects: RunObjects, facts: Facts) -> None:
     """Runs the trials that depend on the shards of a seed.
 
@@ -127,7 +132,8 @@ def _try_training_batch(objects: RunObjects, facts: Facts) -> None:
         return
     model = objects.models.build_first_model(objects.run.seed).eval()
     with seeded_build(f"trainer.params.{'label_smoothing' if smooths else 'augment'}"), torch.no_grad():
-        if not _is_cross_entropy(data.task, model(inputs), targets):
+        key = make_task_key(objects.run, data.task, "cross-entropy")
+        if not check_in_fork(key, lambda: _is_cross_entropy(data.task, model(inputs), targets)):
             raise ValueError(
                 f"{'label smoothing' if smooths else 'mixup of classes'} needs plain cross-entropy with one output "
                 f"per class, but {objects.run.task['class']} has another loss here"
@@ -145,7 +151,10 @@ def _is_cross_entropy(task: Any, output: Any, targets: torch.Tensor) -> bool:
         cross_entropy = SoftCrossEntropy(0.0, Problem(task).class_dim)(output, targets)
     except (ValueError, IndexError):
         return False
-    return torch.allclose(task.loss_fn(output, targets), cross_entropy)
+    try:
+        return torch.allclose(task.loss_fn(output, targets), cross_entropy)
+    except SystemExit:  # a loss of probabilities may exit on logits
+        return False
 
 
 def _try_single_samples(objects: RunObjects, facts: Facts) -> None:
@@ -162,6 +171,19 @@ def _try_single_samples(objects: RunObjects, facts: Facts) -> None:
     node = next((k for k in data.loaded_nodes if order.smallest(k) == 1), None)
     if node is None:
         return
+    if check_in_fork(make_task_key(objects.run, data.task, "one sample"), partial(_needs_batches, objects, node)):
+        shards_path = "task" if data.partition is None else "partition"
+        path = "trainer.params.batch_size" if batch_size == 1 else shards_path
+        name = objects.run.model["class"]
+        problem = f"node {node} trains on one sample at a time, and {name} normalizes over a batch"
+        remedy = "" if order.sizes[node] == 1 else "that is the last batch of a pass; set drop_last=True"
+        raise config_error(path, f"{problem}: {remedy or MORE_SAMPLES_HINT}")
+    outcome["has_passed"] = True
+
+
+def _needs_batches(objects: RunObjects, node: int) -> bool:
+    """Whether the model refuses the first sample of a node, because it is alone."""
+    data = objects.data
     train = _read_train_set(objects)
     try:
         with torch.no_grad(), seeded(data.seed, 0, "init"):
@@ -171,14 +193,8 @@ def _try_single_samples(objects: RunObjects, facts: Facts) -> None:
     except ConfigError:
         raise
     except Exception as error:  # other errors are reported by the run
-        if needs_more_samples(error):
-            shards_path = "task" if data.partition is None else "partition"
-            path = "trainer.params.batch_size" if batch_size == 1 else shards_path
-            name = objects.run.model["class"]
-            problem = f"node {node} trains on one sample at a time, and {name} normalizes over a batch"
-            remedy = "" if order.sizes[node] == 1 else "that is the last batch of a pass; set drop_last=True"
-            raise config_error(path, f"{problem}: {remedy or MORE_SAMPLES_HINT}") from error
-    outcome["has_passed"] = True
+        return needs_more_samples(error)
+    return False
 
 
 def _try_outer_optimizer(objects: RunObjects, facts: Facts) -> None:
@@ -208,7 +224,7 @@ def _try_metrics(objects: RunObjects, facts: Facts) -> None:
     task = objects.data.task
     declared = objects.run.metrics
     with config_errors_at("metrics"):
-        built = build_metrics(task, declared)
+        built = build_metrics(task, declared, make_task_key(objects.run, task))
     metrics = {name: metric for name, metric in built.items() if isinstance(metric, Adapted) and metric.is_built_in}
     splits = Problem(task).splits
     held_out = splits.get("test") or splits.get("val")

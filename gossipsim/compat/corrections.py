@@ -588,6 +588,14 @@ CORRECTIONS = (
         detector="moves_decay",
         is_listed=True,
     ),
+    Correction(
+        "counted_trials",
+        revision=12,
+        text="a counter in your code no longer counts the calls of checks",
+        condition=lambda run: _is_foreign(run.spec.task),
+        detector="counts_its_calls",
+        is_listed=True,
+    ),
 )
 
 _MOMENTUM_STRATEGIES: tuple[str, ...] = ("DecentLaM", "DmSGD", "QGDSGDm")

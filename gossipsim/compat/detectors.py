@@ -21,6 +21,7 @@ from torch import Tensor
 from gossipsim.algorithm.building import build_network
 from gossipsim.algorithm.feasibility import finish_optimizer
 from gossipsim.algorithm.link_checks import may_have_server
+from gossipsim.builder.check_keys import has_user_functions
 from gossipsim.builder.data import needs_groups
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.fingerprints import (
@@ -37,6 +38,7 @@ from gossipsim.builder.model_factory import build_node_optimizer
 from gossipsim.builder.models import build_model_optimizer
 from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.probe import probe
+from gossipsim.builder.shared_state import reads_own_counter
 from gossipsim.builder.trial_rounds import build_nodes, build_trial_config, can_try_all_nodes, run_first_steps
 from gossipsim.compat.corrections import list_graph_files, list_link_files
 from gossipsim.config import ConfigError, RunSpec
@@ -754,6 +756,16 @@ def follows_mixing_labels(run: RunSpec) -> bool:
     """Whether labels reorder the rows or columns of a mixing matrix."""
     algorithm = probe(run)[0].algorithm
     return algorithm.uses_graph and algorithm.network.is_reordered_by_labels()
+
+
+def counts_its_calls(run: RunSpec) -> bool:
+    """Whether the user's code reads a counter that a step advances.
+
+    Other state, such as a generator or a kept first value, acts at once, and so changes the fingerprint.
+    """
+    if not has_user_functions(probe(run)[0].data.task):
+        return False
+    return _run_trial(run, lambda: reads_own_counter(run, _build_trial_nodes(run, needs_all=False).descend))
 
 
 def _run_trial(run: RunSpec, check: Callable[[], bool]) -> bool:

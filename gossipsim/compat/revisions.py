@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from gossipsim.builder.fingerprints import Fingerprint, find_mismatch
-from gossipsim.builder.inputs import explain_changed_inputs
+from gossipsim.builder.inputs import explain_changed_inputs, may_be_reused
 from gossipsim.builder.inspection import has_user_code
 from gossipsim.config import Plan, RunSpec
 from gossipsim.given import find_object_paths
@@ -21,10 +21,11 @@ from gossipsim.results.existing import StoredRun, digest_cell
 from gossipsim.results.run_record import RunRecord
 from gossipsim.spec import format_error_line
 from gossipsim.utils.named_warnings import WarningText
+from gossipsim.utils.trials import trial_mode
 from gossipsim.world import single_thread_mode
 from gossipsim.world.isolation import call_isolated
 
-REVISION = 11
+REVISION = 12
 """The revision of new runs. The first correction after a release raises it by one."""
 
 LENGTH_PARAMS = ("steps", "epochs")
@@ -124,7 +125,12 @@ def find_changes(plan: Plan, earlier: Sequence[StoredRun], known: Mapping[str, C
     # The user's code runs in a fork, so that the trials leave no trace in its objects.
     of_users = [run for run in pending if has_user_code(run.deciding)]
     may_fork = not any(run.fork_problem for run in of_users)
-    outcomes = call_isolated([partial(_try_corrections, run, pending[run]) for run in of_users], may_fork=may_fork)
+    outcomes = call_isolated(
+        [partial(_try_corrections, run, pending[run]) for run in of_users],
+        may_fork=may_fork,
+        may_repeat=all(map(may_be_reused, of_users)),
+        is_failure=lambda outcome: "error" in outcome,
+    )
     outcomes_of_users = dict(zip(of_users, outcomes, strict=True))
     first_fingerprints = {}
     if of_revision_0 := [run for run in of_users if pending[run] == 0]:
@@ -152,7 +158,7 @@ def _try_corrections(run: RunSpec, since: int) -> dict[str, Any]:
     from gossipsim.compat.corrections import list_corrections
 
     try:
-        with single_thread_mode():
+        with single_thread_mode(), trial_mode():
             return {"corrections": list_corrections(run, since)}
     except (Exception, SystemExit) as error:  # user code can raise anything
         return {"error": f"{type(error).__name__}: {format_error_line(error)}"}

@@ -125,6 +125,7 @@ class NodeConfig:
         fork_problem: Why forked workers cannot read the data; None if they can.
         drops_messages: Whether the links lose messages.
         threads: PyTorch's threads in each process.
+        check_key: The key under which a fork answers the checks that call the user's loss. None: they need no fork.
     """
 
     model: Callable[[], nn.Module]
@@ -154,6 +155,11 @@ class NodeConfig:
     fork_problem: str | None = None
     drops_messages: bool = False
     threads: int = 1
+    check_key: str | None = field(default=None, compare=False)
+
+    def name_check(self, *subject: str) -> list[str] | None:
+        """The key of one check that calls the loss; see :mod:`gossipsim.world.forked_checks`."""
+        return None if self.check_key is None else [self.check_key, *subject]
 
     @property
     def has_loaders(self) -> bool:

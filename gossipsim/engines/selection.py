@@ -47,6 +47,7 @@ from gossipsim.engines.stacked.engine import UNEQUAL_MODELS
 from gossipsim.engines.supervisor import Choice, EngineSupervisor
 from gossipsim.engines.trials import try_stacked_forward_pass
 from gossipsim.tasks.task import Task
+from gossipsim.utils.trials import trial_mode
 from gossipsim.world import World, list_gpus
 
 T = TypeVar("T")
@@ -91,6 +92,7 @@ def select_engine(request: Request, world: World, *, compiled: bool = True, laye
     return choice._replace(reason=f"{choice.reason}; not compiled: {common.reason}")
 
 
+@trial_mode()
 def check_requested_engine(
     recipe: NodeConfig, task: Task, train: Pair, shard: torch.Tensor, *, on_gpu: bool
 ) -> Refusal | None:
@@ -131,6 +133,7 @@ def _list_candidates(engine: str) -> list[Candidate]:
     return [candidate for candidate in CANDIDATES if engine in candidate.serves]
 
 
+@trial_mode()
 def _find_plan(candidates: Iterable[Candidate], request: Request) -> Plan | Refusal:
     """The plan of the first candidate that has one, or the refusals of all as one."""
     refusals = []

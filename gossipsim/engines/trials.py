@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -25,7 +26,9 @@ from gossipsim.engines.stacked.engine import StackedEngine, predict_batch_sizes
 from gossipsim.introspection.structure import describe_structure
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, seeded
+from gossipsim.utils.trials import TRIAL_ERRORS
 from gossipsim.world import read_synced_clock
+from gossipsim.world.forked_checks import check_in_fork
 
 TRIAL_SAMPLES = 6
 """Number of training samples in the comparison."""
@@ -70,7 +73,7 @@ def build_trial_batch(recipe: NodeConfig, task: Task, train: Split) -> tuple[Ten
         return Augmentation.of(recipe.augment)(inputs, targets, task.num_classes, generator(0, None, "augment"))
 
 
-def refuse_after_error(error: Exception) -> Refusal:
+def refuse_after_error(error: BaseException) -> Refusal:
     """An exception as the reason against an engine."""
     return Refusal(f"{type(error).__name__} in a trial: {' '.join(str(error).split())}")
 
@@ -88,7 +91,7 @@ def agrees_with_autograd(
     try:
         loss = (loss_fn or task.loss_fn)(model(inputs), targets)
         gradients = torch.autograd.grad(loss if regularizer is None else loss + regularizer(model), parameters)
-    except Exception:  # from custom code; if it is a bug, the run will raise it with its location
+    except TRIAL_ERRORS:  # from custom code; if it is a bug, the run will raise it with its location
         return False
     row, expected = (
         torch.cat([tensor.detach().reshape(-1) for tensor in tensors]) for tensors in (parameters, gradients)
@@ -118,7 +121,7 @@ def try_steps(
     try:
         with seeded(0, None, "trial"):
             expected, rows = take_steps(LoopEngine), take_steps(make)
-    except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
+    except TRIAL_ERRORS as error:  # from custom code; if it is a bug, the loop will raise it with its location
         return refuse_after_error(error)
     differs = rows.sub_(expected).norm() > GRADIENT_TOLERANCE[rows.dtype] * expected.norm()
     return Refusal("the updated parameters differ if nodes share an optimizer") if differs else None
@@ -130,6 +133,14 @@ def try_stacked_forward_pass(
     """Why the forward pass of one node on the CPU cannot be stacked, or None. Runs no backward pass."""
     if Augmentation.of(recipe.augment).custom:  # it may have a state
         return None
+    find_obstacle = partial(_find_stacking_obstacle, recipe, task, train, shard, layout)
+    reason = check_in_fork(recipe.name_check("stacked"), find_obstacle)
+    return None if reason is None else Refusal(reason)
+
+
+def _find_stacking_obstacle(
+    recipe: NodeConfig, task: Task, train: Split, shard: Tensor, layout: RowLayout
+) -> str | None:
     ids = range(1)
     device = torch.device("cpu")
     try:
@@ -140,8 +151,8 @@ def try_stacked_forward_pass(
             context = EngineContext(ids, ids, task, recipe, layout, X, train, batches, streams, Finiteness(1))
             StackedEngine(context, bitwise=False).try_forward_pass()
     except Unstackable as error:
-        return Refusal(str(error))
-    except Exception:  # from custom code; the run will raise it with its location
+        return str(error)
+    except TRIAL_ERRORS:  # from custom code; the run will raise it with its location
         return None
     return None
 
@@ -175,7 +186,7 @@ def try_stacking(context: EngineContext, shards: Sequence[Tensor]) -> StackingTr
         )
     except Unstackable as error:
         return Refusal(str(error))
-    except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
+    except TRIAL_ERRORS as error:  # from custom code; if it is a bug, the loop will raise it with its location
         return refuse_after_error(error)
     if speedup <= 1:
         return Refusal(f"stacking is slower here ({speedup:.2f} times as fast)")

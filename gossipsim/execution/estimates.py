@@ -17,11 +17,13 @@ import json
 import math
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
+from typing import Any
 
 from gossipsim.algorithm import Algorithm
 from gossipsim.algorithm.rounds import RoundRunner
+from gossipsim.builder.check_keys import make_task_key
 from gossipsim.builder.devices import choose_probe_device
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.forecast import Forecast, find_steps, forecast_from_claims, forecast_run
@@ -30,6 +32,7 @@ from gossipsim.builder.optimum import find_optimum
 from gossipsim.builder.probe import probe
 from gossipsim.builder.rehearsal import RehearsalFailed
 from gossipsim.builder.run_objects import RunObjects
+from gossipsim.builder.tasks import load_task
 from gossipsim.builder.trial_rounds import build_nodes, start_trial_rounds
 from gossipsim.config import RunSpec
 from gossipsim.config.runs import finalize_spec
@@ -43,6 +46,7 @@ from gossipsim.trainers.evaluation import Evaluator
 from gossipsim.trainers.evaluation_plan import EvaluationPlan, select_evaluated_nodes
 from gossipsim.utils.limits import count_cores
 from gossipsim.world import read_synced_clock, select_gpu, single_thread_mode
+from gossipsim.world.forked_checks import check_in_fork
 
 Clock = Callable[[], float]
 
@@ -136,6 +140,14 @@ def measure_run(run: RunSpec, seconds: float | None) -> Measurement | None:
         return _measure_trial_rounds(
             replace(objects, algorithm=algorithm), facts, seconds, _choose_clock(trainer.device)
         )
+
+
+def _measure_with_roles(run: RunSpec, seconds: float | None) -> dict[str, Any] | None:
+    """The fields of a measurement, as JSON values."""
+    with record_assignments() as assignments:
+        measurement = measure_run(run, seconds)
+    roles = list(dict.fromkeys(assignment.description for assignment in assignments))
+    return None if measurement is None else asdict(replace(measurement, roles=roles))
 
 
 def _shrink_network(run: RunSpec, trainer: SupervisedTrainer, nodes: int) -> RunSpec:
@@ -325,10 +337,9 @@ class Estimator:
             seconds = self._seconds if self._seconds_spent < TOTAL_SECONDS else None
             started = time.perf_counter()
             try:
-                with record_assignments() as assignments:
-                    measurement = measure_run(run, seconds)
-                roles = list(dict.fromkeys(assignment.description for assignment in assignments))
-                self._measured[key] = measurement and replace(measurement, roles=roles)
+                check_key = make_task_key(run, load_task(run), "estimate", key, seconds)
+                fields = check_in_fork(check_key, partial(_measure_with_roles, run, seconds))
+                self._measured[key] = None if fields is None else Measurement(**fields)
             except Exception as error:  # user code can raise anything; the run itself will report it
                 self._measured[key] = None
                 reason = f"{type(error).__name__}: {' '.join(str(error).split())}"

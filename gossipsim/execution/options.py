@@ -27,6 +27,7 @@ class Options:
         submits_jobs: Whether a cluster executes the runs, so the GPUs and forks of this machine are not checked.
         render: Puts warnings into the caller's terms.
         debug: Whether failed runs go first, and a failure opens pdb. Finished and locked experiments are skipped.
+        answers: The answers to the checks of the user's functions, if a fork has found them already.
     """
 
     config: str | Path | Mapping[str, Any]
@@ -49,6 +50,7 @@ class Options:
     submits_jobs: bool = False
     prints_table: bool = False
     debug: bool = False
+    answers: dict[str, Any] = field(default_factory=dict)
 
 
 _DIGIT_LIMIT = 20

@@ -1,7 +1,8 @@
 """Repeats a part of a stored run, and compares the outcome.
 
 Key, record and fingerprint miss a value that a library keeps, or an edit of gossipsim itself. A replay needs no
-knowledge of where a change comes from. It runs in a fork if possible, calls no callback, and changes no stored file.
+knowledge of where a change comes from. It runs in a sealed fork if possible, calls no callback, and changes no
+stored file.
 
     last round    from `last_states/`, for the user's code and after an edit of gossipsim
     first steps   after an edit, for runs with only built-in parts; their records stand in for a fingerprint
@@ -37,7 +38,7 @@ from torch import Tensor
 from gossipsim.builder import build_components
 from gossipsim.builder.cache import cache_key
 from gossipsim.builder.fingerprints import ROUNDING_TOLERANCE, describe_user_parts, digest_platform
-from gossipsim.builder.inputs import list_changed_values
+from gossipsim.builder.inputs import list_changed_values, may_be_reused
 from gossipsim.builder.inspection import has_user_code, link_run_objects
 from gossipsim.config import RunSpec
 from gossipsim.config.runs import get_class_attribute
@@ -411,21 +412,31 @@ def _judge(run: RunSpec, stored: StoredRun, agrees: Callable[[ActiveRun, Path], 
         params = run.trainer["params"] | {name: number for name, number in length.items() if number is not None}
         run = replace(run, seed=stored.seed, trainer={**run.trainer, "params": params})
 
-    def try_run(folder: Path) -> bool:
+    def try_run() -> bool | str:
         try:
-            with single_thread_mode(), deterministic_mode(torch.device("cpu")), closing(Recorder(folder)) as recorder:
+            with (
+                TemporaryDirectory(prefix="gossipsim-replay-") as folder,
+                single_thread_mode(),
+                deterministic_mode(torch.device("cpu")),
+                closing(Recorder(Path(folder))) as recorder,
+            ):
                 active = _build_without_callbacks(run, recorder)
                 # A DataLoader's workers have one thread, so several would round their transforms differently.
                 with active.nodes.reader.use_workers() if run.threads > 1 else nullcontext():
-                    return agrees(active, folder)
+                    return agrees(active, Path(folder))
         except (Exception, SystemExit):  # user code can raise anything
-            return False
+            return "error"
 
-    with TemporaryDirectory(prefix="gossipsim-replay-") as folder, defer_compiler():  # or each fork would import it
-        (outcome,) = call_isolated([partial(try_run, Path(folder))], may_fork=not run.fork_problem)
+    with defer_compiler():  # or each fork would import it
+        (outcome,) = call_isolated(
+            [try_run],
+            may_fork=not run.fork_problem,
+            may_repeat=may_be_reused(run),
+            is_failure=lambda outcome: outcome == "error",
+        )
     if outcome is None:
         return NO_OUTCOME
-    return None if outcome else refutation
+    return None if outcome is True else refutation
 
 
 def _build_without_callbacks(run: RunSpec, recorder: Recorder) -> ActiveRun:

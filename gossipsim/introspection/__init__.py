@@ -7,6 +7,7 @@ pyproject.toml therefore list the packages that may import this one, and keep `d
     references       takes functions, methods, partials and closures apart, for all other modules
     python_code      the verdict on the purity of a model, a loss or a scheduler
     forward_pass     whether a trace of a model's forward pass is complete
+    log_variables    whether a variable that training changes is read, or only kept for a log
     structure        compares and watches the layers and settings of models
     identity         digests of objects, for the keys of runs; frozen
     own_code         digests of the user's modules as they were imported, for the keys of runs; frozen

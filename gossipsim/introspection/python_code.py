@@ -25,10 +25,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from gossipsim.introspection.bytecode import Action, Operation, list_operations
+from gossipsim.introspection.bytecode import Action, Operation, list_dotted_reads, list_operations
 from gossipsim.introspection.forward_pass import TRACEABLE_BUILTINS, check_forward
 from gossipsim.introspection.references import CONTAINERS, list_call_parts, list_defaults, read_closure
 from gossipsim.utils.torch_private import get_buffer_slots
+from gossipsim.utils.trials import is_trial
 from gossipsim.utils.user_code import is_user_file
 
 CONSTANT_TYPES = (type(None), int, float, complex, str, bytes, torch.dtype, torch.device, np.generic)
@@ -232,7 +233,9 @@ class _CodeReader:
     def _visit_function(self, function: FunctionType) -> Iterator[object]:
         package = get_package(function)
         yield getattr(function, "__wrapped__", None)
-        if package == "gossipsim":  # our code is pure, but it calls methods and functions of the user
+        if function is is_trial:  # it guards effects, which a trace would miss
+            self._record_unknown("calls is_trial")
+        elif package == "gossipsim":  # our code is pure, but it calls methods and functions of the user
             self._names.update(function.__code__.co_names)
             yield from filter(callable, read_closure(function).values())
         elif package not in PURE_PACKAGES:
@@ -253,6 +256,9 @@ class _CodeReader:
             value = self._watch_variable(name, lambda: read_closure(function).get(name))
         else:
             value = self._watch_variable(name, partial(function.__globals__.get, name, vars(builtins).get(name)))
+        if value is sys.modules["gossipsim"]:  # its lazy exports lead to all modules
+            paths = {path for path in list_dotted_reads(function.__code__) if path[0] == name}
+            return is_trial if paths == {(name, "is_trial")} else value
         if isinstance(value, FunctionType) and value.__module__ == "torch.utils.checkpoint":
             self._record_checkpointing(function)
         elif value is setattr:

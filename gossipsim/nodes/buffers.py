@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -13,6 +14,7 @@ from gossipsim.engines.base import EngineContext, compute_loss
 from gossipsim.utils.streams import generator, seeded
 from gossipsim.utils.torch_private import get_buffer_slots, list_non_persistent_buffers
 from gossipsim.world import World
+from gossipsim.world.forked_checks import check_in_fork
 
 MAX_TRIAL_SAMPLES = 32
 """A trial on a whole shard could need more memory than training, which may split it."""
@@ -54,7 +56,9 @@ def find_changing_buffers(context: EngineContext, template: nn.Module, world: Wo
     names = list(read_persistent_buffers(template))
     if not names:
         return []
-    changed = _try_forward_pass(context) if context.ids else []
+    changed = []
+    if context.ids:
+        changed = check_in_fork(context.recipe.name_check("buffers", *names), partial(_try_forward_pass, context))
     changed_anywhere = set().union(*world.all_gather_json(changed))
     return [name for name in names if name in changed_anywhere]
 

@@ -28,6 +28,7 @@ from gossipsim.optim.constraints.stacks import report_guess
 from gossipsim.optim.step_sizes import Move, OpenLoop, Rule, StepClosure, StepSize, dot, step_size
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.streams import seeded
+from gossipsim.utils.trials import trial_mode
 
 Params = Iterable[Tensor] | Iterable[dict[str, Any]] | Iterable[tuple[str, Tensor]]
 SetRule = Callable[[str, tuple[int, ...]], ConstraintSet]
@@ -320,6 +321,7 @@ def project_parameters(pairs: Iterable[tuple[Tensor, ConstraintSet]], *, stacked
     return float(squared_distance**0.5)
 
 
+@trial_mode()
 def _repeats_answers(rule: SetRule, places: Sequence[Place]) -> bool:
     """Whether a rule chooses the same sets twice in a row, unlike one that takes its radii from an iterator."""
     with suppress(Exception):  # the same calls have succeeded in the constructor

@@ -24,6 +24,8 @@ from gossipsim.tasks.outputs import (
 )
 from gossipsim.utils.streams import seeded
 from gossipsim.utils.torch_private import may_be_modified
+from gossipsim.utils.trials import TRIAL_ERRORS
+from gossipsim.world.forked_checks import ask
 
 Function = Callable[[Any, Any], Any]
 """A loss or a metric: (output, target) -> number."""
@@ -52,6 +54,10 @@ class Call:
         output = get_logits(output) if self.logits else output
         target = target.bool() if self.boolean else target.clone() if self.copies else target
         return self.function(output.reshape(target.shape) if self.reshaped else output, target)
+
+    def list_flags(self) -> list[bool]:
+        """The attributes after the function, in their order."""
+        return [self.logits, self.boolean, self.reshaped, self.copies]
 
 
 class BroadcastLoss(ValueError):
@@ -93,7 +99,10 @@ def fit_conventions(
         BroadcastLoss: The shapes of the output and the target do not fit the loss.
     """
     richest = output if isinstance(in_training, Tensor | None) else in_training
-    find = partial(find_call, output=output, target=target, boolean=boolean)
+
+    def find(function: Function, output: Any = output) -> Call:
+        return Call(function, *ask(lambda: find_call(function, output, target, boolean=boolean).list_flags()))
+
     functions = {name: find(call.function) for name, call in conventions.functions.items()}
     calls = list(functions.values())
     if conventions.loss is not None:
@@ -103,7 +112,7 @@ def fit_conventions(
                 f"the model returns {tuple(get_logits(output).shape)} for targets {tuple(target.shape)}, and the "
                 "loss broadcasts them against each other; use output.view_as(target) in the loss"
             )
-        default_metric = find_default_metric(loss, output, target, class_dim)
+        default_metric = ask(partial(find_default_metric, loss, output, target, class_dim))
         conventions = replace(conventions, loss=loss, default_metric=default_metric)
         calls.append(loss)
     logits_only = not isinstance(richest, Tensor) and all(call.logits for call in calls)
@@ -205,7 +214,7 @@ def try_call(function: Function, output: object, target: object) -> Any:
         with warnings.catch_warnings(), seeded(0, None, "trial"):
             warnings.simplefilter("ignore")
             return function(output, target)
-    except Exception:
+    except TRIAL_ERRORS:
         return None
 
 

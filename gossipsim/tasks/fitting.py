@@ -1,6 +1,7 @@
 """Fits a :class:`~gossipsim.tasks.DatasetTask` to a model, by trying how to call it, the loss and the metrics.
 
-Each step returns a new task. The one that it gets is shared by all models.
+Each step returns a new task. The one that it gets is shared by all models. The user's loss, step and metrics are
+called only through :func:`~gossipsim.world.forked_checks.ask`.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any
 
@@ -29,6 +30,7 @@ from gossipsim.tasks.signatures import find_objective, find_transformer
 from gossipsim.tasks.text_samples import TextReading
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.torch_private import may_be_modified
+from gossipsim.world.forked_checks import ask
 
 _NO_ACCURACY = WarningText(
     "missing-metric",
@@ -117,8 +119,12 @@ def _try_batch(task: DatasetTask, model: nn.Module, index: Tensor, measured: boo
             task = task.with_conventions(default_metric=None)
         if task.training_step is None:
             task.reductions = _find_reductions(task, output, target, len(index))
-    task.bound_to(model).step(model, task.load(index, device))
+    ask(partial(_try_step, task, model, task.load(index, device)))
     return task
+
+
+def _try_step(task: DatasetTask, model: nn.Module, batch: Any) -> None:
+    task.bound_to(model).step(model, batch)
 
 
 def _find_label_use(
@@ -173,7 +179,8 @@ def _fit_functions(
 def _find_reductions(task: DatasetTask, output: Any, target: Any, samples: int) -> dict[str, Reduction]:
     """What the loss and the default metric divide by, from the output for some samples."""
     if task.overrides("loss_fn") or task.conventions.loss is not None:
-        loss = find_reduction(task.loss_fn, output, target)
+        fields = ask(lambda: asdict(find_reduction(task.loss_fn, output, target)))
+        loss = replace(Reduction(**fields), class_weights=tuple(fields["class_weights"]))
     else:
         loss = Reduction(per_target=task.label_use.per_token or not task.label_use.has_loss)
     is_uneven = task.label_use.per_token or _has_uneven_counts(task, target, samples, loss.ignore_index)

@@ -16,6 +16,7 @@ import copy
 import math
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple, get_args
 
 import torch
@@ -31,6 +32,8 @@ from gossipsim.spec import build_with_inner, is_spec
 from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits, move_classes_last
 from gossipsim.tasks.reductions import get_reductions
 from gossipsim.utils.torch_private import pytree
+from gossipsim.utils.trials import TRIAL_ERRORS
+from gossipsim.world.forked_checks import check_in_fork
 
 Specs = Mapping[str, Mapping[str, Any]]
 """Name -> "class" (or None), "params" and "mode" of a metric, from the configuration of an experiment."""
@@ -64,8 +67,11 @@ _SCALAR_SUMMARIES = {"ROC": "AUROC", "PrecisionRecallCurve": "AveragePrecision",
 """Metrics that are curves or tables, and the number that summarizes each."""
 
 
-def build_metrics(task: Any, specs: Specs) -> dict[str, Any]:
+def build_metrics(task: Any, specs: Specs, check_key: str | None = None) -> dict[str, Any]:
     """The metrics of a task and of the experiment by name. Those of the experiment take precedence.
+
+    Args:
+        check_key: See :class:`Adapted`.
 
     Raises:
         ValueError: An object is not a metric.
@@ -85,7 +91,10 @@ def build_metrics(task: Any, specs: Specs) -> dict[str, Any]:
         missing = [method for method in ("update", "compute", "reset") if not callable(getattr(metric, method, None))]
         if missing:
             raise ValueError(f"the metric {name} is a {type(metric).__name__}, which lacks {' and '.join(missing)}")
-    return {name: Adapted(task, metric) if _is_torchmetric(metric) else metric for name, metric in metrics.items()}
+    return {
+        name: Adapted(task, metric, check_key) if _is_torchmetric(metric) else metric
+        for name, metric in metrics.items()
+    }
 
 
 def resolve_metric_modes(task: object, specs: Specs, objects: Mapping[str, object]) -> Modes:
@@ -166,13 +175,15 @@ class Adapted:
     Args:
         task: The task.
         metric: A metric, wrapper or collection. It is copied.
+        check_key: The key under which a fork answers the checks of the loss. None: they need no fork.
 
     Attributes:
         is_built_in: Whether the class itself is part of torchmetrics, not only its base.
     """
 
-    def __init__(self, task: Any, metric: Any) -> None:
+    def __init__(self, task: Any, metric: Any, check_key: str | None = None) -> None:
         self._task, self._metric = task, metric
+        self._check_key = check_key
         self.higher_is_better = getattr(metric, "higher_is_better", None)
         self.is_built_in = type(metric).__module__.startswith("torchmetrics.")
         self._scores: bool | None = None
@@ -224,10 +235,10 @@ class Adapted:
 
     def _convert_arguments(self, kind: Kind, output: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
         """Outputs and targets in the format that a kind of metric expects."""
-        if is_one_hot(self._task, output, target):
+        if may_be_one_hot(output, target) and self._check_loss(_has_softmax, output[:1].cpu(), target[:1].cpu()):
             self._scores, target = True, target.argmax(-1)
         if self._scores is None:
-            self._scores = expects_scores(self._task, output, target)
+            self._scores = self._check_loss(expects_scores, output, target)
         if kind.targets:
             arguments = self._to_probabilities(kind, output, target)
             if kind.name in _SCALAR_SUMMARIES:
@@ -238,6 +249,10 @@ class Adapted:
         target = target.to(output.dtype)
         output = output.reshape(target.shape) if output.numel() == target.numel() else output
         return output.squeeze(-1) if output.dim() > 1 else output, target.squeeze(-1) if target.dim() > 1 else target
+
+    def _check_loss(self, check: Callable[[Any, Tensor, Tensor], bool], output: Tensor, target: Tensor) -> bool:
+        key = None if self._check_key is None else [self._check_key, check.__name__]
+        return check_in_fork(key, partial(check, self._task, output, target))
 
     def _to_probabilities(self, kind: Kind, output: Tensor, target: Tensor) -> tuple[Tensor, Tensor]:
         """Probabilities and class indices.
@@ -369,11 +384,9 @@ def expects_scores(task: Any, output: Tensor, target: Tensor) -> bool:
     return loss_decreases(label)
 
 
-def is_one_hot(task: Any, output: Tensor, target: Tensor) -> bool:
-    """Whether targets are one-hot: they are whole numbers, and the loss contains a softmax."""
-    if not target.is_floating_point() or target.dim() < 2 or output.shape != target.shape or target.frac().any():
-        return False
-    return _has_softmax(task, output[:1].cpu(), target[:1].cpu())
+def may_be_one_hot(output: Tensor, target: Tensor) -> bool:
+    """Whether the targets are whole numbers in the shape of the outputs. They are one-hot if the loss has a softmax."""
+    return target.is_floating_point() and target.dim() >= 2 and output.shape == target.shape and not target.frac().any()
 
 
 def _has_softmax(task: Any, output: Tensor, target: Tensor) -> bool:
@@ -387,7 +400,7 @@ def _try_loss(task: Any, output: Tensor, target: Tensor) -> float:
     try:
         with _OnCpu():
             return float(task.loss_fn(output, target))
-    except Exception:
+    except TRIAL_ERRORS:
         return math.nan
 
 

@@ -77,7 +77,7 @@ class Evaluator:
         self.reported = ReportedModel(nodes, plan)
 
         self.task = Problem(nodes.task).bind_task(nodes.template)
-        objects = build_metrics(self.task, plan.metrics)
+        objects = build_metrics(self.task, plan.metrics, nodes.recipe.check_key)
         self.modes = resolve_metric_modes(self.task, plan.metrics, objects)
         train = Split(*plan.train)
         self._metrics, objective = self._build_measures(objects, train)

@@ -40,6 +40,7 @@ from gossipsim.trainers.outputs import gather_outputs, join_outputs, list_tensor
 from gossipsim.utils.progress import note_progress
 from gossipsim.utils.sharing import copy_on_write
 from gossipsim.utils.streams import NonTorchRngs, generator, stream_key
+from gossipsim.utils.trials import trial_mode
 from gossipsim.world import World, hide_process_group, release_freed_memory
 
 EVAL_BATCH_SIZE = 1000
@@ -109,7 +110,12 @@ class SetMetrics:
         """For a data set: samples per forward pass, and samples whose outputs are kept at a time."""
         if data not in self._sizes:
             probe_inputs = data.take_inputs(slice(min(2, self._chunk or 2)))
-            with torch.no_grad(), self._model.keeping_buffers(), self._model.watch_activations() as activations:
+            with (
+                trial_mode(),
+                torch.no_grad(),
+                self._model.keeping_buffers(),
+                self._model.watch_activations() as activations,
+            ):
                 size = sum(tensor.nbytes for tensor in list_tensors(self._model(probe_inputs, 0))) // len(probe_inputs)
             part_size = max(1, MAX_OUTPUT_BYTES // max(size, 1))
             largest = max(activations, default=0) // len(probe_inputs)

@@ -10,6 +10,7 @@ import dataclasses
 import hashlib
 import math
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -20,6 +21,8 @@ from gossipsim.optim.constraints import ConstraintSet, OracleSet
 from gossipsim.optim.orthogonalize import is_exact_method
 from gossipsim.spec.build import Spec
 from gossipsim.utils.streams import seeded
+from gossipsim.utils.trials import TRIAL_ERRORS
+from gossipsim.world.forked_checks import check_in_fork
 
 _DIRECTIONS = 2  # with positive costs, and as many with both signs
 _MAX_NAME = 100  # a box can have a bound for each entry
@@ -27,9 +30,17 @@ _MAX_MEASURED_ENTRIES = 10**6  # beyond this, an SVD is too slow to spend on a s
 
 
 def describe_sets(
-    oracles: Oracles, parameters: Sequence[torch.Tensor], task: Spec, optimizer: Spec | None = None
+    oracles: Oracles,
+    parameters: Sequence[torch.Tensor],
+    task: Spec,
+    optimizer: Spec | None = None,
+    seed: int | None = None,
 ) -> dict[str, Any] | None:
-    """The `names` of the parameters' sets, their `support` and their `source`, as far as known; None if nothing is."""
+    """The `names` of the parameters' sets, their `support` and their `source`, as far as known; None if nothing is.
+
+    Args:
+        seed: That of the run. With it, a fork calls the user's oracles, once for all runs with these sets.
+    """
     if not oracles.is_constrained:
         return {"names": []}
     names = [_name_set(feasible_set, p) for feasible_set, p in zip(oracles.sets, parameters, strict=True)]
@@ -45,7 +56,13 @@ def describe_sets(
             return record
     # Shortest paths may never end with negative costs, so a user's oracle gets them only if the gap gave it some.
     takes_any_sign = "names" in record or oracles.took_negative_costs
-    if oracles.has_gap and (support := _measure_support(oracles.sets, parameters, takes_any_sign=takes_any_sign)):
+    measure = partial(_measure_support, oracles.sets, parameters, takes_any_sign=takes_any_sign)
+    key = None  # built-in sets need no fork
+    if "names" not in record and seed is not None:
+        shapes = [list(p.shape) for p in parameters]
+        # A rule may derive the sets from the initial weights, and so from the seed.
+        key = ["support", task, _select_set_arguments(optimizer), names, shapes, seed, takes_any_sign]
+    if oracles.has_gap and (support := check_in_fork(key, measure)):
         record["support"] = support
         source = task if oracles.belong_to_task else _select_set_arguments(optimizer)
         if source and "names" not in record:
@@ -112,7 +129,7 @@ def _measure_support(
                     costs = costs.exp()
                 try:
                     value = 0.0 if feasible_set is None else float(feasible_set.support(-costs))
-                except Exception:  # an oracle may refuse directions that training never gives it
+                except TRIAL_ERRORS:  # an oracle may refuse directions that training never gives it
                     return None
                 if not math.isfinite(value):
                     return None

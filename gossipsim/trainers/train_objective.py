@@ -25,6 +25,7 @@ from gossipsim.trainers.metrics import (
     average_parts,
 )
 from gossipsim.trainers.reported_model import ReportedModel, compute_mean
+from gossipsim.utils.trials import trial_mode
 
 
 class TrainObjective:
@@ -134,6 +135,7 @@ class TrainObjective:
             return torch.tensor(self._objective.measure_each(self._shards), dtype=torch.float64)
         return self._measure_shards([None] * len(self._shards))
 
+    @trial_mode()
     def _can_stack(self, row: torch.Tensor) -> bool:
         """Whether the engine evaluates all objectives at once, bitwise identical to one after the other.
 
@@ -174,6 +176,7 @@ class TrainObjective:
         """Whether the task has an optimum that is outside of the optimizer's set."""
         return self._plan.optimum is not None and self._optimum is None
 
+    @trial_mode()
     def _belongs_to_problem(self, optimum: Optimum) -> bool:
         """Whether the task's optimum is also that over the optimizer's set."""
         if optimum.x is None or self._oracles.belong_to_task:

@@ -36,6 +36,7 @@ Imports
     aliases         deprecated names
     lazy_exports    packages that import on demand
     hooks           calls from lower to higher packages
+    trials          the gate for calls of the user's code by checks
     user_code       what counts as the user's code
     signatures      annotations with names that were not imported
     imported_texts  the text of a module at its import

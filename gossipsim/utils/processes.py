@@ -78,6 +78,12 @@ def read_cpu_ticks(pid: int) -> int | None:
     return sum(map(int, fields[11:15]))
 
 
+def read_wait_channels(pid: int) -> list[str] | None:
+    """The kernel function in which each thread of a process waits, or "0"; None if the system does not show them."""
+    channels = [_read_text(task / "wchan") for task in (_PROC / str(pid) / "task").glob("*")]
+    return channels if any(channels) else None
+
+
 @lru_cache(maxsize=1)
 def _describe_current_process(pid: int) -> Process:
     """Cached by PID, which changes after a fork."""

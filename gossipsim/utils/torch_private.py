@@ -225,6 +225,13 @@ def run_uncompiled() -> AbstractContextManager[object]:
     return torch.compiler.set_stance("force_eager") if _COMPILER in sys.modules else ExitStack()
 
 
+def redirect_saved_archives(locate: Callable[[Any], Any]) -> None:
+    """Lets `torch.save` write to `locate(file)` from now on. It opens its files in C++."""
+    serialization: Any = torch.serialization
+    open_archive = serialization._open_zipfile_writer
+    serialization._open_zipfile_writer = lambda file: open_archive(locate(file))
+
+
 def defer_compiler() -> AbstractContextManager[object]:
     """Lets torch's optimizers work without the compiler until other code imports it.
 

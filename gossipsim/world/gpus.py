@@ -15,7 +15,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
@@ -25,6 +25,8 @@ from gossipsim.world.attention import (
     make_attention_strict,
 )
 from gossipsim.world.forks import fork
+
+T = TypeVar("T")
 
 NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 """The environment variable that `import gossipsim` sets, so that scripts can ask for CUDA before ranks are forked."""
@@ -57,6 +59,17 @@ def can_fork(device: str = "cpu") -> bool:
     if os.getpid() not in fork_trials:
         fork_trials[os.getpid()] = bool(_call_in_fork(partial(_try_backward, has_gpus=count_gpus() > 0)))
     return fork_trials[os.getpid()]
+
+
+def guard_fork(function: Callable[[], T]) -> Callable[[], T | None] | None:
+    """A function for a fork that first makes the trial of :func:`can_fork` itself, which saves a fork.
+
+    None if this process is already known not to fork.
+    """
+    if uses_cuda() or not system_allows_forks() or fork_trials.get(os.getpid()) is False:
+        return None
+    has_gpus = count_gpus() > 0
+    return lambda: function() if _try_backward(has_gpus=has_gpus) else None
 
 
 def forget_successful_fork() -> None:

@@ -1,4 +1,4 @@
-"""Calls functions in a forked process, so that their side effects, their output and their crashes stay there."""
+"""Runs trials in a sealed fork, so that their side effects, their output and their crashes stay there."""
 
 from __future__ import annotations
 
@@ -9,18 +9,22 @@ import pdb
 import signal
 import stat
 import sys
+import time
 import warnings
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from contextvars import ContextVar
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from multiprocessing.connection import Connection, Pipe, wait
-from typing import NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar
 
-from gossipsim.utils.processes import read_cpu_ticks, read_process_state
+from gossipsim.utils.processes import read_cpu_ticks, read_process_state, read_wait_channels
+from gossipsim.utils.trials import trial_mode
 from gossipsim.world.forks import create_process, fork
-from gossipsim.world.gpus import can_fork
+from gossipsim.world.gpus import can_fork, guard_fork
 from gossipsim.world.processes import CHECK_SECONDS
+from gossipsim.world.sealing import Seal
 
 T = TypeVar("T")
 
@@ -36,41 +40,109 @@ NOTICE_SECONDS = 20
 MAX_IDLE_SECONDS = 5.0
 """Time for which a fork may sleep in one read of :func:`try_fork`. It is well above the latency of a remote server."""
 
+FIRST_LOCKED_SECONDS = 1.0
+LATER_LOCKED_SECONDS = 0.2
+"""Time after which a fork whose threads all wait for locks counts as deadlocked, the first time, and later."""
+
+MAX_DEADLOCK_SECONDS = 2.5
+"""Time that a call loses to deadlocks before it gives up the remaining runs, which mostly have the same code."""
+
+POLL_SECONDS = 0.05
+
 _BUSY_STATES = ("R", "D")
 """The states of a process that computes, or waits for a disk."""
 
-_shares_fork = ContextVar("shares_fork", default=False)
+
+class _End(Enum):
+    """How the wait for a function has ended. It has failed if it has died, or needs something that the seal hides."""
+
+    ANSWERED = auto()
+    FAILED = auto()
+    HUNG = auto()
 
 
-def call_isolated(functions: Sequence[Callable[[], T]], *, may_fork: bool = True) -> list[T | None]:
-    """The results of the functions, which are JSON values; None for one that kills its process or does not end.
+@dataclass
+class _State:
+    """Whether this process is a trial's fork, and the seconds that the current call has waited for hanging forks."""
 
-    A process that cannot fork, see :mod:`gossipsim.world.gpus`, calls them itself.
+    is_fork: bool = False
+    deadlock_seconds: float = 0.0
+    stalled_seconds: float = 0.0
+
+
+_state = _State()
+
+
+def call_isolated(
+    functions: Sequence[Callable[[], T]],
+    *,
+    may_fork: bool = True,
+    may_repeat: bool = False,
+    is_failure: Callable[[Any], bool] = lambda _: False,
+) -> list[T | None]:
+    """The results of trials, which are JSON values; None for one that fails in its fork or does not end.
+
+    A process that cannot fork, see :mod:`gossipsim.world.gpus`, calls them itself. So does the fork of another trial.
 
     Args:
         may_fork: False if they read data that only this process can read; see :func:`try_fork`.
+        may_repeat: Whether one that fails is repeated in a fork without the seal, where it reaches other programs.
+            That is for trials that decide a result.
+        is_failure: Whether a result reports an error.
     """
-    if _shares_fork.get():
-        return [_call_sharing(function, shares=False) for function in functions]
-    if functions and not (may_fork and can_fork()):
-        return [function() for function in functions]
+    if not functions:
+        return []
+    if _state.is_fork or not (may_fork and can_fork()):
+        with trial_mode():
+            own: list[T | None] = [function() for function in functions]
+        if _state.is_fork and may_repeat and any(map(is_failure, own)):
+            os._exit(0)  # only the parent can repeat it
+        return own
     results: list[T | None] = []
     while len(results) < len(functions):
-        results += _call_until_failure(functions[len(results) :])
+        answered, end = _call_until_failure(functions[len(results) :], is_sealed=True)
+        is_failed = [is_failure(result) for result in answered] + [end is _End.FAILED]
+        outcomes: list[T | None] = [*answered] if end is _End.ANSWERED else [*answered, None]
+        for outcome, has_failed in zip(outcomes, is_failed, strict=False):
+            results.append(_repeat_unsealed(functions[len(results)]) if has_failed and may_repeat else outcome)
+        if end is _End.HUNG and _state.deadlock_seconds >= MAX_DEADLOCK_SECONDS:
+            results += [None] * (len(functions) - len(results))
     return results
 
 
+def _repeat_unsealed(function: Callable[[], T]) -> T | None:
+    answered, _ = _call_until_failure([function], is_sealed=False)
+    return answered[0] if answered else None
+
+
 def call_in_one_fork(function: Callable[[], T]) -> T | None:
-    """Like :func:`call_isolated`, for a function that calls it several times. These calls share the one fork."""
-    return call_isolated([partial(_call_sharing, function, shares=True)])[0]
+    """Like :func:`call_isolated`, for a function that makes several trials. They share its fork."""
+    return call_isolated([function])[0]
 
 
-def _call_sharing(function: Callable[[], T], *, shares: bool) -> T:
-    token = _shares_fork.set(shares)
+def call_if_forks(function: Callable[[], T]) -> T | None:
+    """Like :func:`call_in_one_fork`, but None if this process cannot fork. The caller then does the work itself."""
+    guarded = guard_fork(function)
+    if guarded is None:
+        return None
+    # If the system does not show deadlocks, doing the work is cheaper than waiting to rule one out.
+    max_stalled = MAX_IDLE_SECONDS if read_wait_channels(os.getpid()) is None else None
     try:
-        return function()
-    finally:
-        _shares_fork.reset(token)
+        answered, _ = _call_until_failure([guarded], is_sealed=True, max_stalled=max_stalled)
+    except OSError:  # too many processes
+        return None
+    return answered[0] if answered else None
+
+
+def is_in_trial_fork() -> bool:
+    """Whether this process has been forked for a trial."""
+    return _state.is_fork
+
+
+def forget_hung_forks() -> None:
+    """Gives the next call its full time to wait."""
+    _state.deadlock_seconds = 0.0
+    _state.stalled_seconds = 0.0
 
 
 def try_fork(reads: Sequence[Callable[[], object]]) -> str | None:
@@ -127,57 +199,99 @@ def _is_connection(descriptor: int) -> bool:
 
 def _fails_here(functions: Sequence[Callable[[], object]]) -> bool:
     """Whether they also fail without a fork. The run then shows the user that error."""
-    with suppress(Exception):
+    with suppress(Exception), trial_mode():
         for function in functions:
             function()
         return False
     return True
 
 
-def _call_until_failure(functions: Sequence[Callable[[], T]]) -> list[T | None]:
-    """The results of one fork. They end with None at the first function that kills it or hangs."""
+def _call_until_failure(
+    functions: Sequence[Callable[[], T]], *, is_sealed: bool, max_stalled: float | None = None
+) -> tuple[list[T], _End]:
+    """The results of one fork, up to the first function that fails or hangs, and how the last wait has ended."""
     receiver, sender = Pipe(duplex=False)
+    seal = Seal()
 
     def run_child() -> None:
         receiver.close()
+        if is_sealed:
+            seal.apply(keep=sender.fileno())
         _run_child(functions, sender)
 
-    child = fork(run_child)
-    sender.close()
-    results: list[T | None] = []
-    try:
-        with receiver, suppress(EOFError):
-            while len(results) < len(functions) and _wait_for_result(receiver, child):
+    results: list[T] = []
+    end = _End.ANSWERED
+    with receiver, closing(seal):
+        with sender:
+            child = fork(run_child)
+        try:
+            for _ in functions:
+                end = _wait_for_result(receiver, child, seal, max_stalled or _choose_stall_limit())
+                if end is not _End.ANSWERED:
+                    break
                 results.append(json.loads(receiver.recv_bytes()))
-    finally:
-        os.kill(child, signal.SIGKILL)
-        os.waitpid(child, 0)
-    return results if len(results) == len(functions) else [*results, None]
+        except EOFError:
+            end = _End.FAILED
+        finally:
+            os.kill(child, signal.SIGKILL)
+            os.waitpid(child, 0)
+    return results, end
 
 
-def _wait_for_result(receiver: Connection, child: int) -> bool:
-    """Waits until a child has answered or died. Returns False if it hangs or exceeds its time limit."""
-    waited = 0.0  # counted in checks, so that the time of a suspended job is left out
-    last_progress = 0.0
+def _choose_stall_limit() -> float:
+    """The forks of a call share the time for stalls, since code that stalls in one trial does so in the next."""
+    return max(MAX_STALLED_SECONDS - _state.stalled_seconds, min(MAX_IDLE_SECONDS, MAX_STALLED_SECONDS))
+
+
+def _wait_for_result(receiver: Connection, child: int, seal: Seal, max_stalled: float) -> _End:
+    """Waits until a child has answered, died, or gone without progress for too long."""
+    max_locked = LATER_LOCKED_SECONDS if _state.deadlock_seconds else FIRST_LOCKED_SECONDS
+    waited = stalled = locked = asleep = 0.0
     last_ticks = None
-    while not receiver.poll(CHECK_SECONDS):
-        if waited < NOTICE_SECONDS <= waited + CHECK_SECONDS:
+    while True:
+        started = time.monotonic()
+        ready = wait([receiver, *seal.sinks], POLL_SECONDS)
+        if seal.has_read_connection():
+            return _End.FAILED
+        if receiver in ready:
+            return _End.ANSWERED
+        for sink in [sink for sink in seal.sinks if sink in ready]:
+            seal.drain(sink)
+
+        seconds = min(time.monotonic() - started, CHECK_SECONDS)  # the time of a suspended job is left out
+        if waited < NOTICE_SECONDS <= waited + seconds:
             notice = f"still waiting for a trial of the run in process {child}, for at most {MAX_SECONDS} s"
             print(notice, file=sys.stderr, flush=True)
-        waited += CHECK_SECONDS
+        waited += seconds
         ticks = read_cpu_ticks(child)
-        if ticks is None or ticks != last_ticks:
-            last_ticks = ticks
-            last_progress = waited
-        if waited >= MAX_SECONDS or waited - last_progress >= MAX_STALLED_SECONDS:
-            return False
-    return True
+        stalled = stalled + seconds if ticks is not None and ticks == last_ticks else 0.0
+        last_ticks = ticks
+        locked = locked + seconds if stalled and _waits_for_locks(child) else 0.0
+        if read_process_state(child) == "S":
+            asleep += seconds
+
+        if locked >= max_locked:
+            _state.deadlock_seconds += waited
+            return _End.HUNG
+        if asleep >= max_stalled and seal.has_written_file():  # it may poll for a running program's reply to that file
+            _state.stalled_seconds += asleep
+            return _End.FAILED
+        if stalled >= max_stalled or waited >= MAX_SECONDS:
+            _state.stalled_seconds += stalled
+            return _End.HUNG
+
+
+def _waits_for_locks(pid: int) -> bool:
+    """Whether all threads of a fork wait for locks. The threads that would release them have stayed in the parent."""
+    channels = read_wait_channels(pid)
+    return channels is not None and all("futex" in channel for channel in channels)
 
 
 def _run_child(functions: Sequence[Callable[[], T]], sender: Connection) -> NoReturn:
     """Sends the result of each function. The user sees none of their output, and their breakpoints do not stop."""
+    _state.is_fork = True
     try:
-        with open(os.devnull, "r+") as devnull:
+        with open(os.devnull, "r+") as devnull, trial_mode():
             for descriptor in (0, 1, 2):
                 os.dup2(devnull.fileno(), descriptor)
             sys.stdout = sys.stderr = devnull

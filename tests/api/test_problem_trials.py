@@ -39,7 +39,9 @@ def pooled(function):
 
 def make_problem(function=squares, x0=ZEROS, **given):
     arguments = dict.fromkeys(["grad", "constraint", "regularizer", "optimum", "metrics"]) | {"data": DATA}
-    return FunctionProblem(function, x0, None, [], False, **arguments | given)
+    problem = FunctionProblem(function, x0, None, [], False, **arguments | given)
+    problem.add_functions()
+    return problem
 
 
 def minimize(*arguments, **settings):

@@ -11,8 +11,8 @@ from torch import nn
 
 import gossipsim as gs
 from gossipsim.builder import fingerprints
-from gossipsim.builder.shared_state import list_logs
 from gossipsim.builder.tensor_changes import OutsideTensors
+from gossipsim.introspection.log_variables import list_logs
 
 X, Y = torch.randn(2, 8, 3, generator=torch.Generator().manual_seed(0))
 

@@ -9,6 +9,7 @@ import ctypes
 import itertools
 import math
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -35,6 +36,7 @@ from gossipsim.tasks.linear_problem import Readout, detect_readout
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator
 from gossipsim.utils.trees import Tree
+from gossipsim.world.forked_checks import check_in_fork
 
 PLAIN_SGD_OPTIONS = frozenset({"lr", "dampening"})
 """The options of SGD with which the machine code takes the step. Dampening has no effect without momentum."""
@@ -294,7 +296,8 @@ def find_linear_kernel(recipe: NodeConfig, task: Task, train: Data) -> LinearKer
     if (code := _select_kernel(form, inputs).of(inputs.dtype)) is None:
         return Refusal(f"machine code for {str(inputs.dtype).removeprefix('torch.')} is not available")
     kernel = LinearKernel(form, readout, code)
-    agrees = _matches_autograd(LinearProblem(kernel, train), model, task, train)
+    compare = partial(_matches_autograd, LinearProblem(kernel, train), model, task, train)
+    agrees = check_in_fork(recipe.name_check("closed"), compare)
     return kernel if agrees else Refusal("its gradients differ from PyTorch's")
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -24,9 +24,15 @@ from gossipsim.engines.layout import list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.refusals import Refusal
-from gossipsim.engines.trials import RELU_TOLERANCE, build_trial_batch, iter_trial_models, refuse_after_error
+from gossipsim.engines.trials import (
+    RELU_TOLERANCE,
+    build_trial_batch,
+    iter_trial_models,
+    refuse_after_error,
+)
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import seeded
+from gossipsim.world.forked_checks import check_in_fork
 
 MIN_WIDE_CHANNELS, MAX_TINY_PIXELS = 256, 16
 """Bounds on the input channels and the output pixels within which a matrix product is faster than oneDNN."""
@@ -139,6 +145,11 @@ _REPLACEMENTS: dict[Any, Callable[..., Tensor]] = {
 
 def try_faster_kernels(recipe: NodeConfig, task: Task, train: Split) -> Refusal | None:
     """Why the faster kernels do not apply to a run, or None; the same on every process."""
+    reason = check_in_fork(recipe.name_check("kernels"), partial(_compare_kernels, recipe, task, train))
+    return None if reason is None else Refusal(reason)
+
+
+def _compare_kernels(recipe: NodeConfig, task: Task, train: Split) -> str | None:
     models = iter_trial_models(recipe)
 
     def differentiate(context: AbstractContextManager[object]) -> tuple[Tensor, Tensor]:
@@ -154,8 +165,8 @@ def try_faster_kernels(recipe: NodeConfig, task: Task, train: Split) -> Refusal 
     try:
         (expected_loss, expected), (loss, gradient) = differentiate(nullcontext()), differentiate(kernels)
     except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
-        return refuse_after_error(error)
+        return refuse_after_error(error).reason
     if kernels.reordered is not None or not torch.isclose(loss, expected_loss, rtol=LOSS_TOLERANCE):
-        return Refusal(f"{kernels.reordered or 'its loss'} depends on the memory format")
+        return f"{kernels.reordered or 'its loss'} depends on the memory format"
     differs = gradient.sub_(expected).norm() > RELU_TOLERANCE * expected.norm()
-    return Refusal("its gradient depends on the memory format") if differs else None
+    return "its gradient depends on the memory format" if differs else None

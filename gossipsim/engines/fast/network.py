@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 
 import numpy as np
 import torch
@@ -31,12 +31,20 @@ from gossipsim.engines.layout import RowLayout
 from gossipsim.engines.node import NodeConfig
 from gossipsim.engines.refusals import Refusal
 from gossipsim.engines.task_edits import find_edited_loss
-from gossipsim.engines.trials import agrees_with_autograd, build_trial_batch, iter_trial_models, refuse_after_error
+from gossipsim.engines.trials import (
+    agrees_with_autograd,
+    build_trial_batch,
+    iter_trial_models,
+    refuse_after_error,
+)
 from gossipsim.introspection.python_code import CodeReport
+from gossipsim.introspection.structure import describe_structure
 from gossipsim.native import Address, NotCompiled, Program, vector_width
 from gossipsim.tasks.closed_form import ClosedForm, Criterion, get_closed_form, get_criterion
 from gossipsim.tasks.task import Task
 from gossipsim.utils.streams import generator, global_stream, seeded
+from gossipsim.utils.trials import TRIAL_ERRORS
+from gossipsim.world.forked_checks import check_in_fork
 
 INPUTS = Address("inputs")
 
@@ -323,7 +331,7 @@ def compile_model(
         return Refusal(str(reason))
     except NotCompiled:
         return Refusal("this machine cannot compile it")
-    except Exception as error:  # from custom code; if it is a bug, the loop will raise it with its location
+    except TRIAL_ERRORS as error:  # from custom code; if it is a bug, the loop will raise it with its location
         return refuse_after_error(error)
 
 
@@ -361,7 +369,9 @@ def _compile_and_check(
         leaves_loss_to_autograd = network.is_basic and network.products >= min_autograd_products
         if not leaves_loss_to_autograd and network.accepts_criterion(criterion) and fits_targets(criterion):
             network.form = criterion
-    _check_gradient(network, model, task, (trial_inputs, trial_targets), loss_fn)
+    compare = partial(_has_right_gradient, network, model, task, (trial_inputs, trial_targets), loss_fn)
+    if not check_in_fork(recipe.name_check("compiled", repr(network.form), repr(describe_structure(model))), compare):
+        raise Unsupported("its compiled gradient differs from PyTorch's")
     return network
 
 
@@ -374,14 +384,14 @@ def _require_tensors(train: Split, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
     raise Unsupported("the samples are not floating-point tensors in memory")
 
 
-def _check_gradient(
+def _has_right_gradient(
     network: CompiledModel,
     model: torch.nn.Module,
     task: Task,
     batch: tuple[Tensor, Tensor],
     loss_fn: Callable[..., Tensor],
-) -> None:
-    """Raises `Unsupported` unless the compiled gradient agrees with autograd, given the same dropout masks."""
+) -> bool:
+    """Whether the compiled gradient agrees with autograd, given the same dropout masks."""
     stream = generator(0, None, "dropout")
 
     def gradient(row: Tensor, x: Tensor, y: Tensor) -> Tensor:
@@ -393,5 +403,4 @@ def _check_gradient(
         return tensors["gradient"]
 
     with global_stream(generator(0, None, "dropout")):
-        if not agrees_with_autograd(gradient, model, task, batch, loss_fn):
-            raise Unsupported("its compiled gradient differs from PyTorch's")
+        return agrees_with_autograd(gradient, model, task, batch, loss_fn)

@@ -43,6 +43,7 @@ from gossipsim.utils.stacked_state import SHARED_COUNTERS
 from gossipsim.utils.streams import generator, global_stream
 from gossipsim.utils.torch_private import get_buffer_slots, get_parameter_slots
 from gossipsim.utils.trees import Tree
+from gossipsim.utils.trials import trial_mode
 from gossipsim.world.rank_devices import measure_gpu_share
 
 BLOCK_BYTES = 16 << 20
@@ -719,6 +720,7 @@ def plan_blocks(context: EngineContext, model: nn.Module) -> Iterator[range]:
 
 
 @torch.no_grad()
+@trial_mode()
 def _measure_layer_bytes(model: nn.Module, inputs: torch.Tensor) -> int:
     """The size of all layers' outputs for a batch of one node."""
     sizes: list[int] = []

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from gossipsim.optim.constraints.base import ConstraintSet
 from gossipsim.optim.constraints.custom import OracleSet
+from gossipsim.utils.trials import TRIAL_ERRORS
 
 ORACLE_TOLERANCE = 0.02
 """Relative error of an oracle that counts as a mistake. A wrong sign is far above it, an iterative solver below."""
@@ -39,7 +40,7 @@ def has_positive_costs(
 
     The oracle of such a problem may take only positive costs. With others, shortest paths fail, err or never end.
     """
-    with suppress(Exception), torch.enable_grad():  # the functions may have no gradient
+    with suppress(*TRIAL_ERRORS), torch.enable_grad():  # the functions may have no gradient
         leaf = x.detach().clone().requires_grad_()
         (gradient,) = torch.autograd.grad([objective(leaf) for objective in objectives], leaf)
         if gradient.any() and (gradient >= 0).all():

@@ -1,0 +1,40 @@
+"""The gate that every trial passes. A trial is a call of the user's code that a check makes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+TRIAL_ERRORS = (Exception, SystemExit)
+"""What the user's code may raise on made-up values. A guard against NaN often calls `sys.exit`."""
+
+_open_trials: list[None] = []
+"""One entry per open gate. Unlike a context variable, it is visible in the threads that the user's code starts."""
+
+
+def is_trial() -> bool:
+    """Whether your code is being called by a check of gossipsim, and not by training or a recorded evaluation.
+
+    Checks can pass made-up values. Use it to skip logs and other outside effects. It must not change what your code
+    returns.
+
+    Example:
+        A loss that writes to a database::
+
+            def loss(output, target):
+                value = F.cross_entropy(output, target)
+                if not gs.is_trial():
+                    database.execute("insert into losses values (?)", [value.item()])
+                return value
+    """
+    return bool(_open_trials)
+
+
+@contextmanager
+def trial_mode() -> Iterator[None]:
+    """A context, or a decorator, in which :func:`is_trial` is true."""
+    _open_trials.append(None)
+    try:
+        yield
+    finally:
+        _open_trials.pop()

@@ -1,0 +1,266 @@
+"""Keeps the effects of a forked trial away from the user's files, pipes, sockets and shared memory.
+
+This prevents accidents, and is not a sandbox. It does not cover new connections, new folders, other programs,
+`os.open`, or the files that compiled libraries open.
+"""
+
+from __future__ import annotations
+
+import builtins
+import ctypes
+import fcntl
+import hashlib
+import io
+import mmap
+import os
+import queue
+import shutil
+import socket
+import stat
+import sys
+import tempfile
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from gossipsim.utils.cache_folder import get_cache_folder
+from gossipsim.utils.torch_private import redirect_saved_archives
+
+MAX_COPIED_BYTES = 1 << 24
+"""Size up to which a trial gets its own copy of a file or of shared memory. Larger ones are mostly data sets."""
+
+MAX_COPIED_TOTAL = 1 << 28
+"""Limit for all copies of shared memory together, since a data set can consist of many small mappings."""
+
+_MAP_FIXED = 0x10  # on Linux; the module mmap lacks it
+
+_PROGRAM_EVENTS = frozenset({"subprocess.Popen", "os.system", "os.posix_spawn", "os.spawn", "os.exec"})
+
+
+class Seal:
+    """The stand-ins for one fork. The parent creates and watches them, and the child calls :meth:`apply`.
+
+    Inherited pipes and sockets lead to the parent, which discards what arrives. One byte waits in the other direction.
+    If it is gone, the trial has asked another program for an answer.
+
+    Attributes:
+        sinks: The parent's ends. It must :meth:`drain` those that are readable.
+    """
+
+    def __init__(self) -> None:
+        self._folder = os.path.realpath(tempfile.mkdtemp(prefix="gossipsim-trial-"))
+        self._stream, stream_sink = socket.socketpair()
+        # This type ignores the address of `sendto`, which a stream refuses.
+        self._datagrams, datagram_sink = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self.sinks = [stream_sink, datagram_sink]
+        for sink in self.sinks:
+            sink.send(b"\n")
+            sink.shutdown(socket.SHUT_WR)
+
+    def drain(self, sink: socket.socket) -> None:
+        """Discards what the child has sent."""
+        if not sink.recv(1 << 20):
+            self.sinks.remove(sink)
+            sink.close()
+
+    def has_read_connection(self) -> bool:
+        """Whether the child has read from an inherited pipe or socket. Its outcome then means nothing."""
+        flags = socket.MSG_PEEK | socket.MSG_DONTWAIT
+        return not (self._stream.recv(1, flags) and self._datagrams.recv(1, flags))
+
+    def has_written_file(self) -> bool:
+        """Whether the child has written to a stand-in, which other programs do not see."""
+        with suppress(FileNotFoundError):  # it has just removed one
+            return any(entry.stat().st_mtime > 0 for entry in list(os.scandir(self._folder)))
+        return True
+
+    def close(self) -> None:
+        for end in (self._stream, self._datagrams, *self.sinks):
+            end.close()
+        shutil.rmtree(self._folder, ignore_errors=True)
+
+    def apply(self, keep: int) -> None:
+        """Seals this process for good. Only the descriptor `keep` still leads out."""
+        self._replace_descriptors(keep)
+        _copy_shared_memory()
+        _lift_queue_limits()
+        files = _StandInFiles(self._folder)
+        files.install()
+
+        def observe(event: str, arguments: tuple[Any, ...]) -> None:
+            if event in ("tempfile.mkstemp", "tempfile.mkdtemp"):
+                files.exempt(arguments[0])
+            elif event in _PROGRAM_EVENTS and self.has_written_file():
+                os._exit(0)  # the program would read the real file, so the trial has no outcome
+
+        sys.addaudithook(observe)
+
+    def _replace_descriptors(self, keep: int) -> None:
+        own = {keep, *(end.fileno() for end in (self._stream, self._datagrams, *self.sinks))}
+        # The listing includes a descriptor of its own, which is closed by now.
+        listed = [int(name) for name in os.listdir("/dev/fd") if os.path.exists(f"/dev/fd/{name}")]
+        for descriptor in set(listed) - own - {0, 1, 2}:
+            stand_in = self._open_stand_in(descriptor)
+            if stand_in is not None:
+                os.dup2(stand_in, descriptor, inheritable=os.get_inheritable(descriptor))
+                os.close(stand_in)
+
+    def _open_stand_in(self, descriptor: int) -> int | None:
+        """A new descriptor to replace an inherited one; None if that one stays."""
+        status = os.fstat(descriptor)
+        flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
+        access = flags & os.O_ACCMODE
+        if stat.S_ISSOCK(status.st_mode):
+            return os.dup((self._datagrams if _is_datagram_socket(descriptor) else self._stream).fileno())
+        if stat.S_ISFIFO(status.st_mode):
+            return os.dup(self._stream.fileno())
+        if not stat.S_ISREG(status.st_mode):
+            return os.open(os.devnull, os.O_WRONLY) if access == os.O_WRONLY else None
+        if access == os.O_RDONLY or (access == os.O_RDWR and status.st_size > MAX_COPIED_BYTES):
+            return None
+        # Even a file that is only written needs a real one: /dev/null refuses fsync.
+        path = f"{self._folder}/{descriptor}"
+        if access == os.O_RDWR:
+            shutil.copyfile(f"/dev/fd/{descriptor}", path)
+        stand_in = os.open(path, flags | os.O_CREAT)
+        os.lseek(stand_in, os.lseek(descriptor, 0, os.SEEK_CUR) if access == os.O_RDWR else 0, os.SEEK_SET)
+        os.utime(path, (0, 0))  # not written yet
+        return stand_in
+
+
+def _is_datagram_socket(descriptor: int) -> bool:
+    kind = ctypes.c_int()
+    size = ctypes.c_int(ctypes.sizeof(kind))
+    # A socket object would apply the script's default timeout to the descriptor, which the parent shares.
+    ctypes.CDLL(None).getsockopt(descriptor, socket.SOL_SOCKET, socket.SO_TYPE, ctypes.byref(kind), ctypes.byref(size))
+    return kind.value == socket.SOCK_DGRAM
+
+
+def _copy_shared_memory() -> None:
+    """Makes shared mappings private, the smallest first. The locks and values of `multiprocessing` are there."""
+    mappings = []
+    with suppress(FileNotFoundError):
+        for line in Path("/proc/self/maps").read_bytes().splitlines():
+            if b" rw-s " in line:
+                start, end = (int(bound, 16) for bound in line.split()[0].split(b"-"))
+                mappings.append((end - start, start))
+    protection = mmap.PROT_READ | mmap.PROT_WRITE
+    flags = _MAP_FIXED | mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
+    total = 0
+    for size, start in sorted(mappings):
+        total += size
+        if size > MAX_COPIED_BYTES or total > MAX_COPIED_TOTAL:
+            return
+        content = ctypes.string_at(start, size)
+        ctypes.CDLL(None).mmap(ctypes.c_void_p(start), ctypes.c_size_t(size), protection, flags, -1, ctypes.c_long(0))
+        ctypes.memmove(start, content, size)
+
+
+def _lift_queue_limits() -> None:
+    """A logger such as TensorBoard's fills a queue for a thread, which the fork does not have."""
+    put = queue.Queue.put
+
+    def put_without_limit(self: queue.Queue[Any], *args: Any, **kwargs: Any) -> None:
+        self.maxsize = 0
+        put(self, *args, **kwargs)
+
+    queue.Queue.put = put_without_limit  # type: ignore[method-assign]
+
+
+class _StandInFiles:
+    """Gives each file that is written by its name a stand-in, from which it is then read, too.
+
+    Caches stay real, since a compiler must find its files. So do the temporary files that the trial creates.
+    """
+
+    def __init__(self, folder: str) -> None:
+        self._folder = folder
+        self._exempt: tuple[str, ...] = (f"{folder}/",)
+        self._written: set[str] = set()
+        self.exempt(get_cache_folder())
+        for cache in (get_cache_folder().parent, os.environ.get("TORCHINDUCTOR_CACHE_DIR")):
+            if cache and not Path.cwd().is_relative_to(os.path.realpath(cache)):
+                self.exempt(cache)
+
+    def exempt(self, path: str | os.PathLike[str]) -> None:
+        self._exempt += (f"{_resolve(path)}/",)
+
+    def install(self) -> None:
+        builtins.open = io.open = partial(self._open, io.open)
+        with suppress(AttributeError):  # `np.savetxt` keeps a reference of its own
+            np.lib._datasource._file_openers._file_openers[None] = io.open  # type: ignore[attr-defined]
+        redirect_saved_archives(self._locate_for_writing)
+        wrappers: dict[Callable[..., Any], tuple[str, ...]] = {
+            self._rename: ("rename", "replace"),
+            self._remove: ("remove", "unlink", "rmdir"),
+            self._inspect: ("stat", "chmod", "utime", "listxattr"),  # for `os.path.exists` and `shutil.copy`
+        }
+        for wrapper, names in wrappers.items():
+            for name in filter(partial(hasattr, os), names):
+                setattr(os, name, partial(wrapper, getattr(os, name)))
+
+    def _is_exempt(self, real: str) -> bool:
+        return f"{real}/".startswith(self._exempt) or "/__pycache__/" in real or "/torchinductor_" in real
+
+    def _name_stand_in(self, real: str) -> str:
+        return f"{self._folder}/{hashlib.sha256(os.fsencode(real)).hexdigest()}"
+
+    def _locate(self, path: Any) -> Any:
+        """The stand-in of a file if it has one, otherwise the file."""
+        if self._written and _is_path(path) and (real := _resolve(path)) in self._written:
+            return self._name_stand_in(real)
+        return path
+
+    def _locate_for_writing(self, path: Any, *, keeps_content: bool = False) -> Any:
+        if not _is_path(path):
+            return path
+        real = _resolve(path)
+        is_file = os.path.isfile(real)
+        is_new = not os.path.exists(real) and os.path.isdir(os.path.dirname(real))
+        if self._is_exempt(real) or not (is_file or is_new):  # a device, a named pipe, or an error of the user
+            return path
+        if real not in self._written and keeps_content and is_file and os.path.getsize(real) <= MAX_COPIED_BYTES:
+            shutil.copyfile(real, self._name_stand_in(real))
+        self._written.add(real)
+        return self._name_stand_in(real)
+
+    def _open(self, original: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        if set(mode).isdisjoint("wax+"):
+            file = self._locate(file)
+        elif kwargs.get("opener") is None:  # a temporary file has one
+            file = self._locate_for_writing(file, keeps_content="a" in mode or "r" in mode)
+        return original(file, mode, *args, **kwargs)
+
+    def _inspect(self, original: Callable[..., Any], path: Any = None, *args: Any, **kwargs: Any) -> Any:
+        return original(path if kwargs.get("dir_fd") else self._locate(path), *args, **kwargs)
+
+    def _rename(self, original: Callable[..., None], src: Any, dst: Any, **folders: int | None) -> None:
+        source = _resolve(src, folders.get("src_dir_fd"))
+        target = _resolve(dst, folders.get("dst_dir_fd"))
+        if self._is_exempt(source) and self._is_exempt(target):
+            original(src, dst, **folders)
+        elif source != target and not os.path.isdir(source):
+            shutil.copyfile(source, target)  # both go through the functions above
+            os.remove(source)
+
+    def _remove(self, original: Callable[..., None], path: Any, *, dir_fd: int | None = None) -> None:
+        folder, name = os.path.split(os.fsdecode(path).rstrip("/"))
+        real = os.path.join(_resolve(folder, dir_fd), name)  # a link is removed, and not what it points to
+        if self._is_exempt(real):
+            original(path, dir_fd=dir_fd)
+        elif real in self._written:
+            self._written.remove(real)
+            original(self._name_stand_in(real))
+
+
+def _is_path(value: object) -> bool:
+    return isinstance(value, str | bytes | os.PathLike)
+
+
+def _resolve(path: Any, dir_fd: int | None = None) -> str:
+    folder = "" if dir_fd is None else f"/proc/self/fd/{dir_fd}"
+    return os.path.realpath(os.path.join(folder, os.fsdecode(path)))

@@ -1,0 +1,174 @@
+"""What a sealed fork leaves alone, what still works in it, and when it is given up or repeated."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import queue
+import shutil
+import socket
+import subprocess
+import tempfile
+import threading
+import time
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+import gossipsim as gs
+from gossipsim.world import isolation
+from gossipsim.world.isolation import call_isolated
+
+
+@pytest.fixture(autouse=True)
+def _in_a_call_of_its_own():
+    isolation.forget_hung_forks()
+    yield
+    isolation.forget_hung_forks()
+
+
+def read_folder():
+    return {str(path): path.read_bytes() for path in Path().rglob("*") if path.is_file()}
+
+
+def test_trial_reads_what_it_writes_and_changes_no_file():
+    Path("old").mkdir()
+    for name in ("log.txt", "gone.txt", "old/kept.txt", "best.pt", "x.txt"):
+        Path(name).write_text("1\n")
+    before = read_folder()
+
+    def trial():
+        with open("log.txt", "a") as log:
+            log.write("2\n")
+        torch.save(3, "new.pt")
+        shutil.copy2("new.pt", "copy.pt")
+        os.replace("copy.pt", "best.pt")
+        np.savetxt("x.txt", [4.0])
+        os.remove("gone.txt")
+        shutil.rmtree("old")
+        found = [Path("log.txt").read_text(), torch.load("best.pt"), float(np.loadtxt("x.txt"))]
+        return [*found, Path("new.pt").exists(), Path("copy.pt").exists(), gs.is_trial()]
+
+    assert call_isolated([trial]) == [["1\n2\n", 3, 4.0, True, False, True]]
+    assert read_folder() == before
+    assert not gs.is_trial()
+
+
+def test_temporary_files_work_in_a_trial():
+    def trial():
+        with tempfile.NamedTemporaryFile() as file, tempfile.TemporaryDirectory(dir=".") as folder:
+            torch.save(1, file.name)
+            Path(folder, "a").write_text("b")
+            by_program = subprocess.check_output(["cat", f"{folder}/a"], text=True)
+            found = [torch.load(file), os.listdir(folder), by_program]
+        descriptor, name = tempfile.mkstemp(dir=".")
+        os.write(descriptor, b"c")
+        os.replace(name, "saved")
+        return [*found, Path("saved").read_text()]
+
+    assert call_isolated([trial]) == [[1, ["a"], "b", "c"]]
+    assert os.listdir() == []
+
+
+def test_open_files_and_shared_memory_stay_unchanged():
+    counter = multiprocessing.get_context("fork").Value("i", 1)
+    tensor = torch.ones(3).share_memory_()
+    with open("log", "w") as log, open("table", "w+") as table:
+        table.write("ab")
+        table.seek(1)
+
+        def trial():
+            print("x", file=log, flush=True)
+            os.fsync(log.fileno())
+            rest = table.read()
+            print("x", file=table, flush=True)
+            counter.value += 1
+            return [rest, counter.value, tensor.add_(1).tolist()]
+
+        assert call_isolated([trial]) == [["b", 2, [2, 2, 2]]]
+    assert read_folder() == {"log": b"", "table": b"ab"}
+    assert (counter.value, tensor.tolist()) == (1, [1, 1, 1])
+
+
+def test_writes_of_any_size_neither_block_nor_arrive():
+    sender, receiver = socket.socketpair()
+    read_end, write_end = os.pipe()
+    events = queue.Queue(1)
+    with sender, receiver, open(read_end, "rb") as reader, open(write_end, "wb") as writer:
+        with socket.socket(type=socket.SOCK_DGRAM) as monitor:
+            monitor.bind(("127.0.0.1", 0))
+            address = monitor.getsockname()
+
+            def trial():
+                sender.sendall(bytes(5_000_000))
+                writer.write(bytes(5_000_000))
+                for _ in range(100):
+                    monitor.sendto(bytes(50_000), address)
+                    events.put(0)
+                return "done"
+
+            assert call_isolated([trial]) == ["done"]
+            for end in (receiver, monitor):
+                with pytest.raises(BlockingIOError):
+                    end.recv(1, socket.MSG_DONTWAIT)
+        writer.close()
+        assert reader.read() == b""
+
+
+@pytest.mark.parametrize("may_repeat", [False, True])
+def test_trial_that_needs_an_answer_has_no_outcome_unless_it_is_repeated(may_repeat):
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as echo:
+
+        def ask_by_pipe():
+            echo.stdin.write(b"a\n")
+            return echo.stdout.readline().decode()
+
+        def ask_by_file():
+            Path("request").write_text("b")
+            return subprocess.run(["cat", "request"], capture_output=True, text=True, check=False).stdout
+
+        outcomes = call_isolated([ask_by_pipe, ask_by_file, lambda: "c"], may_repeat=may_repeat)
+    assert outcomes == (["a\n", "b", "c"] if may_repeat else [None, None, "c"])
+
+
+@pytest.mark.slow
+def test_trial_that_polls_for_the_reply_to_a_file_is_repeated(monkeypatch):
+    monkeypatch.setattr(isolation, "MAX_STALLED_SECONDS", 0.5)
+
+    def reply():
+        for _ in range(3000):
+            if Path("request").exists():
+                Path("reply").touch()
+                return
+            time.sleep(0.01)
+
+    def trial():
+        Path("request").write_text("a")
+        while not Path("reply").exists():
+            time.sleep(0.001)
+        return "answered"
+
+    server = threading.Thread(target=reply)
+    server.start()
+    assert call_isolated([trial], may_repeat=True) == ["answered"]
+    server.join()
+
+
+@pytest.mark.slow
+def test_deadlocks_are_not_repeated_and_share_a_few_seconds():
+    assert call_isolated([threading.Event().wait, lambda: "healthy"], may_repeat=True) == [None, "healthy"]
+    assert call_isolated([threading.Event().wait] * 200) == [None] * 200
+    assert isolation._state.deadlock_seconds < 5
+
+
+@pytest.mark.slow
+def test_stalls_share_their_time_without_wait_channels(monkeypatch):
+    monkeypatch.setattr(isolation, "read_wait_channels", lambda pid: None)
+    monkeypatch.setattr(isolation, "MAX_IDLE_SECONDS", 0.2)
+    monkeypatch.setattr(isolation, "MAX_STALLED_SECONDS", 1.5)
+    assert isolation.call_if_forks(threading.Event().wait) is None
+    assert isolation._state.stalled_seconds < 1.5
+    assert call_isolated([threading.Event().wait] * 2) == [None, None]
+    assert isolation._state.stalled_seconds < 2 * 1.5
