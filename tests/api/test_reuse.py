@@ -103,7 +103,7 @@ def test_one_trial_stands_for_all_stored_seeds(monkeypatch):
     try_runs = fingerprints.try_runs
 
     def note_and_try(runs):
-        with Path("tried").open("a") as file:  # this can run in a fork
+        with open("tried", "a", opener=os.open) as file:  # the opener gets past the seal of a trial
             file.writelines(f"{run.seed}\n" for run in runs)
         return try_runs(runs)
 

@@ -24,7 +24,7 @@ def mlp():
 
 
 def counted_mlp():
-    with open(os.path.abspath("calls"), "a") as file:  # also in forked processes
+    with open(os.path.abspath("calls"), "a", opener=os.open) as file:  # also in forked processes
         file.write("x")
     return mlp()
 

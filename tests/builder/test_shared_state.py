@@ -226,7 +226,7 @@ def test_only_what_changes_after_the_first_call_is_reported(options, train, monk
 @pytest.mark.slow
 @pytest.mark.reuse_checks
 @pytest.mark.parametrize("error", [None, RuntimeError, SystemExit])
-def test_further_steps_leave_the_fingerprints_of_all_seeds_unchanged(error, train, monkeypatch):
+def test_further_steps_leave_the_digests_unchanged(error, train, monkeypatch):
     def take_fingerprints(name):
         calls = 0
 
@@ -235,7 +235,7 @@ def test_further_steps_leave_the_fingerprints_of_all_seeds_unchanged(error, trai
             calls += 1
             return (model(batch[0]) - batch[1]).square().mean() / calls
 
-        _, results = train(step, seeds=[0, 1], name=name)
+        _, results = train(step, name=name)
         return [gs.results.read_json(run.directory / "run.json")["fingerprint"] for run in results.runs]
 
     def fail(self):
@@ -266,12 +266,11 @@ def test_changes_are_reported_without_further_steps_if_there_is_no_fork(train, m
         total.add_(1)
         return (output - center).square().mean()
 
-    def call_once(functions, may_fork=True):
+    def call_once(functions, **options):
         calls.append(functions)
         return [function() for function in functions]
 
     calls = []
-    monkeypatch.setattr(fingerprints, "can_fork", lambda: False)
     monkeypatch.setattr(fingerprints, "call_isolated", call_once)
     assert train(step)[0] == {"center"}
     assert sum(map(len, calls)) == 1

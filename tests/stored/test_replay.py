@@ -58,7 +58,7 @@ def test_unseen_change_trains_all_seeds_again(capsys):
 
 
 def note_step(run):
-    with open("calls", "a") as calls:
+    with open("calls", "a", opener=os.open) as calls:  # the opener gets past the seal of a trial
         print(run.step, file=calls)
 
 
@@ -181,7 +181,7 @@ def test_replays_after_an_edit_share_one_fork(monkeypatch):
     build = replay._build_without_callbacks
 
     def log_and_build(*arguments):
-        with open("pids", "a") as file:
+        with open("pids", "a", opener=os.open) as file:  # the opener gets past the seal of a trial
             print(os.getpid(), file=file)
         return build(*arguments)
 
