@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import math
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -21,6 +22,7 @@ from torch import Tensor
 
 from gossipsim.config import ConfigError
 from gossipsim.data.forms import PerNode
+from gossipsim.introspection.references import find_reachable
 from gossipsim.objects.devices import FollowsDevice, find_misplaced
 from gossipsim.optim.constraints import ConstraintSet, OracleSet
 from gossipsim.optim.constraints.custom import as_constraint_set, takes_arguments, to_tensor_like
@@ -33,8 +35,8 @@ from gossipsim.utils.streams import seeded
 from gossipsim.utils.torch_private import pytree
 from gossipsim.utils.trials import TRIAL_ERRORS
 from gossipsim.world import single_thread_mode
-from gossipsim.world.forked_checks import ask
-from gossipsim.world.isolation import call_isolated
+from gossipsim.world.forked_checks import ask, run_with_answers
+from gossipsim.world.isolation import call_isolated, is_in_trial_fork
 
 T = TypeVar("T")
 
@@ -125,6 +127,30 @@ class FunctionProblem:
 
     def add_functions(self) -> None:
         """Adds the objectives, the oracles and the metrics, each in the form that passes its trial."""
+        before = self._find_data_arrays()
+        self._try_functions()
+        if ask(lambda: is_in_trial_fork() and self._loads_data_once(before)):
+            # Otherwise only training would load them, and the next call would find that the functions have changed.
+            run_with_answers(None, self._try_functions)
+
+    def _loads_data_once(self, before: Mapping[int, Any]) -> bool:
+        """Whether the first call of the functions has left arrays in their variables, and a second call leaves none."""
+        loaded = self._find_data_arrays()
+        if loaded.keys() <= before.keys():
+            return False
+        self._try_functions()
+        return self._find_data_arrays().keys() == loaded.keys()
+
+    def _find_data_arrays(self) -> dict[int, Any]:
+        """The arrays that the functions can reach, by address. A number or a point is more likely kept for a log."""
+        code = [self._given[name] for name in ("functions", "grad", "constraint", "regularizer", "metrics")]
+        arrays = {}
+        for address, value in find_reachable(code).items():
+            if isinstance(value, Tensor | np.ndarray) and math.prod(value.shape) not in (1, self.x0.numel()):
+                arrays[address] = value
+        return arrays
+
+    def _try_functions(self) -> None:
         given = self._given
         with seeded(0, None, "trial"):
             self._add_objectives(self._list_by_node("functions", given["functions"]), given["grad"])

@@ -8,7 +8,8 @@ from typing import Any
 
 from gossipsim.config import RunSpec
 from gossipsim.given import find_object_paths
-from gossipsim.introspection.log_variables import Variable, is_user_function, list_logs
+from gossipsim.introspection.bytecode import list_operands
+from gossipsim.introspection.log_variables import Variable, find_user_functions, is_user_function
 from gossipsim.introspection.references import find_reachable, read_closure, read_globals
 
 
@@ -19,16 +20,18 @@ def find_shared_numbers(run: RunSpec) -> dict[Variable, float]:
 
 
 def reads_own_counter(run: RunSpec, step: Callable[[], object]) -> bool:
-    """Whether a step advances a counter that the user's code does not only keep for a log."""
+    """Whether a step advances a counter with which the user's code decides or calculates."""
     of_problem = [run.task["params"].get(name) for name in ("functions", "grad", "constraint", "regularizer")]
     code = [*list_training_code(run), *(path.value for path in find_object_paths(of_problem))]
     before = {variable: _read_counts(value) for variable, value in _read_variables(run, code).items()}
     step()
-    changed = {}
+    functions, _ = find_user_functions(code)
+    operands = {name for function in functions for name in list_operands(function.__code__)}
     for variable, value in _read_variables(run, code).items():
-        if before.get(variable) and before[variable] != _read_counts(value):
-            changed[variable.name] = {variable}
-    return len(list_logs(code, changed)) < len(changed)
+        has_advanced = before.get(variable) and before[variable] != _read_counts(value)
+        if has_advanced and variable.name.removeprefix(".") in operands:
+            return True
+    return False
 
 
 def _read_counts(value: object) -> list[str]:

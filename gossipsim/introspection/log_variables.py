@@ -60,14 +60,14 @@ class _Accesses:
 
     Attributes:
         written: The variables that are assigned or changed in place.
-        appended: The lists that grow.
+        appended: The lists and dicts that are added to.
     """
 
     def __init__(self, code: Sequence[object]) -> None:
         self.written: set[Variable] = set()
         self.appended: set[Variable] = set()
         self._destinations: dict[Variable, set[Variable]] = defaultdict(set)  # where the reads of a variable go
-        functions, keywords = _find_functions(code)
+        functions, keywords = find_user_functions(code)
         for function in functions:
             definition = _parse_definition(function.__code__)
             if definition is None:
@@ -112,7 +112,7 @@ class _Accesses:
                 variables = self._spell_targets(targets)
             case ast.AugAssign(target=target) | ast.AnnAssign(target=target):
                 variables = self._spell_targets([target])
-            case ast.Expr(value=ast.Call(func=ast.Attribute(attr="append", value=target))):
+            case ast.Expr(value=ast.Call(func=ast.Attribute(attr="append" | "extend" | "update", value=target))):
                 variables = self._spell_targets([target])
                 self.appended |= variables
             case ast.Expr(value=ast.Call(func=ast.Attribute(attr=method, value=target))) if method.endswith("_"):
@@ -147,7 +147,7 @@ class _Accesses:
         return UNTRACKED
 
 
-def _find_functions(code: Sequence[object]) -> tuple[list[FunctionType], set[str]]:
+def find_user_functions(code: Sequence[object]) -> tuple[list[FunctionType], set[str]]:
     """The user's functions that some code may call, and the names of the arguments that partials bind.
 
     A member of a class or a module counts once a function names it. So a method that only reports a log does not.

@@ -226,7 +226,7 @@ def _call_until_failure(
             child = fork(run_child)
         try:
             for _ in functions:
-                end = _wait_for_result(receiver, child, seal, max_stalled or _choose_stall_limit())
+                end = _wait_for_result(receiver, child, seal, max_stalled or _choose_stall_limit(), is_sealed)
                 if end is not _End.ANSWERED:
                     break
                 results.append(json.loads(receiver.recv_bytes()))
@@ -243,7 +243,7 @@ def _choose_stall_limit() -> float:
     return max(MAX_STALLED_SECONDS - _state.stalled_seconds, min(MAX_IDLE_SECONDS, MAX_STALLED_SECONDS))
 
 
-def _wait_for_result(receiver: Connection, child: int, seal: Seal, max_stalled: float) -> _End:
+def _wait_for_result(receiver: Connection, child: int, seal: Seal, max_stalled: float, is_sealed: bool) -> _End:
     """Waits until a child has answered, died, or gone without progress for too long."""
     max_locked = LATER_LOCKED_SECONDS if _state.deadlock_seconds else FIRST_LOCKED_SECONDS
     waited = stalled = locked = asleep = 0.0
@@ -273,7 +273,8 @@ def _wait_for_result(receiver: Connection, child: int, seal: Seal, max_stalled: 
         if locked >= max_locked:
             _state.deadlock_seconds += waited
             return _End.HUNG
-        if asleep >= max_stalled and seal.has_written_file():  # it may poll for a running program's reply to that file
+        # A running program never sees a request in a stand-in. The trial then waits or polls for its reply.
+        if is_sealed and asleep >= max_stalled and (seal.has_written_file() or stalled < asleep / 2):
             _state.stalled_seconds += asleep
             return _End.FAILED
         if stalled >= max_stalled or waited >= MAX_SECONDS:

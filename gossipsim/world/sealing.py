@@ -1,7 +1,7 @@
 """Keeps the effects of a forked trial away from the user's files, pipes, sockets and shared memory.
 
-This prevents accidents, and is not a sandbox. It does not cover new connections, new folders, other programs,
-`os.open`, or the files that compiled libraries open.
+This prevents accidents, and is not a sandbox. It does not cover new connections, other programs, or the files that
+`os.open` and compiled libraries open.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import builtins
 import ctypes
 import fcntl
-import hashlib
 import io
 import mmap
 import os
@@ -19,6 +18,7 @@ import socket
 import stat
 import sys
 import tempfile
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -74,9 +74,7 @@ class Seal:
 
     def has_written_file(self) -> bool:
         """Whether the child has written to a stand-in, which other programs do not see."""
-        with suppress(FileNotFoundError):  # it has just removed one
-            return any(entry.stat().st_mtime > 0 for entry in list(os.scandir(self._folder)))
-        return True
+        return any(entry.stat().st_mtime > 0 for entry in list(os.scandir(self._folder)))
 
     def close(self) -> None:
         for end in (self._stream, self._datagrams, *self.sinks):
@@ -94,6 +92,8 @@ class Seal:
         def observe(event: str, arguments: tuple[Any, ...]) -> None:
             if event in ("tempfile.mkstemp", "tempfile.mkdtemp"):
                 files.exempt(arguments[0])
+            elif event == "open" and _creates_lock_file(*arguments):
+                files.exempt(arguments[0])  # or the trial could not remove it, and would wait for its own lock
             elif event in _PROGRAM_EVENTS and self.has_written_file():
                 os._exit(0)  # the program would read the real file, so the trial has no outcome
 
@@ -130,6 +130,10 @@ class Seal:
         os.lseek(stand_in, os.lseek(descriptor, 0, os.SEEK_CUR) if access == os.O_RDWR else 0, os.SEEK_SET)
         os.utime(path, (0, 0))  # not written yet
         return stand_in
+
+
+def _creates_lock_file(path: object, mode: str | None, flags: int) -> bool:
+    return mode is None and bool(flags & os.O_EXCL) and isinstance(path, str | bytes) and not os.path.lexists(path)
 
 
 def _is_datagram_socket(descriptor: int) -> bool:
@@ -172,22 +176,23 @@ def _lift_queue_limits() -> None:
 
 
 class _StandInFiles:
-    """Gives each file that is written by its name a stand-in, from which it is then read, too.
+    """Gives each path that the trial writes, creates or removes a stand-in, which it then sees instead.
 
     Caches stay real, since a compiler must find its files. So do the temporary files that the trial creates.
     """
 
     def __init__(self, folder: str) -> None:
-        self._folder = folder
+        self._root = f"{folder}/files"
         self._exempt: tuple[str, ...] = (f"{folder}/",)
-        self._written: set[str] = set()
+        self._claimed: set[str] = set()  # these paths, and all below them, are looked up under the root
+        self._thread = threading.local()
         self.exempt(get_cache_folder())
         for cache in (get_cache_folder().parent, os.environ.get("TORCHINDUCTOR_CACHE_DIR")):
             if cache and not Path.cwd().is_relative_to(os.path.realpath(cache)):
                 self.exempt(cache)
 
     def exempt(self, path: str | os.PathLike[str]) -> None:
-        self._exempt += (f"{_resolve(path)}/",)
+        self._exempt += (f"{self._resolve(path)}/",)
 
     def install(self) -> None:
         builtins.open = io.open = partial(self._open, io.open)
@@ -197,36 +202,65 @@ class _StandInFiles:
         wrappers: dict[Callable[..., Any], tuple[str, ...]] = {
             self._rename: ("rename", "replace"),
             self._remove: ("remove", "unlink", "rmdir"),
-            self._inspect: ("stat", "chmod", "utime", "listxattr"),  # for `os.path.exists` and `shutil.copy`
+            self._make_folder: ("mkdir",),
+            self._inspect: ("stat", "lstat", "listdir", "scandir", "open", "chmod", "utime", "listxattr"),
         }
         for wrapper, names in wrappers.items():
             for name in filter(partial(hasattr, os), names):
                 setattr(os, name, partial(wrapper, getattr(os, name)))
 
-    def _is_exempt(self, real: str) -> bool:
-        return f"{real}/".startswith(self._exempt) or "/__pycache__/" in real or "/torchinductor_" in real
+    # Paths
 
-    def _name_stand_in(self, real: str) -> str:
-        return f"{self._folder}/{hashlib.sha256(os.fsencode(real)).hexdigest()}"
+    def _resolve(self, path: Any, dir_fd: int | None = None) -> str:
+        """The absolute path, without links among its folders."""
+        base = "" if dir_fd is None else f"/proc/self/fd/{dir_fd}"
+        folder, name = os.path.split(os.path.abspath(os.path.join(base, os.fsdecode(path))))
+        self._thread.is_resolving = True  # `realpath` calls `os.lstat`
+        try:
+            return os.path.join(os.path.realpath(folder), name)
+        finally:
+            self._thread.is_resolving = False
 
-    def _locate(self, path: Any) -> Any:
-        """The stand-in of a file if it has one, otherwise the file."""
-        if self._written and _is_path(path) and (real := _resolve(path)) in self._written:
-            return self._name_stand_in(real)
-        return path
+    def _is_claimed(self, real: str) -> bool:
+        return real in self._claimed or any(str(folder) in self._claimed for folder in Path(real).parents)
+
+    def _stays_real(self, real: str) -> bool:
+        is_exempt = f"{real}/".startswith(self._exempt) or "/__pycache__/" in f"{real}/" or "/torchinductor_" in real
+        return is_exempt and not self._is_claimed(real)
+
+    def _claim(self, real: str) -> str:
+        """The stand-in of a path. A new one does not exist yet, as if the file had been removed."""
+        if not self._is_claimed(real):
+            os.makedirs(os.path.dirname(self._root + real), exist_ok=True)
+            shutil.rmtree(self._root + real, ignore_errors=True)  # the stand-ins within a folder
+            self._claimed.add(real)
+        return self._root + real
+
+    def _locate(self, path: Any, dir_fd: int | None = None) -> Any:
+        """The stand-in of a path if it has one, otherwise the path."""
+        if not self._claimed or not _is_path(path) or getattr(self._thread, "is_resolving", False):
+            return path
+        real = self._resolve(path, dir_fd)
+        return self._root + real if self._is_claimed(real) else path
 
     def _locate_for_writing(self, path: Any, *, keeps_content: bool = False) -> Any:
         if not _is_path(path):
             return path
-        real = _resolve(path)
+        real = self._resolve(path)
+        if self._is_claimed(real):
+            return self._root + real
         is_file = os.path.isfile(real)
         is_new = not os.path.exists(real) and os.path.isdir(os.path.dirname(real))
-        if self._is_exempt(real) or not (is_file or is_new):  # a device, a named pipe, or an error of the user
+        if self._stays_real(real) or not (is_file or is_new):  # a device, a named pipe, or an error of the user
             return path
-        if real not in self._written and keeps_content and is_file and os.path.getsize(real) <= MAX_COPIED_BYTES:
-            shutil.copyfile(real, self._name_stand_in(real))
-        self._written.add(real)
-        return self._name_stand_in(real)
+        is_copied = keeps_content and is_file and os.path.getsize(real) <= MAX_COPIED_BYTES
+        content = Path(real).read_bytes() if is_copied else None
+        stand_in = self._claim(real)
+        if content is not None:
+            Path(stand_in).write_bytes(content)
+        return stand_in
+
+    # The replacements of Python's functions
 
     def _open(self, original: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         if set(mode).isdisjoint("wax+"):
@@ -236,31 +270,32 @@ class _StandInFiles:
         return original(file, mode, *args, **kwargs)
 
     def _inspect(self, original: Callable[..., Any], path: Any = None, *args: Any, **kwargs: Any) -> Any:
-        return original(path if kwargs.get("dir_fd") else self._locate(path), *args, **kwargs)
+        return original(self._locate(path, kwargs.get("dir_fd")), *args, **kwargs)
 
-    def _rename(self, original: Callable[..., None], src: Any, dst: Any, **folders: int | None) -> None:
-        source = _resolve(src, folders.get("src_dir_fd"))
-        target = _resolve(dst, folders.get("dst_dir_fd"))
-        if self._is_exempt(source) and self._is_exempt(target):
-            original(src, dst, **folders)
-        elif source != target and not os.path.isdir(source):
-            shutil.copyfile(source, target)  # both go through the functions above
-            os.remove(source)
+    def _make_folder(self, original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
+        real = self._resolve(path, kwargs.get("dir_fd"))
+        is_new = not os.path.lexists(real) and os.path.isdir(os.path.dirname(real))
+        original(self._claim(real) if is_new and not self._stays_real(real) else self._locate(real), *args, **kwargs)
 
     def _remove(self, original: Callable[..., None], path: Any, *, dir_fd: int | None = None) -> None:
-        folder, name = os.path.split(os.fsdecode(path).rstrip("/"))
-        real = os.path.join(_resolve(folder, dir_fd), name)  # a link is removed, and not what it points to
-        if self._is_exempt(real):
-            original(path, dir_fd=dir_fd)
-        elif real in self._written:
-            self._written.remove(real)
-            original(self._name_stand_in(real))
+        real = self._resolve(path, dir_fd)
+        if self._is_claimed(real) or self._stays_real(real) or not os.path.lexists(real):
+            original(self._locate(real))
+        else:
+            self._claim(real)
+
+    def _rename(self, original: Callable[..., None], src: Any, dst: Any, **folders: int | None) -> None:
+        source = self._resolve(src, folders.get("src_dir_fd"))
+        target = self._resolve(dst, folders.get("dst_dir_fd"))
+        if self._stays_real(source) and self._stays_real(target):
+            original(source, target)
+        elif source != target and os.path.isdir(source):  # shutil goes through the functions above
+            shutil.copytree(source, target, dirs_exist_ok=True)
+            shutil.rmtree(source)
+        elif source != target:
+            shutil.copyfile(source, target)
+            os.remove(source)
 
 
 def _is_path(value: object) -> bool:
     return isinstance(value, str | bytes | os.PathLike)
-
-
-def _resolve(path: Any, dir_fd: int | None = None) -> str:
-    folder = "" if dir_fd is None else f"/proc/self/fd/{dir_fd}"
-    return os.path.realpath(os.path.join(folder, os.fsdecode(path)))

@@ -61,6 +61,7 @@ def test_stored_run_whose_counter_saw_the_checks_is_trained_again(monkeypatch, c
 
         def counted(output, target):
             calls[0] += 1
+            print(calls[0])
             return functional.cross_entropy(output, target)
 
         return late_penalty if reads_counter else counted
@@ -134,7 +135,7 @@ def test_work_of_the_first_call_is_done_at_most_three_times(kind):
     def compile_once():
         if not compiled:
             compiled.append(True)
-            with open(os.open("compilations", os.O_WRONLY | os.O_APPEND | os.O_CREAT), "w") as file:  # not sealed
+            with open("compilations", "a", opener=os.open) as file:  # the opener gets past the seal
                 file.write("x")
 
     def loss(output, target):
@@ -155,6 +156,19 @@ def test_work_of_the_first_call_is_done_at_most_three_times(kind):
     else:
         gs.minimize(objective, torch.zeros(3), nodes=2, constraint=oracle, steps=gs.sweep(3, 4), seeds=range(2))
     assert len(Path("compilations").read_text()) <= 3
+
+
+@pytest.mark.slow
+def test_objective_that_loads_its_data_lazily_is_reused():
+    cache = {}
+
+    def objective(x):
+        if not cache:
+            cache["A"] = torch.ones(5, 2)
+        return (cache["A"] @ x - 1).square().sum()
+
+    first, second = (gs.minimize(objective, torch.zeros(2), steps=3) for _ in range(2))
+    assert second.directory == first.directory
 
 
 @pytest.mark.slow

@@ -56,6 +56,35 @@ def test_trial_reads_what_it_writes_and_changes_no_file():
     assert not gs.is_trial()
 
 
+def test_trial_can_replace_folders_and_take_a_lock_twice():
+    Path("best").mkdir()
+    Path("best/old").write_text("1")
+
+    def trial():
+        for _ in range(2):
+            os.close(os.open("lock", os.O_CREAT | os.O_EXCL))
+            os.makedirs("next/inner")
+            Path("next/inner/new").write_text("2")
+            shutil.rmtree("best")
+            os.rename("next", "best")
+            os.remove("lock")
+        return [os.listdir("best"), Path("best/inner/new").read_text(), Path("next").exists()]
+
+    assert call_isolated([trial]) == [[["inner"], "2", False]]
+    assert sorted(map(str, Path().rglob("*"))) == ["best", "best/old"]
+
+
+def test_program_does_not_see_a_removed_file():
+    Path("reply").write_text("old")
+
+    def trial():
+        os.remove("reply")
+        subprocess.run("printf new >> reply", shell=True, check=True)
+        return Path("reply").read_text()
+
+    assert call_isolated([trial], may_repeat=True) == ["new"]
+
+
 def test_temporary_files_work_in_a_trial():
     def trial():
         with tempfile.NamedTemporaryFile() as file, tempfile.TemporaryDirectory(dir=".") as folder:
