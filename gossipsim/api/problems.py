@@ -136,17 +136,19 @@ class FunctionProblem:
     def _loads_data_once(self, before: Mapping[int, Any]) -> bool:
         """Whether the first call of the functions has left arrays in their variables, and a second call leaves none."""
         loaded = self._find_data_arrays()
-        if loaded.keys() <= before.keys():
+        new = [array for address, array in loaded.items() if address not in before]
+        # A copy of x belongs to a log of the best point.
+        if not new or any(array.shape == self.x0.shape and array.tolist() == self.x0.tolist() for array in new):
             return False
         self._try_functions()
         return self._find_data_arrays().keys() == loaded.keys()
 
     def _find_data_arrays(self) -> dict[int, Any]:
-        """The arrays that the functions can reach, by address. A number or a point is more likely kept for a log."""
+        """The arrays that the functions can reach, by address. A single number is more likely kept for a log."""
         code = [self._given[name] for name in ("functions", "grad", "constraint", "regularizer", "metrics")]
         arrays = {}
         for address, value in find_reachable(code).items():
-            if isinstance(value, Tensor | np.ndarray) and math.prod(value.shape) not in (1, self.x0.numel()):
+            if isinstance(value, Tensor | np.ndarray) and math.prod(value.shape) > 1:
                 arrays[address] = value
         return arrays
 

@@ -164,7 +164,7 @@ def test_objective_that_loads_its_data_lazily_is_reused():
 
     def objective(x):
         if not cache:
-            cache["A"] = torch.ones(5, 2)
+            cache["A"] = torch.ones(2)
         return (cache["A"] @ x - 1).square().sum()
 
     first, second = (gs.minimize(objective, torch.zeros(2), steps=3) for _ in range(2))
