@@ -9,12 +9,14 @@ from typing import Any
 
 import torch
 
-from gossipsim.algorithm.checks import warn_network
+from gossipsim.algorithm.checks import find_infeasibility, warn_network
+from gossipsim.algorithm.global_draws import is_built_in
 from gossipsim.algorithm.requirements import PRIVACY
 from gossipsim.builder.cache import cached, clear_caches, select_specs
 from gossipsim.builder.clients import explain_renumbering, list_node_names
 from gossipsim.builder.devices import choose_probe_device, move_loss
 from gossipsim.builder.facts import Facts
+from gossipsim.builder.inspection import has_user_code, link_run_objects
 from gossipsim.builder.link_notes import warn_about_budget
 from gossipsim.builder.models import CPU
 from gossipsim.builder.node_config import (
@@ -30,6 +32,7 @@ from gossipsim.builder.warnings import warn_cell, warn_seed
 from gossipsim.config import Issue, RunSpec
 from gossipsim.config.build_errors import locate_errors
 from gossipsim.data.untouched import forget_unopened_datasets
+from gossipsim.optim.stacking import EXACT_SETS
 from gossipsim.trainers.components import Components
 from gossipsim.utils.named_warnings import to_summary_fields
 from gossipsim.world import release_freed_memory
@@ -80,7 +83,21 @@ def assemble_components(objects: RunObjects, facts: Facts) -> Components:
             epoch_length=facts.epoch_length,
             watched=facts.watched,
             description=_describe_run(objects, facts),
+            stays_feasible=_stays_feasible(objects, facts),
         )
+
+
+def _stays_feasible(objects: RunObjects, facts: Facts) -> bool:
+    algorithm = objects.algorithm
+    optimizer = facts.optimizer
+    has_built_in_sets = all(type(part) in EXACT_SETS for part in optimizer.oracles.sets if part is not None)
+    if not (optimizer.is_built_in and optimizer.restricts and has_built_in_sets):
+        return False
+    if not is_built_in(algorithm.strategy) or has_user_code(objects.run.strategy["params"]):
+        return False
+    if not algorithm.claims.keeps_feasible or algorithm.byzantine is not None or find_infeasibility(algorithm):
+        return False
+    return not link_run_objects(objects.run).steers_training
 
 
 def collect_warnings(objects: RunObjects, facts: Facts) -> list[Issue]:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from gossipsim.algorithm.feasibility import finish_optimizer
-from gossipsim.builder.cache import FACT_BYTES, cached, select_specs
+from gossipsim.builder.cache import BUDGET, FACT_BYTES, cached, select_specs
 from gossipsim.builder.check_keys import make_task_key
 from gossipsim.builder.devices import fit_on_device, move_loss
 from gossipsim.builder.inspection import (
@@ -43,6 +43,7 @@ from gossipsim.config.runs import is_step_rule
 from gossipsim.data.problem import Problem
 from gossipsim.given import is_scheduler
 from gossipsim.objects.optimizers import list_parameters
+from gossipsim.optim.constraints.large_matrices import share_starts
 from gossipsim.optim.constraints.stacks import collect_guesses
 from gossipsim.spec import BuildError, build_schedule
 from gossipsim.spec.build import Spec
@@ -127,7 +128,10 @@ class ModelFactory:
         """:func:`build_node_optimizer`, adapted to the traits of the optimizer."""
         traits = self.optimizer_traits
         shares_draws = traits.draws_weights and has_common_start(run)
-        with seeded(run.seed, None, "optimizer's weights") if shares_draws else nullcontext():
+        starts: dict[Any, Tensor | None] | None = None
+        if run.network["nodes"] > 1 and has_common_start(run):
+            starts = cached("starts", select_specs(run, "model", "seed"), dict, lambda _: BUDGET, keep=1)
+        with seeded(run.seed, None, "optimizer's weights") if shares_draws else nullcontext(), share_starts(starts):
             optimizer, scheduler = build_node_optimizer(run.optimizer, model)
         if traits.hides_closure:
             vars(optimizer)["needs_closure"] = True

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, TypeGuard
 
 import numpy as np
+from torch import nn
 
 from gossipsim.builder.cache import cached, select_specs
 from gossipsim.builder.model_factory import build_node_optimizer
@@ -13,11 +14,17 @@ from gossipsim.builder.run_objects import RunObjects
 from gossipsim.builder.tasks import to_optimum
 from gossipsim.config.build_errors import config_errors_at
 from gossipsim.data.problem import Problem
+from gossipsim.introspection.identity import identify_object
+from gossipsim.introspection.python_code import is_built_in
+from gossipsim.nodes import list_trainable_parameters
 from gossipsim.nodes.oracles import Oracles
+from gossipsim.optim.constraints import NuclearBall
+from gossipsim.optim.constraints.large_matrices import LowRankProjection, decomposes_large_matrix
 from gossipsim.tasks.least_squares import LeastSquares
-from gossipsim.tasks.task import Optimum
+from gossipsim.tasks.task import Optimum, Project
 from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import seeded
+from gossipsim.utils.svd import MAX_CHEAP_SIDE
 from gossipsim.utils.waiting import explain_wait
 
 
@@ -29,30 +36,56 @@ def find_optimum(objects: RunObjects) -> Optimum | None:
     if optimum is None:
         return None
     shards_key = None if data.partition is None else [run.partition, run.seed]
-    key = [select_specs(run, "model", "optimizer"), shards_key, run.network.get("byzantine")]
-    return cached("optimum", key, lambda: _ask_task(objects, optimum))
+    problem_key = [select_specs(run, "model"), shards_key, run.network.get("byzantine")]
+    return cached("optimum", [problem_key, run.optimizer], lambda: _find_for_optimizer(objects, optimum, problem_key))
+
+
+def _find_for_optimizer(objects: RunObjects, optimum: Callable[..., Any], problem_key: object) -> Optimum | None:
+    """Optimizers with equal sets and regularizers share their optimum."""
+    with config_errors_at("task"), seeded(objects.run.seed, 0, "init"):
+        model = objects.models.build_model().double()
+        oracles = Oracles(objects.data.task, model, build_node_optimizer(objects.run.optimizer, model)[0])
+        if explain_unused_optimum(objects, oracles):
+            return None
+        identity = identify_object([oracles.sets, oracles.has_sets, oracles.regularizer])
+        # An optimizer may move the start, and only the user's tasks look at its values.
+        if identity.unknown or not is_built_in(type(objects.data.task)):
+            return _ask_task(objects, optimum, model, oracles)
+        return cached(
+            "optimum in sets", [problem_key, identity.digest], lambda: _ask_task(objects, optimum, model, oracles)
+        )
 
 
 @explain_wait("computing the optimum, for the metric suboptimality")
-def _ask_task(objects: RunObjects, optimum: Callable[..., Any]) -> Optimum | None:
+def _ask_task(objects: RunObjects, optimum: Callable[..., Any], model: nn.Module, oracles: Oracles) -> Optimum | None:
     """Calls the task's `optimum` with the arguments that it names."""
     task = objects.data.task
     shards = objects.data.shards
-    with config_errors_at("task"), seeded(objects.run.seed, 0, "init"):
-        model = objects.models.build_model().double()
-        oracles = Oracles(task, model, build_node_optimizer(objects.run.optimizer, model)[0])
-        if explain_unused_optimum(objects, oracles):
-            return None
-        arguments = {"model": model, "shards": shards, "project": None, "regularizer": oracles.regularizer}
-        if oracles.has_sets:
-            arguments["project"] = oracles.project
-        if (byzantine := objects.algorithm.byzantine) is not None:
-            honest = np.flatnonzero(byzantine.honest).tolist()
-            arguments["shards"] = [shards[i] for i in honest]
-            if _is_least_squares(task):
-                optimum = LeastSquares(task.A[honest], task.b[honest]).optimum
-        accepted = get_signature(optimum).parameters
-        return to_optimum(optimum(**{name: value for name, value in arguments.items() if name in accepted}))
+    arguments: dict[str, Any] = {"model": model, "shards": shards, "project": None, "regularizer": oracles.regularizer}
+    if oracles.has_sets:
+        arguments["project"] = oracles.project
+        arguments["estimate_projection"] = _build_cheap_projection(model, oracles)
+    if (byzantine := objects.algorithm.byzantine) is not None:
+        honest = np.flatnonzero(byzantine.honest).tolist()
+        arguments["shards"] = [shards[i] for i in honest]
+        if is_least_squares(task):
+            optimum = LeastSquares(task.A[honest], task.b[honest]).optimum
+    accepted = get_signature(optimum).parameters
+    return to_optimum(optimum(**{name: value for name, value in arguments.items() if name in accepted}))
+
+
+def _build_cheap_projection(model: nn.Module, oracles: Oracles) -> Project | None:
+    """An estimate of the projection, if the model is one large matrix in a nuclear ball."""
+    ball, *others = oracles.sets
+    shape = list_trainable_parameters(model)[0].shape
+    if others or len(shape) != 2 or type(ball) is not NuclearBall or not decomposes_large_matrix(ball, shape):
+        return None
+    return LowRankProjection(ball.r, shape)
+
+
+def has_large_least_squares(task: object) -> bool:
+    """Whether the optimum of a task rests on an iterative estimate of its curvature."""
+    return isinstance(task, LeastSquares) and min(task.b.numel(), task.A.shape[2]) > MAX_CHEAP_SIDE
 
 
 def explain_unused_optimum(objects: RunObjects, oracles: Oracles) -> str | None:
@@ -64,7 +97,7 @@ def explain_unused_optimum(objects: RunObjects, oracles: Oracles) -> str | None:
     accepted = get_signature(optimum).parameters
     if hasattr(objects.data.partition, "transform"):
         return "the partition changes the inputs"
-    if objects.algorithm.byzantine is not None and not ("shards" in accepted or _is_least_squares(task)):
+    if objects.algorithm.byzantine is not None and not ("shards" in accepted or is_least_squares(task)):
         return "it includes the data of the attackers"
     if oracles.belong_to_task and "project" not in accepted:
         return None
@@ -75,5 +108,6 @@ def explain_unused_optimum(objects: RunObjects, oracles: Oracles) -> str | None:
     return None
 
 
-def _is_least_squares(task: object) -> TypeGuard[LeastSquares]:
+def is_least_squares(task: object) -> TypeGuard[LeastSquares]:
+    """Whether a task has the optimum of :class:`~gossipsim.tasks.LeastSquares`."""
     return isinstance(task, LeastSquares) and type(task).optimum is LeastSquares.optimum

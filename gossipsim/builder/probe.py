@@ -45,6 +45,7 @@ from gossipsim.builder.inspection import check_loss, has_user_code
 from gossipsim.builder.model_factory import ModelFactory, build_model_factory, build_node_optimizer, follow_optimizer
 from gossipsim.builder.models import CPU, find_loss_path, pick_trial_samples, try_model
 from gossipsim.builder.node_names import Alignment, align_by_names
+from gossipsim.builder.optimum import is_least_squares
 from gossipsim.builder.partitioning import split_task
 from gossipsim.builder.run_objects import RunObjects, get_budget
 from gossipsim.builder.schedules import ScheduleTrace, has_replaced_rates, simulate_schedule, warn_replaced_rate
@@ -492,13 +493,18 @@ def _check_model_size(run: RunSpec, task: object, model: nn.Module) -> None:
     with config_errors_at("task"):
         if not optimum or "model" in get_signature(optimum).parameters:
             return
-        known = to_optimum(optimum())
+        expected: int | None
+        if is_least_squares(task):  # its minimizer may take seconds
+            expected = task.A.shape[2]
+        else:
+            known = to_optimum(optimum())
+            expected = None if known is None or known.x is None else known.x.numel()
     size = RowLayout(model).d
-    if known is not None and known.x is not None and known.x.numel() != size:
+    if expected not in (None, size):
         raise config_error(
             "model",
             f"{run.model['class']} has {size} parameters, but the optimum of {run.task['class']} has "
-            f"{known.x.numel()}; use gossipsim.models.Vector or Matrix",
+            f"{expected}; use gossipsim.models.Vector or Matrix",
         )
 
 

@@ -71,17 +71,17 @@ STACKED_ORACLES: Digests = {
 """The methods that `lmo_rows` replaces if nodes share an optimizer."""
 
 STACKED_PROJECTIONS: Digests = {
-    sets.L1: {"project": "5ebb4269", "violation": "4e129b6a", "norm": "fe26a35d"},
-    sets.L2: {"project": "5ebb4269", "_find_nearest": "306a7c7c", "violation": "4e129b6a", "norm": "e5c0ac78"},
-    sets.RowNormBall: {"project": "5ebb4269", "_find_nearest": "ac1f2e72", "violation": "4e129b6a", "norm": "944d835f"},
+    sets.L1: {"project": "5ebb4269", "violation": "2725b55f", "norm": "fe26a35d"},
+    sets.L2: {"project": "5ebb4269", "_find_nearest": "306a7c7c", "violation": "2725b55f", "norm": "e5c0ac78"},
+    sets.RowNormBall: {"project": "5ebb4269", "_find_nearest": "ac1f2e72", "violation": "2725b55f", "norm": "944d835f"},
     sets.ColumnNormBall: {
         "project": "5ebb4269",
         "_find_nearest": "ac1f2e72",
-        "violation": "4e129b6a",
+        "violation": "2725b55f",
         "norm": "944d835f",
     },
-    sets.ProbabilitySimplex: {"project": "5ebb4269", "violation": "e952a6ff"},
-    sets.UnitSimplex: {"project": "5ebb4269", "violation": "e952a6ff"},
+    sets.ProbabilitySimplex: {"project": "5ebb4269", "violation": "3f182869"},
+    sets.UnitSimplex: {"project": "5ebb4269", "violation": "3f182869"},
     sets.Box: {"project": "2368757d"},
     sets.Unconstrained: {"project": "c74fa35e"},
 }

@@ -200,7 +200,7 @@ class FunctionEngine(StackedEngine):
             losses = torch.stack(list(map(NodeObjective.evaluate, self._objectives[part], leaves[part], batches[part])))
             if G is not None:
                 gradients = torch.autograd.grad(losses, leaves[part], torch.ones_like(losses))
-                G[part] = torch.stack(gradients).view(len(losses), -1)
+                torch.stack(gradients, out=G[part].view(len(losses), *self._shape[1:]))
             values += losses.tolist()
         return values
 

@@ -40,11 +40,13 @@ from gossipsim.builder.cache import cache_key
 from gossipsim.builder.fingerprints import ROUNDING_TOLERANCE, describe_user_parts, digest_platform
 from gossipsim.builder.inputs import list_changed_values, may_be_reused
 from gossipsim.builder.inspection import has_user_code, link_run_objects
+from gossipsim.builder.optimum import has_large_least_squares
 from gossipsim.config import RunSpec
 from gossipsim.config.runs import get_class_attribute
 from gossipsim.given import find_object_paths
 from gossipsim.introspection.own_code import iter_class_paths
 from gossipsim.objects.groups import reset_objects
+from gossipsim.optim.constraints.trials import OUTSIDE_TOLERANCE
 from gossipsim.results import read_json, read_jsonl, run_to_experiment
 from gossipsim.results.cells import OWN_LOOP_TRAINER, Run
 from gossipsim.results.existing import StoredRun, read_stored_run
@@ -81,6 +83,9 @@ MAX_SECONDS = 0.3
 MAX_NODES = 256
 MAX_ENTRIES = 1 << 22
 """Limits for the stored time of the round, the nodes, and their parameters. Each is small beside importing PyTorch."""
+
+OPTIMUM_TOLERANCE = 1e-9
+"""Accuracy of the minimum of a large problem, relative to the first loss."""
 
 ROUNDING_UNITS = 16
 """Rounding errors of the parameters themselves, in units of their last place. They remain after convergence."""
@@ -334,23 +339,46 @@ def _repeat_start(run: RunSpec, stored: StoredRun, expected: Mapping[str, list[d
     def has_same_records(active: ActiveRun, folder: Path) -> bool:
         active.replay_start(steps)
         active.recorder.flush()
+        tolerances = _choose_tolerances(active, expected["history.jsonl"][0])
         for name, records in expected.items():
             for before, now in zip(records, read_jsonl(folder / name), strict=False):
-                if not _have_same_values(before, now, ignored, is_exact=is_exact):
+                if not _have_same_values(before, now, ignored, tolerances, is_exact=is_exact):
                     return False
         return True
 
     return _judge(run, stored, has_same_records, OTHER_START)
 
 
+def _choose_tolerances(active: ActiveRun, first: Mapping[str, Any]) -> dict[str, float]:
+    """The differences that shortcuts for large matrices may cause. Releases up to 0.6.0 did not take them."""
+    oracles = active.nodes.oracles
+    if not (oracles.has_large_matrix or has_large_least_squares(active.components.task)):
+        return {}
+    radii = [getattr(feasible_set, "r", 0.0) for feasible_set in oracles.sets]
+    return {
+        "suboptimality": OPTIMUM_TOLERANCE * abs(first.get("train_loss") or 0.0),
+        "distance": math.sqrt(OPTIMUM_TOLERANCE) * (first.get("distance") or 0.0),
+        "feasibility_worst": OUTSIDE_TOLERANCE * max(radii) if active.evaluator.plan.defers_violations else 0.0,
+    }
+
+
 def _have_same_values(
-    before: Mapping[str, Any], now: Mapping[str, Any], metrics: Collection[str], *, is_exact: bool
+    before: Mapping[str, Any],
+    now: Mapping[str, Any],
+    metrics: Collection[str],
+    tolerances: Mapping[str, float],
+    *,
+    is_exact: bool,
 ) -> bool:
     """Compares two records, apart from the fields of these metrics."""
     for name in before.keys() & now.keys():
         if before[name] == now[name] or any(metric in name for metric in metrics):
             continue
-        if is_exact or None in (before[name], now[name]):
+        if None in (before[name], now[name]):
+            return False
+        if name in tolerances and abs(before[name] - now[name]) <= tolerances[name]:
+            continue
+        if is_exact:
             return False
         # Only losses are continuous: rounding can flip a prediction.
         if name.endswith("_loss") and not math.isclose(before[name], now[name], rel_tol=ROUNDING_TOLERANCE):

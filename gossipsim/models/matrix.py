@@ -45,7 +45,7 @@ class Matrix(nn.Module):
             if math.prod(inputs.shape[1:]) != self.X.numel():
                 raise ValueError(f"Matrix has {tuple(self.X.shape)} entries, an input has {tuple(inputs.shape[1:])}")
             return inputs.flatten(1) @ self.X.reshape(-1)
-        return self.X[inputs[:, 0], inputs[:, 1]]
+        return self.X[inputs.unbind(1)[:2]]
 
     def initial_norm(self, name: str) -> float:
         """The initial L2 norm of a parameter, which radii such as ``auto*2`` are relative to."""

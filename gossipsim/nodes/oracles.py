@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
+from itertools import compress
 from typing import Any
 
 import torch
@@ -22,6 +23,7 @@ from gossipsim.engines.layout import RowLayout
 from gossipsim.optim.constrained import RuledOptimizer, choose_sets
 from gossipsim.optim.constraints import ConstraintSet, OracleSet, Place
 from gossipsim.optim.constraints.custom import as_constraint_set
+from gossipsim.optim.constraints.large_matrices import decomposes_large_matrix
 from gossipsim.optim.regularizers import Regularizer, as_regularizer
 from gossipsim.optim.stacking import EXACT_SETS
 from gossipsim.optim.step_sizes import Agnostic, OpenLoop
@@ -106,6 +108,11 @@ class Oracles:
         return self.is_constrained and all(feasible_set.has_violation for feasible_set in self._bounded_sets)
 
     @cached_property
+    def has_large_matrix(self) -> bool:
+        """Whether the violation of a set takes an expensive decomposition."""
+        return any(map(decomposes_large_matrix, self.sets, self._layout.shapes))
+
+    @cached_property
     def projections(self) -> int:
         """The projections and proximal steps in one :meth:`prox` of a row."""
         return len(self._bounded_sets if self.regularizer is None else self._all_sets)
@@ -166,9 +173,17 @@ class Oracles:
 
     def compute_violation(self, row: Tensor) -> float:
         """The largest violation of a defining inequality; NaN if the row is not finite."""
-        if not row.isfinite().all():
-            return math.nan
-        return max((float(feasible_set.violation(x)) for feasible_set, x in self._iter_sets(row)), default=0.0)
+        return self.compute_violations(row[None])[0]
+
+    def compute_violations(self, X: Tensor) -> list[float]:
+        """:meth:`compute_violation` for each row of X (n, d)."""
+        are_finite = [True] * len(X) if is_finite([X]) else X.isfinite().all(1).tolist()
+        pairs = zip(self.sets, self._layout.stacked_views(X), strict=True)
+        parts = [(feasible_set, rows) for feasible_set, rows in pairs if feasible_set is not None]
+        violations = [math.nan] * len(X)
+        for k in compress(range(len(X)), are_finite):
+            violations[k] = max((float(feasible_set.violation(rows[k])) for feasible_set, rows in parts), default=0.0)
+        return violations
 
     def contains(self, row: Tensor, tolerance: float) -> bool:
         """Whether a row is feasible up to a tolerance."""

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from gossipsim.optim.constraints import ConstraintSet, Place, Unconstrained
 from gossipsim.optim.constraints.base import NO_LMO, UnknownScale, as_vectors, broadcast_per_row, make_rows_contiguous
 from gossipsim.optim.constraints.custom import as_constraint_set
+from gossipsim.optim.constraints.large_matrices import project_start
 from gossipsim.optim.constraints.rules import ByShape, report_unused_patterns, suggest_rule
 from gossipsim.optim.constraints.stacks import report_guess
 from gossipsim.optim.step_sizes import Move, OpenLoop, Rule, StepClosure, StepSize, dot, step_size
@@ -313,7 +314,7 @@ def project_parameters(pairs: Iterable[tuple[Tensor, ConstraintSet]], *, stacked
         if not feasible_set.has_projection:
             continue
         try:
-            nearest = Member(p, p, feasible_set, {}, stacked).project()
+            nearest = feasible_set.project_rows(p) if stacked else project_start(feasible_set, p)
         except NotImplementedError:  # a placeholder, which Frank-Wolfe steps never call
             continue
         squared_distance += float((nearest.double() - p.double()).square().sum())

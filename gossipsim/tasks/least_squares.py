@@ -19,6 +19,7 @@ from gossipsim.spec import checked
 from gossipsim.spec.ranges import NonNegative
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.task import InMemory, Optimum, Project, minimize_projected
+from gossipsim.utils.svd import compute_largest_singular_value
 
 
 @checked
@@ -65,7 +66,7 @@ class LeastSquares(InMemory):
     @cached_property
     def curvature(self) -> float:
         """The largest eigenvalue of the Hessian of f, (1/N) sum A_i^T A_i."""
-        return float(torch.linalg.matrix_norm(self.A.reshape(-1, self.A.shape[2]), 2)) ** 2 / len(self.A)
+        return compute_largest_singular_value(self.A.reshape(-1, self.A.shape[2])) ** 2 / len(self.A)
 
     def optimum(self, project: Project | None = None, regularizer: Regularizer | None = None) -> Optimum | None:
         """The minimizer of f and its value; the one with the least norm if there are several.
@@ -78,9 +79,9 @@ class LeastSquares(InMemory):
         A, b, x = self.A.reshape(-1, self.A.shape[2]), self.b.reshape(-1), self.minimizer()
         if regularizer is not None:
             project = partial(regularizer.prox, step=1 / self.curvature)
-        if project is not None and not project(x).equal(x):
+        if project is not None and not (start := project(x)).equal(x):
             gradient: Callable[[Tensor], Tensor] = lambda point: A.T @ (A @ point - b) / len(self.A)  # noqa: E731
-            constrained = minimize_projected(gradient, self.curvature, project, project(x))
+            constrained = minimize_projected(gradient, self.curvature, project, start)
             if constrained is None:
                 return None
             x = constrained

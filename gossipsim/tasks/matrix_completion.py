@@ -109,10 +109,13 @@ class MatrixCompletionTask(InMemory):
         """No metrics besides the loss."""
         return {}
 
-    def optimum(self, project: Project | None = None) -> Optimum | None:
+    def optimum(self, project: Project | None = None, estimate_projection: Project | None = None) -> Optimum | None:
         """The minimizer of f over the set that `project` projects onto, and its value.
 
         None without a set, because unobserved entries are then arbitrary.
+
+        Args:
+            estimate_projection: A cheap form of `project`, for all but the last steps of the solver.
         """
         if project is None:
             return None
@@ -123,8 +126,15 @@ class MatrixCompletionTask(InMemory):
         for shard in self.shards:
             weights[flat[shard]] = 1 / (len(self.shards) * len(shard))
         observed[flat] = values
-        start = project(observed)
-        x = minimize_projected(lambda point: weights * (point - observed), float(weights.max()), project, start)
+
+        def compute_gradient(point: Tensor) -> Tensor:
+            return weights * (point - observed)
+
+        lipschitz = float(weights.max())
+        start = None
+        if estimate_projection is not None:
+            start = minimize_projected(compute_gradient, lipschitz, estimate_projection, estimate_projection(observed))
+        x = minimize_projected(compute_gradient, lipschitz, project, project(observed) if start is None else start)
         return None if x is None else Optimum(x, 0.5 * float(weights @ (x - observed).square()))
 
 

@@ -98,6 +98,7 @@ class ActiveRun:
             logged=trainer.requested,
             optimum=components.optimum,
             measures_optimality=isinstance(components.task, FunctionTask) or trainer.tol is not None,
+            defers_violations=components.stays_feasible and self.nodes.oracles.has_large_matrix,
             local_eval=trainer.local_eval,
             honest=None if algorithm.byzantine is None else algorithm.byzantine.honest,
             presence=presence if presence.applies else None,

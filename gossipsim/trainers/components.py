@@ -42,6 +42,7 @@ class Components:
         epoch_length: Local steps per epoch; None if the trainer is not a `SupervisedTrainer`.
         watched: The metric for `patience`, `keep_best` and a scheduler that needs one; None without any of these.
         description: Fields of summary.json: split, shards, network, warnings.
+        stays_feasible: Whether built-in code alone moves the nodes, and is known to keep them in their sets.
     """
 
     run: RunSpec
@@ -57,6 +58,7 @@ class Components:
     epoch_length: int | None
     watched: str | None
     description: Mapping[str, Any]
+    stays_feasible: bool = False
 
 
 def get_schedule_unit(run: RunSpec) -> str:

@@ -61,6 +61,7 @@ class Evaluator:
     Attributes:
         modes: "max" or "min" for metrics whose name does not imply the direction.
         drift: Measures the local steps, if requested.
+        covers_all_nodes: Whether the next `feasibility_worst` measures every node, and not only the reported model.
     """
 
     drift: DriftMeter | None = None
@@ -71,6 +72,7 @@ class Evaluator:
         self.world = nodes.world
         self.plan = plan
         self._oracles = nodes.oracles
+        self.covers_all_nodes = not plan.defers_violations
 
         self.start_moved = float(getattr(nodes.template_optimizer, "start_moved", 0.0))
         self._set_warnings = warn_about_small_sets(nodes, self.start_moved)
@@ -106,6 +108,7 @@ class Evaluator:
         """Selects the data of further evaluations: about `plan.last_samples` or `plan.samples` random samples."""
         self.objective.select_samples(is_last=is_last)
         self.held_out.select_samples(is_last=is_last)
+        self.covers_all_nodes = is_last or not self.plan.defers_violations
 
     def watch_drift(self, mix: Mix, every: int | None, total: int) -> None:
         """Measures :attr:`drift` every `every` steps and at the last one; None disables it."""
@@ -139,7 +142,9 @@ class Evaluator:
             metrics |= self.objective.measure_stationarity(model, gradient)
         if self._oracles.has_violation:
             metrics["feasibility"] = self._oracles.compute_violation(model)
-            metrics["feasibility_worst"] = self.objective.find_worst_violation()
+            metrics["feasibility_worst"] = metrics["feasibility"]
+            if self.covers_all_nodes:
+                metrics["feasibility_worst"] = self.objective.find_worst_violation()
         if (measure := Problem(self.task).parameter_metrics) is not None:
             module = self.reported.model_at(model)
             measured: MetricValues = self.reported.model.attempt(lambda: dict(flatten_metrics(measure(module))), {})

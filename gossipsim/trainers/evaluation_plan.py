@@ -36,6 +36,7 @@ class EvaluationPlan:
         batch_size: Maximum number of samples per forward pass. None: the default.
         logged: The fields in `log`. Evaluations include those of :mod:`~gossipsim.trainers.model_metrics`.
         measures_optimality: Whether evaluations without `fw_gap` have `grad_norm` or `grad_mapping`.
+        defers_violations: Whether only the last evaluation measures the violations of single nodes.
         personal: Its parameters count in `personal_spread`, and not in `consensus` and the nodes' distances.
         is_isolated: Whether the nodes never communicate. Without `personal`, `personal_spread` then is `consensus`.
         server_model: The strategy's claim; see `ReportedModel.select_model`.
@@ -57,6 +58,7 @@ class EvaluationPlan:
     logged: Sequence[str] = ()
     optimum: Optimum | None = None
     measures_optimality: bool = False
+    defers_violations: bool = False
 
     # Models
     local_eval: bool | int = True

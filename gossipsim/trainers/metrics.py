@@ -14,7 +14,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -398,6 +398,7 @@ class EvaluationModel:
         self.initial_attributes = read_attributes(self.module)
         self._node_specific: set[str] = set()  # buffers that may differ from those on other ranks
         self._non_torch_rngs = NonTorchRngs()
+        self._seeds_other_rngs = nodes.recipe.user_code and not Problem(nodes.task).loads_batches  # loading seeds them
         self._streams: dict[int, tuple[torch.Generator, torch.Tensor]] = {}
         self._initial_slots = list_buffer_slots(self.module)
         self.initial_ties = find_tied_buffers(self.module)
@@ -560,11 +561,11 @@ class EvaluationModel:
             self._streams[piece] = stream, stream.get_state()
         stream, state = self._streams[piece]
         recipe = self.nodes.recipe
-        with ExitStack() as stack:
-            if recipe.user_code and not Problem(self.nodes.task).loads_batches:  # loading a batch seeds them
-                stack.enter_context(self._non_torch_rngs).seed(stream_key(recipe.seed, None, "evaluation")[0] + piece)
-            stack.enter_context(recipe.drawing(stream.set_state(state)))
-            yield
+        with self._non_torch_rngs if self._seeds_other_rngs else nullcontext():
+            if self._seeds_other_rngs:
+                self._non_torch_rngs.seed(stream_key(recipe.seed, None, "evaluation")[0] + piece)
+            with recipe.drawing(stream.set_state(state)):
+                yield
 
     def _find_changed_buffers(
         self, buffers: Mapping[str, torch.Tensor], by_node: Sequence[Mapping[str, torch.Tensor]]

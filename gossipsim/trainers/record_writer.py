@@ -219,6 +219,9 @@ class RecordWriter:
         if self.nodes.guard.has_monitoring_failed:  # possibly in these callbacks
             stops = self.divergence.judge(record["train_loss"], state)
         ends_run = stops or clock.step >= clock.total
+        if ends_run and not self.evaluator.covers_all_nodes:  # only now is it known to be the last evaluation
+            record["feasibility_worst"] = self.evaluator.objective.find_worst_violation()
+            self.round_ends.rewrite_evaluation(record)
 
         if self.schedule.has_snapshot(clock.step, is_last=is_last or ends_run, evaluated_steps=evaluated_steps):
             self._write_snapshot(state, local_metrics)

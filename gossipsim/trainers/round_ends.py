@@ -71,6 +71,11 @@ class RoundEnds:
         else:
             self._held.append((name, record))
 
+    def rewrite_evaluation(self, record: dict[str, Any]) -> None:
+        """Call it after a change of the record that has just been passed to :meth:`write`."""
+        if self._evaluated_rows is None and self._nodes.world.rank == 0:  # otherwise it has not been written
+            self._recorder.amend(record)
+
     def release(self) -> None:
         """Writes the records that are held back. Call it after a further step, and when the run ends."""
         held = self._held

@@ -214,7 +214,7 @@ class TrainObjective:
 
     def find_worst_violation(self) -> float:
         """The largest violation of the feasible set by an honest node."""
-        violations = torch.tensor([self._oracles.compute_violation(row) for row in self._nodes.X], dtype=torch.float64)
+        violations = torch.tensor(self._oracles.compute_violations(self._nodes.X), dtype=torch.float64)
         return float(self._reported.select_honest(self._reported.gather_per_node(violations)).max())
 
     def measure_fields(self, names: list[str], state: ConsensusState) -> MetricValues:

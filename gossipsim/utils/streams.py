@@ -239,7 +239,6 @@ class NonTorchRngs:
         # numpy seeds and copies the state word by word in Python. This is a view of the words and of the position.
         memory = (ctypes.c_uint32 * (_MT_WORDS + 1)).from_address(self._numpy.ctypes.state_address)
         self._state = np.frombuffer(memoryview(memory), np.uint32)
-        self._words = self._state[:_MT_WORDS].reshape(-1, _POOL_WORDS)
 
     def __reduce__(self) -> tuple[type[NonTorchRngs], tuple[()]]:
         return NonTorchRngs, ()  # a copy of the view would not belong to the copy of the generator
@@ -261,16 +260,24 @@ class NonTorchRngs:
 
     def seed(self, seed: int) -> None:
         """Within a block: seeds both generators."""
-        words = (np.random.SeedSequence(seed).pool ^ _POOL_MASKS) * _POOL_FACTORS
-        np.bitwise_xor(words, words >> 16, out=self._words)
-        self._state[0] = 1 << 31  # as numpy's MT19937 does
-        self._state[_MT_WORDS] = _MT_WORDS - 1
+        self._state[:] = _derive_numpy_state(seed)
         set_bit_generator(self._numpy)  # drops the Gaussian sample that numpy has cached from its last pair
         random.seed(seed)
 
     def has_changed(self) -> bool:
         """Within a block: whether a generator has been seeded or drawn from."""
         return self._state.tobytes() != self._first_state or random.getstate() != self._outside_python
+
+
+@lru_cache(maxsize=1024)  # the batches of an evaluation have the same seeds for every model
+def _derive_numpy_state(seed: int) -> NDArray[np.uint32]:
+    """The words and the position of `np.random.MT19937(seed)`."""
+    words = (np.random.SeedSequence(seed).pool ^ _POOL_MASKS) * _POOL_FACTORS
+    state = np.empty(_MT_WORDS + 1, np.uint32)
+    np.bitwise_xor(words, words >> 16, out=state[:_MT_WORDS].reshape(-1, _POOL_WORDS))
+    state[0] = 1 << 31  # as numpy's MT19937 does
+    state[_MT_WORDS] = _MT_WORDS - 1
+    return state
 
 
 def draw_seed(stream: torch.Generator) -> int:

@@ -1,8 +1,11 @@
-"""A singular value decomposition that gives equal bits for equal matrices."""
+"""Singular values and vectors that have equal bits for equal matrices."""
 
 import numpy as np
 import torch
 from torch import Tensor
+
+MAX_CHEAP_SIDE = 256
+"""Smaller side of a matrix up to which a full decomposition takes only milliseconds."""
 
 _VARIES = torch.__version__ >= "2.16"  # torch compares versions, not texts
 """Whether the last bits of torch's SVD in float64 can change from call to call, as seen on an Intel Xeon."""
@@ -20,3 +23,15 @@ def compute_svd(A: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     else:
         U, S, Vh = torch.linalg.svd(A, full_matrices=False)
     return U, S, Vh
+
+
+def compute_largest_singular_value(A: Tensor) -> float:
+    """The spectral norm of a matrix in float64. That of a large one comes from the Lanczos method, up to rounding."""
+    if min(A.shape) <= MAX_CHEAP_SIDE or not A.any():
+        return float(torch.linalg.matrix_norm(A, 2))
+    from scipy.sparse.linalg import eigsh
+
+    gram = A @ A.T if A.shape[0] <= A.shape[1] else A.T @ A
+    start = np.random.default_rng(0).standard_normal(len(gram))
+    (largest,) = eigsh(gram.numpy(force=True), k=1, which="LA", v0=start, return_eigenvectors=False)
+    return float(np.sqrt(largest))

@@ -304,7 +304,8 @@ def propagate_nan(values: Tensor, g: Tensor) -> Tensor:
 
 def max_excess(*amounts: Tensor) -> float:
     """The largest entry of all tensors, but at least 0; NaN if there is one."""
-    worst = float(torch.stack([amount.amax() for amount in amounts]).amax())
+    largest = [amount.amax() if amount.dim() else amount for amount in amounts]
+    worst = float(largest[0] if len(largest) == 1 else torch.stack(largest).amax())
     return worst if not worst <= 0 else 0.0
 
 

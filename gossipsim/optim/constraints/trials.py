@@ -10,6 +10,7 @@ from torch import Tensor
 
 from gossipsim.optim.constraints.base import ConstraintSet
 from gossipsim.optim.constraints.custom import OracleSet
+from gossipsim.optim.constraints.large_matrices import project_start
 from gossipsim.utils.trials import TRIAL_ERRORS
 
 ORACLE_TOLERANCE = 0.02
@@ -72,7 +73,7 @@ def is_outside(feasible_set: ConstraintSet, x: Tensor) -> bool:
     tolerance = max(OUTSIDE_TOLERANCE, 4 * torch.finfo(x.dtype).eps)
     if feasible_set.has_projection:
         with suppress(NotImplementedError):
-            return bool(torch.dist(feasible_set.project(x.clone()), x) > tolerance * x.norm())
+            return bool(torch.dist(project_start(feasible_set, x.clone()), x) > tolerance * x.norm())
     if feasible_set.has_violation:
         with suppress(NotImplementedError):
             return not feasible_set.contains(x, tol=tolerance * max(1.0, float(x.norm())))
