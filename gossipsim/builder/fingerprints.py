@@ -53,6 +53,7 @@ from gossipsim.data.problem import ROLES, Problem
 from gossipsim.data.samples import READ_BATCH_SIZE
 from gossipsim.data.sources import Source
 from gossipsim.data.sparse import SparseRows
+from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import read_attributes, restore_attributes
 from gossipsim.engines.worker_start import get_torch_start_method
 from gossipsim.given import find_object_paths
@@ -69,6 +70,7 @@ from gossipsim.results.files import INPUTS, find_experiments
 from gossipsim.spec import format_error_line
 from gossipsim.spec.user_frames import format_user_frames, join_frames
 from gossipsim.strategies import (
+    CECA,
     CHOCO,
     D2,
     EXTRA,
@@ -305,6 +307,7 @@ class _Trial:
     facts: Facts
     fills_buffers: bool = False
     needs_call_order: bool = False
+    reuses_pass: bool = False
 
     @cached_property
     def linked(self) -> Group:
@@ -322,6 +325,8 @@ _CORRECTIONS: dict[str, Callable[[_Trial], bool]] = {
     "problem_noise": lambda trial: any(generator.needs_correction() for generator in trial.linked.generators),
     "linked_problem": lambda trial: trial.linked.steers_problem,
     "worker_state": lambda trial: has_unforked_loader(trial.objects),
+    "given_closure_passes": lambda trial: trial.reuses_pass,
+    "inherited_ceca_row": lambda trial: builds_on_ceca(trial.objects),
 }
 """The corrections that a fingerprint lists, since no setting shows them to `gs.load`, and when each one applies."""
 
@@ -371,6 +376,18 @@ def builds_on_exact_method(objects: RunObjects) -> bool:
         if isinstance(part, Scaffnew) and getattr(part, "over", "graph") == "graph":
             return True
     return False
+
+
+def has_reused_pass(nodes: Nodes) -> bool:
+    """Whether the gradient of a step has answered a closure."""
+    return isinstance(nodes.engine, LoopEngine) and nodes.engine.reused_passes > 0
+
+
+def builds_on_ceca(objects: RunObjects) -> bool:
+    """Whether a user's strategy derives from CECA or holds it, on a number of nodes that is not a power of two."""
+    if objects.algorithm.nodes.bit_count() == 1 or not has_user_code(objects.run.strategy):
+        return False
+    return any(isinstance(part, CECA) for part in find_reachable(objects.algorithm.strategy).values())
 
 
 def builds_on_rounded_mean(objects: RunObjects, facts: Facts) -> bool:
@@ -468,6 +485,7 @@ def _add_first_steps(fingerprint: Fingerprint, trial: _Trial, facts: Facts, conf
         fingerprint["replaced"] = replaced
     if unsaved := _find_changed_tensors(nodes.template, models[0]):
         fingerprint["unsaved"] = unsaved
+    trial.reuses_pass = has_reused_pass(nodes)
     trial.fills_buffers = has_filled_buffers(nodes.template, models[0])
     metrics = _evaluate_trial_samples(nodes, objects.data.shards, samples)
     fingerprint["digests"] |= {"first updates": _compute_digest(nodes.X), "first metrics": _compute_digest(metrics)}

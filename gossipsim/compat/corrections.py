@@ -596,6 +596,35 @@ CORRECTIONS = (
         detector="counts_its_calls",
         is_listed=True,
     ),
+    Correction(
+        "closure_passes",
+        revision=12,
+        text="the first call of an optimizer's closure no longer repeats the pass of its step",
+        condition=lambda run: _names_closure(run.spec.optimizer),
+        detector="reuses_first_pass",
+    ),
+    Correction(
+        "given_closure_passes",
+        revision=12,
+        text="the first call of the given optimizer's closure no longer repeats the pass of its step",
+        condition=lambda run: _is_foreign(run.spec.optimizer) and not _names_closure(run.spec.optimizer),
+        detector="reuses_first_pass",
+        is_listed=True,
+    ),
+    Correction(
+        "ceca_row",
+        revision=12,
+        text="CECA takes its gradient at the row that it sends",
+        condition=lambda run: run.strategy == "CECA" and run.spec.network["nodes"].bit_count() > 1,
+    ),
+    Correction(
+        "inherited_ceca_row",
+        revision=12,
+        text="CECA takes its gradient at the row that it sends, also within your strategy",
+        condition=lambda run: run.strategy is None and run.spec.network["nodes"].bit_count() > 1,
+        detector="inherits_ceca_row",
+        is_listed=True,
+    ),
 )
 
 _MOMENTUM_STRATEGIES: tuple[str, ...] = ("DecentLaM", "DmSGD", "QGDSGDm")
@@ -660,6 +689,12 @@ def _may_set_links(run: RunSpec, *parameters: str) -> bool:
     if not links:
         return False
     return _is_foreign(links) or any(links.get("params", {}).get(name) is not None for name in parameters)
+
+
+def _names_closure(optimizer: Mapping[str, Any]) -> bool:
+    """Whether the settings of a built-in optimizer show that it calls a closure."""
+    names = {str(spec["class"]).rpartition(".")[2] for spec in iter_specs(optimizer)}
+    return bool(names & {"LBFGS", "Backtracking", "LineSearch"}) or optimizer["params"].get("estimator") == "storm"
 
 
 def _may_tell_nodes_apart(run: RunSpec) -> bool:

@@ -26,10 +26,12 @@ from gossipsim.builder.data import needs_groups
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.fingerprints import (
     Fingerprint,
+    builds_on_ceca,
     builds_on_exact_method,
     builds_on_rounded_mean,
     decays_within_momentum,
     gossips_given_frank_wolfe,
+    has_reused_pass,
     has_unforked_loader,
     try_runs,
 )
@@ -766,6 +768,26 @@ def counts_its_calls(run: RunSpec) -> bool:
     if not has_user_functions(probe(run)[0].data.task):
         return False
     return _run_trial(run, lambda: reads_own_counter(run, _build_trial_nodes(run, needs_all=False).descend))
+
+
+def reuses_first_pass(run: RunSpec) -> bool:
+    """Whether the optimizer first calls its closure at the point of the step's gradient. SAM does not."""
+    if not probe(run)[1].optimizer.needs_closure:
+        return False
+
+    def check() -> bool:
+        nodes = _build_trial_nodes(run)
+        if not _try_rounds(run, nodes):
+            nodes.repeat(nodes.descend, TRIAL_STEPS)
+        # A user's strategy may sample the nodes, so that none has taken a step yet.
+        return has_reused_pass(nodes) or not nodes.gradient_evals
+
+    return _run_trial(run, check)
+
+
+def inherits_ceca_row(run: RunSpec) -> bool:
+    """Whether the user's strategy derives from CECA, or holds it."""
+    return builds_on_ceca(probe(run)[0])
 
 
 def _run_trial(run: RunSpec, check: Callable[[], bool]) -> bool:

@@ -31,7 +31,15 @@ from gossipsim.engines.base import Engine, EngineContext, PassState, compute_los
 from gossipsim.engines.decay import add_decay, list_sgd_groups
 from gossipsim.engines.finiteness import is_finite, mask_non_finite, needs_finite_gradients
 from gossipsim.engines.layout import aligned, allocate_zero_rows, find_unequal, restore_buffers
-from gossipsim.engines.node import LATE_DRAWS, AttachNodeId, Node, needs_closure, read_attributes, restore_attributes
+from gossipsim.engines.node import (
+    LATE_DRAWS,
+    AttachNodeId,
+    Node,
+    Pass,
+    needs_closure,
+    read_attributes,
+    restore_attributes,
+)
 from gossipsim.engines.optimizer_state import has_train_eval_modes
 from gossipsim.engines.queries import Query, copy_buffers, differentiate_losses, use_evaluation_mode
 from gossipsim.objects.optimizers import list_parameters
@@ -42,9 +50,14 @@ from gossipsim.utils.trees import Tree
 
 
 class LoopEngine(Engine):
-    """Every node has its own optimizer, and its own model with parameters that are views into its row."""
+    """Every node has its own optimizer, and its own model with parameters that are views into its row.
+
+    Attributes:
+        reused_passes: The calls of closures that the gradient of their step has answered.
+    """
 
     name = "loop"
+    reused_passes = 0
 
     def __init__(self, context: EngineContext) -> None:
         self._context = context
@@ -126,8 +139,9 @@ class LoopEngine(Engine):
     # Batches.
 
     def forget_batches(self, rows: Sequence[int]) -> None:
-        if not self._context.has_fixed_batches:
-            for k in rows:
+        for k in rows:
+            self._nodes[k].last_pass = None
+            if not self._context.has_fixed_batches:
                 self._nodes[k].batch = None
 
     def draw_batches(self, rows: Sequence[int]) -> None:
@@ -163,8 +177,17 @@ class LoopEngine(Engine):
                     if points is not None:
                         self._bind_to_row(node, self._context.X[k])
                 self._count_gradient(k)
+                if node.needs_closure and (points is None or torch.equal(points[k], self._context.X[k])):
+                    self._keep_pass(k, G[k])
         if keep_losses:
             self._read_losses()
+
+    def _keep_pass(self, k: int, gradient: Tensor) -> None:
+        """Notes a gradient at the node's own row, which the first call of a closure need not compute again."""
+        node = self._nodes[k]
+        self._read_losses()  # a closure waits for the GPU anyway
+        assert node.loss is not None
+        node.last_pass = Pass(self._context.X[k].clone(), gradient.clone(), node.loss)
 
     def _write_gradient(self, k: int, out: torch.Tensor) -> None:
         """Writes the node's gradient on its batch into `out` (d,)."""
@@ -285,6 +308,8 @@ class LoopEngine(Engine):
             node = self._nodes[k]
             if node.gradients is None:
                 node.gradients = self._get_views(buffer[k])
+            if node.last_pass is not None and not torch.equal(node.last_pass.gradient, buffer[k]):
+                node.last_pass = None  # the strategy has changed the gradient
             with AttachNodeId(node.id):
                 self._set_gradients(node)
                 self._step_if_finite(k)
@@ -417,15 +442,26 @@ class LoopEngine(Engine):
                 yield
 
     def _make_closure(self, k: int) -> Callable[[], float]:
-        """A closure that re-evaluates the gradient of the node's batch, for optimizers such as LBFGS."""
+        """A closure that evaluates the gradient of the node's batch, for optimizers such as LBFGS.
+
+        In a plain loop, its first call is the step's first pass. The node has made that pass already, since an
+        optimizer such as SAM reads the gradient before it calls the closure elsewhere.
+        """
         node = self._nodes[k]
         row = self._get_gradient_buffer()[k]  # `node.gradients` are views into it
 
         def closure() -> float:
-            with torch.enable_grad(), self._context.borrow_rngs():  # `step` usually runs under `no_grad`
-                self._write_gradient(k, row)
-            self._count_gradient(k)
-            self._context.closure_calls[k] += 1
+            known = node.last_pass
+            node.last_pass = None
+            if known is not None and all(map(torch.equal, node.parameters, self._get_views(known.row))):
+                row.copy_(known.gradient)  # clipping or the optimizer may have changed it
+                self._record_loss(k, known.loss)
+                self.reused_passes += 1
+            else:
+                with torch.enable_grad(), self._context.borrow_rngs():  # `step` usually runs under `no_grad`
+                    self._write_gradient(k, row)
+                self._count_gradient(k)
+                self._context.closure_calls[k] += 1
             self._set_gradients(node)
             self._clip_gradients(node)
             self._read_losses()  # the optimizer needs the number now, even from a GPU

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -235,6 +235,14 @@ class Streams:
         return copied
 
 
+class Pass(NamedTuple):
+    """A gradient (d,) on a node's current batch, with its loss and the row (d,) at which it was computed."""
+
+    row: Tensor
+    gradient: Tensor
+    loss: float
+
+
 class Node:
     """One node with its own model, whose parameters are views into its row, and its own optimizer.
 
@@ -263,6 +271,7 @@ class Node:
         self.needs_closure: bool
         self.scheduler: Any
         self.batch: tuple[torch.Tensor, torch.Tensor] | None = None
+        self.last_pass: Pass | None = None  # kept only for a closure, until the step
 
     def follow_attributes(self) -> None:
         """Makes checkpoints store the attributes that change from now on, such as a dropout rate or a generator."""
@@ -300,6 +309,7 @@ class Node:
             "loss": self.loss,
             "batch": serialize_batch(self.batch),
             **({"attributes": attributes} if (attributes := self._read_changed_attributes()) else {}),
+            **({} if self.last_pass is None else {"last_pass": list(self.last_pass)}),
             **self._read_objects(),
         }
 
@@ -332,6 +342,7 @@ class Node:
                 for name in lost
             )
         self.loss, self.batch, self.unused = state["loss"], deserialize_batch(state["batch"]), state.get("unused", [])
+        self.last_pass = Pass(*state["last_pass"]) if "last_pass" in state else None
 
 
 def read_attributes(model: nn.Module, *, of_layers: bool = False) -> dict[str, float]:

@@ -1,6 +1,6 @@
 """DSGD-CECA: D-SGD over exact averaging with one peer per round, for any number of nodes.
 
-    X <- X - eta G(X),   Y <- Y - eta G(X)      the same step moves both rows
+    X <- X - eta G(Z),   Y <- Y - eta G(Z)      Z is the row that the round sends
     digit 1:   send X     Y <- (m Y + (m + 1) P X) / (2m + 1)       X <- (X + P X) / 2
     digit 0:   send Y     X <- ((m + 1) X + m P Y) / (2m + 1)       Y <- (Y + P Y) / 2
 
@@ -23,7 +23,7 @@ from gossipsim.utils.spelling import spell_entry
 
 
 class CECA:
-    """`apply(G(X)); Y += the same step; exchange X or Y with the peer`."""
+    """`Z = X or Y; move both rows by the step at Z; exchange Z with the peer`."""
 
     claims = Claims(
         exact=False,
@@ -49,15 +49,23 @@ class CECA:
             raise ValueError("CECA needs weights of 1/2; use gossipsim.network.MetropolisHastings")
 
     def round(self, nodes: Nodes, mix: Mix) -> None:
-        before = nodes.X.clone()
-        nodes.descend()
-        topology = mix.network.topology
         if mix.nodes == 1:
+            nodes.descend()
             mix.update(nodes.X)
             return
+        topology = mix.network.topology
         m, digit = topology.heard[mix.round % topology.period], topology.digits[mix.round % topology.period]
         X, Y = nodes.X, nodes.rows("Y")
-        Y += X - before
+        before = X.clone()
+        if digit:
+            nodes.descend()
+            Y += X - before
+        else:
+            X[:] = Y  # the optimizer steps at the nodes' own rows
+            nodes.descend()
+            before += X - Y
+            Y[:] = X
+            X[:] = before
         sent = X if digit else Y
         mixed = mix(sent)
         from_peer = 2 * mixed - sent

@@ -59,7 +59,8 @@ def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
             samples = draw_batch(full_batch)
             backward = partial(_backpropagate_batch, parts, model, samples)
             draws = torch.Generator().set_state(torch.get_rng_state())
-            backward()
+            loss = backward()
+            first_pass = _read_pass(model) if needs_closure(optimizer) else []
             if sarah is not None:
                 with global_stream(draws):  # both gradients of a difference have the same sample
                     sarah.replace_gradients(samples, full_batch=full_batch)
@@ -68,10 +69,12 @@ def plain_loop(parts: Parts, steps: int) -> NDArray[np.floating[Any]]:
             if direction_rule is not None:
                 _replace_gradients(_list_shared(parts, model), direction_rule, states)
             direction_rule = parts.claims.single_node_update
-            _clip_gradients(parts, model)
             if needs_closure(optimizer):
-                optimizer.step(partial(_recompute_clipped_gradients, parts, model, backward))
+                closure = _Closure(parts, model, backward, first_pass, float(loss))
+                _clip_gradients(parts, model)
+                optimizer.step(closure)
             else:
+                _clip_gradients(parts, model)
                 with suspend_decay(decaying):
                     optimizer.step()
             if outer is not None:
@@ -339,11 +342,44 @@ def _compute_penalty(parts: Parts, model: torch.nn.Module) -> torch.Tensor | flo
     return 0.0 if regularizer is None else regularizer(model)
 
 
-def _recompute_clipped_gradients(parts: Parts, model: torch.nn.Module, backward: Callable[[], torch.Tensor]) -> float:
-    """The closure for optimizers that re-evaluate gradients."""
-    loss = backward()
-    _clip_gradients(parts, model)
-    return float(loss)
+def _read_pass(model: torch.nn.Module) -> list[tuple[Tensor, Tensor | None]]:
+    """Copies of the trainable parameters and of their gradients."""
+    return [(p.detach().clone(), None if p.grad is None else p.grad.clone()) for p in list_trainable_parameters(model)]
+
+
+class _Closure:
+    """The closure of one step. As in `optimizer.step(closure)`, a first call at the step's start is its first pass."""
+
+    def __init__(
+        self,
+        parts: Parts,
+        model: torch.nn.Module,
+        backward: Callable[[], Tensor],
+        first_pass: list[tuple[Tensor, Tensor | None]],
+        loss: float,
+    ) -> None:
+        self._parts = parts
+        self._model = model
+        self._backward = backward
+        self._loss = loss
+        self._pairs = list(zip(list_trainable_parameters(model), first_pass, strict=True))
+        self._may_reuse = all(_are_equal(p.grad, gradient) for p, (_, gradient) in self._pairs)
+
+    def __call__(self) -> float:
+        if self._may_reuse and all(torch.equal(p, start) for p, (start, _) in self._pairs):
+            for p, (_, gradient) in self._pairs:
+                p.grad = gradient
+        else:
+            self._loss = float(self._backward())
+        self._may_reuse = False
+        _clip_gradients(self._parts, self._model)
+        return self._loss
+
+
+def _are_equal(first: Tensor | None, second: Tensor | None) -> bool:
+    if first is None or second is None:
+        return first is second
+    return torch.equal(first.to_dense(), second.to_dense())
 
 
 def _clip_gradients(parts: Parts, model: torch.nn.Module) -> None:

@@ -110,13 +110,13 @@ def config(folder: Any, steps: int = 20, nodes: int = N, **topology: Any) -> dic
 
 
 def recursion(steps: int, ports: int, nodes: int = N) -> Any:
-    """One local step for X and Y, then one exchange."""
+    """One local step for X and Y, at the row that is sent, then one exchange."""
     A, b = (part[:nodes] for part in quadratics())
     X, Y = np.full((nodes, D), 0.7), np.zeros((nodes, D))
     rounds = hops(nodes)
     for t in range(steps):
-        G = np.einsum("nmd,nm->nd", A, np.einsum("nmd,nd->nm", A, X) - b)
         digit, m, hop = rounds[t % len(rounds)]
+        G = np.einsum("nmd,nm->nd", A, np.einsum("nmd,nd->nm", A, X if digit else Y) - b)
         X, Y = exchange(X - ETA * G, Y - ETA * G, peers(nodes, ports, m, hop), digit, m)
     return X
 
