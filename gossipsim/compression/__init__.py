@@ -2,6 +2,7 @@
 
 from gossipsim.compression.compressor import Compressor, Identity, Shapes, compress
 from gossipsim.compression.low_rank import LowRank
+from gossipsim.compression.per_layer import PerLayer
 from gossipsim.compression.quantization import QSGD, Sign
 from gossipsim.compression.sparsification import RandK, TopK
 
@@ -10,6 +11,7 @@ __all__ = [
     "Compressor",
     "Identity",
     "LowRank",
+    "PerLayer",
     "RandK",
     "Shapes",
     "Sign",

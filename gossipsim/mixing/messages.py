@@ -12,6 +12,7 @@ from torch import Tensor
 from gossipsim.caller import ExperimentWarning
 from gossipsim.compression import Compressor, Shapes
 from gossipsim.compression.compressor import WireFormat, has_fixed_payload
+from gossipsim.compression.per_layer import name_compressor
 from gossipsim.mixing.plan import MixingPlan
 from gossipsim.utils.named_warnings import WarningText, issue_warning
 from gossipsim.utils.torch_private import get_version, pytree
@@ -157,7 +158,7 @@ class Encoder:
             issue_warning(
                 WarningText(
                     "uncounted-bytes",
-                    f"{type(compressor).__name__} does not declare fixed_payload = True, so dense rows are sent "
+                    f"{name_compressor(compressor)} does not declare fixed_payload = True, so dense rows are sent "
                     "between processes, which is more than bytes_sent",
                 ),
                 ExperimentWarning,

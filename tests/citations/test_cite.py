@@ -38,7 +38,7 @@ FOLKLORE = {
     },
     "weights": {"EdgeWeights", "FromFile", "Lazy", "Own", "Uniform"},
     "partition": {"ByColumn", "ByGroup", "FromFile", "IID", "Sorted"},
-    "compression": {"Identity"},
+    "compression": {"Identity", "PerLayer"},
     "optimizer": {"ProximalSGD"},
     "task": {
         "AveragingTask",

@@ -77,3 +77,18 @@ def low_rank(rank: int, iterations: int = 1) -> Reference:
         return np.concatenate(pieces)
 
     return compress
+
+
+def per_layer(reference: Reference, min_size: int = 1) -> Reference:
+    """Tensors with fewer than `min_size` entries stay as they are."""
+
+    def compress(x: Array, shapes: Sequence[Any], stream: torch.Generator) -> Array:
+        out, start = x.copy(), 0
+        for shape in shapes:
+            size = int(np.prod(shape))
+            if size >= min_size:
+                out[start : start + size] = reference(x[start : start + size], [shape], stream)
+            start += size
+        return out
+
+    return compress

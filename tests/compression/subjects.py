@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gossipsim.compression import QSGD, Compressor, Identity, LowRank, RandK, Sign, TopK
+from gossipsim.compression import QSGD, Compressor, Identity, LowRank, PerLayer, RandK, Sign, TopK
 from tests.compression import references
 from tests.compression.references import Reference
 
@@ -19,4 +19,9 @@ SUBJECTS: dict[str, tuple[Compressor, Reference]] = {
     "QSGD(200)": (QSGD(200), references.qsgd(200)),
     "rank 1": (LowRank(1), references.low_rank(1)),
     "rank 2, 3 iterations": (LowRank(2, iterations=3), references.low_rank(2, 3)),
+    "top 11 per layer": (PerLayer(TopK(k=11)), references.per_layer(references.top_k(11), min_size=11)),
+    "random 7 per layer": (PerLayer(RandK(k=7)), references.per_layer(references.rand_k(7), min_size=7)),
+    "sign per layer": (PerLayer(Sign()), references.per_layer(references.sign)),
+    "QSGD(7) per layer": (PerLayer(QSGD(7, 16)), references.per_layer(references.qsgd(7, 16))),
+    "rank 1 per layer": (PerLayer(LowRank(1)), references.low_rank(1)),
 }

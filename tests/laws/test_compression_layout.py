@@ -31,6 +31,10 @@ COMPRESSORS: dict[str, Any] = {
     "QSGD": {"class": "gossipsim.compression.QSGD", "params": {"levels": 7, "block": 64, "unbiased": False}},
     "unbiased QSGD": {"class": "gossipsim.compression.QSGD", "params": {"levels": 127}},
     "low rank": {"class": "gossipsim.compression.LowRank", "params": {"rank": 2}},
+    "per layer": {
+        "class": "gossipsim.compression.PerLayer",
+        "params": {"compressor": {"class": "gossipsim.compression.RandK", "params": {"k": 12}}},
+    },
 }
 
 
