@@ -307,6 +307,7 @@ _MORE = {
         "Sparsification": "gossipsim.compression.sparsification",
         "Quantization": "gossipsim.compression.quantization",
         "Low rank": "gossipsim.compression.low_rank",
+        "Per layer": "gossipsim.compression.per_layer",
     },
 }
 

@@ -4,7 +4,7 @@ Each file in `projects/` has the repository, version and license of one project,
 
     source       their class, its arguments, and any changes to their code
     input        a name in `inputs.json`
-    gossipsim    our settings
+    gossipsim    our settings; the graph is `topology`, `edges`, `directed_edges` or `edges_by_round`
     theirs       their final iterates: one row per node, or a single row for the server or all nodes
     tolerance    the largest difference that counts as equal
     differs      the cause of a known difference; `difference` is then its size

@@ -59,12 +59,28 @@ def build_part(value: Any) -> Any:
     return partial(getattr(gs.optim, name, None) or getattr(torch.optim, name), **params)
 
 
+def build_topology(spec: Config) -> Any:
+    """Looks only among the graphs, since CECA is also the name of a strategy."""
+    return getattr(gs.network, spec["class"])(**{key: build_part(entry) for key, entry in spec["params"].items()})
+
+
+def build_graph(edges: list[list[int]], nodes: int, kind: type[nx.Graph] = nx.Graph) -> nx.Graph:
+    graph = nx.empty_graph(nodes, kind)
+    graph.add_edges_from(edges)
+    return graph
+
+
 def build_options(settings: Config, nodes: int) -> Config:
     options: Config = {"eval_every": None}
     for key, value in settings.items():
         if key == "edges":
-            options["topology"] = nx.empty_graph(nodes)
-            options["topology"].add_edges_from(value)
+            options["topology"] = build_graph(value, nodes)
+        elif key == "directed_edges":  # (sender, receiver)
+            options["topology"] = build_graph(value, nodes, nx.DiGraph)
+        elif key == "edges_by_round":
+            options["topology"] = [build_graph(edges, nodes) for edges in value]
+        elif key == "topology" and isinstance(value, dict):
+            options[key] = build_topology(value)
         elif key == "regularizer":  # L1 is also the name of a set
             options[key] = getattr(regularizers, value["class"])(**value["params"])
         else:
@@ -99,5 +115,5 @@ def run_layers(given: Config, settings: Config) -> np.ndarray:
 
 
 def compute_matrices(given: Config, settings: Config) -> np.ndarray:
-    network = gs.network.Network(given["nodes"], build_part(settings["topology"]))
+    network = gs.network.Network(given["nodes"], build_topology(settings["topology"]))
     return np.stack([network.matrix(index).toarray() for index in range(given["rounds"])])
