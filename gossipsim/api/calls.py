@@ -259,14 +259,20 @@ class Call:
             if self.options[name] is not None:
                 section[path.rpartition(".")[2]] = self.grid.register(path, self.options[name], convert)
 
-    def launch(self, config: dict[str, Any], warnings: Sequence[str], answers: dict[str, Any] | None = None) -> Results:
-        """Prints the warnings about the arguments, then runs the experiment. For `answers`, see :class:`Options`."""
+    def launch(
+        self,
+        config: dict[str, Any],
+        warnings: Sequence[str],
+        answers: dict[str, Any] | None = None,
+        default_steps: int | None = None,
+    ) -> Results:
+        """Prints the warnings about the arguments, then runs the experiment. See :class:`Options` for the others."""
         if is_main_process():
             for message in warnings:
                 for line in list_warning_lines([message]):
                     print_error(line, "yellow")
                 warn_caller([message], show=False)
-        options = replace(self.make_options(config), answers=answers or {})
+        options = replace(self.make_options(config), answers=answers or {}, default_steps=default_steps)
         return launch(options, make_console(quiet=not is_main_process()))
 
     def make_options(self, config: dict[str, Any]) -> Options:

@@ -118,7 +118,8 @@ def minimize(
         schedule: A learning-rate multiplier as a function of the step k = 0, 1, ..., such as
             `lambda k: 1 / (k + 1) ** 0.5`. Or a function or class that creates an lr_scheduler from an optimizer. The
             scheduler advances after every step.
-        steps: Local steps per node. The default does not limit a `budget`.
+        steps: Local steps per node. The default does not limit a `budget`. If you set either, and neither `tol` nor
+            `until`, a run that is still improving gets no warning.
         tol: Tolerance for convergence. A run stops at the first evaluation at which its measure of optimality and the
             nodes' distance from their mean are at most `tol`. None: no early stopping.
         batch_size: Samples of `data` per node and step. None: all.
@@ -196,7 +197,8 @@ def _check_and_launch(arguments: Mapping[str, Any], call: Call) -> Results:
         # The path of an object has its digest, which the calls in the fork may have changed.
         for in_fork, here in zip(answers["objects"][0]["value"], list_objects(config), strict=True):
             answers = {key.replace(in_fork, here): log for key, log in answers.items()}
-    return call.launch(config, warnings, answers)
+    default_steps = _choose_default_steps(call) if arguments["steps"] is _STEPS else None
+    return call.launch(config, warnings, answers, default_steps)
 
 
 def _read_problem(arguments: Mapping[str, Any], call: Call) -> FunctionProblem:

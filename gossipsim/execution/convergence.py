@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from typing import Any
 
+import numpy as np
+
 from gossipsim.results import Results, Run
-from gossipsim.results.convergence import get_measure
+from gossipsim.results.convergence import do_nodes_agree, get_measure, has_disagreement_leveled_off
 from gossipsim.results.negative_errors import CAUSES, ends_negative
 from gossipsim.results.setbacks import FEASIBILITY_TOLERANCE, ends_worse, format_losses
+from gossipsim.spec import BuildError
 from gossipsim.utils.named_warnings import WarningText
 
 FUNCTION_TASK = "gossipsim.tasks.FunctionTask"
@@ -17,10 +21,10 @@ MAX_REMEDIES = 3
 """The warning has only the most frequent remedies, so that it stays one readable line."""
 
 
-def warn_not_converged(results: Results) -> list[str]:
-    """One line for all runs, or none if they have converged."""
+def warn_not_converged(results: Results, default_steps: int | None = None) -> list[str]:
+    """One line for all runs, or none. `default_steps` is their number of steps if the user has not chosen it."""
     reported = [run for run in results.runs if run.stage != "tuning"]
-    runs = [run for run in reported if _needs_warning(run)]
+    runs = [run for run in reported if _needs_warning(run, default_steps)]
     if not runs:
         return []
     outcome = "did not converge" if all(run.verdict for run in runs) else "may not have converged"
@@ -49,11 +53,13 @@ def warn_about_setbacks(results: Results) -> list[str]:
     ]
 
 
-def warn_about_negative_errors(results: Results) -> list[str]:
+def warn_about_negative_errors(results: Results, default_steps: int | None = None) -> list[str]:
     """One line for all runs whose last error is clearly negative, or none."""
     reported = results.winners.runs
     # The warning about convergence already explains the gaps of an oracle that maximizes.
-    unexplained = [run for run in reported if not (_needs_warning(run) and _has_mostly_negative_gaps(run))]
+    unexplained = [
+        run for run in reported if not (_needs_warning(run, default_steps) and _has_mostly_negative_gaps(run))
+    ]
     for error, causes in CAUSES.items():
         values = [run.last[error] for run in unexplained if _has_suspicious_sign(run, error)]
         if values:
@@ -71,13 +77,24 @@ def _has_suspicious_sign(run: Run, error: str) -> bool:
     return error != "fw_gap" or run.last.get("feasibility", 0.0) > FEASIBILITY_TOLERANCE
 
 
-def _needs_warning(run: Run) -> bool:
+def _needs_warning(run: Run, default_steps: int | None) -> bool:
     if run.verdict is None:
         return run.status == "complete" and run.spec.get("task", {}).get("class") == FUNCTION_TASK
-    if run.verdict == "still improving" and _get_setting(run, "tol") is None:
-        # A run that `until` or a callback has ended has done what the user asked for.
-        return bool(run.summary["steps"] >= (_get_setting(run, "steps") or 0))
+    if run.verdict == "still improving":
+        return not _has_ended_as_asked(run, default_steps)
     return run.verdict != "converged"
+
+
+def _has_ended_as_asked(run: Run, default_steps: int | None) -> bool:
+    """Whether a run that has not converged has reached the user's goal or, without one, the user's length."""
+    if _get_setting(run, "tol") is not None:
+        return False
+    steps = _get_setting(run, "steps")
+    if steps is not None and run.summary["steps"] < steps:  # `until`, a budget or a callback has ended it
+        return True
+    if _get_setting(run, "until"):
+        return run.arrival is not None
+    return default_steps is None or steps != default_steps
 
 
 def _get_setting(run: Run, name: str) -> Any:
@@ -105,6 +122,8 @@ def _choose_remedy(run: Run) -> str:
     rate = "step_size" if "FrankWolfe" in optimizer.get("class", "") else "lr"
     if run.status == "complete" and _has_mostly_negative_gaps(run):
         return "fw_gap is negative: check that the oracle minimizes <g, v>, and that x0 is in the set"
+    if run.status == "complete" and _has_lasting_disagreement(run):
+        return f"the nodes' disagreement has leveled off: {_advise_on_disagreement(run, rate)}"
     if run.verdict == "worse than its start":
         return f"use a smaller {rate}"
     if run.verdict == "still improving":
@@ -116,6 +135,59 @@ def _choose_remedy(run: Run) -> str:
         return "use more steps or another step_size, or scale the variables alike; Frank-Wolfe needs a smooth f"
     remedy = "try another lr, scale the variables alike, or use a schedule if f is noisy or not smooth"
     return remedy if _get_setting(run, "tol") is None else f"{remedy}; tol may be below the rounding error"
+
+
+def _has_lasting_disagreement(run: Run) -> bool:
+    """Whether the nodes' distance from their mean has leveled off above the tolerance, and above rounding."""
+    if not run.last.get("consensus") or not has_disagreement_leveled_off(run.history):
+        return False
+    try:
+        rows = run.parameters()
+    except (OSError, ValueError):  # without the size of x, the distance could be rounding
+        return False
+    size = float(np.linalg.norm(rows.mean(0, dtype=np.float64)))
+    tol = _get_setting(run, "tol")
+    if tol is None:
+        return not do_nodes_agree(run.history, size)
+    # Rounding errors add up in the state of a method, so they level off far above the machine epsilon.
+    rounding = float(np.finfo(rows.dtype).eps) ** (2 / 3)
+    return math.sqrt(run.last["consensus"]) > tol and not do_nodes_agree(run.history, size, rounding)
+
+
+def _advise_on_disagreement(run: Run, rate: str) -> str:
+    """The remedies that the run does not use yet. More steps are not among them."""
+    remedies = []
+    if not _claims_exactness(run):
+        remedies.append("GradientTracking")
+    if _has_constant_step(run, rate):
+        remedies.append(f"a decaying {rate}")
+    if _get_setting(run, "batch_size") is not None:
+        remedies.append("a larger batch_size")
+    if not remedies:
+        return f"try a smaller {rate}"
+    return f"use {' or '.join(remedies)}"
+
+
+def _claims_exactness(run: Run) -> bool:
+    """Whether the strategy corrects for the differences between the nodes' functions."""
+    from gossipsim.algorithm.building import build_strategy
+
+    try:
+        _, claims = build_strategy(run.spec["strategy"], run.seed)
+    except (BuildError, ValueError):
+        return False
+    return bool(claims.exact or claims.exact_lmo)
+
+
+def _has_constant_step(run: Run, rate: str) -> bool:
+    optimizer = run.spec["optimizer"]
+    if optimizer.get("schedule"):
+        return False
+    if rate == "lr":
+        return True
+    # The step_size of a strategy takes precedence. The default rules of Frank-Wolfe decay.
+    step_size = run.spec["strategy"].get("params", {}).get(rate) or optimizer.get("params", {}).get(rate)
+    return isinstance(step_size, int | float)
 
 
 def _has_mostly_negative_gaps(run: Run) -> bool:

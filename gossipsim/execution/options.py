@@ -28,6 +28,7 @@ class Options:
         render: Puts warnings into the caller's terms.
         debug: Whether failed runs go first, and a failure opens pdb. Finished and locked experiments are skipped.
         answers: The answers to the checks of the user's functions, if a fork has found them already.
+        default_steps: The number of steps in the configuration, if it is a default and not the user's choice.
     """
 
     config: str | Path | Mapping[str, Any]
@@ -51,6 +52,7 @@ class Options:
     prints_table: bool = False
     debug: bool = False
     answers: dict[str, Any] = field(default_factory=dict)
+    default_steps: int | None = None
 
 
 _DIGIT_LIMIT = 20

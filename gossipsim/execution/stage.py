@@ -259,7 +259,7 @@ class Stage:
             self.warnings.add(warn_about_conflicts(plan, self.evidence, results))
             if self.options.reuse or self.options.exp_id is not None:
                 self.warnings.add(self.evidence.replays.warn_about_unchecked_runs(results.runs))
-        self.warnings.add_from_results(results, plan)
+        self.warnings.add_from_results(results, plan, self.options.default_steps)
 
 
 def begin_launch(plan: Plan, options: Options, console: Console, warnings: WarningReporter) -> Stage:

@@ -49,17 +49,16 @@ class WarningReporter:
         self._pending += lines
         print_warnings(self._console, lines)
 
-    def add_from_results(self, results: Results, plan: Plan) -> None:
-        """Prints the new warnings of runs, targets and selections."""
+    def add_from_results(self, results: Results, plan: Plan, default_steps: int | None) -> None:
+        """Prints the new warnings of runs, targets and selections. For `default_steps`, see :class:`Options`."""
         # Stored runs repeat the warnings of their plan, after the file and line of that time.
         messages = plan.expected_warnings | {message for _, message in self._seen}
         known = tuple(map(mask_numbers, messages))
         stored = merge_stored_warnings(results.runs)
         self.add([warning.to_warning() for warning in stored if not mask_numbers(warning.text).endswith(known)])
-        self.add(
-            warn_undefined_metrics(results) + format_edge_warnings(results.selections) + warn_not_converged(results)
-        )
-        self.add(warn_about_setbacks(results) + warn_about_negative_errors(results))
+        self.add(warn_undefined_metrics(results) + format_edge_warnings(results.selections))
+        self.add(warn_not_converged(results, default_steps))
+        self.add(warn_about_setbacks(results) + warn_about_negative_errors(results, default_steps))
         if "radius_share" in plan.metrics and results.metrics and "radius_share" not in results.metrics:
             text = "metrics: no run has recorded radius_share, which needs a norm ball for each constrained weight"
             self.add([WarningText("missing-metric", text)])

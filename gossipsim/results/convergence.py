@@ -39,6 +39,9 @@ GRADIENT_DECAY = 0.25
 ROUNDING = 16
 """Rounding error of a loss, in machine epsilons."""
 
+PLATEAU = 0.03
+"""Largest relative change of a level over a quarter of the run. A value that decays like 1/k^0.25 changes by 7%."""
+
 
 def get_measure(record: Record) -> str | None:
     """The name of the measure of optimality in a record of history.jsonl."""
@@ -52,8 +55,31 @@ def is_within_tolerance(record: Record, tol: float) -> bool:
     False
     """
     measure = _read(record, get_measure(record))
-    spread = math.sqrt(_read(record, "consensus"))
+    spread = _read_spread(record)
     return all(abs(value) <= tol for value in (measure, spread, record.get("feasibility") or 0.0))
+
+
+def has_disagreement_leveled_off(history: Sequence[Record]) -> bool:
+    """Whether the nodes' distance from their mean has the same range in the last two quarters of a run.
+
+    Ranges are compared because the distance oscillates on a periodic graph, or with local steps.
+    """
+    end = history[-1]["step"]
+    earlier = [_read_spread(record) for record in history if 0.5 * end <= record["step"] <= 0.75 * end]
+    later = [_read_spread(record) for record in history if record["step"] > 0.75 * end]
+    if not earlier or not later:
+        return False
+    return all(math.isclose(bound(earlier), bound(later), rel_tol=PLATEAU) for bound in (min, max))
+
+
+def do_nodes_agree(history: Sequence[Record], size: float, accuracy: float = ACCURACY) -> bool:
+    """Whether the nodes' last distance from their mean is at most a share `accuracy` of the size of x."""
+    spreads = [_read_spread(record) for record in history]
+    return spreads[-1] <= accuracy * max(size, *spreads)  # the size is 0 if start and optimum are
+
+
+def _read_spread(record: Record) -> float:
+    return math.sqrt(_read(record, "consensus"))
 
 
 def _read(record: Record, name: str | None) -> float:
@@ -135,7 +161,9 @@ class Evidence:
             return False
         if self.tol is not None:
             return is_within_tolerance(self.history[-1], self.tol)
-        if self._last("feasibility") > math.sqrt(self.epsilon) * self.size or not self._do_nodes_agree():
+        if self._last("feasibility") > math.sqrt(self.epsilon) * self.size:
+            return False
+        if not do_nodes_agree(self.history, self.size):
             return False
         # Below zero, the given point is not the optimum.
         if 0 <= self._last("suboptimality") <= ACCURACY * _read(self._start, "suboptimality"):
@@ -147,10 +175,6 @@ class Evidence:
         gaps = [_read(record, "fw_gap") for record in self.history if record["step"] >= self._start["step"]]
         rounding = math.sqrt(self.epsilon) * max(map(abs, gaps)) + self._loss_rounding
         return any(gap < -rounding for gap in gaps)
-
-    def _do_nodes_agree(self) -> bool:
-        spreads = [math.sqrt(_read(record, "consensus")) for record in self.history]
-        return spreads[-1] <= ACCURACY * max(self.size, *spreads)  # the size is 0 if start and optimum are
 
     def _is_gap_small(self) -> bool:
         """The gap oscillates, and an earlier one still holds unless the loss has risen since."""

@@ -238,7 +238,11 @@ WARNINGS = {
         "A stored result has changed, lacks a correction, or cannot be verified.", "Train it again with `--new`."
     ),
     # Results
-    "not-converged": Explanation("A run has not converged.", "Take more steps, or change the step size."),
+    "not-converged": Explanation(
+        "A run has not converged.",
+        "Take more steps, or change the step size. If the nodes' disagreement has leveled off, more steps do not help: "
+        "use gradient tracking or a decaying step.",
+    ),
     "worse-than-start": Explanation("A run has ended with a higher loss than at its start.", "Lower `lr`."),
     "negative-error": Explanation(
         "An error such as `suboptimality` is negative.", "Check the optimum, the oracle and feasibility."

@@ -66,6 +66,26 @@ def test_run_that_until_stops_gets_no_warning() -> None:
 
 
 @pytest.mark.slow
+def test_only_the_default_steps_warn_and_share_their_run_with_chosen_ones() -> None:
+    default, told = minimize(lr=1e-4)
+    chosen, told_chosen = minimize(lr=1e-4, steps=1000)
+    assert "still improving" in told[0]
+    assert (chosen.runs[0].verdict, told_chosen) == ("still improving", [])
+    assert chosen.runs[0].key == default.runs[0].key
+    assert minimize(lr=1e-4)[1] == told
+
+
+@pytest.mark.slow
+def test_constant_step_of_plain_gossip_is_told_of_its_bias_again_if_reused() -> None:
+    settings = {"strategy": "DSGD", "mixing": np.array([[0.75, 0.25], [0.25, 0.75]]), "lr": 0.5, "tol": 1e-6}
+    results, told = minimize(steps=100, **settings)
+    # Half the difference of the nodes is the fixed point of d = (d - (d - c) / 2) / 2, which is c / 3.
+    assert results.runs[0].parameters() == pytest.approx(MEAN + (CENTERS - MEAN) / 3)
+    assert "use GradientTracking or a decaying lr" in told[0]
+    assert minimize(steps=100, **settings)[1] == told
+
+
+@pytest.mark.slow
 def test_own_metric_may_have_the_name_of_the_measure() -> None:
     results, _ = minimize(lr=0.1, steps=2, callbacks=[lambda run: {"grad_norm": 7.0}])
     assert results.runs[0].last["grad_norm"] == 7.0
@@ -80,7 +100,7 @@ def test_oracle_that_maximizes_is_no_certificate() -> None:
 
 @pytest.mark.slow
 def test_sweep_has_one_warning_and_verdicts_in_all_tables(blank_plots) -> None:
-    results, (told,) = minimize(lr=gs.sweep(0.3, 0.001, 2.1), steps=60)
+    results, (told,) = minimize(lr=gs.sweep(0.3, 0.001, 2.1), steps=60, tol=1e-4)
     verdicts = ["converged", "still improving", "worse than its start"]
     assert [row["verdict"] for row in results.table()] == verdicts
     assert [json.loads((run.directory / "summary.json").read_text())["verdict"] for run in results.runs] == verdicts

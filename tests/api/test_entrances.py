@@ -128,8 +128,6 @@ def test_every_form_gives_the_same_weights_and_warnings(form, tmp_path, monkeypa
         (run,) = FORMS[form]().runs
     np.testing.assert_allclose(run.parameters(), compute_expected(), atol=1e-6)
     expected = ["use gossipsim.strategies.DeFW", "too few for CosineAnnealingLR", "its parameters moved by 4 "]
-    if form == "minimize":  # it also judges the result
-        expected.append("converge")
     for text, warning in zip(expected, caught, strict=True):
         assert text in str(warning.message)
 

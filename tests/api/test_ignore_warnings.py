@@ -83,7 +83,7 @@ def test_the_sentences_of_a_user_have_the_general_name(observe):
 @pytest.mark.slow
 def test_minimize_names_the_warnings_of_trials_and_results(observe):
     minimize = partial(
-        gs.minimize, lambda x: x.square().sum(), torch.ones(2), grad=lambda x: x, lr=0.01, steps=2, nodes=2
+        gs.minimize, lambda x: x.square().sum(), torch.ones(2), grad=lambda x: x, lr=0.01, steps=2, tol=1e-6, nodes=2
     )
     assert observe(minimize)[2] == ["not-converged", "suspect-function"]
     assert observe(minimize, ignore_warnings=["not-converged", "suspect-function"])[1:] == ([], [])
