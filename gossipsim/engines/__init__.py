@@ -39,5 +39,6 @@ The choice of an engine
 
 Divergence
     finiteness       notes it
+    origins          the node, the step and the value with which it began
     blow_up          exceptions on a model that has blown up
 """

@@ -10,24 +10,36 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from gossipsim.engines.origins import Cause, Origins
+
 
 class Finiteness:
     """The first step at which each hosted node's loss or gradient was not finite.
 
     Attributes:
-        step: The number of the current step.
-        since: The first non-finite step of each node, (n,); 0 if there was none.
+        since: The first non-finite step of each node, (n,); 0 if there was none. It ends the run.
+        origins: More precise marks, which only serve the message.
     """
 
     def __init__(self, count: int) -> None:
-        self.step = 1
         self.since: NDArray[np.int64] = np.zeros(count, dtype=np.int64)
+        self.origins = Origins(count)
 
-    def mark_non_finite(self, rows: Iterable[int]) -> None:
+    @property
+    def step(self) -> int:
+        """The number of the current step."""
+        return self.origins.step
+
+    @step.setter
+    def step(self, step: int) -> None:
+        self.origins.begin_step(step)
+
+    def mark_non_finite(self, rows: Iterable[int], cause: Cause = Cause.LOSS) -> None:
         """Marks these nodes as non-finite since the current step, unless they already were."""
         for k in rows:
             if self.since[k] == 0:
                 self.since[k] = self.step
+                self.origins.mark(k, cause)
 
 
 def needs_finite_gradients(optimizer: torch.optim.Optimizer) -> bool:

@@ -161,6 +161,7 @@ class FunctionEngine(StackedEngine):
         self._losses[:, 0] = losses
         self._losses[:, 1] = 1.0
         if not math.isfinite(sum(losses)):
+            self._context.finiteness.origins.check_losses(slice(None), torch.tensor(losses, dtype=torch.float64))
             self._context.finiteness.mark_non_finite(k for k, loss in enumerate(losses) if not math.isfinite(loss))
 
     def _evaluate(self, points: Tensor, positions: Sequence[Tensor] | None, G: Tensor | None) -> list[float]:

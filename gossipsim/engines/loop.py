@@ -41,6 +41,7 @@ from gossipsim.engines.node import (
     restore_attributes,
 )
 from gossipsim.engines.optimizer_state import has_train_eval_modes
+from gossipsim.engines.origins import Cause
 from gossipsim.engines.queries import Query, copy_buffers, differentiate_losses, use_evaluation_mode
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.utils.progress import note_progress
@@ -62,6 +63,7 @@ class LoopEngine(Engine):
     def __init__(self, context: EngineContext) -> None:
         self._context = context
         self.gradient_evals = 0
+        self._rows = context.X.unbind()
         self._buffered_gradients: torch.Tensor | None = None
         self._on_gpu = context.X.is_cuda
         self._unread_losses: dict[int, torch.Tensor] = {}
@@ -223,6 +225,8 @@ class LoopEngine(Engine):
             else:
                 torch.autograd.backward(tensors, gradients)
             total_loss += self._detach_loss(loss)
+        if self._on_gpu or not math.isfinite(total_loss):
+            context.finiteness.origins.check_losses(slice(k, k + 1), torch.as_tensor(total_loss))
         self._record_loss(k, total_loss)
 
         # The user's code may have replaced the data of a parameter, or made another one trainable.
@@ -399,7 +403,7 @@ class LoopEngine(Engine):
         elif is_finite(gradients):
             self._step_optimizer(k)
         else:
-            self._context.finiteness.mark_non_finite([k])
+            self._context.finiteness.mark_non_finite([k], Cause.GRADIENT)
             self._context.X[k] = math.nan  # the node stays non-finite from now on
 
     def _step_optimizer(self, k: int) -> None:
@@ -417,6 +421,8 @@ class LoopEngine(Engine):
             self._rebind_to_row(node)
             self._diverge_or_raise(error, k, self._context.X[k])
         self._rebind_to_row(node)  # some optimizers assign new data instead of updating in place
+        gradients = (p.grad for p in node.parameters)
+        self._context.finiteness.origins.check_optimizer_step(slice(k, k + 1), self._rows[k], gradients)
 
     def _clip_gradients(self, node: Node) -> None:
         if self._context.recipe.clip_grad_norm is not None:
@@ -502,12 +508,13 @@ class LoopEngine(Engine):
         node = self._nodes[k]
         context = self._context
         self._read_losses()
-        gradients = (p.grad.to_dense() for p in node.parameters if p.grad is not None)
-        is_non_finite = context.finiteness.since[k] > 0 or not is_finite(gradients)
+        has_finite_gradients = is_finite(p.grad.to_dense() for p in node.parameters if p.grad is not None)
+        is_non_finite = context.finiteness.since[k] > 0 or not has_finite_gradients
         if not context.guard.excuses(error, *node.parameters, loss=node.loss, is_non_finite=is_non_finite):
             raise error
         node.loss = math.nan
-        context.finiteness.mark_non_finite([k])
+        cause = Cause.LOSS if is_finite([context.X[k]]) else Cause.WEIGHTS
+        context.finiteness.mark_non_finite([k], cause if has_finite_gradients else Cause.GRADIENT)
         result.fill_(math.nan)
         for p in node.parameters:
             p.grad = None

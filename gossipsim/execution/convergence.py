@@ -124,6 +124,8 @@ def _choose_remedy(run: Run) -> str:
         return "fw_gap is negative: check that the oracle minimizes <g, v>, and that x0 is in the set"
     if run.status == "complete" and _has_lasting_disagreement(run):
         return f"the nodes' disagreement has leveled off: {_advise_on_disagreement(run, rate)}"
+    if run.summary.get("diverged", {}).get("step") == 0:
+        return "it was not finite before the first step: check the functions, their data and x0"
     if run.verdict == "worse than its start":
         return f"use a smaller {rate}"
     if run.verdict == "still improving":

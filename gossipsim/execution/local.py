@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Iterable
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
@@ -375,7 +376,7 @@ def _run_in_process(
     try:
         observer.started(entry)
         begin_run(entry, observer, processes=1)
-        with raise_on_exit():
+        with raise_on_exit(), nullcontext() if post_mortem is None else post_mortem.watch_run(entry.title):
             transport = SingleProcessTransport(_choose_device(entry.run))
             status = simulate_run(entry.run, entry.directory, transport, handle_message)
     except ResumeRefuted:

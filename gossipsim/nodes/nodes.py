@@ -48,6 +48,7 @@ from gossipsim.nodes.objective import ObjectiveOracles
 from gossipsim.nodes.records import Records
 from gossipsim.nodes.resumable import StateSaver
 from gossipsim.nodes.sample import StepSample
+from gossipsim.nodes.step_copies import StepCopies
 from gossipsim.nodes.stepping import StepLedger
 from gossipsim.utils.aliases import warn_deprecated
 from gossipsim.utils.streams import draws, generator, stream_key
@@ -172,6 +173,7 @@ class Nodes:
         is_complete = len(rows) == len(self)  # the engine then writes every entry
         G = torch.empty_like(self.X) if is_complete else torch.zeros_like(self.X)
         ledger.sample.compute_gradients(rows, at, G, self.keeps_loss(self.step + 1))
+        self._models.context.finiteness.origins.check_gradients(G)
         return G
 
     def apply(self, G: torch.Tensor) -> None:
@@ -217,6 +219,7 @@ class Nodes:
         ledger.sample.drop_stand_ins(rows)
         keeps_loss = self.keeps_loss(ledger.clock.step + 1)
         self._models.supervisor.call_engine(lambda engine, left: engine.descend(left, keeps_loss), rows)
+        ledger.hides_gradients = True
         ledger.clock.note_apply()
         self.end_step()
 
@@ -690,6 +693,11 @@ class Nodes:
 
     def at_averages(self) -> AbstractContextManager[None]:
         return self._models.at_averages()
+
+    def keep_step_copies(self) -> StepCopies:
+        """Starts to copy the nodes before each step."""
+        self._ledger.copies = StepCopies(self._models)
+        return self._ledger.copies
 
     def step_schedulers(self) -> None:
         self._models.step_schedulers(self.step)

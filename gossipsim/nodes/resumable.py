@@ -56,6 +56,8 @@ class StateSaver:
             tree["sample"] = sample
         if self._ledger.objective.counts[k].any():
             tree["objective_calls"] = self._ledger.objective.counts[k].tolist()
+        if mark := int(self._context.finiteness.origins.marks[k]):
+            tree["origin"] = mark
         if self._kept.node_optimizers:
             tree["outer"] = self._kept.node_optimizers[k].state_dict()
         return tree
@@ -94,6 +96,8 @@ class StateSaver:
         for purpose, state in tree["streams"].items():
             self._context.streams.of(purpose, k).set_state(state)
         self._context.finiteness.since[k] = tree["not_finite_since"]
+        if "origin" in tree:
+            self._context.finiteness.origins.load(k, tree["origin"])
         self._ledger.oracle_calls[k] = tree.get("oracle_calls", 0)
         self._ledger.objective.counts[k] = tree.get("objective_calls", 0)
         if self._kept.node_optimizers:

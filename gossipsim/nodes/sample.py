@@ -172,9 +172,12 @@ class StepSample:
         before = self._read_effects(rows)
         if self._context.recipe.privacy is None:  # the accountant assumes new samples and noise for each gradient
             streams.on_use = rewind
+        origins = self._context.finiteness.origins
+        origins.is_paused = True
         try:
             yield used
         finally:
+            origins.is_paused = False
             streams.on_use = None
             restored = [effects._replace(streams=used.get(k, {})) for k, effects in zip(rows, before, strict=True)]
             self._write_effects(rows, restored)

@@ -19,6 +19,7 @@ from gossipsim.nodes.hosted import HostedModels
 from gossipsim.nodes.objective import ObjectiveOracles
 from gossipsim.nodes.sample import StepSample
 from gossipsim.nodes.step_clock import Phase, StepClock
+from gossipsim.nodes.step_copies import StepCopies
 from gossipsim.nodes.work import WorkMeter
 from gossipsim.utils.progress import note_progress
 
@@ -37,6 +38,8 @@ class StepLedger:
         oracle_requests: Calls of all oracles by the strategy in this process, since the run has started or resumed.
         used: The operations that the strategy has called, among those that give a setting its effect.
         acting: Mask (N,) of the nodes that take part.
+        copies: Copies of the nodes for a debugger, if one has asked for them.
+        hides_gradients: Whether the current update has computed its own gradients, as `descend` does.
     """
 
     def __init__(self, models: HostedModels) -> None:
@@ -55,6 +58,8 @@ class StepLedger:
         self.used: set[str] = set()
         self._has_gradient = Problem(context.task).has_gradient
         self._work: WorkMeter | None = None
+        self.copies: StepCopies | None = None
+        self.hides_gradients = False
 
         # Usually all nodes take part. These two objects then stand for them, which a test of identity recognizes.
         self._all_acting = np.ones(models.world.nodes, dtype=bool)
@@ -82,6 +87,8 @@ class StepLedger:
     def end_update(self) -> None:
         """Runs after each update of the rows."""
         note_progress()
+        self._context.finiteness.origins.check_update(hides_gradients=self.hides_gradients)
+        self.hides_gradients = False
         clock = self.clock
         acting = self.acting
         clock.end_update(len(acting) if acting is self._all_acting else int(np.count_nonzero(acting)))
@@ -143,6 +150,8 @@ class StepLedger:
         self.oracle_requests += 1
         if self._work is not None and not self.clock.counts_events:
             self._work.charge(data, self.acting, in_step=in_step)
+        if self.copies is not None:
+            self.copies.add(self.list_acting_rows() if data == "batch" else [])
 
     def answer(self, query: Query) -> torch.Tensor:
         """Evaluates and counts `loss`, `hvp`, or `grad` on other data than the batch."""
@@ -155,6 +164,8 @@ class StepLedger:
         X = self._context.X
         out = X.new_zeros(len(X) if query.oracle == "loss" else X.shape)
         self.sample.answer(rows, query, out, self.clock.round)
+        if query.oracle == "grad":
+            self._context.finiteness.origins.check_gradients(out)
         self.objective.count(query, rows, self._supervisor.engine)
         return out
 

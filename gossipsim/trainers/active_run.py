@@ -75,6 +75,7 @@ class ActiveRun:
         if world.rank == 0 and self.nodes.recipe.threads > 1 and not self.nodes.uses_threads:
             emit(to_run_message(_describe_unused_threads(self.nodes)))
         self.nodes.guard.enable(list_trainable_parameters(self.nodes.template), self.nodes.X.dtype)
+        self.nodes.finiteness.origins.enable(self.nodes.X)
         self.nodes.step_clock.closing_steps = steps_per_round(algorithm.strategy)  # until a round is observed
         if trainer.shortens_last_round(world.nodes):
             self.nodes.step_clock.last_exchange = self._count_steps()

@@ -77,7 +77,7 @@ class _Copy:
 
 _LOSSES = slice(0, 3)
 _CONSERVATION = slice(3, 5)
-_NON_FINITE_STEP = 5
+_MARK = 5
 _DISTANCE = 6
 _COLUMNS = 7
 
@@ -103,7 +103,7 @@ class BackgroundRecords:
         if due.fields:
             numbers[:, _LOSSES] = nodes.losses()
             copy.sampled_round, numbers[:, _CONSERVATION] = self._mix.conservation.take_sample()
-            numbers[:, _NON_FINITE_STEP] = consensus.read_non_finite_steps(nodes)
+            numbers[:, _MARK] = consensus.read_marks(nodes)
         if due.needs_rows:
             self._batch_bytes += len(self._world.blocks[0]) * nodes.layout.d * nodes.X.element_size()  # on all ranks
         self._batch.append(copy)
@@ -173,7 +173,7 @@ class BackgroundRecords:
             batch_loss=consensus.average_losses(self._reported.select_honest(numbers[:, _LOSSES].contiguous())),
             distances=numbers[:, _DISTANCE],
             consensus=consensus.average_squares(numbers[:, _DISTANCE], copy.mask),
-            first_non_finite=consensus.select_first_non_finite(numbers[:, _NON_FINITE_STEP]),
+            first_non_finite=consensus.select_first_non_finite(numbers[:, _MARK]),
         )
 
 

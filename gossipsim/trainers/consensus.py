@@ -10,6 +10,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
+from gossipsim.engines.origins import LAST_OPERATION, Cause, decode_mark, encode_mark, find_non_finite_rows
 from gossipsim.network import Mask
 from gossipsim.nodes import Nodes
 from gossipsim.nodes.personal import Personal
@@ -21,10 +22,11 @@ MAX_DIFFERENCES = 1 << 20
 
 
 class NonFiniteNode(NamedTuple):
-    """A non-finite node, and the step since which it is."""
+    """A non-finite node, the step since which it is, and its first such value."""
 
     node: int
     step: int
+    cause: Cause = Cause.LOSS
 
 
 class ConsensusState:
@@ -74,8 +76,8 @@ class ConsensusState:
         return average_losses(self._reported.select_honest(losses))
 
     def find_first_non_finite(self) -> NonFiniteNode | None:
-        """The node whose loss or row was the first to become non-finite; None if all are finite."""
-        return select_first_non_finite(self._reported.gather_per_node(read_non_finite_steps(self._nodes)))
+        """The node whose loss, gradient or row was the first to become non-finite; None if all are finite."""
+        return select_first_non_finite(self._reported.gather_per_node(read_marks(self._nodes)))
 
 
 def measure_distances(X: torch.Tensor, mean: torch.Tensor, spans: Sequence[slice] | None) -> torch.Tensor:
@@ -104,17 +106,26 @@ def average_losses(losses: torch.Tensor) -> tuple[float, bool]:
     return total / count if count else 0.0, non_finite > 0
 
 
-def read_non_finite_steps(nodes: Nodes) -> torch.Tensor:
-    """The step since which each hosted node is known not to be finite, or 0: (n,)."""
-    earlier = torch.from_numpy(nodes.finiteness.since)
-    # Both extremes propagate NaN. `X.isfinite()` would take 1.75 times the memory of the rows.
-    is_finite = nodes.X.amin(1).isfinite() & nodes.X.amax(1).isfinite()
-    now = torch.where(is_finite.cpu(), 0, nodes.step)
-    return torch.where(earlier > 0, earlier, now)
+def read_marks(nodes: Nodes) -> torch.Tensor:
+    """The first mark of each hosted node that is known not to be finite, or 0: (n,). See `engines/origins.py`."""
+    finiteness = nodes.finiteness
+    is_non_finite = find_non_finite_rows(nodes.X).cpu().numpy() & (nodes.step > 0)
+    marks = torch.zeros(len(nodes.X), dtype=torch.float64)
+    for k in np.flatnonzero(is_non_finite | (finiteness.since > 0)).tolist():
+        found = [int(finiteness.origins.marks[k])]
+        if since := int(finiteness.since[k]):
+            found.append(encode_mark(since, LAST_OPERATION - 1, Cause.LOSS))
+        if is_non_finite[k]:  # possibly only since the exchange, from another node
+            found.append(encode_mark(nodes.step, LAST_OPERATION, Cause.WEIGHTS))
+        marks[k] = min(filter(None, found))
+    return marks
 
 
-def select_first_non_finite(steps: torch.Tensor) -> NonFiniteNode | None:
-    """The earliest of the :func:`read_non_finite_steps` of all nodes."""
-    since = steps.numpy()
-    first = int(np.where(since > 0, since, np.inf).argmin())
-    return NonFiniteNode(first, int(since[first])) if since[first] > 0 else None
+def select_first_non_finite(marks: torch.Tensor) -> NonFiniteNode | None:
+    """The earliest of the :func:`read_marks` of all nodes. Among simultaneous ones, it is that of the first node."""
+    decoded = {node: decode_mark(int(marks[node])) for node in np.flatnonzero(marks.numpy()).tolist()}
+    if not decoded:
+        return None
+    first = min(decoded, key=lambda node: decoded[node][:2])
+    step, _, cause = decoded[first]
+    return NonFiniteNode(first, step, cause)

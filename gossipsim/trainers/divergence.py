@@ -7,9 +7,14 @@ other conditions, or if a weight exceeds the largest initial one (at least 1) by
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from contextvars import ContextVar
 
 from gossipsim.nodes import Nodes
+from gossipsim.nodes.step_copies import Scene
 from gossipsim.trainers.consensus import ConsensusState, NonFiniteNode
+from gossipsim.trainers.metrics import EvaluationModel
+from gossipsim.utils.trials import is_trial
 from gossipsim.world.launcher import Emit
 
 MAX_LOSS_RATIO = 1e6
@@ -17,6 +22,11 @@ MAX_LOSS_RATIO = 1e6
 
 MAX_DISTANCE_RATIO = 1e6
 """Largest distance of the nodes from their mean, in multiples of its norm (at least 1)."""
+
+ORIGIN_DEBUGGER: ContextVar[Callable[[str, Scene], None] | None] = ContextVar("origin_debugger", default=None)
+"""Gets the message and the node, if a non-finite value ends a run in this process. Each step then copies the nodes."""
+
+_POINTER = "see docs/debugging.md#a-nan"
 
 
 class Diverged(Exception):
@@ -40,6 +50,10 @@ class DivergenceCheck:
         self.is_diverged = False
         self.origin: dict[str, int | None] | None = None
         self.start_loss = math.inf
+        self._message = ""
+        self._debugged_node: int | None = None
+        self._debugger = ORIGIN_DEBUGGER.get() if stops_run and not is_trial() else None
+        self._copies = None if self._debugger is None else nodes.keep_step_copies()
 
     def set_start_loss(self, loss: float) -> None:
         self.start_loss = loss
@@ -71,8 +85,33 @@ class DivergenceCheck:
         """Like :meth:`report`, for a result of :func:`describe_origin`."""
         if self.origin is None:
             self.origin = origin
+            self._message = message
+            self._debugged_node = origin["node"]
             if self._nodes.world.rank == 0:
                 self._emit({"note": message})
+
+    def report_start(self, node: int, *, is_everywhere: bool) -> None:
+        """Like :meth:`report`, if the first evaluation is not finite on this node, and on none before it."""
+        if is_everywhere:
+            message = "the first evaluation is not finite on any node: check the model and its start, then the data"
+        else:
+            message = f"the first evaluation is not finite on node {node}, but it is on others: check that node's data"
+        self.report_origin({"node": None if is_everywhere else node, "step": 0}, f"{message}; {_POINTER}")
+        self._debugged_node = node
+
+    def debug_origin(self, averaged: EvaluationModel) -> None:
+        """Shows the reported node to the debugger, if there is one. Meanwhile, no model has a later state."""
+        debugger, copies, node = self._debugger, self._copies, self._debugged_node
+        if debugger is None or copies is None or node is None or self.origin is None:
+            return
+        self._debugger = None
+        if not (step := self.origin["step"]):
+            debugger(self._message, copies.find_first_scene(node))
+            return
+        with copies.restore(node, step) as scene:
+            if scene is not None:
+                averaged.move_to(self._nodes.X[node].clone())
+                debugger(self._message, scene)
 
     def report_error(self) -> None:
         """Names an exception that has counted as divergence, since it may also be a bug."""
@@ -107,7 +146,8 @@ def find_divergence_origin(state: ConsensusState, step: int) -> tuple[dict[str, 
 def describe_origin(first: NonFiniteNode | None, step: int, consensus: float) -> tuple[dict[str, int | None], str]:
     """:func:`find_divergence_origin` from values that have been measured."""
     if first is not None:
-        return {"node": first.node, "step": first.step}, f"node {first.node} is not finite from step {first.step} on"
+        message = f"node {first.node} is not finite from step {first.step} on, first in its {first.cause.name.lower()}"
+        return {"node": first.node, "step": first.step}, f"{message}; {_POINTER}"
     distance = math.sqrt(consensus)
     distance_note = f"; nodes are {distance:.1g} from their mean" if distance > 1 else ""
     return {"node": None, "step": step}, f"losses have exploded by step {step}{distance_note}"

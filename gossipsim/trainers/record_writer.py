@@ -189,11 +189,20 @@ class RecordWriter:
 
     def _handle_non_finite(self, state: ConsensusState) -> None:
         """Reports that a record of steps.jsonl is not finite, and ends the run unless it is to continue."""
-        self.divergence.report(state)
+        self._report_divergence(state)
         if self.divergence.stops_run:
             if self.nodes.step:
                 self._write_evaluation(state, is_last=True)
             raise Diverged
+
+    def _report_divergence(self, state: ConsensusState) -> None:
+        reported = self.evaluator.reported
+        if self.nodes.step == 0 and (failing := self.evaluator.objective.list_non_finite_nodes(state.model)):
+            self.divergence.report_start(failing[0], is_everywhere=failing == reported.honest_ids)
+        else:
+            self.divergence.report(state)
+        if self.divergence.stops_run:
+            self.divergence.debug_origin(reported.model)
 
     # history.jsonl, timing.jsonl and nodes.jsonl
 
@@ -228,7 +237,7 @@ class RecordWriter:
         self._emit_progress(metrics=record)
         self.round_ends.write("timing", self.timer.end_evaluation(record.get("sim_time")))
         if self.divergence.is_diverged:
-            self.divergence.report(state)
+            self._report_divergence(state)
         if ends_run and not has_step_record:
             self._write_step(self.schedule.fields, state)
         if stops:

@@ -5,6 +5,7 @@ f is the mean of the honest nodes' objectives f_i. Each process evaluates those 
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Callable, Sequence
 
@@ -45,6 +46,7 @@ class TrainObjective:
         self._world = reported.world
         self._model = reported.model
         self._oracles = reported.nodes.oracles
+        self._node_losses = torch.zeros(0)
         self._step_metrics: list[MetricValues] = []  # of each hosted node, in the last evaluation
         self._objective = objective
         self._optimum = plan.optimum if plan.optimum is not None and self._belongs_to_problem(plan.optimum) else None
@@ -150,7 +152,14 @@ class TrainObjective:
 
     def _average_over_nodes(self, values: torch.Tensor) -> float:
         """The mean over the honest nodes of one float64 number per hosted node."""
-        return compute_mean(self._reported.select_honest(self._reported.gather_per_node(values)).numpy())
+        self._node_losses = self._reported.select_honest(self._reported.gather_per_node(values))
+        return compute_mean(self._node_losses.numpy())
+
+    def list_non_finite_nodes(self, start: torch.Tensor) -> list[int]:
+        """The honest nodes on whose shard the loss of the initial row is not finite. Call it at step 0."""
+        if not len(self._node_losses):
+            self.train_loss(start)
+        return list(itertools.compress(self._reported.honest_ids, (~self._node_losses.isfinite()).tolist()))
 
     def _average_gradients(self, G: torch.Tensor) -> torch.Tensor:
         """The gradient of the objective, which is the mean over the honest nodes: (n, d) -> (d,)."""

@@ -34,6 +34,8 @@ class Fragile(torch.optim.SGD):
     def step(self, closure=None):
         self.count += 1
         self.check()
+        if self.limit == 50 and self.count == 5:
+            self.param_groups[0]["params"][0].data.fill_(float("nan"))
         return super().step(closure)
 """
 
@@ -60,10 +62,10 @@ class Terminal:
 
 
 @contextmanager
-def debug(place, limit):
+def debug(place, limit, other_limit=99):
     place.write("fragile.py", FRAGILE)
     optimizer = spec("fragile.Fragile", lr=0.01, limit=99)
-    sweep = {"grid": {"optimizer.params.limit": [limit, 99]}, "seeds": [3, 4]}
+    sweep = {"grid": {"optimizer.params.limit": [limit, other_limit]}, "seeds": [3, 4]}
     place.write("c.json", config(optimizer=optimizer, nodes=2, trainer={"steps": 12, "engine": "loop"}, **sweep))
     window, terminal = os.openpty()
     command = [sys.executable, "-m", "gossipsim.runner", "--config", "c.json", "--debug", "--no-plots"]
@@ -98,6 +100,17 @@ def test_debugger_opens_in_the_failing_line_and_quit_can_be_resumed(place):
         assert terminal.process.wait() == 1
     assert place.experiments() == ["exp_0001"]
     assert list_statuses(place) == ["complete", "complete", "failed", "failed"]
+
+
+@pytest.mark.slow
+def test_debugger_opens_before_the_first_nan_and_at_a_later_exception(place):
+    with debug(place, limit=50, other_limit=10) as terminal:
+        assert re.search(r"debugging .*limit=50 / seed 3.*node 0 is not finite from step 5 on", terminal.read())
+        assert "(True, 2)" in terminal.type("p bool(loss().isfinite()), len(batch)")
+        assert re.search(r"debugging .*limit=10 / seed 3.*fragile.py", terminal.type("continue"))
+        assert "(Pdb)" not in terminal.type("continue")
+        assert terminal.process.wait() == 1
+    assert list_statuses(place) == ["diverged", "diverged", "failed", "failed"]
 
 
 @pytest.mark.slow

@@ -98,7 +98,7 @@ def test_divergence_is_relative_to_the_start_and_to_the_mean(loss, start, state,
 @pytest.mark.parametrize(
     ("first", "distance", "note"),
     [
-        (NonFiniteNode(2, 5), 0, "node 2 is not finite from step 5 on"),
+        (NonFiniteNode(2, 5), 0, "node 2 is not finite from step 5 on, first in its loss; see docs/debugging.md#a-nan"),
         (None, 1, "losses have exploded by step 7"),
         (None, 3, "losses have exploded by step 7; nodes are 3 from their mean"),
     ],

@@ -24,6 +24,7 @@ from gossipsim.engines.finiteness import is_finite
 from gossipsim.engines.layout import aligned, allocate_padded, list_trainable_parameters
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import AttachNodeId, Node
+from gossipsim.engines.origins import Cause
 from gossipsim.engines.refusals import UNEQUAL_BATCHES, Unstackable
 from gossipsim.engines.stacked.engine import (
     BLOCK_BYTES,
@@ -146,7 +147,7 @@ class CompiledEngine(StackedEngine):
 
     def _mark_rows(self, block: Block, non_finite: list[int]) -> None:
         if non_finite:
-            self._context.finiteness.mark_non_finite([block.rows[k] for k in non_finite])
+            self._context.finiteness.mark_non_finite([block.rows[k] for k in non_finite], Cause.GRADIENT)
 
     def _write_gradients(self, block: Block, points: Tensor | None, rows: Tensor, keep_losses: bool) -> None:
         X = self._context.X if points is None else points

@@ -32,6 +32,7 @@ from gossipsim.engines.layout import ALIGNMENT, aligned, allocate_padded, list_t
 from gossipsim.engines.loop import LoopEngine
 from gossipsim.engines.node import Node
 from gossipsim.engines.optimizer_state import optimizer_to_tree, restore_optimizer, restore_scheduler, scheduler_to_tree
+from gossipsim.engines.origins import Cause
 from gossipsim.engines.queries import Query
 from gossipsim.engines.refusals import UNEQUAL_BATCHES, Unstackable
 from gossipsim.engines.stacked.tensor import NodeStreamContext, Stacked, stack_exactly, unwrap_stacked
@@ -431,8 +432,11 @@ class StackedEngine(Engine):
                 recorded_losses = self._compute_node_losses(block, leaves, unwrap_stacked(output), targets)
         block.unused = [index for index, gradient in enumerate(gradients) if gradient is None]
         self._count_gradients(block.rows, inputs)
-        if (keep_losses or not losses.is_cuda) and not is_finite([losses.detach()]):
-            self._mark_non_finite(block, [losses.detach()])
+        is_non_finite = (keep_losses or not losses.is_cuda) and not is_finite([losses.detach()])
+        if is_non_finite or losses.is_cuda:
+            context.finiteness.origins.check_losses(block.slice, losses.detach())
+        if is_non_finite:
+            self._mark_non_finite(block, [losses.detach()], Cause.LOSS)
         if keep_losses:
             self._keep_losses(block.slice, recorded_losses.detach().to("cpu", torch.float64))
         return gradients
@@ -520,9 +524,10 @@ class StackedEngine(Engine):
         if has_drawn or not torch.equal(stream.get_state(), before):
             raise Unstackable("the model or its loss draws random numbers")
 
-    def _mark_non_finite(self, block: Block, values: Sequence[torch.Tensor]) -> None:
+    def _mark_non_finite(self, block: Block, values: Sequence[torch.Tensor], cause: Cause) -> None:
         """Marks the nodes with non-finite values (rows, ...)."""
-        self._context.finiteness.mark_non_finite(itertools.compress(block.rows, find_non_finite(values).tolist()))
+        rows = itertools.compress(block.rows, find_non_finite(values).tolist())
+        self._context.finiteness.mark_non_finite(rows, cause)
 
     def _clip_and_step(self, block: Block, gradients: Gradients) -> None:
         if (max_norm := self._context.recipe.clip_grad_norm) is not None:
@@ -533,7 +538,7 @@ class StackedEngine(Engine):
             self._step_optimizer(block, gradients)
             return
         if not X.is_cuda:
-            self._mark_non_finite(block, present)
+            self._mark_non_finite(block, present, Cause.GRADIENT)
         with mask_non_finite(present, X):
             self._step_optimizer(block, gradients)
 
@@ -555,6 +560,7 @@ class StackedEngine(Engine):
                 p.data.fill_(torch.nan)
         if X.is_cuda:
             _join_columns(block.columns, X)
+        self._context.finiteness.origins.check_optimizer_step(block.slice, X, gradients)
         for p, address in zip(block.parameters, block.addresses, strict=True):
             p.grad = None
             if p.data_ptr() != address:
