@@ -36,6 +36,7 @@ from gossipsim.engines.node import (
     AttachNodeId,
     Node,
     Pass,
+    describe_pass_settings,
     needs_closure,
     read_attributes,
     restore_attributes,
@@ -451,15 +452,21 @@ class LoopEngine(Engine):
         """A closure that evaluates the gradient of the node's batch, for optimizers such as LBFGS.
 
         In a plain loop, its first call is the step's first pass. The node has made that pass already, since an
-        optimizer such as SAM reads the gradient before it calls the closure elsewhere.
+        optimizer such as SAM reads the gradient before it calls the closure elsewhere. The pass is repeated if the
+        optimizer or one of its hooks has changed the model.
         """
         node = self._nodes[k]
         row = self._get_gradient_buffer()[k]  # `node.gradients` are views into it
+        settings = describe_pass_settings(node.model)
+
+        def is_current(known: Pass) -> bool:
+            is_at_row = all(map(torch.equal, node.parameters, self._get_views(known.row)))
+            return is_at_row and describe_pass_settings(node.model) == settings
 
         def closure() -> float:
             known = node.last_pass
             node.last_pass = None
-            if known is not None and all(map(torch.equal, node.parameters, self._get_views(known.row))):
+            if known is not None and is_current(known):
                 row.copy_(known.gradient)  # clipping or the optimizer may have changed it
                 self._record_loss(k, known.loss)
                 self.reused_passes += 1

@@ -32,13 +32,14 @@ from gossipsim.engines.optimizer_state import (
     scheduler_to_tree,
 )
 from gossipsim.engines.privacy import Privacy
+from gossipsim.introspection.structure import list_backward_hooks, list_forward_hooks
 from gossipsim.objects.state import GENERATORS, ObjectState, find_held_objects
 from gossipsim.utils.aliases import forward_members
 from gossipsim.utils.named_warnings import WarningText
 from gossipsim.utils.sharing import clone_on_write, copy_sharing, has_adapters
 from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import generator, global_stream, redirect_all_rngs, seeded
-from gossipsim.utils.torch_private import get_gradient_hooks
+from gossipsim.utils.torch_private import get_gradient_hooks, get_version
 from gossipsim.utils.trees import Tree
 
 MakeOptimizer = Callable[[nn.Module], torch.optim.Optimizer]
@@ -422,6 +423,16 @@ class RowOptimizer:
     def load_state_dict(self, state: Tree) -> None:
         """Restores a state returned by :meth:`state_dict`."""
         restore_optimizer(self.optimizer, [state])
+
+
+def describe_pass_settings(model: nn.Module) -> list[object]:
+    """What decides a pass besides the weights: modes, plain attributes, buffers, hooks and frozen tensors."""
+    settings: list[object] = [p.requires_grad for p in model.parameters()]
+    settings += [(id(buffer), get_version(buffer)) for buffer in model.buffers()]
+    for module in model.modules():
+        settings += [value for value in vars(module).values() if isinstance(value, int | float | str)]
+        settings.append(len(list_forward_hooks(module)) + len(list_backward_hooks(module)))
+    return settings
 
 
 def needs_closure(optimizer: torch.optim.Optimizer) -> bool:

@@ -37,6 +37,62 @@ class SAM(torch.optim.Optimizer):
             p.copy_(start - group["lr"] * p.grad)
 
 
+class BlockDescent(torch.optim.Optimizer):
+    """Differentiates only one tensor in each step."""
+
+    def __init__(self, params):
+        super().__init__(params, {"lr": 0.1, "count": 0})
+
+    def step(self, closure):
+        (group,) = self.param_groups
+        group["count"] += 1
+        for index, p in enumerate(group["params"]):
+            p.requires_grad_(index == group["count"] % 2)
+        closure()
+        for p in group["params"]:
+            if p.grad is not None:
+                p.data.sub_(p.grad, alpha=group["lr"])
+            p.requires_grad_(True)
+
+
+class Scaled(nn.Linear):
+    def __init__(self):
+        super().__init__(4, 4, dtype=torch.float64)
+        self.register_buffer("scale", torch.tensor(1.0, dtype=torch.float64))
+
+    def forward(self, x):
+        return self.scale * super().forward(x)
+
+
+def make_annealing(model):
+    def anneal(*arguments):
+        model.scale.mul_(0.7)
+
+    optimizer = torch.optim.LBFGS(model.parameters(), lr=0.5, max_iter=3)
+    optimizer.register_step_pre_hook(anneal)
+    return optimizer
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("make_optimizer", [lambda model: BlockDescent(model.parameters()), make_annealing])
+def test_closure_repeats_the_pass_if_the_step_has_changed_the_model(make_optimizer):
+    model = Scaled()
+    plain = copy.deepcopy(model)
+    optimizer = make_optimizer(plain)
+
+    def closure():
+        optimizer.zero_grad()
+        loss = nn.functional.mse_loss(plain(INPUTS), TARGETS)
+        loss.backward()
+        return loss
+
+    for _ in range(3):
+        optimizer.step(closure)
+    options = {"loss": nn.MSELoss(), "nodes": 1, "steps": 3, "batch_size": None}
+    results = gs.train(model, (INPUTS, TARGETS), optimizer=make_optimizer(model), **options)
+    torch.testing.assert_close(results.model().weight, plain.weight, rtol=1e-12, atol=1e-12)
+
+
 BALL = {"constraint": L2(9.0)}
 OPTIMIZERS = {
     "STORM": partial(gs.optim.StochasticFrankWolfe, estimator="storm", **BALL),
