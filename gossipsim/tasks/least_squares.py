@@ -19,7 +19,7 @@ from gossipsim.spec import checked
 from gossipsim.spec.ranges import NonNegative
 from gossipsim.tasks.closed_form import ClosedForm
 from gossipsim.tasks.task import InMemory, Optimum, Project, minimize_projected
-from gossipsim.utils.svd import compute_largest_singular_value
+from gossipsim.utils.svd import MAX_CHEAP_SIDE, compute_largest_singular_value
 
 
 @checked
@@ -66,6 +66,13 @@ class LeastSquares(InMemory):
     @cached_property
     def curvature(self) -> float:
         """The largest eigenvalue of the Hessian of f, (1/N) sum A_i^T A_i."""
+        return float(torch.linalg.matrix_norm(self.A.reshape(-1, self.A.shape[2]), 2)) ** 2 / len(self.A)
+
+    @cached_property
+    def _solver_curvature(self) -> float:
+        """:attr:`curvature` without a full decomposition. Its last bits differ for a large matrix."""
+        if min(self.b.numel(), self.A.shape[2]) <= MAX_CHEAP_SIDE:
+            return self.curvature
         return compute_largest_singular_value(self.A.reshape(-1, self.A.shape[2])) ** 2 / len(self.A)
 
     def optimum(self, project: Project | None = None, regularizer: Regularizer | None = None) -> Optimum | None:
@@ -78,10 +85,10 @@ class LeastSquares(InMemory):
         """
         A, b, x = self.A.reshape(-1, self.A.shape[2]), self.b.reshape(-1), self.minimizer()
         if regularizer is not None:
-            project = partial(regularizer.prox, step=1 / self.curvature)
+            project = partial(regularizer.prox, step=1 / self._solver_curvature)
         if project is not None and not (start := project(x)).equal(x):
             gradient: Callable[[Tensor], Tensor] = lambda point: A.T @ (A @ point - b) / len(self.A)  # noqa: E731
-            constrained = minimize_projected(gradient, self.curvature, project, start)
+            constrained = minimize_projected(gradient, self._solver_curvature, project, start)
             if constrained is None:
                 return None
             x = constrained
