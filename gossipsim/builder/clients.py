@@ -48,7 +48,7 @@ def has_data_per_node(task: Any, partition: Any) -> bool:
         return False
     if partition is None:
         return not isinstance(task, LeastSquares | MarkovTextTask | MatrixCompletionTask)  # these make up their shards
-    return isinstance(partition, FromFile | ByColumn) or _find_listed_clients(partition) is not None
+    return isinstance(partition, ByColumn) or lists_samples(partition)
 
 
 def _has_one_objective(task: FunctionTask) -> bool:
@@ -69,9 +69,14 @@ def _unwrap_function(function: Any) -> object:
     return inspect.unwrap(function, stop=lambda wrapper: not type(wrapper).__module__.startswith("gossipsim."))
 
 
+def lists_samples(partition: Any) -> bool:
+    """Whether the user has listed the samples of each client, in memory or in a file."""
+    return isinstance(partition, FromFile) or _find_listed_clients(partition) is not None
+
+
 def explain_renumbering(run: RunSpec, partition: Any) -> str | None:
     """A warning if saved indices meet a held-out share, which renumbers the samples."""
-    if not isinstance(partition, FromFile) and _find_listed_clients(partition) is None:
+    if not lists_samples(partition):
         return None
     for spec in iter_specs(run.task):
         for role in ("test", "val"):

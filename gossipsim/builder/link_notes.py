@@ -1,4 +1,4 @@
-"""Lines for the start of an experiment: how its links are drawn and charged, and what its records send."""
+"""Lines for the start of an experiment: how links are drawn and charged, what records send, and unused samples."""
 
 from __future__ import annotations
 
@@ -6,13 +6,16 @@ import os
 from collections.abc import Iterator
 
 import numpy as np
+import torch
 from rich.filesize import decimal
 
 from gossipsim.algorithm import Algorithm
 from gossipsim.algorithm.link_checks import claims_server, may_have_server
 from gossipsim.builder.budget import PATH as BUDGET_PATH
+from gossipsim.builder.clients import lists_samples
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.run_objects import RunObjects, get_budget
+from gossipsim.builder.summary import count_train_samples
 from gossipsim.config import Issue
 from gossipsim.network import Links
 from gossipsim.network.clock import list_endpoints
@@ -32,9 +35,19 @@ def list_link_notes(objects: RunObjects, facts: Facts) -> list[str]:
         _describe_server_site(objects),
         _describe_charged_mean(objects),
         _describe_idle_budget(objects),
+        _describe_unused_samples(objects),
         *objects.alignment.notes,
     ]
     return [note for note in notes if note is not None]
+
+
+def _describe_unused_samples(objects: RunObjects) -> str | None:
+    data = objects.data
+    if not lists_samples(data.partition):
+        return None
+    samples = count_train_samples(data.task)
+    unused = samples - len(torch.unique(torch.cat(data.shards)))
+    return f"the partition leaves {unused} of {samples} training samples unused" if unused else None
 
 
 def _describe_redraws(algorithm: Algorithm) -> str | None:

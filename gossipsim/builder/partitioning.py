@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 import torch
@@ -9,12 +10,14 @@ from torch.overrides import TorchFunctionMode
 
 from gossipsim.algorithm.building import seeded_build
 from gossipsim.builder.cache import MIB, cached, select_specs
-from gossipsim.builder.clients import explain_renumbering
+from gossipsim.builder.clients import explain_renumbering, lists_samples
 from gossipsim.builder.data import RunData, get_groups, needs_groups
 from gossipsim.builder.tasks import get_hosting, get_loader_order
 from gossipsim.config import RunSpec
 from gossipsim.config.build_errors import config_errors_at
+from gossipsim.data.assigned import FromFile
 from gossipsim.data.groups import Groups
+from gossipsim.data.owner_files import peek_partition, read_indices
 from gossipsim.data.partition import run_partition
 from gossipsim.data.problem import Problem
 from gossipsim.spec import build_callable
@@ -44,6 +47,7 @@ def split_task(run: RunSpec, task: Task) -> RunData:
         partition = None
         reads_labels = False
         with config_errors_at("task"):
+            own_shards = _read_shards(own_shards, len(Problem(task).train))
             if nodes == 1 and len(own_shards) > 1:
                 own_shards = [_pool_shards(task, own_shards)]
             shards = check_shards(own_shards, nodes, "the task's shards")
@@ -55,14 +59,24 @@ def split_task(run: RunSpec, task: Task) -> RunData:
     return RunData(task, partition, shards, get_loader_order(task), get_hosting(run), run.seed, reads_labels)
 
 
-def _pool_shards(task: Task, shards: list[Any]) -> torch.Tensor:
+def _pool_shards(task: Task, shards: list[torch.Tensor]) -> torch.Tensor:
     """The samples of all clients, for a single node."""
     if Problem(task).loads_batches or get_loader_order(task) is not None:  # a batch would come from several sources
         raise ValueError(
             "one node cannot pool data per node that has DataLoaders, a training_step, collate or a tokenizer; "
             "pass one data set, such as a ConcatDataset"
         )
-    return torch.cat([torch.as_tensor(shard) for shard in shards])
+    return torch.cat(shards)
+
+
+def _read_shards(shards: Iterable[Any], samples: int) -> list[torch.Tensor]:
+    """The indices of each node, from any sequences or masks."""
+    return [
+        shard
+        if isinstance(shard, torch.Tensor) and shard.dtype == torch.int64
+        else torch.from_numpy(read_indices(shard, samples, f"the shard of node {node}"))
+        for node, shard in enumerate(shards)
+    ]
 
 
 def _estimate_shard_bytes(shards: list[torch.Tensor]) -> int:
@@ -103,9 +117,15 @@ def partition_train_set(
         groups = groups and Groups(groups.index[selected], groups.names)
         inputs = inputs[selected] if "inputs" in get_signature(partition).parameters else inputs
         labels = labels[selected]
+    clients = nodes
+    if nodes == 1 and isinstance(partition, FromFile):
+        clients = peek_partition(partition.path).nodes or 1
     watch = _ReadWatch(labels)
     with watch:
-        shards = run_partition(partition, labels, inputs, nodes, generator, groups)
+        shards = run_partition(partition, labels, inputs, clients, generator, groups)
+    shards = _read_shards(shards, len(labels))
+    if nodes == 1 and lists_samples(partition):
+        shards = [torch.cat(shards)]
     return shards if selected is None else [selected[shard] for shard in shards], watch.was_read
 
 
@@ -118,4 +138,4 @@ def check_shards(shards: list[torch.Tensor], nodes: int, source: str) -> list[to
                 f"{source}: node {node} has an empty shard ({sum(map(len, shards))} samples over {nodes} nodes); "
                 "set min_samples to 1 or more where the partition has it, raise alpha, or use fewer nodes"
             )
-    return [torch.as_tensor(shard, dtype=torch.int64) for shard in shards]
+    return shards

@@ -25,8 +25,7 @@ def describe_data(data: RunData) -> dict[str, Any]:
     groups = get_groups(task) if needs_groups(data.partition) else None
     problem = Problem(task)
     sizes = dict.fromkeys(ROLES, 0) | {role: len(split) for role, split in problem.splits.items()}
-    if isinstance(task, DatasetTask) and task.order is not None:  # samplers select a part of their data sets
-        sizes["train"] = sum(len(source.selected) for source in task.order.sources.sources)
+    sizes["train"] = count_train_samples(task)
     description: dict[str, Any] = {"split": sizes}
     requested = problem.requested_split
     if requested is not None and requested != sizes:
@@ -47,6 +46,12 @@ def describe_data(data: RunData) -> dict[str, Any]:
             owned = [counts.nonzero().flatten().tolist() for counts in histogram]
             description["node_names"] = [", ".join(groups.names[group] for group in of_node) for of_node in owned]
     return description
+
+
+def count_train_samples(task: Task) -> int:
+    if isinstance(task, DatasetTask) and task.order is not None:  # samplers select a part of their data sets
+        return sum(len(source.selected) for source in task.order.sources.sources)
+    return len(Problem(task).train)
 
 
 def describe_model(traits: ModelTraits, task: Task, dtype: torch.dtype) -> dict[str, Any]:

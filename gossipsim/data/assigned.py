@@ -19,6 +19,7 @@ from gossipsim.spec.ranges import NonNegativeInt
 from gossipsim.utils.spelling import spell_setting
 
 _UNOWNED = -1
+_EMPTY_REMEDY = "give it one, or use fewer nodes"
 
 
 @checked
@@ -82,10 +83,11 @@ class FromFile:
             - .json: a list of samples for each node, or ``{client: samples}``;
             - .npz: an integer array for each node, named by its number, as written by ``numpy.savez(path, *shards)``.
 
-            A relative path starts in the working directory.
+            Lists and arrays of samples may be Boolean masks, and may leave samples unused. A relative path starts in
+            the working directory.
 
     Raises:
-        ValueError: if the file cannot be read, or does not assign each sample to one node and a sample to each node.
+        ValueError: if the file cannot be read, gives a sample to several nodes, or leaves a node without samples.
     """
 
     path: str
@@ -103,17 +105,20 @@ class FromFile:
         try:
             file = require_file(self.path)
             stored = READERS[file.suffix.lower()](file, len(labels)).assignment
-            owner = stored if isinstance(stored, np.ndarray) else _lists_to_owners(stored, len(labels), nodes)
-            _check_owners(owner, len(labels), nodes)
+            if isinstance(stored, np.ndarray):
+                _check_owners(stored, len(labels), nodes)
+            else:
+                _check_lists(stored, len(labels), nodes)
         except FileError as error:
             raise ValueError(f"path: {error}") from error
         except READ_ERRORS as error:
             raise ValueError(f"path: {self.path}: {error}") from error
-        return _owners_to_shards(owner, nodes, self)
+        if isinstance(stored, np.ndarray):
+            return _owners_to_shards(stored, nodes, self)
+        return sort_shards(stored, self, len(labels), _EMPTY_REMEDY)
 
 
-def _lists_to_owners(lists: Sequence[Ints], samples: int, nodes: int) -> Ints:
-    """The owner of each sample, from the samples of each node."""
+def _check_lists(lists: Sequence[Ints], samples: int, nodes: int) -> None:
     if len(lists) != nodes:
         raise ValueError(
             f"the file assigns samples to {len(lists)} nodes, but {spell_setting('network.nodes')} is {nodes}; "
@@ -132,7 +137,6 @@ def _lists_to_owners(lists: Sequence[Ints], samples: int, nodes: int) -> Ints:
         owner[indices] = node
         if len(np.unique(indices)) < len(indices):
             raise ValueError(f"node {node} has a sample twice")
-    return owner
 
 
 def _check_owners(owner: Ints, samples: int, nodes: int) -> None:
@@ -156,4 +160,4 @@ def _check_owners(owner: Ints, samples: int, nodes: int) -> None:
 def _owners_to_shards(owner: Ints, nodes: int, partition: object) -> list[Tensor]:
     order = np.argsort(owner, kind="stable")
     ends = np.bincount(owner, minlength=nodes).cumsum()
-    return sort_shards(np.split(order, ends[:-1]), partition, len(owner), "give it one, or use fewer nodes")
+    return sort_shards(np.split(order, ends[:-1]), partition, len(owner), _EMPTY_REMEDY)

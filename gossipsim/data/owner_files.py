@@ -90,7 +90,7 @@ def _read_json(file: Path, samples: int | None) -> SavedPartition:
     if not isinstance(lists, list) or not all(isinstance(indices, list) for indices in lists):
         raise ValueError("expected a list of lists, or {client: list}: the samples of each node")
     clients = zip(names or range(len(lists)), lists, strict=True)
-    shards = [_to_integers(np.array(indices), f"list {client}") for client, indices in clients]
+    shards = [read_indices(indices, samples, f"list {client}") for client, indices in clients]
     return SavedPartition(shards, tuple(names))
 
 
@@ -99,7 +99,7 @@ def _read_npz(file: Path, samples: int | None) -> SavedPartition:
         by_node = {int(match[0]): name for name in arrays.files if (match := re.search(r"\d+$", name))}
         if sorted(by_node) != list(range(len(arrays.files))):
             raise ValueError(f"expected arrays whose names end in 0, 1, 2, ..., one per node, got {arrays.files}")
-        return SavedPartition([_to_integers(arrays[by_node[node]], by_node[node]) for node in range(len(by_node))])
+        return SavedPartition([read_indices(arrays[name], samples, name) for _, name in sorted(by_node.items())])
 
 
 READERS: dict[str, Callable[[Path, int | None], SavedPartition]] = {
@@ -109,6 +109,25 @@ READERS: dict[str, Callable[[Path, int | None], SavedPartition]] = {
     ".npz": _read_npz,
 }
 """Suffix -> the reader of (file, number of samples if it is known)."""
+
+
+def read_indices(values: Any, samples: int | None, name: str) -> Ints:
+    """The samples of one client, from their indices or from a Boolean mask over all `samples`, if that is known.
+
+    Raises:
+        ValueError: The indices are not integers, or the mask has another length.
+
+    >>> read_indices([True, False, True], 3, "north").tolist(), read_indices([2.0, 0.0], 3, "north").tolist()
+    ([0, 2], [2, 0])
+    """
+    array = np.asarray(values.detach().cpu() if hasattr(values, "detach") else values)
+    if array.dtype == object:  # as from a column of pandas that could have gaps
+        array = np.array(array.tolist())
+    if array.dtype != bool:
+        return _to_integers(array, name)
+    if array.size != len(array) or samples not in (None, len(array)):
+        raise ValueError(f"{name} is a mask of shape {array.shape}, but there are {samples} training samples")
+    return np.flatnonzero(array)
 
 
 def _to_integers(values: NDArray[Any], name: str) -> Ints:

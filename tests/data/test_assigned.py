@@ -110,8 +110,11 @@ def test_a_relative_path_starts_in_the_working_directory(tmp_path, monkeypatch):
 def test_from_file_rejects_mismatched_assignments(suffix, tmp_path):
     path = write(tmp_path, suffix, [0, 1, 2, 1])
     lists = suffix in (".json", ".npz")
-    with pytest.raises(ValueError, match="belongs to no node" if lists else "4 owners for 5 training samples"):
-        read(path, 5, 3)
+    if lists:
+        assert [shard.tolist() for shard in read(path, 5, 3)] == [[0], [1, 3], [2]]
+    else:
+        with pytest.raises(ValueError, match="4 owners for 5 training samples"):
+            read(path, 5, 3)
     with pytest.raises(ValueError, match="there are 3" if lists else "4 owners for 3 training samples"):
         read(path, 3, 3)
     with pytest.raises(ValueError, match=r"set network\.nodes to 3"):
@@ -131,7 +134,7 @@ def test_from_file_rejects_mismatched_assignments(suffix, tmp_path):
         ("a.json", "[[0, -1], [1]]", "node 0 owns sample -1"),
         ("a.json", "[[0, 1], []]", "node 1 has no training samples"),
         ("a.json", "[[0.5], [1]]", "list 0 must be a vector of integers"),
-        ("a.json", "[[true], [1]]", "list 0 must be a vector of integers"),
+        ("a.json", "[[true], [1]]", r"list 0 is a mask of shape \(1,\), but there are 2"),
         ("a.json", "[0, 1]", "expected a list of lists"),
         ("a.json", '{"0": 1}', "expected a list of lists"),
         ("a.json", "[[0], [1]", "path: .*a.json"),
