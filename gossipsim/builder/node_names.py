@@ -2,6 +2,7 @@
 
 The first of these that has names gives the order of the nodes. Links without names are in the order of the graph.
 
+- Exact names come first. Then case, separators and leading zeros are ignored, if that gives one match for every name.
 - A table that lacks a name is an error, unless it is complete, has one entry per node, and its matching labels are at
   their nodes' positions. It is then matched by position. That gives a warning, unless the labels are generic, such as
   V1, V2, ...
@@ -37,7 +38,7 @@ from gossipsim.network import Constant, Exponential, Links, LogNormal, Network, 
 from gossipsim.network.durations import Table, is_site_table, to_names
 from gossipsim.network.renumbered import RenumberedModel, RenumberedNetwork, follow_labels
 from gossipsim.network.schedule import ScheduledNetwork
-from gossipsim.network.site_labels import agree_by_position, are_ascending, are_generic, find_shared_words
+from gossipsim.network.site_labels import agree_by_position, are_ascending, are_generic, find_shared_words, match_names
 
 _MAX_LISTED_POSITIONS = 12  # about one line of a warning
 _SAMPLED_STEPS = 16  # of a user's model; each costs a value for all pairs of nodes
@@ -50,11 +51,13 @@ class Alignment:
     Attributes:
         names: The name of each node, if the links refer to sites.
         moved: The parameters of the links whose values are now in another order.
+        has_respelled_order: Whether names in another spelling have moved the graph or the links.
         notes: Lines for the header.
     """
 
     names: Sequence[str] = ()
     moved: set[str] = field(default_factory=set)
+    has_respelled_order: bool = False
     notes: set[str] = field(default_factory=set)
     warnings: list[Issue] = field(default_factory=list)
 
@@ -127,6 +130,7 @@ def _align_graph(
     order = None
     if algorithm.uses_graph or inputs.links_place_all_nodes:  # naming one node must not move the others
         order = _find_graph_order(network.node_names, clients)
+        alignment.has_respelled_order = bool(order) and {*network.node_names} != {*clients}
     if algorithm.uses_graph and order:
         algorithm = replace(algorithm, network=RenumberedNetwork(network, order))
     elif algorithm.uses_graph:
@@ -162,15 +166,18 @@ def _iter_tables(models: Iterable[Any]) -> Iterator[Table]:
 
 def _find_graph_order(of_graph: list[str], clients: list[str]) -> list[int] | None:
     """The number of each client in the graph, if that has their names in another order."""
-    if of_graph == clients or sorted(of_graph) != sorted(set(clients)):
-        return None
-    numbers = {name: node for node, name in enumerate(of_graph)}
-    return [numbers[name] for name in clients]
+    order = _match_all(clients, of_graph)
+    return None if order == list(range(len(clients))) else order
+
+
+def _match_all(clients: Sequence[str], labels: Sequence[str]) -> list[int] | None:
+    """The position of each client, if the labels name these clients and no others."""
+    return match_names(clients, labels) if len({*clients}) == len(clients) == len(labels) else None
 
 
 def _check_graph_names(of_graph: list[str], clients: list[str], *, has_sites: bool) -> Iterator[Issue]:
     """Warns if the graph has only some names of clients. It is an error if that puts a node at another site."""
-    if of_graph == clients or set(of_graph).isdisjoint(clients):
+    if of_graph == clients or _match_all(clients, of_graph) or set(of_graph).isdisjoint(clients):
         return
     cause = "a name occurs twice"
     if unmatched := sorted({*of_graph} ^ {*clients}):
@@ -196,11 +203,9 @@ def _warn_graph_order(network: Network, clients: list[str]) -> Iterator[Issue]:
 
 
 def _is_expected_order(labels: list[str], keys: list[str], clients: list[str]) -> bool:
-    """Whether labels follow the clients of the same names, in any case. Other labels should ascend."""
-    folded_labels = [label.casefold() for label in labels]
-    folded_clients = [client.casefold() for client in clients]
-    if sorted(folded_labels) == sorted(folded_clients):
-        return folded_labels == folded_clients
+    """Whether labels follow the clients of the same names. Other labels should ascend."""
+    if order := _match_all(clients, labels):
+        return order == sorted(order)
     # Numbered nodes may have their names in an attribute. The data then follow the numbers.
     return are_ascending(labels) or are_ascending(keys)
 
@@ -217,7 +222,8 @@ def _choose_names(
     if algorithm.uses_graph and isinstance(algorithm.network, ScheduledNetwork) and len({*map(tuple, with_sites)}) > 1:
         return _choose_schedule_order(algorithm.network, clients, with_sites, alignment)
     if candidates:
-        return (with_sites or candidates)[0]
+        respelled = [names for names in candidates if match_names(names, list(sites))]
+        return (with_sites or respelled or candidates)[0]
     if not sites:
         return ()
 
@@ -336,10 +342,11 @@ class _LinkAligner:
             names.append(str(self.links.given_site))
         if not table.site_names:
             return None
-        numbers = {name: number for number, name in enumerate(table.site_names)}
-        missing = [name for name in names if name not in numbers]
-        if not missing:
-            return [numbers[name] for name in names]
+        missing = [name for name in names if name not in table.site_names]
+        if (matched := match_names(names, table.site_names)) is not None:
+            if missing and matched != (self.graph_order or list(range(self.nodes))):
+                self.alignment.has_respelled_order = True
+            return matched
 
         problem = f"the table lacks {', '.join(missing)}"
         if others := [name for name in table.site_names if name not in names]:
@@ -400,9 +407,9 @@ class _LinkAligner:
         if isinstance(node, str):
             if self.nodes == 1:  # the baseline of a sweep, which is none of the clients
                 return None
-            if node not in self._numbers:
+            if (found := match_names([node], list(self._numbers))) is None:
                 raise self._build_name_error(parameter, f"node {node!r}")
-            return self._numbers[node]
+            return list(self._numbers.values())[found[0]]
         if self.graph_order is None:
             return node
         self.alignment.moved.add(parameter)
@@ -418,7 +425,8 @@ class _LinkAligner:
         for warning in table.label_warnings:
             self._warn(parameter, warning)
         is_restored = bool(table.site_names) and table.unsorted_labels == tuple(self.alignment.names)
-        if table.unsorted_labels and not is_restored:
+        names_clients = bool(table.site_names) and _match_all(self.clients, table.site_names)
+        if table.unsorted_labels and not is_restored and not names_clients:
             problem = f"the table is reordered by its integer labels ({abbreviate_names(table.unsorted_labels)})"
             self._warn(parameter, f"{problem}; sort it, or remove the labels to pair it with the nodes by position")
 

@@ -625,6 +625,14 @@ CORRECTIONS = (
         detector="inherits_ceca_row",
         is_listed=True,
     ),
+    Correction(
+        "matched_names",
+        revision=12,
+        text="graphs, matrices and links follow the clients' names in other spellings, and as integers",
+        condition=lambda run: _may_match_names(run) or run.spec.network.get("links"),
+        detector="follows_respelled_names",
+        is_listed=True,
+    ),
 )
 
 _MOMENTUM_STRATEGIES: tuple[str, ...] = ("DecentLaM", "DmSGD", "QGDSGDm")
@@ -756,6 +764,11 @@ def _has_own_graph(run: Settings) -> bool:
     specs = iter_specs([run.spec.network.get("topology"), run.spec.network.get("weights")])
     plain = ("gossipsim.network.", "networkx.", "gossipsim.given.Graph_", "gossipsim.given.DiGraph_")
     return any(not spec["class"].startswith(plain) for spec in specs)
+
+
+def _may_match_names(run: Settings) -> bool:
+    """Whether a graph or a mixing matrix may have labels."""
+    return _may_name_nodes(run.spec) or _has_own_graph(run) or _reads_weights(run.spec)
 
 
 def _reads_weights(run: RunSpec) -> bool:

@@ -22,6 +22,7 @@ from gossipsim.algorithm.building import build_network
 from gossipsim.algorithm.feasibility import finish_optimizer
 from gossipsim.algorithm.link_checks import may_have_server
 from gossipsim.builder.check_keys import has_user_functions
+from gossipsim.builder.clients import list_client_names
 from gossipsim.builder.data import needs_groups
 from gossipsim.builder.facts import Facts
 from gossipsim.builder.fingerprints import (
@@ -758,6 +759,24 @@ def follows_mixing_labels(run: RunSpec) -> bool:
     """Whether labels reorder the rows or columns of a mixing matrix."""
     algorithm = probe(run)[0].algorithm
     return algorithm.uses_graph and algorithm.network.is_reordered_by_labels()
+
+
+def follows_respelled_names(run: RunSpec) -> bool:
+    """Whether the order of a graph, a matrix or links rests on another spelling of names, or on unsorted integers."""
+    objects = probe(run)[0]
+    network = objects.algorithm.network
+    if objects.alignment.has_respelled_order:
+        return True
+    if not objects.algorithm.uses_graph or not network.is_reordered_by_labels():
+        return False
+    clients = list_client_names(objects.data.task, objects.data.partition) or objects.alignment.names
+    original = network.original if isinstance(network, RenumberedNetwork) else network
+    for labels in original.list_matrix_labels():
+        matched = [names for names in (clients, network.node_names) if labels.find_order(names)]
+        is_exact = any({*names} == {*labels.names} for names in matched)
+        if matched and (not is_exact or labels.find_order(matched[0]) != labels.find_column_order(matched[0])):
+            return True
+    return False
 
 
 def counts_its_calls(run: RunSpec) -> bool:

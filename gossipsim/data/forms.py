@@ -59,7 +59,8 @@ def per_node(data: Iterable[Any] | Callable[[int], Any]) -> PerNode:
     Args:
         data: The data of the nodes 0, 1, ..., a dict {name: data} of the clients, or a function of the node's ID.
             Entries are anything that :func:`gossipsim.train` accepts. Dicts are matched by name, and the names are
-            stored with the results. A node's own DataLoader keeps its order and its batch size. Under torchrun, a rank
+            stored with the results. Clients that are numbered 0 to n - 1 are sorted, and others keep their order.
+            A node's own DataLoader keeps its order and its batch size. Under torchrun, a rank
             calls the function of the training data only for the nodes that it hosts.
 
     Returns:
@@ -74,7 +75,10 @@ def per_node(data: Iterable[Any] | Callable[[int], Any]) -> PerNode:
     if callable(data):
         return PerNode(data)
     if isinstance(data, Mapping) and data and (is_dict_of_sets(data) or not _is_dict_of_arrays(data)):
-        return PerNode(tuple(data.values()), tuple(map(str, data)))
+        by_name = {str(client): client for client in data}
+        numbers = list(map(str, range(len(data))))
+        clients = [by_name[number] for number in numbers] if by_name.keys() == {*numbers} else list(data)
+        return PerNode(tuple(data[client] for client in clients), tuple(map(str, clients)))
     if isinstance(data, str | Mapping | Dataset | DataLoader) or not (entries := tuple(data)):
         raise ValueError("per_node takes a list or a dict with the data of each node, or a function of the node's ID")
     return PerNode(entries)

@@ -52,7 +52,8 @@ def read_labeled_square(path: str) -> tuple[Numbers, list[str], list[str]]:
     table = read_text_table(path, read_input_file(path), matrix=True, square=True)
     matrix = _table_to_matrix(table, square=True)
     rows, columns = _list_labels(table, square=True)
-    if any(labels and all(map(str.isdecimal, labels)) for labels in (rows, columns)):
+    may_name_clients = rows == columns and "0" not in rows  # the network warns if they do not
+    if any(labels and all(map(str.isdecimal, labels)) for labels in (rows, columns)) and not may_name_clients:
         _check_label_order(table, rows, columns)
     return matrix, rows, columns
 

@@ -461,6 +461,8 @@ def _has_names(row: Row, below: Sequence[Row], matrix: bool, square: bool) -> bo
             return False
         raise ValueError("there are no rows below the names of the columns")
     all_columns = list(zip(*below, strict=True))
+    if square and not row[0] and list(all_columns[0]) == list(row[1 : len(below) + 1]):
+        return True  # the rows have the same labels
     columns = all_columns[-len(row) :]  # R writes no cell above the row names
     if _has_unnamed_index(row, below) and _is_index(all_columns[0]):
         # Beside other numbers, an empty first cell may be a missing value.

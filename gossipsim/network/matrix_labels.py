@@ -43,9 +43,16 @@ class MatrixLabels:
 
     def find_order(self, nodes: Sequence[str]) -> list[int] | None:
         """The row of each node; None unless the labels are the names of these nodes."""
-        if not nodes or sorted(nodes) != sorted(self.names):
-            return None
-        return _find_positions(nodes, self.names)
+        if self.names and not _are_integers(self.names):
+            return _match_axis(nodes, self.names)
+        return _match_axis(nodes, self.rows) or _match_axis(nodes, self.columns)
+
+    def find_column_order(self, nodes: Sequence[str]) -> list[int] | None:
+        """The column of each node, after :meth:`align_columns`."""
+        rows = self.find_order(nodes)
+        if rows is None or self.moves_columns or _are_integers(self.rows) != _are_integers(self.columns):
+            return rows
+        return _match_axis(nodes, self.columns) or rows
 
     def explain_doubt(self, nodes: Sequence[str]) -> str | None:
         """A warning if labels are not followed, although they suggest another order. `nodes` may be empty."""
@@ -56,19 +63,32 @@ class MatrixLabels:
 
         is_matched = self.find_order(nodes) is not None
         for labels in (self.rows, self.columns):
-            if list(labels) == list(nodes) or (is_matched and not _are_integers(labels)):
+            is_followed = is_matched and (not _are_integers(labels) or _match_axis(nodes, labels))
+            if is_followed or list(labels) == list(nodes):
                 continue
             if position := find_descent(labels):
                 return (
                     f"the matrix is applied by position, although its label {labels[position]} follows "
                     f"{labels[position - 1]}; sort its rows and columns by their numbers, or remove the labels"
                 )
+        if is_matched and all(_match_axis(nodes, labels) for labels in (self.names, self.columns) if labels):
+            return None
         for others, subject in ((self.columns, "its rows and columns"), (nodes, "its labels and the nodes")):
             unmatched = sorted({*self.names} ^ {*others})
             if unmatched and find_shared_words(self.names, others) and not agree_by_position(self.names, others):
                 cause = f"only one of the two has {unmatched[0]!r}"
                 return f"{subject} are paired by position, since {cause}; give both the same names"
         return None
+
+
+def _match_axis(nodes: Sequence[str], labels: Sequence[str]) -> list[int] | None:
+    """The position of each node. pandas counts from 0 by default, so these numbers name nothing in any order."""
+    from gossipsim.network.site_labels import match_names
+
+    if not nodes or len({*nodes}) != len(labels) or len(nodes) != len(labels):
+        return None
+    are_positions = _are_integers(labels) and sorted(map(int, labels)) == list(range(len(labels)))
+    return None if are_positions else match_names(nodes, labels)
 
 
 def _can_name_nodes(labels: Sequence[str]) -> bool:

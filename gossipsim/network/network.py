@@ -475,9 +475,13 @@ class Network:
         return [FieldMessage("weights", doubt).with_name("node-order")] if doubt else []
 
     def _choose_names(self, labels: MatrixLabels) -> Sequence[str]:
-        """The names of the clients or of the graph's nodes, whichever the labels have more of."""
+        """The names of the clients or of the graph's nodes, whichever the labels match, or have more of."""
         written = {*labels.rows, *labels.columns}
-        return max(self._clients, self.node_names, key=lambda names: len(written.intersection(names)))
+
+        def rate(names: Sequence[str]) -> tuple[bool, int]:
+            return labels.find_order(names) is not None, len(written.intersection(names))
+
+        return max(self._clients, self.node_names, key=rate)
 
     def _describe_ignored_attributes(self) -> list[str]:
         """A warning if the edges of the user's graph have numbers, and W depends on none of them."""
@@ -639,7 +643,7 @@ class Network:
         names = self._choose_names(labels)
         if rows := labels.find_order(names):
             by_position = W
-            W = as_matrix(W[rows][:, rows])
+            W = as_matrix(W[rows][:, labels.find_column_order(names) or rows])
             self._is_reordered |= bool((W - by_position).nnz)
         stray = _find_stray_entry(W, graph)
         if stray is None:

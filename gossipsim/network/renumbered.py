@@ -19,7 +19,7 @@ class RenumberedNetwork(Network):
     """Its node i is the node `order[i]` of another network, with the same edges and weights in every round."""
 
     def __init__(self, original: Network, order: Sequence[int]) -> None:
-        self._original = original
+        self.original = original
         self.order = list(order)
         super().__init__(original.nodes, original.topology, original.weights, original.name, original.seed)
         self.draw = original.draw
@@ -29,10 +29,10 @@ class RenumberedNetwork(Network):
 
     def is_reordered_by_labels(self) -> bool:
         # Only the labels of W can move a graph without names.
-        return not self.node_names or self._original.is_reordered_by_labels()
+        return not self.node_names or self.original.is_reordered_by_labels()
 
     def _build_graph(self, round: int) -> Graph:  # noqa: A002
-        original = self._original.graph(round)
+        original = self.original.graph(round)
         numbers = {old: new for new, old in enumerate(self.order)}
         graph = type(original)()
         graph.add_nodes_from(range(self.nodes))
@@ -40,13 +40,13 @@ class RenumberedNetwork(Network):
         return graph
 
     def _build_matrix(self, round: int) -> Matrix:  # noqa: A002
-        return as_matrix(self._original.matrix(round)[self.order][:, self.order])
+        return as_matrix(self.original.matrix(round)[self.order][:, self.order])
 
     def _describe_ignored_attributes(self) -> list[str]:
-        return self._original._describe_ignored_attributes()
+        return self.original._describe_ignored_attributes()
 
     def _describe_ignored_labels(self) -> list[str]:
-        return self._original._describe_ignored_labels()
+        return self.original._describe_ignored_labels()
 
 
 def follow_labels(network: Network, clients: Sequence[str]) -> Network:
@@ -55,14 +55,15 @@ def follow_labels(network: Network, clients: Sequence[str]) -> Network:
     If W fits the graph only as it is written, as it fits its own graph, a graph without names moves with it.
     """
     (labels,) = network.list_matrix_labels()
-    if {*labels.rows, *labels.columns}.isdisjoint(clients):
+    order = labels.find_order(clients)
+    if order is None and {*labels.rows, *labels.columns}.isdisjoint(clients):
         return network
     named = network.name_clients(clients)
-    order = labels.find_order(clients)
     if order is None or _fits_graph(named) or not _fits_graph(network):
         return named
     if not network.node_names:
-        return RenumberedNetwork(network.name_clients(labels.names), order)
+        as_written = [clients[node] for node in np.argsort(order)]
+        return RenumberedNetwork(network.name_clients(as_written), order)
     # The named graphs of a schedule are paired with the clients by position, which has its own warning.
     return network if labels.find_order(network.node_names) else named
 

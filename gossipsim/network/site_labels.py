@@ -1,12 +1,43 @@
-"""Compares the labels of sites, to decide whether two lists may be paired by position."""
+"""Compares the labels of sites, to pair two lists by name, or to decide whether they may be paired by position."""
 
 from __future__ import annotations
 
+import re
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from string import digits
 
 from gossipsim.files.cells import split_numbers
 from gossipsim.files.columns import find_count_start
+
+
+def match_names(names: Sequence[str], labels: Sequence[str]) -> list[int] | None:
+    """The position of each name among the labels, of which there may be more. None unless each name has exactly one.
+
+    Exact names come first. The others are compared without case, separators and leading zeros.
+
+    >>> match_names(["Oslo", "site_01"], ["Site 1", "Bern", "oslo"]), match_names(["Oslo"], ["oslo", "OSLO"])
+    ([2, 0], None)
+    """
+    exact = {label: position for position, label in enumerate(labels)}
+    respelled = defaultdict(list)
+    taken = set(names)
+    for position, label in enumerate(labels):
+        if label not in taken:
+            respelled[_normalize(label)].append(position)
+    positions = []
+    for name in names:
+        found = [exact[name]] if name in exact else respelled.pop(_normalize(name), [])
+        if len(found) != 1:
+            return None
+        positions += found
+    return positions
+
+
+def _normalize(name: str) -> str:
+    """A name without case, separators and leading zeros. Numbers stay apart, so that 1_10 differs from 11_0."""
+    with_marked_numbers = re.sub(r"0*(\d+)", r"\1#", name.casefold())
+    return re.sub(r"[\s_.\-]", "", with_marked_numbers)
 
 
 def find_shared_words(names: Iterable[str], others: Iterable[str]) -> set[str]:
