@@ -89,6 +89,13 @@ class ModelFactory:
     optimizer_traits: OptimizerTraits = field(default_factory=OptimizerTraits)
     keeps_bfloat16: bool = True
 
+    def with_task(self, task: Any) -> ModelFactory:
+        """The factory for a variant of its task, whose input may be another entry with another shape."""
+        source = self.source
+        if isinstance(task, DatasetTask) and task.input_choice is not None and task.input_choice.shape:
+            source = replace(source, offered=source.offered | {"input_shape": task.input_choice.shape})
+        return replace(self, source=source, task=task)
+
     def build_model(self) -> nn.Module:
         """A new model in training mode, with the `initial` weights."""
         model = self.build_new_model()
@@ -152,7 +159,7 @@ def build_model_factory(
     task = move_loss(run, task, device)
     factory = ModelFactory(source, task, TrainerConfig.of(trainer).dtype, device, initial)
     if Problem(task).with_entries or find_uint8_sets(task):
-        return replace(factory, task=_adapt_to_model(run, factory))
+        return factory.with_task(_adapt_to_model(run, factory))
     return factory
 
 
@@ -168,7 +175,7 @@ def _adapt_to_model(run: RunSpec, factory: ModelFactory) -> Any:
 
     def build_for(variant: Task) -> nn.Module:
         with seeded(0, 0, "init"):  # all seeds share the result
-            return replace(factory, task=variant).build_new_model()
+            return factory.with_task(variant).build_new_model()
 
     def fit_task(task: Any) -> Any:
         """If held tensors do not fit the model, `try_model` reports that later."""
@@ -194,6 +201,8 @@ def _adapt_to_model(run: RunSpec, factory: ModelFactory) -> Any:
             with config_errors_at("model"):
                 model = factory.source.build()
             with config_errors_at("task"):
+                if isinstance(task, DatasetTask):
+                    task = task.with_input_for(model)
                 task = add_entries(task, model, build_for, dtype, device)
             del model
         with config_errors_at(find_loss_path(task)):
@@ -305,6 +314,8 @@ def use_model_loss(
         task.assumptions += (_ALREADY_SHIFTED,)
         return task
     if needs_labels or use.shifts or (use.is_language and not needs_tensors):
+        return loaded
+    if use.has_loss and task.input_choice is not None:  # stored runs of such a model have loaded batches
         return loaded
     if use.has_loss and not ask(partial(_has_default_loss, task, loaded, model, samples[0], inputs, targets)):
         return loaded

@@ -28,7 +28,7 @@ from gossipsim.spec import BuildError, build_optimizer, format_error_line, locat
 from gossipsim.spec.build import Spec
 from gossipsim.tasks.dataset import DatasetTask
 from gossipsim.tasks.model_loss import has_logits
-from gossipsim.tasks.outputs import IGNORE_INDEX, find_class_dims, get_logits
+from gossipsim.tasks.outputs import IGNORE_INDEX, explain_target_shape, find_class_dims, get_logits
 from gossipsim.tasks.text import LanguageModeling
 from gossipsim.trainers.components import cast_samples
 from gossipsim.utils.sharing import has_adapters
@@ -193,6 +193,8 @@ def try_model(
             set_note = "" if name == "train" else f" of the {name} set"
             reason = f"{type(error).__name__}: {format_error_line(error).rstrip('.')}"
             hint = _format_numbering_hint(targets, task.num_classes or 0, output)
+            if advice := explain_target_shape(output, targets[samples]):
+                hint = f"; {advice}"
             raise ValueError(f"with inputs {tuple(inputs[samples].shape)}{set_note}: {reason}{hint}") from error
         if name == "train" and isinstance(output, Tensor) and output.dim() == 2:
             num_outputs = output.shape[1]

@@ -351,6 +351,9 @@ def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
     # If the targets are not classes, the randomness may be the task itself, as in denoising.
     if isinstance(problem.task, DatasetTask) and problem.randomness and has_classes:
         notes += warn_about_augmented_shares(problem.task.sources, problem.randomness)
+    input_note = None
+    if dataset is not None and dataset.input_choice is not None:
+        input_note = dataset.input_choice.describe()
     return TaskFacts(
         name=type(task).__name__,
         splits=frozenset(problem.datasets.keys() - {"train"}),
@@ -366,11 +369,12 @@ def _inspect_task(run: RunSpec, task: Any) -> TaskFacts:
         has_own_metrics=dataset is not None and bool(dataset.metric_names),
         may_report_metrics=problem.training_step is not None or not is_built_in(type(task)),
         loaders=None if order is None else _inspect_loaders(order, run.trainer["params"].get("batch_size")),
-        unused_entries=tuple(problem.entries),
+        unused_entries=tuple(problem.entries) if dataset is None else dataset.further_entries,
         assumptions=tuple(filter(None, notes)),
         metric_modes=modes,
         plain_loop_reason=next((reason for reason, applies in plain_loop_reasons.items() if applies), None),
         job=None if dataset is None else dataset.job,
+        input_note=input_note,
     )
 
 

@@ -133,13 +133,18 @@ class Samples:
 
     def list_stackable_entries(self) -> list[str]:
         """The further entries that are numbers of one shape, judging by evenly spaced samples."""
+        return list(self.read_entry_shapes())
+
+    def read_entry_shapes(self) -> dict[str, tuple[int, ...]]:
+        """The shape per sample of each of :meth:`list_stackable_entries`."""
         with seeded(0, None, "data set"):
-            samples, names = fetch_samples(self.data, range(0, len(self), -(-len(self) // READ_BATCH_SIZE))), []
+            samples = fetch_samples(self.data, range(0, len(self), -(-len(self) // READ_BATCH_SIZE)))
+        shapes = {}
         for name in self.entries[1:]:
             with suppress(KeyError, ValueError):
-                self._stack_column("entries", [convert_value(sample[name]) for sample in samples])
-                names.append(name)
-        return names
+                column = self._stack_column("entries", [convert_value(sample[name]) for sample in samples])
+                shapes[name] = tuple(column.shape[1:])
+        return shapes
 
     def column(self, name: str) -> Sequence[Any]:
         """One entry of all samples, which are dicts."""

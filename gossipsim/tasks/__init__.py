@@ -48,6 +48,7 @@ The user's own data
     signatures         what a model's forward takes
     conventions        how to call the loss and the metrics
     fitting            adapts the task to a model
+    input_choice       which entry of a dict is the input
     input_gradients    autograd for models that differentiate their input
     model_loss         models that compute their own loss
 

@@ -15,6 +15,7 @@ from gossipsim.data.columns import copy_batch_to
 from gossipsim.data.progress import iter_with_progress
 from gossipsim.data.samples import INPUT_NAMES, READ_BATCH_SIZE, TARGET_NAMES
 from gossipsim.data.sources import Source
+from gossipsim.tasks.input_choice import find_usual_input
 from gossipsim.tasks.model_loss import LABELS
 from gossipsim.tasks.signatures import list_forward_parameters, read_forward_signature, takes_any_keyword
 from gossipsim.utils.named_warnings import WarningText
@@ -141,9 +142,11 @@ class Unpacking:
         if not isinstance(batch, Mapping):
             return model(batch), getattr(batch, self._target)
         entries = {name: batch[name] for name in batch if name != self._target or self.passes_labels}
-        input_name = self._input or next((name for name in INPUT_NAMES if name in entries), None)
+        input_name = self._input or find_usual_input(entries)
         kwargs = {name: value for name, value in entries.items() if self._takes_any or name in self._parameters}
-        if not self._parameters or self._parameters[0] in entries or input_name in self._parameters:
+        if self._input in entries and self._parameters and self._input not in self._parameters:
+            kwargs.pop(self._parameters[0], None)  # the input replaces an entry with the name of that parameter
+        elif not self._parameters or self._parameters[0] in entries or input_name in self._parameters:
             return model(**kwargs), batch[self._target]
         kwargs.pop(input_name, None)
         return model(batch if input_name is None else entries[input_name], **kwargs), batch[self._target]

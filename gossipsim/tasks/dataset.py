@@ -11,6 +11,7 @@ batch.
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -29,14 +30,15 @@ from gossipsim.data.sources import Collate, Source, Sources
 from gossipsim.data.untouched import release_datasets
 from gossipsim.files.labels import MAX_SURE_CLASSES
 from gossipsim.objects.replicas import rebind_to_model
-from gossipsim.spec import keeps_arguments
+from gossipsim.spec import format_error_line, keeps_arguments
 from gossipsim.spec.built import is_built_by_user, notes_state
 from gossipsim.tasks.batches import convert_batch, parse_step_results
 from gossipsim.tasks.closed_form import ClosedForm, Criterion, identify_criterion
 from gossipsim.tasks.conventions import Call, Conventions, DefaultMetric, compute_default_metric
+from gossipsim.tasks.input_choice import InputChoice, list_better_inputs
 from gossipsim.tasks.input_gradients import AutogradHooks
 from gossipsim.tasks.model_loss import LABELS, LabelUse
-from gossipsim.tasks.outputs import IGNORE_INDEX, get_logits, move_classes_last, reshape_as_target
+from gossipsim.tasks.outputs import IGNORE_INDEX, explain_target_shape, get_logits, move_classes_last, reshape_as_target
 from gossipsim.tasks.reductions import SAMPLE_MEAN, Reduction
 from gossipsim.tasks.set_reading import hold_sets, index_sets, read_sets, read_texts
 from gossipsim.tasks.sets import Sets, warn_about_dropped_parts
@@ -48,6 +50,7 @@ from gossipsim.tasks.tokenizers import hash_tokenizer_files, load_tokenizer
 from gossipsim.utils.hooks import get_hook
 from gossipsim.utils.streams import seed_non_torch_rngs, seeded
 from gossipsim.utils.torch_private import get_forward_hooks
+from gossipsim.utils.trials import is_trial
 
 
 @notes_state
@@ -66,7 +69,8 @@ class DatasetTask:
         train: Training set, in a configuration {"class": ..., "params": {...}}. A task provides all its sets.
         test: Test set, or a share of the training set such as 0.2.
         val: Validation set, in the same form as `test`.
-        input: Name of the input in samples that are dicts. Default: the usual names, such as "image".
+        input: Name of the input in samples that are dicts. Default: the entry that the model's `forward` names first,
+            or a usual name, such as "pixel_values" or "image".
         target: Name of the target in dicts, or its position in tuples. Default: the usual names, such as "label".
         groups: Name of the entry that identifies the group of each sample, for :class:`gossipsim.data.ByGroup`.
         num_classes: Number of classes. Default: one more than the largest target. With texts, 1 asks for a
@@ -109,6 +113,7 @@ class DatasetTask:
     # Set for each model by `for_model`:
     assumptions: tuple[str, ...] = ()
     needs_grad = False  # whether evaluations must enable autograd
+    input_choice: InputChoice | None = None
     label_use = LabelUse()
     reductions: Mapping[str, Reduction] = {"loss": SAMPLE_MEAN}  # and that of the default metric
 
@@ -275,8 +280,17 @@ class DatasetTask:
 
     def step(self, model: nn.Module, batch: Any) -> dict[str, Any]:
         """The "loss" of a batch, and the further results of the `training_step`."""
-        step = self.training_step
-        return parse_step_results(self.loss_fn(*self.predict(model, batch)) if step is None else step(model, batch))
+        if self.training_step is not None:
+            return parse_step_results(self.training_step(model, batch))
+        output, target = self.predict(model, batch)
+        try:
+            loss = self.loss_fn(output, target)
+        except (ValueError, RuntimeError, IndexError) as error:
+            hint = explain_target_shape(output, target)
+            if hint and is_trial():  # a loss that has passed the checks fails for another reason
+                raise ValueError(f"{format_error_line(error).rstrip('.')}; {hint}") from error
+            raise
+        return parse_step_results(loss)
 
     def draw(self, index: Tensor, seed: int) -> Any:
         """The batch of some samples on the CPU, with the transforms that the seed determines."""
@@ -371,7 +385,35 @@ class DatasetTask:
         first = [] if self._input_name in names else names[:1]  # this parameter receives the input
         if self.entries and takes_any_keyword(model):
             names += self.train.samples.list_stackable_entries()
-        return tuple(name for name in self.entries if name in names and name not in first)
+        return tuple(name for name in self.further_entries if name in names and name not in first)
+
+    @property
+    def further_entries(self) -> tuple[str, ...]:
+        """The :attr:`entries` without the raw data that the input replaces."""
+        if self.input_choice is None:
+            return self.entries
+        return tuple(name for name in self.entries if name != self.input_choice.replaced)
+
+    def with_input_for(self, model: nn.Module) -> DatasetTask:
+        """The task whose held inputs are the entry that a model needs. See :mod:`gossipsim.tasks.input_choice`."""
+        if self._names[0] is not None or self._input_name is None:
+            return self
+        entries = set(self.entries)
+        for data in (self.val, self.test):
+            if isinstance(data, Held) and data.entries:
+                entries &= set(data.entries)
+        candidates = list_better_inputs(model, self._input_name, entries)
+        if not candidates:
+            return self
+        shapes = self.train.samples.read_entry_shapes()
+        for name in candidates:
+            # A single number, such as a coordinate `x`, has the name of a parameter only by chance.
+            if name in shapes and math.prod(shapes[name]) > 1:
+                names = name, self._names[1]
+                choice = InputChoice(name, self._input_name, shapes[name])
+                contents = hold_sets(self._sets, names, self._groups, ())
+                return self.with_changes(**contents, _names=names, input_choice=choice)
+        return self
 
     @property
     def has_labels_entry(self) -> bool:

@@ -7,7 +7,7 @@ called only through :func:`~gossipsim.world.forked_checks.ask`.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
@@ -21,6 +21,7 @@ from gossipsim.data.sources import Sources
 from gossipsim.tasks.batches import Unpacking
 from gossipsim.tasks.conventions import fit_conventions, is_sigmoid_classifier
 from gossipsim.tasks.dataset import DatasetTask
+from gossipsim.tasks.input_choice import InputChoice, find_usual_input, list_better_inputs
 from gossipsim.tasks.input_gradients import detach_outputs
 from gossipsim.tasks.model_loss import LabelUse, find_label_use, has_logits, has_token_labels
 from gossipsim.tasks.outputs import IGNORE_INDEX
@@ -103,6 +104,7 @@ def _try_batch(task: DatasetTask, model: nn.Module, index: Tensor, measured: boo
     device = next(model.parameters()).device
     if task.training_step is None or task.metric_names or measured:
         batch = task.load(index, device)
+        task = _choose_input(task, model, batch)
         unpack = Unpacking(model, batch, task._names)
         output, target = unpack(model, batch)
         if task.training_step is None:
@@ -121,6 +123,25 @@ def _try_batch(task: DatasetTask, model: nn.Module, index: Tensor, measured: boo
             task.reductions = _find_reductions(task, output, target, len(index))
     ask(partial(_try_step, task, model, task.load(index, device)))
     return task
+
+
+def _choose_input(task: DatasetTask, model: nn.Module, batch: Any) -> DatasetTask:
+    """The task that passes the right entry of loaded batches. See :mod:`gossipsim.tasks.input_choice`."""
+    if task._names[0] is not None or task.texts is not None or not isinstance(batch, Mapping):
+        return task
+    usual = find_usual_input(batch)
+    entries = set(batch) - {task._names[1]}
+    if usual is None or not list_better_inputs(model, usual, entries):
+        return task
+    for data in (task.val, task.test):
+        if data is not None:
+            held_out = task.draw(data.tensors[0][:2], 0)
+            if isinstance(held_out, Mapping):
+                entries &= set(held_out)
+    candidates = list_better_inputs(model, usual, entries)
+    if not candidates:
+        return task
+    return task.with_changes(_names=(candidates[0], task._names[1]), input_choice=InputChoice(candidates[0], usual))
 
 
 def _try_step(task: DatasetTask, model: nn.Module, batch: Any) -> None:

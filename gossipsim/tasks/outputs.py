@@ -45,8 +45,8 @@ def find_class_dims(output: Tensor, target: Tensor) -> list[int]:
     >>> find_class_dims(torch.zeros(8, 4, 4), torch.zeros(8, 4))
     [-1, 1]
     """
-    if output.dim() == 2 and len(output) in (len(target), target.numel()):
-        return [-1]
+    if output.dim() == 2:
+        return [-1] if len(output) == target.numel() else []
     if output.dim() < 2 or len(output) != len(target):
         return []
     target_sizes = [size for size in target.shape[1:] if size > 1]
@@ -85,6 +85,24 @@ def move_classes_last(output: object, target: Tensor, class_dim: int | None = No
         logits = logits.movedim(1, -1)
     shape = (*target.shape, logits.shape[-1])
     return logits if logits.shape == shape else logits.reshape(shape)
+
+
+def explain_target_shape(output: object, target: object) -> str:
+    """Advice after a loss has failed, if integer or Boolean targets have the shape of the output; otherwise empty."""
+    logits = find_logits(output)
+    if logits is None or not isinstance(target, Tensor) or logits.shape != target.shape:
+        return ""
+    if target.is_floating_point() or target.is_complex():
+        return ""
+    advice = "the targets are integers or Booleans with the shape of the model's output: "
+    if target.shape[1:].numel() > 1:
+        advice += "if they are one-hot, take their argmax over the classes; otherwise "
+    else:
+        advice += "give the model one output per class, or "
+    return (
+        f"{advice}pass a loss that takes them, such as "
+        "lambda output, target: F.binary_cross_entropy_with_logits(output, target.float())"
+    )
 
 
 def reshape_as_target(output: object, target: Tensor) -> Tensor:

@@ -6,6 +6,7 @@ Texts are always loaded batch by batch, since a tokenizer pads each batch to its
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, TypedDict
 
 import torch
@@ -18,6 +19,7 @@ from gossipsim.data.sources import Collate, Sources
 from gossipsim.data.stand_ins import pad_dataset, pad_targets
 from gossipsim.files.labels import MAX_SURE_CLASSES
 from gossipsim.tasks.batches import read_labels
+from gossipsim.tasks.input_choice import PIXEL_VALUES, RAW_IMAGE_NAMES, InputChoice, find_usual_input
 from gossipsim.tasks.model_loss import LABELS
 from gossipsim.tasks.outputs import IGNORE_INDEX
 from gossipsim.tasks.sets import Sets
@@ -49,6 +51,7 @@ class Contents(TypedDict, total=False):
     classifies: bool
     classes: tuple[str, ...]
     entries: tuple[str, ...]
+    input_choice: InputChoice
     loop_only: str | None
     assumptions: tuple[str, ...]
     corrections: tuple[str, ...]
@@ -72,11 +75,26 @@ def read_sets(sets: Sets, names: Names, groups: str | None, *, may_hold: bool) -
             if has_token_ids(sets.local[0]):
                 return read_texts(sets, names, groups, as_written=True)
             if not sets.per_node and all(source.loader is None for source in sets.all):
-                raise
+                if (contents := _hold_transformed_images(sets, names, groups)) is None:
+                    raise
+                return contents
     sets.check_not_empty()
     for source in sets.local:
         source.hold()
     return index_sets(sets)
+
+
+def _hold_transformed_images(sets: Sets, names: Names, groups: str | None) -> Contents | None:
+    """Holds `pixel_values` next to raw images that differ in size or mode. None for other samples."""
+    if names[0] is not None:
+        return None
+    with suppress(ValueError):  # the caller reports the error about the usual input
+        contents = hold_sets(sets, (PIXEL_VALUES, names[1]), groups, ())
+        usual = find_usual_input(contents.get("entries", ()))
+        if usual is not None and usual in RAW_IMAGE_NAMES:
+            choice = InputChoice(PIXEL_VALUES, usual, contents["input_shape"])
+            return contents | Contents(input_choice=choice, _names=(PIXEL_VALUES, names[1]))
+    return None
 
 
 def hold_sets(sets: Sets, names: Names, groups: str | None, entries: Sequence[str]) -> Contents:
