@@ -25,7 +25,12 @@ from gossipsim.data.forms import PerNode
 from gossipsim.introspection.references import find_reachable
 from gossipsim.objects.devices import FollowsDevice, find_misplaced
 from gossipsim.optim.constraints import ConstraintSet, OracleSet
-from gossipsim.optim.constraints.custom import as_constraint_set, takes_arguments, to_tensor_like
+from gossipsim.optim.constraints.custom import (
+    as_constraint_set,
+    explain_oracle_arguments,
+    takes_arguments,
+    to_tensor_like,
+)
 from gossipsim.optim.constraints.trials import has_positive_costs
 from gossipsim.optim.regularizers import L1, Regularizer, as_regularizer
 from gossipsim.spec import format_error_line
@@ -268,6 +273,9 @@ class FunctionProblem:
 
     def _add_oracles(self, constraint: Any, regularizer: Any) -> None:
         if constraint is not None:
+            is_own_oracle = not isinstance(constraint, ConstraintSet | type | str)
+            if is_own_oracle and (mismatch := explain_oracle_arguments(OracleSet(constraint))):
+                raise ConfigError([f"constraint: {mismatch}"])
             if as_constraint_set(constraint) is None:
                 problem = "a set of gossipsim.optim.constraints, an object with lmo(g) or project(x), or a function lmo"
                 raise ConfigError([f"constraint: expected {problem}, got {constraint!r}"])

@@ -17,12 +17,18 @@ from gossipsim.config.build_errors import config_error
 from gossipsim.engines.layout import have_same_values
 from gossipsim.engines.node import needs_closure
 from gossipsim.engines.optimizer_state import BUILT_IN_PACKAGES
+from gossipsim.given import is_instance
 from gossipsim.objects.optimizers import list_parameters
 from gossipsim.utils.signatures import get_signature
 from gossipsim.utils.streams import has_drawn, seeded
 from gossipsim.utils.trials import TRIAL_ERRORS, trial_mode
 from gossipsim.world.communication_trial import Communicates, intercept_communication, shows_communication
 from gossipsim.world.isolation import call_isolated
+
+_OPACUS_REFUSAL = (
+    "Opacus' DPOptimizer works only in your own training loop, which clears its gradients per sample and accounts for "
+    "its steps; pass the plain model and optimizer, and set privacy, with noise_multiplier, max_grad_norm and delta"
+)
 
 
 @dataclass(frozen=True)
@@ -48,6 +54,8 @@ def try_optimizer(build_model: Callable[[], nn.Module], build: Callable[[nn.Modu
     with seeded(0, None, "trial"):
         optimizer = _build_alone(build, model)
         draws = has_drawn(0, None, "trial")
+    if is_instance(optimizer, "opacus.optimizers", "DPOptimizer"):
+        raise config_error("optimizer", _OPACUS_REFUSAL)
     after = {name: p.requires_grad for name, p in model.named_parameters()}
     if list(after) != list(before):
         raise config_error("optimizer", "it adds or replaces parameters of the model; do that in the model")

@@ -118,7 +118,8 @@ class TrainerOptions:
             `eval_every` then counts steps, and defaults to about 20 evaluations at ends of rounds.
         last_eval_samples: Like `eval_samples`, for the last evaluation. It also bounds the nodes' own test data, in all
             evaluations. null uses all samples.
-        threads: PyTorch's threads in each process, for training and evaluation. It changes the last bits. null: one.
+        threads: PyTorch's threads in each process, for training and evaluation. It changes the last bits. At most 1024.
+            null: one.
     """
 
     # Programs may give options by position, so a new one goes to the end.

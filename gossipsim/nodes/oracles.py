@@ -22,7 +22,7 @@ from gossipsim.engines.finiteness import is_finite
 from gossipsim.engines.layout import RowLayout
 from gossipsim.optim.constrained import RuledOptimizer, choose_sets
 from gossipsim.optim.constraints import ConstraintSet, OracleSet, Place
-from gossipsim.optim.constraints.custom import as_constraint_set
+from gossipsim.optim.constraints.custom import as_constraint_set, explain_oracle_arguments
 from gossipsim.optim.constraints.large_matrices import decomposes_large_matrix
 from gossipsim.optim.regularizers import Regularizer, as_regularizer
 from gossipsim.optim.stacking import EXACT_SETS
@@ -100,6 +100,8 @@ class Oracles:
     @cached_property
     def has_gap(self) -> bool:
         """Whether there are bounded sets, and all have the linear oracle that the Frank-Wolfe gap needs."""
+        if any(map(explain_oracle_arguments, self._bounded_sets)):  # such a set serves projected methods only
+            return False
         return self.is_constrained and all(feasible_set.has_lmo for feasible_set in self._bounded_sets)
 
     @cached_property

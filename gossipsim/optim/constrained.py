@@ -22,7 +22,12 @@ from torch import Tensor, nn
 
 from gossipsim.optim.constraints import ConstraintSet, Place, Unconstrained
 from gossipsim.optim.constraints.base import NO_LMO, UnknownScale, as_vectors, broadcast_per_row, make_rows_contiguous
-from gossipsim.optim.constraints.custom import as_constraint_set
+from gossipsim.optim.constraints.custom import (
+    ORACLE_CONVENTION,
+    as_constraint_set,
+    explain_oracle_arguments,
+    explain_string,
+)
 from gossipsim.optim.constraints.large_matrices import project_start
 from gossipsim.optim.constraints.rules import ByShape, report_unused_patterns, suggest_rule
 from gossipsim.optim.constraints.stacks import report_guess
@@ -339,12 +344,14 @@ def _is_rule(constraint: Sets) -> TypeGuard[SetRule]:
     return callable(constraint) and not isinstance(constraint, type) and as_constraint_set(constraint) is None
 
 
-def choose_sets(constraint: Sets, places: Sequence[Place]) -> list[ConstraintSet]:
+def choose_sets(constraint: Sets | str, places: Sequence[Place]) -> list[ConstraintSet]:
     """The set of every parameter, with its radius resolved."""
+    if isinstance(constraint, str):  # a file can give one, and it would count as a list
+        raise ValueError(f"constraint: {explain_string(constraint)}")
     if (common := as_constraint_set(constraint)) is not None:
         sets: list[Any] = [common] * len(places)
     elif _is_rule(constraint):
-        sets = [constraint(place.name, place.shape) for place in places]
+        sets = [_apply_rule(constraint, place) for place in places]
     else:
         sets = list(constraint) if isinstance(constraint, Iterable) else [constraint] * len(places)
     if len(sets) != len(places):
@@ -354,12 +361,28 @@ def choose_sets(constraint: Sets, places: Sequence[Place]) -> list[ConstraintSet
     return [_resolve_set(feasible_set, place, places) for feasible_set, place in zip(sets, places, strict=True)]
 
 
+def _apply_rule(rule: SetRule, place: Place) -> ConstraintSet:
+    """The set that a rule chooses. An oracle of two arguments looks like a rule until it is called."""
+    meaning = "constraint: the function is called as a rule (name, shape) -> set, and gave"
+    try:
+        chosen = rule(place.name, place.shape)
+    except (TypeError, AttributeError) as error:  # what code for arrays raises for a name
+        raise ValueError(f"{meaning} {type(error).__name__}: {error}; {ORACLE_CONVENTION}") from error
+    if as_constraint_set(chosen) is None and chosen is not None:
+        raise ValueError(f"{meaning} {chosen!r}, which is not a ConstraintSet; {ORACLE_CONVENTION}")
+    return chosen
+
+
 def _resolve_set(value: object, place: Place, all_places: Sequence[Place]) -> ConstraintSet:
+    if isinstance(value, str):
+        raise ValueError(f"constraint: {explain_string(value)}")
     if (feasible_set := as_constraint_set(value)) is None:
         raise ValueError(
             f"constraint of {place.name or 'a parameter'}: {value!r} is not a ConstraintSet, an object with lmo(g) "
             "or project(x), or a function lmo"
         )
+    if not feasible_set.has_projection:  # projected methods do not need the oracle
+        _check_oracle(feasible_set)
     try:
         return feasible_set.resolve(place)
     except ValueError as error:
@@ -368,6 +391,11 @@ def _resolve_set(value: object, place: Place, all_places: Sequence[Place]) -> Co
         if isinstance(error, UnknownScale):
             remedy = f", or exempt such parameters: constraint={suggest_rule(feasible_set, all_places)}"
         raise ValueError(f"{prefix}: {error}{remedy}") from error
+
+
+def _check_oracle(feasible_set: ConstraintSet) -> None:
+    if problem := explain_oracle_arguments(feasible_set):
+        raise ValueError(f"constraint: {problem}")
 
 
 # Base classes of methods with a linear minimization oracle: oracle calls, the gap, and step-size rules.
@@ -395,6 +423,8 @@ class LmoOptimizer(ConstrainedOptimizer):
         super().add_param_group(param_group)
         if not all(feasible_set.has_lmo for feasible_set in self._sets[-1]):
             raise ValueError(NO_LMO)
+        for feasible_set in self._sets[-1]:
+            _check_oracle(feasible_set)
 
     @property
     def lmo_calls(self) -> int:

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from gossipsim.objects.devices import call_on_device
 from gossipsim.objects.generators import ignore_draws
-from gossipsim.optim.constraints.custom import as_constraint_set, takes_arguments, to_tensor_like
+from gossipsim.optim.constraints.custom import as_constraint_set, explain_string, takes_arguments, to_tensor_like
 from gossipsim.optim.regularizers import as_regularizer
 from gossipsim.tasks.task import InMemory, Optimum
 from gossipsim.utils.torch_private import pytree
@@ -68,6 +68,8 @@ class FunctionTask(InMemory):
             raise ValueError(
                 "regularizer cannot be combined with a constraint; pass one prox(x, step) that also projects"
             )
+        if isinstance(constraint, str):
+            raise ValueError(f"constraint: {explain_string(constraint)}")
         self.constraint = None if constraint is None else as_constraint_set(constraint)
         if constraint is not None and self.constraint is None:
             raise ValueError(f"constraint must be a set, an object with lmo(g), or such a function, got {constraint!r}")

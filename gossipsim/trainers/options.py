@@ -28,6 +28,9 @@ from gossipsim.trainers.record_schedule import (
 from gossipsim.world import check_device, resolve_device
 from gossipsim.world.forks import expect_threads
 
+MAX_THREADS = 1024
+"""Limit of `threads`. PyTorch ends the process with a segmentation fault if the system cannot start its threads."""
+
 _CONSUMED_OPTIONS = ("budget", "log", "log_every", "monitor", "optimizer_state", "threads")
 """Options that do not become attributes. A subclass may use their names for methods, properties or fields."""
 
@@ -101,8 +104,8 @@ class CheckedOptions(TrainerOptions):
             raise ValueError(f"initial must be the path of a file or a torch.nn.Module, got a {kind}")
         if self.tol is not None and (self.merge or self.privacy is not None):
             raise ValueError("tol cannot be combined with merge or privacy; remove one of them")
-        if given["threads"] == math.inf:
-            raise ValueError("threads: expected an integer >= 1, got inf")
+        if given["threads"] is not None and given["threads"] > MAX_THREADS:
+            raise ValueError(f"threads: expected an integer from 1 to {MAX_THREADS}, got {given['threads']}")
         check_device(self.device)
         if self.checkpoint_every is not None:
             CheckpointFrequency.of(self.checkpoint_every)  # raises for an invalid interval

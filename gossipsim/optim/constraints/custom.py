@@ -12,6 +12,11 @@ from torch import Tensor
 from gossipsim.optim.constraints.base import ConstraintSet
 from gossipsim.utils.signatures import get_signature
 
+ORACLE_CONVENTION = (
+    "an oracle is called with the gradient alone, as lmo(g), and returns the point v of the set that minimizes <g, v>; "
+    "wrap yours in a function of g. copt's lmo(u, x) takes u = -g, and returns v - x first"
+)
+
 
 @dataclass(frozen=True)
 class OracleSet(ConstraintSet):
@@ -27,6 +32,10 @@ class OracleSet(ConstraintSet):
     """
 
     oracle: Any
+
+    def __post_init__(self) -> None:
+        if isinstance(self.oracle, str):
+            raise ValueError(f"oracle: {explain_string(self.oracle)}")
 
     @property
     def polytope(self) -> bool:  # type: ignore[override]
@@ -91,6 +100,31 @@ def as_constraint_set(value: Any) -> ConstraintSet | None:
         return OracleSet(value)
     is_oracle = callable(getattr(value, "lmo", None)) or (callable(value) and takes_arguments(value, 1))
     return OracleSet(value) if is_oracle and not _is_rule(value) else None
+
+
+def explain_oracle_arguments(feasible_set: ConstraintSet) -> str | None:
+    """Why the oracle of a set cannot be called as lmo(g); None if it can, or if its signature is unknown."""
+    oracle: Any = feasible_set.lmo
+    if isinstance(feasible_set, OracleSet) and type(feasible_set).lmo is OracleSet.lmo:
+        oracle = getattr(feasible_set.oracle, "lmo", feasible_set.oracle)
+    try:
+        signature = get_signature(oracle, follow_wrapped=False)  # a decorator may supply arguments
+    except (TypeError, ValueError):
+        return None
+    try:
+        signature.bind(None)
+    except TypeError:
+        return f"the oracle takes ({', '.join(signature.parameters)}), but {ORACLE_CONVENTION}"
+    return None
+
+
+def explain_string(value: str) -> str:
+    """The message for a string in place of a set or an oracle."""
+    example = '{"class": "gossipsim.optim.constraints.L1", "params": {"radius": 1.0}}'
+    return (
+        f"{value!r} is a string, and strings are not run as Python code; give a set by its class and params, "
+        f"such as {example}"
+    )
 
 
 def _is_rule(value: Any) -> bool:
