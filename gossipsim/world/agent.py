@@ -14,6 +14,8 @@ from argparse import Namespace
 from ipaddress import ip_address
 
 from torch.distributed import run as torchrun
+from torch.distributed.elastic.rendezvous import RendezvousInfo
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import DynamicRendezvousHandler
 from torch.distributed.elastic.rendezvous.utils import parse_rendezvous_endpoint
 
 from gossipsim.utils.addresses import Route, choose_gloo_interface, find_route
@@ -23,6 +25,10 @@ from gossipsim.world.transport import read_timeout
 C10D_PORT = 29400
 CONNECT_SECONDS = 10.0
 RETRY_SECONDS = 0.5
+
+
+class MissingMachines(Exception):
+    """The rendezvous has ended with fewer machines than the job requires."""
 
 
 def complete_options(options: Namespace) -> None:
@@ -82,6 +88,28 @@ def _announce_wait(awaited: str, seconds: float) -> None:
     print(f"waiting up to {seconds / 60:.0f} minutes for {awaited}", file=sys.stderr, flush=True)
 
 
+def require_machines() -> None:
+    """Makes each rendezvous of this process raise MissingMachines if it ends below the minimum of `--nnodes`.
+
+    torchrun drops a machine whose last heartbeat looks older than 15 s by the local clock, even from a complete
+    rendezvous. More patience is no remedy: an agent that was stopped while it waited would keep its place.
+    """
+    meet = DynamicRendezvousHandler.next_rendezvous
+
+    def meet_and_count(self: DynamicRendezvousHandler) -> RendezvousInfo:
+        meeting = meet(self)
+        required = self.settings.min_nodes
+        if meeting.world_size < required:
+            raise MissingMachines(
+                f"the job requires {required} machines, but torchrun has kept only {meeting.world_size}. It drops a "
+                "machine that has stopped, or whose clock is more than 10 s behind another's. Compare `date -u` on "
+                "all machines, synchronize their clocks, and start the job again"
+            )
+        return meeting
+
+    DynamicRendezvousHandler.next_rendezvous = meet_and_count  # type: ignore[method-assign]
+
+
 def main() -> None:
     options = torchrun.get_args_parser().parse_args()
     try:
@@ -90,7 +118,11 @@ def main() -> None:
         sys.exit(f"error: {error}")
     except KeyboardInterrupt:
         sys.exit(130)
-    torchrun.run(options)  # type: ignore[no-untyped-call]
+    require_machines()
+    try:
+        torchrun.run(options)  # type: ignore[no-untyped-call]
+    except MissingMachines as error:
+        sys.exit(f"error: {error}")
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ from unittest import mock
 
 import pytest
 from torch.distributed import HashStore
+from torch.distributed.elastic.rendezvous.dynamic_rendezvous import DynamicRendezvousHandler
 from torch.distributed.run import parse_args
 
 from gossipsim.execution.machines import Disk, warn_about_other_disks
@@ -119,3 +120,18 @@ def test_only_an_experiment_that_rank_0_lacks_is_to_be_copied(tmp_path):
         assert f"copy zeta:/w/exp_0007 to alpha:{tmp_path / target}," in warning
     for disks in ([], [empty, empty], [holder, holder], [holder, empty]):
         assert not warn_about_other_disks(disks, tmp_path, None)
+
+
+@pytest.mark.parametrize(
+    ("required", "joined", "is_refused"), [(2, 1, True), (3, 2, True), (2, 2, False), (1, 2, False)]
+)
+def test_rendezvous_below_the_minimum_is_refused(monkeypatch, required, joined, is_refused):
+    meeting = SimpleNamespace(world_size=joined)
+    monkeypatch.setattr(DynamicRendezvousHandler, "next_rendezvous", lambda _: meeting)
+    handler = SimpleNamespace(settings=SimpleNamespace(min_nodes=required, max_nodes=3))
+    agent.require_machines()
+    if is_refused:
+        with pytest.raises(agent.MissingMachines, match=f"requires {required} machines, .* only {joined}.* clocks"):
+            DynamicRendezvousHandler.next_rendezvous(handler)
+    else:
+        assert DynamicRendezvousHandler.next_rendezvous(handler) is meeting
