@@ -23,6 +23,7 @@ from gossipsim.world.job_store import choose_startup_timeout
 from gossipsim.world.transport import read_timeout
 
 C10D_PORT = 29400
+MASTER_PORT = 29500
 CONNECT_SECONDS = 10.0
 RETRY_SECONDS = 0.5
 
@@ -38,9 +39,15 @@ def complete_options(options: Namespace) -> None:
         TimeoutError: The head has not started in time.
         ValueError: A setting is invalid, or the head has several addresses to choose from.
     """
-    head, port = parse_rendezvous_endpoint(options.rdzv_endpoint, C10D_PORT)
+    is_static = options.rdzv_backend == "static"
+    follows_master = is_static and not options.rdzv_endpoint  # as in torchrun, which then fills in the endpoint
+    if follows_master:
+        head = options.master_addr.strip("[]")
+        port = options.master_port or MASTER_PORT
+    else:
+        head, port = parse_rendezvous_endpoint(options.rdzv_endpoint, C10D_PORT)
     seconds = choose_startup_timeout(read_timeout()).total_seconds()
-    is_alone = options.nnodes == "1"
+    is_alone = options.nnodes == "1" or (follows_master and options.nnodes == "1:1")
     if is_alone:
         route = find_route("127.0.0.1")
     elif re.search(r"is_host *= *[1ty]", options.rdzv_conf.lower()):  # the user says that this machine is the head
@@ -50,14 +57,16 @@ def complete_options(options: Namespace) -> None:
         route = _wait_for_head(head, port, seconds)
 
     if route.source == route.head:
-        options.rdzv_endpoint = f"127.0.0.1:{port}"  # so torchrun hosts the store, which listens on all addresses
+        if not follows_master:
+            options.rdzv_endpoint = f"127.0.0.1:{port}"  # so torchrun hosts the store, which listens on all addresses
         options.local_addr = options.local_addr or route.source
     else:
         # torchrun numbers the machines in the order of this text, and connects only to the first. "~" sorts last.
         padded = ".".join(f"{byte:03d}" for byte in ip_address(route.source).packed)  # so .9 precedes .10
         options.local_addr = options.local_addr or f"~{padded}"
         options.rdzv_conf = f"is_host=0,{options.rdzv_conf}"
-    options.rdzv_conf = f"join_timeout={seconds:.0f},{options.rdzv_conf}".rstrip(",")
+    timeout_key = "timeout" if is_static else "join_timeout"
+    options.rdzv_conf = f"{timeout_key}={seconds:.0f},{options.rdzv_conf}".rstrip(",")
     if interface := choose_gloo_interface(route.source):
         os.environ["GLOO_SOCKET_IFNAME"] = interface
     if not is_alone:

@@ -63,7 +63,7 @@ def test_address_and_interface_follow_the_head(install, head, machine, address, 
 
 
 def complete(head, *options):
-    parsed = parse_args(["--nnodes=2", f"--rdzv_endpoint={head}:29500", *options, "train.py"])
+    parsed = parse_args(["--nnodes=2", "--rdzv_backend=c10d", f"--rdzv_endpoint={head}:29500", *options, "train.py"])
     agent.complete_options(parsed)
     return parsed
 
@@ -135,3 +135,29 @@ def test_rendezvous_below_the_minimum_is_refused(monkeypatch, required, joined, 
             DynamicRendezvousHandler.next_rendezvous(handler)
     else:
         assert DynamicRendezvousHandler.next_rendezvous(handler) is meeting
+
+
+@pytest.mark.parametrize(
+    ("options", "awaited"),
+    [
+        ("--master_addr=10.0.0.9 --master_port=29511", ("10.0.0.9", 29511)),
+        ("--master_addr=10.0.0.9", ("10.0.0.9", 29500)),
+        ("--master_addr=[fd00::9]", ("fd00::9", 29500)),
+        ("--master_addr=10.0.0.9 --rdzv_endpoint=10.0.0.8:29512", ("10.0.0.8", 29512)),
+    ],
+)
+def test_static_rendezvous_waits_for_the_master(install, monkeypatch, options, awaited):
+    install(TWO_CARDS)
+    monkeypatch.setattr(socket, "create_connection", mock.Mock())
+    parsed = parse_args(["--nnodes=2", "--node_rank=1", *options.split(), "train.py"])
+    agent.complete_options(parsed)
+    assert socket.create_connection.call_args.args[0] == awaited
+    assert "timeout=1800" in parsed.rdzv_conf.split(",")
+
+
+@pytest.mark.parametrize("options", ["", "--nnodes=1 --master_port=29511", "--nnodes=2 --master_addr=10.0.0.1"])
+def test_master_leaves_the_endpoint_to_torchrun(install, options):
+    install(TWO_CARDS)
+    parsed = parse_args([*options.split(), "train.py"])
+    agent.complete_options(parsed)
+    assert parsed.rdzv_endpoint == ""
